@@ -11,6 +11,7 @@
 mod cache;
 mod members;
 mod renewal;
+mod shared;
 
 use std::fs;
 use std::io;
@@ -19,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
@@ -107,11 +109,21 @@ pub struct Session {
     ca: CaCertificate,
     store: CertStore,
     channels: Channels,
+    /// The connection of another process, which unary calls prefer.
+    shared: Mutex<Option<Channel>>,
     budget: RetryBudget,
     /// The newest key generation that a member has announced.
     announced: AtomicU64,
     /// Whether the credentials are in the context's files. Otherwise they are never renewed.
     is_stored: bool,
+}
+
+/// The connection that carries a call.
+enum Route {
+    /// The session's own, to the member at this address.
+    Member(String),
+    /// That of another process.
+    Shared,
 }
 
 impl Session {
@@ -171,6 +183,7 @@ impl Session {
             ca,
             store,
             channels,
+            shared: Mutex::default(),
             budget: RetryBudget::default(),
             announced: AtomicU64::new(0),
             is_stored: true,
@@ -200,8 +213,8 @@ impl Session {
         };
         let channels =
             Channels::new(Members::new(&context.endpoint, members), config, Router::default())?;
-        let (budget, announced) = Default::default();
-        Ok(Self { name, context, ca, store, channels, budget, announced, is_stored: false })
+        let (shared, budget, announced) = Default::default();
+        Ok(Self { name, context, ca, store, channels, shared, budget, announced, is_stored: false })
     }
 
     /// Returns the name of the context.
@@ -234,31 +247,41 @@ impl Session {
         self.finish(self.begin(call)).await
     }
 
-    fn begin<Fut>(&self, call: impl FnOnce(RpcClient) -> Fut) -> Result<(String, Fut), RpcError> {
+    fn begin<Fut>(&self, call: impl FnOnce(RpcClient) -> Fut) -> Result<(Route, Fut), RpcError> {
         let current = self.channels.current();
         let (endpoint, channel) = current.map_err(|e| RpcError::Unreachable(e.to_string()))?;
-        Ok((endpoint, call(grpc::control_plane(channel))))
+        Ok((Route::Member(endpoint), call(grpc::control_plane(channel))))
     }
 
     async fn finish<T>(
         &self,
-        begun: Result<(String, impl Future<Output = Result<Response<T>, Status>>), RpcError>,
+        begun: Result<(Route, impl Future<Output = Result<Response<T>, Status>>), RpcError>,
     ) -> Result<T, RpcError> {
-        let (endpoint, answer) = begun?;
-        let answer = answer.await.map_err(RpcError::from).inspect_err(|error| {
-            self.channels.failed(&endpoint, error);
-            // The keys may have been rotated while this session was idle and others were not.
-            let is_newer = |ca: CaCertificate| ca.generation() > self.ca.generation();
-            if matches!(error, RpcError::Unreachable(_)) && self.stored_ca().is_ok_and(is_newer) {
-                let _ = self.reload();
+        let (route, answer) = begun?;
+        // Both branches would otherwise hold a copy of the call's large future.
+        let answer = std::pin::pin!(answer);
+        let answer = match route {
+            Route::Shared => self.finish_shared(answer).await?,
+            Route::Member(endpoint) => {
+                let answer = answer.await.map_err(RpcError::from);
+                answer.inspect_err(|error| self.note_failure(&endpoint, error))?
             }
-        })?;
+        };
         let announced = answer.metadata().get(grpc::KEY_GENERATION_HEADER);
         let announced: Option<u64> = announced.and_then(|it| it.to_str().ok()?.parse().ok());
         if let Some(generation) = announced.filter(|it| *it > self.ca.generation()) {
             self.follow_rotation(generation).await;
         }
         Ok(answer.into_inner())
+    }
+
+    fn note_failure(&self, endpoint: &str, error: &RpcError) {
+        self.channels.failed(endpoint, error);
+        // The keys may have been rotated while this session was idle and others were not.
+        let is_newer = |ca: CaCertificate| ca.generation() > self.ca.generation();
+        if matches!(error, RpcError::Unreachable(_)) && self.stored_ca().is_ok_and(is_newer) {
+            let _ = self.reload();
+        }
     }
 
     /// Renews the certificate and the CAs. After a failure, the next response repeats it.
@@ -326,7 +349,13 @@ impl Session {
         F: FnMut(RpcClient) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        retry(policy, &self.budget, || self.finish(self.begin(&mut call))).await
+        let attempt = || {
+            self.finish(match self.begin_shared(&mut call) {
+                Some(answer) => Ok((Route::Shared, answer)),
+                None => self.begin(&mut call),
+            })
+        };
+        retry(policy, &self.budget, attempt).await
     }
 
     /// Renews the certificate if half of its lifetime has passed, or the keys have changed.

@@ -405,7 +405,7 @@ class World:
         listed = [it["name"] for it in box.folder.user.json("checkpoint", "ls")]
         assert any(f"`tow restore {name}` undoes" in said for name in listed if name), f"nothing undoes the restore: {said}"
         box.state = checkpoint.then.state
-        # A restored sandbox gets each file that it lacks, even if it has deleted that file since.
+        # Until it syncs, a restored sandbox cannot delete a version that is newer than its checkpoint.
         box.lacks_sync = before != "running"
         if box.writes_disk:
             assert "disk data" in said, f"the restore has not named the disk: {said}"

@@ -197,6 +197,20 @@ class Known(unittest.TestCase):
         self.write_while_away(box, "one")
         self.world.sync(box)
 
+    def test_a_file_that_is_deleted_after_a_restore_stays_deleted(self):
+        for is_vm in False, True:
+            box = self.world.create(self.folder, vm=is_vm)
+            self.world.write(box, "out", 0, "one")
+            self.world.sync(box)
+            start = self.world.checkpoint(box)
+            self.world.edit_locally(self.folder, 0, box.name)
+            self.world.act(box, "stop")
+            self.world.restore(start)
+            # The checkpoint has the file's last synced version.
+            box.lacks_sync = False
+            self.write_while_away(box, None)
+            self.world.sync(box)
+
     def test_a_checkpoint_brings_another_folder_only_its_tools(self):
         box = self.world.create(self.folder)
         self.world.install(box)
@@ -333,6 +347,13 @@ class Known(unittest.TestCase):
         box = self.world.create(self.folder)
         self.world.act(box, "service")
         self.world.act(box, "sleep")
+
+    def test_a_start_waits_for_the_services_across_a_restart_of_the_node_agent(self):
+        box = self.world.create(self.folder, private=True)
+        self.world.tow(box, "move", box.name, "--node=n1", check=False)
+        self.world.act(box, "service")
+        self.world.act(box, "stop")
+        self.world.restart_agent(box)
 
     def test_a_full_quota_does_not_force_a_removal(self):
         box = self.world.create(self.folder)

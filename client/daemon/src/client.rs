@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::{Instant, timeout_at};
@@ -22,8 +22,8 @@ use towline_proto::v1::daemon_answer::Answer;
 use towline_proto::v1::daemon_request::Request;
 use towline_proto::v1::{
     DaemonAnswer, DaemonRequest, DaemonShutdown, DaemonStatus, DaemonStatusRequest, FolderSynced,
-    LendSystem, ListPorts, OpenSandboxStream, PublishPorts, PublishedPort, SyncFolder,
-    UnpublishPorts,
+    LendSystem, ListPorts, OpenSandboxStream, PublishPorts, PublishedPort, ShareConnection,
+    SyncFolder, UnpublishPorts,
 };
 use towline_sdk::config;
 pub use towline_sdk::transport::OpenedStream;
@@ -37,6 +37,8 @@ use crate::runtime_dir::RuntimeDir;
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for the response to a request, which may need a new connection and ticket.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for the offer of the daemon's connection, without which a caller only loses time.
+const SHARE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval for polling a daemon that another process is starting.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of attempts at a request when daemons exit or are replaced before responding.
@@ -208,6 +210,18 @@ impl DaemonClient {
             Some((Answer::Error(error), ..)) => Err(OpenError::Refused(error.into())),
             _ => Err(OpenError::Daemon(anyhow!("unexpected response from the daemon"))),
         }
+    }
+
+    /// Returns a socket for calls on the daemon's connection to the control plane, if a daemon is
+    /// running and offers one. Does not start one.
+    #[doc(hidden)] // internal
+    pub async fn shared_connection(&self) -> Option<UnixStream> {
+        let response = self.request(Request::ShareConnection(ShareConnection {}), false);
+        let response = tokio::time::timeout(SHARE_TIMEOUT, response).await.ok()?;
+        let Ok(Some((Answer::Opened(_), reader, writer))) = response else { return None };
+        let mut socket = reader.into_parts().0.reunite(writer.into_inner()).ok()?;
+        socket.write_u8(0).await.ok()?;
+        Some(socket)
     }
 
     /// Returns the daemon's status, or `None` if no daemon is running. Does not start one.

@@ -1,7 +1,8 @@
 //! Keeps the file rules of each synced sandbox current.
 //!
-//! Rules are read when a session needs them, so an idle folder makes no calls. Nothing syncs until
-//! they have been read once. While the control plane is unreachable, the last rules hold.
+//! Rules are read when a session needs them, and in advance for a while after that, so that an edit
+//! after a pause does not wait. Nothing syncs until they have been read once. While the control plane is
+//! unreachable, the last rules hold.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -11,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use towline_filesync::restrictions::Restrictions;
 use towline_images::local::rules::{HOME, SYSTEM};
@@ -27,6 +29,10 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// A sandbox with a built-in policy and no file rules waits for a read only after this long. Only an
 /// operator can give it rules, and waiting would add round trips to every command and edit.
 const UNRESTRICTED_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// Age at which such rules are read in advance.
+const READ_AHEAD_INTERVAL: Duration = Duration::from_secs(8);
+/// Time without a round after which a folder makes no more calls.
+const READ_AHEAD_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Time for which a round waits for newer rules.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a read.
@@ -50,8 +56,13 @@ impl FileRules {
         }
         let clusters = Arc::clone(clusters);
         let scope = scope.clone();
-        let new =
-            SandboxRules { clusters, scope, reading: Default::default(), last: Mutex::default() };
+        let new = SandboxRules {
+            clusters,
+            scope,
+            reading: Default::default(),
+            last: Mutex::default(),
+            used_at: Mutex::new(Instant::now()),
+        };
         let new = Arc::new(new);
         all.push(Arc::clone(&new));
         new
@@ -67,6 +78,8 @@ pub(super) struct SandboxRules {
     reading: tokio::sync::Mutex<()>,
     /// `None` before the first read, and after the control plane refused one.
     last: Mutex<Option<Known>>,
+    /// The last time that a session needed the rules.
+    used_at: Mutex<Instant>,
 }
 
 #[derive(Debug, Clone)]
@@ -79,11 +92,15 @@ pub(super) struct Known {
 }
 
 impl Known {
+    fn is_unrestricted(&self) -> bool {
+        let policy = self.sandbox.spec.as_ref().map_or("", |spec| &spec.policy);
+        self.rules.is_empty() && towline_policy::BUILT_IN.contains(&policy)
+    }
+
     /// Returns whether a round must wait for newer rules.
     fn is_too_old(&self) -> bool {
-        let policy = self.sandbox.spec.as_ref().map_or("", |spec| &spec.policy);
-        let is_unrestricted = self.rules.is_empty() && towline_policy::BUILT_IN.contains(&policy);
-        let max = if is_unrestricted { UNRESTRICTED_REFRESH_INTERVAL } else { REFRESH_INTERVAL };
+        let max =
+            if self.is_unrestricted() { UNRESTRICTED_REFRESH_INTERVAL } else { REFRESH_INTERVAL };
         !self.is_cut_off && self.read_at.elapsed() >= max
     }
 
@@ -147,6 +164,7 @@ impl SandboxRules {
 
     /// Returns rules that are recent, or the last ones if the control plane is unreachable.
     pub(super) async fn current(self: Arc<Self>) -> Result<Known, TransportError> {
+        *self.used_at.lock() = Instant::now();
         let Some(known) = self.last() else { return self.refresh().await };
         let must_wait = known.is_too_old();
         let is_due = known.read_at.elapsed() >= REFRESH_INTERVAL && self.reading.try_lock().is_ok();
@@ -161,6 +179,34 @@ impl SandboxRules {
             }
         }
         Ok(known)
+    }
+
+    /// Reads the rules of a folder that is in use before they expire, until the result is dropped.
+    /// Those of a restricted sandbox expire too soon for that.
+    pub(super) fn read_ahead(self: Arc<Self>) -> JoinSet<()> {
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            loop {
+                let is_in_use = self.used_at.lock().elapsed() < READ_AHEAD_TIMEOUT;
+                let known = self.last().filter(|known| is_in_use && known.is_unrestricted());
+                let age = known.map_or(Duration::ZERO, |known| known.read_at.elapsed());
+                if age < READ_AHEAD_INTERVAL {
+                    tokio::time::sleep(READ_AHEAD_INTERVAL.saturating_sub(age)).await;
+                } else if self.try_refresh().await.is_none() {
+                    tokio::time::sleep(READ_AHEAD_INTERVAL).await;
+                }
+            }
+        });
+        task
+    }
+
+    /// Like [`Self::refresh`], but a failure changes nothing, so the next round waits for its own read.
+    async fn try_refresh(&self) -> Option<()> {
+        let _reading = self.reading.lock().await;
+        let sandbox = self.last()?.sandbox;
+        let known = timeout(REFRESH_TIMEOUT, self.read(Some(sandbox))).await.ok()?.ok()?;
+        *self.last.lock() = Some(known);
+        Some(())
     }
 
     fn last(&self) -> Option<Known> {

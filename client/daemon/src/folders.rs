@@ -406,7 +406,8 @@ impl Opener for SandboxOpener {
         let (stream, lease) = dialled.map_err(none)?;
         // A session retries an error here, but not one in a round.
         Arc::clone(&self.rules).current().await.map_err(none)?;
-        Ok(Stream { reader: stream.reader, writer: stream.writer, held: Some(Box::new(lease)) })
+        let held = Box::new((lease, Arc::clone(&self.rules).read_ahead()));
+        Ok(Stream { reader: stream.reader, writer: stream.writer, held: Some(held) })
     }
 
     async fn wake(&self) -> anyhow::Result<bool> {

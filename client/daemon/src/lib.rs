@@ -32,7 +32,7 @@ pub use server::run;
 /// The version that `tow` and the daemon compare. A daemon of another version is replaced.
 ///
 /// Increment the suffix whenever the daemon's behaviour changes.
-pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "+6");
+pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "+7");
 
 /// Name of the host image's manifest in a sandbox's state directory.
 pub const MANIFEST: &str = "local.manifest";

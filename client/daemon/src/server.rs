@@ -306,6 +306,12 @@ async fn connection(stream: UnixStream, shared: Arc<Shared>, shutdown: mpsc::Sen
             };
             answer(&mut stream, response).await;
         }
+        Request::ShareConnection(_) => {
+            tokio::select! {
+                () = shared.share_connection(config, &context, stream) => {}
+                () = shutdown.closed() => {}
+            }
+        }
         Request::Open(open) => {
             shared.streams.fetch_add(1, Ordering::Relaxed);
             let _count = CountGuard(&shared.streams);
@@ -347,7 +353,7 @@ fn is_continuation(request: &Request) -> bool {
             _ => false,
         },
         Request::Publish(publish) => publish.leased,
-        Request::ListPorts(_) => true,
+        Request::ListPorts(_) | Request::ShareConnection(_) => true,
         Request::Sync(sync) => sync.keep || sync.after,
         Request::Status(_) | Request::Shutdown(_) | Request::Unpublish(_) | Request::Lend(_) => {
             false
@@ -426,6 +432,21 @@ impl Shared {
         // Store the resolved name, because the current context may change later.
         let cluster = self.clusters.get(&config, context).await?;
         Ok(Scope { config, context: cluster.session().name().to_owned(), sandbox })
+    }
+
+    /// Makes a client's calls to the control plane, until it disconnects.
+    async fn share_connection(&self, config: Vec<u8>, context: &str, mut stream: UnixStream) {
+        let cluster = async { self.clusters.get(&config_path(config)?, context).await };
+        match cluster.await {
+            Ok(cluster) => {
+                answer(&mut stream, Answer::Opened(StreamOpened::default())).await;
+                // HTTP/2 must not begin before the client has acknowledged that answer.
+                if tokio::io::AsyncReadExt::read_u8(&mut stream).await.is_ok() {
+                    Arc::clone(cluster.session()).share_connection(stream).await;
+                }
+            }
+            Err(failure) => answer(&mut stream, Answer::Error(failure.into())).await,
+        }
     }
 
     async fn list_ports(

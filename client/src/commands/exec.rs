@@ -173,7 +173,8 @@ async fn take_name(words: &mut Vec<OsString>, env: &Env) -> anyhow::Result<Strin
     if let [first, _, ..] = &words[..]
         && let Some(name) = first.to_str().map(str::to_owned)
         && !name.starts_with(['.', '/'])
-        && select::is_sandbox(&Cluster::open(env, Start::UnlessDown).await?, &name).await?
+        && let cluster = Cluster::open(env, Start::UnlessDown).await?.through_daemon().await
+        && select::is_sandbox(&cluster, &name).await?
     {
         words.remove(0);
         return Ok(name);
@@ -195,7 +196,7 @@ async fn connect<'a>(
     let Some(folder) = known.or_else(|| ProjectFolder::current().filter(has_config)) else {
         return Ok((Guest::named(env, name).await?, None));
     };
-    let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    let cluster = Cluster::open(env, Start::UnlessDown).await?.through_daemon().await;
     let found = sandbox::find(&cluster, name).await?;
     let was_running = found.lifecycle() == Lifecycle::Running;
     let found = sandbox::settle_and_wait(&cluster, found, &env.printer).await?;

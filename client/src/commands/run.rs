@@ -15,7 +15,7 @@ pub(super) async fn run(args: RunArgs, env: &Env) -> Outcome {
     let directory = std::env::current_dir().context("finding the working directory")?;
     let workspace = Workspace::open(&directory, args.options(), env)?;
     let command = args.command(&workspace, &directory).await?;
-    let cluster = Cluster::open(env, Start::Always).await?;
+    let cluster = Cluster::open(env, Start::Always).await?.through_daemon().await;
     let found = workspace.find_or_create(&cluster).await?;
     let terminal = Terminal::new(&args, env);
     let finished = session::run(&workspace, &cluster, &found, &command, &terminal).await?;

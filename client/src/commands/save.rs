@@ -104,6 +104,8 @@ pub enum Packing {
     Zstd,
     /// Supported by all tools
     Gzip,
+    /// zstd on one thread, which gives the same digests as version 0.3.0
+    ZstdStream,
 }
 
 pub(super) async fn run(mut args: SaveArgs, env: &Env) -> Outcome {
@@ -288,7 +290,8 @@ impl SaveArgs {
                 .hint("use the path from the warning, starting with /")),
         };
         let compression = match self.compression {
-            Packing::Zstd => LayerCompression::Zstd,
+            Packing::Zstd => LayerCompression::ZstdFrames,
+            Packing::ZstdStream => LayerCompression::Zstd,
             Packing::Gzip => LayerCompression::Gzip,
         };
         Ok(SaveOpen {

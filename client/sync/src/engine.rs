@@ -317,8 +317,11 @@ impl Engine {
             // As for a different tree, secrets are no longer exempt for having been synced.
             self.local.clear();
             self.is_scanned = false;
-            let disk =
-                RestoredDisk { ctime_ns: ready.restored_ctime_ns, is_whole: ready.restored_whole };
+            let disk = RestoredDisk {
+                ctime_ns: ready.restored_ctime_ns,
+                is_whole: ready.restored_whole,
+                knows_deletions: ready.knows_deletions,
+            };
             self.follow_restore(descent, disk, ready.incarnation, out, incoming)?;
         }
         Ok(())

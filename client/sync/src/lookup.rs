@@ -22,6 +22,8 @@ pub(super) enum Detail {
     Metadata,
     /// Also the digest of its contents, for which the sandbox has to read it.
     Contents,
+    /// Its metadata at the latest restore, and only if the sandbox has deleted it since.
+    DeletedSinceRestore,
 }
 
 /// Looks up the current entries of these paths. Each response is handled on arrival, because later
@@ -63,6 +65,7 @@ fn query(
         return Ok(());
     }
     let contents = detail == Detail::Contents;
+    let deleted_since_restore = detail == Detail::DeletedSinceRestore;
     // The guest hashes contents before it responds, so small requests keep responses flowing.
     let at_once = if contents { 1 } else { REQUEST_PATHS_MAX };
     let (requested, answered) = mpsc::sync_channel(REQUESTS_IN_FLIGHT_MAX);
@@ -74,7 +77,7 @@ fn query(
                     break;
                 }
                 let paths = paths.iter().map(wire::path).collect();
-                out.send(kind, &v1::FilesLookup { paths, contents })?;
+                out.send(kind, &v1::FilesLookup { paths, contents, deleted_since_restore })?;
             }
             Ok(())
         });

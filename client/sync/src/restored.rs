@@ -4,8 +4,8 @@
 //! folder wins. A version that the folder has had becomes the base of its path, so the folder's present
 //! state replaces it like any local change. Any other version has no base: it is downloaded if its path
 //! is free, and is a conflict if not. A file that was written after the restore counts as such a
-//! version, whatever its content. A path that the sandbox lacks is a deletion only if the disk has
-//! everything that this side knows, and was stopped cleanly.
+//! version, whatever its content. A path that the sandbox lacks is a deletion if the restored disk
+//! still had its last synced version, or has everything that this side knows and was stopped cleanly.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +27,8 @@ pub(super) struct RestoredDisk {
     pub(super) ctime_ns: i64,
     /// The checkpoint was taken after a clean stop, so no file is missing by accident.
     pub(super) is_whole: bool,
+    /// The sandbox can tell which paths it has deleted since.
+    pub(super) knows_deletions: bool,
 }
 
 impl RestoredDisk {
@@ -52,18 +54,7 @@ impl Engine {
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
         let known = self.state.head.index.take();
-        let followed = self.scan_guest(out, incoming).and_then(|()| match descent {
-            Descent::Older => self.rebase(disk, out, incoming),
-            _ => {
-                // A killed daemon can leave them newer than the state. They are inferred again.
-                self.repositories.ancestors.remove_all();
-                if !disk.is_whole {
-                    self.unverified.extend(self.state.take_unsaved_bases());
-                    self.drop_bases_unless(|remote, _| remote.is_some());
-                }
-                Ok(())
-            }
-        });
+        let followed = self.adapt_bases(descent, disk, out, incoming);
         match followed {
             Ok(()) => self.state.head.incarnation = incarnation,
             Err(_) => self.state.head.index = known,
@@ -80,6 +71,56 @@ impl Engine {
         });
         self.dirty_paths = None;
         followed
+    }
+
+    /// Keeps only the bases that are true of the restored tree.
+    fn adapt_bases(
+        &mut self,
+        descent: Descent,
+        disk: RestoredDisk,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<(), SyncError> {
+        self.scan_guest(out, incoming)?;
+        let deleted =
+            if disk.knows_deletions { self.deleted_bases(out, incoming)? } else { Vec::new() };
+        if descent == Descent::Older {
+            self.rebase(disk, out, incoming)?;
+        } else {
+            // A killed daemon can leave them newer than the state. They are inferred again.
+            self.repositories.ancestors.remove_all();
+            if !disk.is_whole {
+                self.unverified.extend(self.state.take_unsaved_bases());
+                self.drop_bases_unless(|remote, _| remote.is_some());
+            }
+        }
+        for (path, base) in deleted {
+            self.unverified.remove(&path);
+            self.state.bases.insert(path, base);
+        }
+        Ok(())
+    }
+
+    /// Returns the bases whose version the restored disk had, and the sandbox has deleted since. A
+    /// repository has its own rules.
+    fn deleted_bases(
+        &self,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<Vec<(TreePath, Base)>, SyncError> {
+        let is_missing = |path: &&TreePath| {
+            !self.state.guest.contains_key(*path) && guard::git_directory(path).is_none()
+        };
+        let missing: Vec<TreePath> = self.state.bases.keys().filter(is_missing).cloned().collect();
+        let mut deleted = Vec::new();
+        lookup(&missing, Detail::DeletedSinceRestore, out, incoming, |path, restored, _| {
+            if let Some((base, restored)) = self.state.bases.get(&path).zip(restored)
+                && restored.is_version(&Entry { racy: false, ..base.guest() })
+            {
+                deleted.push((path, base.clone()));
+            }
+        })?;
+        Ok(deleted)
     }
 
     /// Drops each base for which `stays` is false, given the sandbox's entry.

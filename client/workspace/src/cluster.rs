@@ -6,6 +6,8 @@
 
 use std::ops::Deref;
 
+use towline_daemon::client::DaemonClient;
+use towline_daemon::runtime_dir::RuntimeDir;
 use towline_rpc::status::RpcError;
 use towline_sdk::config::{Config, EMBEDDED, is_down};
 use towline_sdk::{Admin, Client, ErrorKind, Reason};
@@ -73,6 +75,20 @@ impl Cluster {
             config.selected(Some(context))?;
         }
         Ok(Self { client: Client::open(Some(context)).await? })
+    }
+
+    /// Makes later calls on the daemon's connection if a daemon runs, which saves two round trips. Meant
+    /// for commands that need the daemon anyway.
+    #[doc(hidden)] // internal
+    pub async fn through_daemon(self) -> Self {
+        if self.context() != EMBEDDED
+            && let Ok(runtime_dir) = RuntimeDir::discover()
+            && let Ok(daemon) = DaemonClient::new(runtime_dir, self.context())
+            && let Some(socket) = daemon.shared_connection().await
+        {
+            self.session().use_shared_connection(socket);
+        }
+        self
     }
 
     /// Returns the name of the context.

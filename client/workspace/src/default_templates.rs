@@ -69,6 +69,7 @@ async fn build_one(
         let _progress = frontend.reporter().progress(format!("saving {name}"));
         // Everything in the sandbox comes from public packages.
         let open = v1::SaveOpen {
+            compression: v1::LayerCompression::ZstdFrames.into(),
             settings: Some(settings(name)),
             accept_findings: true,
             ..Default::default()

@@ -138,7 +138,7 @@ async fn save(
     }
     let open = SaveOpen {
         keep_times: true,
-        compression: LayerCompression::Zstd.into(),
+        compression: LayerCompression::ZstdFrames.into(),
         with_folder: folder.is_some(),
         allowed_secrets: allowed_secrets.iter().map(allow).collect(),
         ..SaveOpen::default()

@@ -185,26 +185,30 @@ impl<'a> Workspace<'a> {
 
     /// Finds or creates the folder's sandbox. A lock makes concurrent callers share one.
     pub async fn find_or_create(&self, cluster: &Cluster) -> Result<v1::Sandbox> {
-        // Pull or build before taking the lock: that can take long, and others would have to wait.
-        let mut provided = None;
         let has_remote_default = self.spec.image.is_none() && cluster.context() != EMBEDDED;
-        if (has_remote_default || pull::may_need(&self.spec)) && self.find(cluster).await?.is_none()
-        {
-            provided = Some(self.provide(cluster).await?);
+        let may_pull = has_remote_default || pull::may_need(&self.spec);
+        let mut provided = None;
+        loop {
+            let lock = match &self.folder {
+                Some(folder) => Some(lock::take_folder(folder, self.options.wait.timeout()).await?),
+                None => None,
+            };
+            if let Some(found) = self.find(cluster).await? {
+                self.reuse(cluster, &found).await?;
+                return Ok(found);
+            }
+            let provided = match provided {
+                Some(provided) => provided,
+                // A pull or a build can take long, and others would have to wait for the lock.
+                None if may_pull => {
+                    drop(lock);
+                    provided = Some(self.provide(cluster).await?);
+                    continue;
+                }
+                None => self.provide(cluster).await?,
+            };
+            return self.create_with(cluster, provided, self.consent()?).await;
         }
-        let _lock = match &self.folder {
-            Some(folder) => Some(lock::take_folder(folder, self.options.wait.timeout()).await?),
-            None => None,
-        };
-        if let Some(found) = self.find(cluster).await? {
-            self.reuse(cluster, &found).await?;
-            return Ok(found);
-        }
-        let provided = match provided {
-            Some(provided) => provided,
-            None => self.provide(cluster).await?,
-        };
-        self.create_with(cluster, provided, self.consent()?).await
     }
 
     /// Creates a sandbox, even if the folder has one.
@@ -347,7 +351,7 @@ pub async fn current_or_new(
         return Err(Failure::usage(error.to_string()).hint(hint));
     }
     let workspace = Workspace::open(&directory, options, frontend)?;
-    let cluster = Cluster::open(frontend, Start::Always).await?;
+    let cluster = Cluster::open(frontend, Start::Always).await?.through_daemon().await;
     let found = workspace.find_or_create(&cluster).await?;
     Ok((cluster, found))
 }

@@ -1,7 +1,7 @@
 //! The listing of an initial upload, which a node writes into a new disk beside the folder. With it
 //! the guest need not scan the folder (decision 0053).
 //!
-//! Only the guest that the same node agent starts next reads a listing, so it has no version.
+//! A guest also keeps the listing of a restored tree in this format, so a change needs a new version.
 
 use std::collections::BTreeMap;
 
@@ -67,6 +67,19 @@ fn take_text<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn version_1_is_read_and_written_unchanged() {
+        let stamp = Stamp { inode: 1, size: 2, mtime_ns: 3, ctime_ns: 4 };
+        let entry = Entry { stamp, ..Entry::new(Kind::File, 0o600) };
+        let path = TreePath::from_bytes(b"a/b").unwrap();
+        let numbers = [1u64, 2, 3, 4].map(u64::to_le_bytes).concat();
+        let golden = [&[0, 0x80, 1, 0, 0][..], &numbers, b"a/b\0\0"].concat();
+        let mut listing = Vec::new();
+        push(&mut listing, &path, &entry);
+        assert_eq!(listing, golden);
+        assert_eq!(decode(&golden), Some(BTreeMap::from([(path, entry)])));
+    }
 
     #[test]
     fn a_listing_round_trips_and_a_truncated_one_is_refused() {

@@ -11,6 +11,7 @@ pub(crate) mod document;
 mod encoder;
 pub(crate) mod entry;
 mod files;
+mod frames;
 mod layer;
 mod managed;
 mod published;
@@ -99,6 +100,8 @@ pub enum Compression {
     Zstd,
     /// Supported by all tools.
     Gzip,
+    /// Like `Zstd`, in independent frames that several threads compress. It gives another digest.
+    ZstdFrames,
 }
 
 /// Changes to an image's config.

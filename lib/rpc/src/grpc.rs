@@ -3,6 +3,8 @@
 //! A service identifies its caller by the [`Peer`] in the request's extensions. The transport sets
 //! it; request data cannot influence it.
 
+#[doc(hidden)] // internal
+pub mod forward;
 mod traced;
 
 use std::io;

@@ -308,6 +308,7 @@ fn request(open: SaveOpen, base: Digest, base_name: String) -> Result<SaveReques
     };
     let compression = match open.compression() {
         LayerCompression::Unspecified | LayerCompression::Zstd => Compression::Zstd,
+        LayerCompression::ZstdFrames => Compression::ZstdFrames,
         LayerCompression::Gzip => Compression::Gzip,
     };
     let settings = settings(open.settings.unwrap_or_default())?;

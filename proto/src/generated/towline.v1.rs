@@ -8046,6 +8046,8 @@ pub enum LayerCompression {
     Unspecified = 0,
     Zstd = 1,
     Gzip = 2,
+    /// zstd in independent frames, which several threads compress. An older node writes one frame.
+    ZstdFrames = 3,
 }
 impl LayerCompression {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -8057,6 +8059,7 @@ impl LayerCompression {
             Self::Unspecified => "LAYER_COMPRESSION_UNSPECIFIED",
             Self::Zstd => "LAYER_COMPRESSION_ZSTD",
             Self::Gzip => "LAYER_COMPRESSION_GZIP",
+            Self::ZstdFrames => "LAYER_COMPRESSION_ZSTD_FRAMES",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -8065,6 +8068,7 @@ impl LayerCompression {
             "LAYER_COMPRESSION_UNSPECIFIED" => Some(Self::Unspecified),
             "LAYER_COMPRESSION_ZSTD" => Some(Self::Zstd),
             "LAYER_COMPRESSION_GZIP" => Some(Self::Gzip),
+            "LAYER_COMPRESSION_ZSTD_FRAMES" => Some(Self::ZstdFrames),
             _ => None,
         }
     }
@@ -8149,7 +8153,7 @@ pub struct DaemonRequest {
     /// The daemon uses them for new connections. Empty: it keeps its settings.
     #[prost(string, repeated, tag = "16")]
     pub proxy_variables: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(oneof = "daemon_request::Request", tags = "3, 4, 5, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "daemon_request::Request", tags = "3, 4, 5, 7, 8, 9, 10, 11, 12")]
     pub request: ::core::option::Option<daemon_request::Request>,
 }
 /// Nested message and enum types in `DaemonRequest`.
@@ -8172,8 +8176,14 @@ pub mod daemon_request {
         Sync(super::SyncFolder),
         #[prost(message, tag = "11")]
         Lend(super::LendSystem),
+        #[prost(message, tag = "12")]
+        ShareConnection(super::ShareConnection),
     }
 }
+/// Answered with `opened`, which the client acknowledges with one byte. The connection then carries
+/// gRPC calls, which the daemon sends on its own connection to the control plane.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShareConnection {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct OpenSandboxStream {
     /// An id (16 bytes) or a name.
@@ -8592,6 +8602,9 @@ pub struct FilesReady {
     /// That checkpoint was taken after a clean stop, so it has lost no write.
     #[prost(bool, tag = "12")]
     pub restored_whole: bool,
+    /// The sender reads `FilesLookup.deleted_since_restore`.
+    #[prost(bool, tag = "13")]
+    pub knows_deletions: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FilesOwner {
@@ -8713,6 +8726,10 @@ pub struct FilesLookup {
     /// Also read the files and return their content ids.
     #[prost(bool, tag = "2")]
     pub contents: bool,
+    /// Return only the paths that were deleted since the tree's disk came from a checkpoint, with the
+    /// entries that they had then.
+    #[prost(bool, tag = "3")]
+    pub deleted_since_restore: bool,
 }
 /// One entry per path, in request order. An entry without a kind does not exist.
 #[derive(Clone, PartialEq, ::prost::Message)]

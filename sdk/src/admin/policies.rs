@@ -85,7 +85,16 @@ impl Client {
             project: project.to_owned(),
             ..Default::default()
         };
-        let found = admin.get::<v1::PolicySpec>(ResourceName::in_project(project, policy)).await;
+        let own = async {
+            if project.is_empty() { None } else { Some(admin.get::<CeilingSpec>(project).await) }
+        };
+        // The box keeps three large futures out of each caller's.
+        let (found, cluster, own) = Box::pin(futures_util::future::join3(
+            admin.get::<v1::PolicySpec>(ResourceName::in_project(project, policy)),
+            admin.get::<CeilingSpec>(CLUSTER_CEILING),
+            own,
+        ))
+        .await;
         let found = match found {
             // An older control plane has only these two policies, and refuses the kind.
             Err(error)
@@ -100,11 +109,12 @@ impl Client {
             let message = format!("no policy `{}`", policy.escape_debug());
             Error::new(ErrorKind::Refused(Reason::NotFound), message)
         })?;
-        let (cluster, own) = futures_util::future::try_join(
-            admin.get::<CeilingSpec>(CLUSTER_CEILING),
-            admin.get::<CeilingSpec>(&found.project),
-        )
-        .await?;
+        let cluster = cluster?;
+        let own = match own {
+            Some(own) => own?,
+            // Only the policy's record names the caller's project.
+            None => admin.get::<CeilingSpec>(&found.project).await?,
+        };
         if found.status.updated_ms != 0 {
             access.document = found.spec.document;
         }

@@ -89,7 +89,16 @@ impl Lan {
     /// Applies these properties to all links.
     pub fn become_like(&self, link: Link) {
         if let Some(switch) = &self.switch {
-            switch.set(link);
+            switch.set(link, None);
+        }
+    }
+
+    /// Puts one host at a distance from all others, which have no delay among themselves.
+    #[doc(hidden)] // internal
+    pub fn set_distance(&self, machine: &str, round_trip: std::time::Duration) {
+        let port = self.machines.keys().position(|name| name == machine);
+        if let Some(switch) = &self.switch {
+            switch.set(Link { delay: round_trip / 2, ..Link::default() }, port);
         }
     }
 

@@ -46,6 +46,8 @@ pub struct Link {
 #[derive(Debug, Default)]
 struct Shared {
     link: Mutex<Link>,
+    /// The only port to whose frames `link` applies, if it does not apply to all.
+    only_port: Mutex<Option<usize>>,
     stopped: AtomicBool,
 }
 
@@ -93,8 +95,9 @@ impl Switch {
         Ok(Self { shared, thread })
     }
 
-    /// Applies these properties to all links.
-    pub(crate) fn set(&self, link: Link) {
+    /// Applies these properties to the links of one port, or else to all.
+    pub(crate) fn set(&self, link: Link, only_port: Option<usize>) {
+        *self.shared.only_port.lock() = only_port;
         *self.shared.link.lock() = link;
     }
 }
@@ -165,6 +168,7 @@ fn forward_frames(ports: &[OwnedFd], shared: &Shared) {
             continue;
         }
         let link = *shared.link.lock();
+        let only_port = *shared.only_port.lock();
         let ready = polled.iter().enumerate().filter(|(_, port)| !port.revents().is_empty());
         for (from, _) in ready {
             while let Ok(length) = rustix::io::read(&ports[from], &mut buffer) {
@@ -176,6 +180,8 @@ fn forward_frames(ports: &[OwnedFd], shared: &Shared) {
                     None => 0..ports.len(),
                 };
                 for target in targets.filter(|target| *target != from) {
+                    let applies = only_port.is_none_or(|port| port == from || port == target);
+                    let link = if applies { link } else { Link::default() };
                     if frame.get(12..HEADER) == Some(&ARP) || rng.below(1000) >= link.lost_permille
                     {
                         queues[target].take(Instant::now(), &link, frame);

@@ -160,7 +160,7 @@ impl<W: Workspace> Server<W> {
             rights::image_name(&request.name, &images, &self.saved.borrow())
         };
         allowed_name().await?;
-        let compression = v1::LayerCompression::Zstd.into();
+        let compression = v1::LayerCompression::ZstdFrames.into();
         let open = v1::SaveOpen { compression, ..Default::default() };
         let saved = match images::save(&self.workspace.connect(&found).await?, open, &()).await? {
             SaveOutcome::Saved(saved) => saved,

@@ -148,6 +148,28 @@ async fn work_since_the_last_sync_arrives_from_a_disk_that_lost_nothing_of_that_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_deletion_after_a_restore_arrives_unless_the_folder_has_a_newer_version() {
+    for is_older in [false, true] {
+        let mut pair = synced(&["kept", "rotated", "edited", "out/first"]).await;
+        let checkpoint = Checkpoint::take(&pair);
+        write(&pair.laptop().join("edited"), "newer");
+        write(&pair.laptop().join("out/second"), "new");
+        if is_older {
+            pair.pull().await;
+        }
+        checkpoint.restore(&mut pair);
+        fs::remove_file(pair.guest().join("rotated")).unwrap();
+        fs::remove_file(pair.guest().join("edited")).unwrap();
+        fs::remove_dir_all(pair.guest().join("out")).unwrap();
+        boot(&mut pair, 0);
+        pair.pull().await;
+        let left: Vec<_> = files(pair.laptop()).into_keys().collect();
+        assert_eq!(left, ["edited", "kept", "out/second"].map(PathBuf::from), "{is_older}");
+        assert_eq!(tree(pair.laptop()), tree(pair.guest()));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_stream_that_breaks_anywhere_after_a_restore_changes_no_result() {
     for bytes in (0..1500).step_by(sized(150, 10)) {
         let mut pair = synced(&NAMES).await;
@@ -204,7 +226,8 @@ async fn play(seed: u64) {
     let mut ever_synced: BTreeSet<_> = files(pair.laptop()).into_iter().collect();
     let mut disk = Disk::default();
     let mut syncs = 0;
-    let mut is_restored = false;
+    // The sandbox's tree and files just after a restore that has not been synced yet.
+    let mut restored = None;
     let mut checkpoints = vec![(Checkpoint::take(&pair), disk.clone())];
     for step in 0..80 {
         match random.below(12) {
@@ -214,7 +237,8 @@ async fn play(seed: u64) {
             7 => {
                 let (checkpoint, saved) = &checkpoints[random.below(checkpoints.len())];
                 checkpoint.restore(&mut pair);
-                (disk, is_restored) = (saved.clone(), true);
+                disk = saved.clone();
+                restored = Some((tree(pair.guest()), files(pair.guest())));
             }
             8 => {
                 if random.below(2) == 0 {
@@ -227,6 +251,7 @@ async fn play(seed: u64) {
                 write(&pair.laptop().join("syncs"), &syncs.to_string());
                 let [here, there] = [pair.laptop(), pair.guest()].map(files);
                 let described = tree(pair.laptop());
+                let described_there = tree(pair.guest());
                 let report = pair.pull().await;
                 let context = format!("TOWLINE_RESTORE_SEED={seed}, step {step}: {report:?}");
                 let now = files(pair.laptop());
@@ -237,15 +262,18 @@ async fn play(seed: u64) {
                     (path.as_path().to_owned(), read(&pair.laptop().join(copy)))
                 });
                 let present: BTreeSet<_> = copies.chain(now.clone()).collect();
-                if std::mem::take(&mut is_restored) {
+                if let Some((restored_tree, restored_files)) = restored.take() {
                     // The sandbox's own edits arrive as usual if it has lost nothing that was synced.
                     let is_current = disk.last_sync == syncs;
                     for (path, before) in &described {
                         let is_edit = is_current
                             && disk.written.contains(path)
                             && now.get(path) == there.get(path);
+                        let is_deletion = restored_tree.contains_key(path)
+                            && restored_files.get(path) == here.get(path)
+                            && !described_there.contains_key(path);
                         assert!(
-                            is_edit || described_now.get(path) == Some(before),
+                            is_edit || is_deletion || described_now.get(path) == Some(before),
                             "{path:?} changed; {context}"
                         );
                     }

@@ -353,6 +353,7 @@ impl HostileGuest {
             owner: None,
             restored_ctime_ns: 0,
             restored_whole: false,
+            knows_deletions: false,
             live: self.random.below(2) == 0,
             parts: (0..self.random.below(3)).map(|_| self.part()).collect(),
         }

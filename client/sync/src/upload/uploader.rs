@@ -154,7 +154,7 @@ impl<'a> Uploader<'a> {
                     let group = jobs[index..].iter().take(job.group_size);
                     let paths = group.map(|job| wire::path(&job.path)).collect();
                     self.flush()?;
-                    let group = v1::FilesLookup { paths, contents: false };
+                    let group = v1::FilesLookup { paths, ..Default::default() };
                     self.frame(wire::frame(FilesKind::Group, &group).into())?;
                 }
             }

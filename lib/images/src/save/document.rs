@@ -142,7 +142,7 @@ impl Documents {
         let Some(layer) = layer else { return Ok(()) };
         list(self.rootfs()?, "diff_ids", "config")?.push(json!(layer.diff_id.to_string()));
         let suffix = match compression {
-            Compression::Zstd => "zstd",
+            Compression::Zstd | Compression::ZstdFrames => "zstd",
             Compression::Gzip => "gzip",
         };
         list(&mut self.manifest, "layers", "manifest")?.push(json!({

@@ -1,7 +1,6 @@
 //! Compresses a layer into its file on a thread of its own.
 //!
-//! One thread compresses the whole stream, because zstd's parallel mode would change the digests of
-//! saved images. Everything that comes before the compression runs beside it.
+//! Everything that comes before the compression runs beside it.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -11,6 +10,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
 use super::Compression;
+use super::frames::Frames;
 use crate::Digest;
 use crate::digest::Hashing;
 
@@ -26,6 +26,7 @@ pub(super) struct Encoder {
     batch: Vec<u8>,
     queue: SyncSender<Vec<u8>>,
     written: Arc<AtomicU64>,
+    consumed: Arc<AtomicU64>,
     /// This must be dropped after `queue`, because it runs until that is closed.
     thread: Thread,
 }
@@ -35,14 +36,21 @@ impl Encoder {
         let (queue, batches) = sync_channel(QUEUE_CAPACITY);
         let written = Arc::default();
         let output = Output { file, written: Arc::clone(&written) };
+        let consumed = Arc::<AtomicU64>::default();
+        let progress = Arc::clone(&consumed);
         let thread = std::thread::Builder::new().name("compress-layer".into());
-        let thread = thread.spawn(move || compress(&batches, compression, output))?;
-        Ok(Self { batch: Vec::new(), queue, written, thread: Thread(Some(thread)) })
+        let thread = thread.spawn(move || compress(&batches, compression, output, &progress))?;
+        Ok(Self { batch: Vec::new(), queue, written, consumed, thread: Thread(Some(thread)) })
     }
 
     /// Returns the size of the file so far.
     pub(super) fn written(&self) -> u64 {
         self.written.load(Ordering::Relaxed)
+    }
+
+    /// Returns the amount of input that has been compressed into the file so far.
+    pub(super) fn consumed(&self) -> u64 {
+        self.consumed.load(Ordering::Acquire)
     }
 
     /// Completes the file, and returns its digest and size.
@@ -92,10 +100,28 @@ fn compress(
     batches: &Receiver<Vec<u8>>,
     compression: Compression,
     output: Output,
+    consumed: &AtomicU64,
 ) -> io::Result<Digest> {
     let output = Hashing::new(output);
-    let copy = |to: &mut dyn Write| batches.iter().try_for_each(|batch| to.write_all(&batch));
+    let copy = |to: &mut dyn Write| {
+        batches.iter().try_for_each(|batch| {
+            to.write_all(&batch)?;
+            consumed.fetch_add(batch.len() as u64, Ordering::Release);
+            io::Result::Ok(())
+        })
+    };
     let output = match compression {
+        Compression::ZstdFrames => {
+            let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+            let mut frames = Frames::new(output, ZSTD_LEVEL, cpus);
+            let mut received = 0;
+            for batch in batches {
+                frames.write_all(&batch)?;
+                received += batch.len() as u64;
+                consumed.store(received - frames.pending_bytes() as u64, Ordering::Release);
+            }
+            frames.finish()?
+        }
         Compression::Zstd => {
             let mut encoder = zstd::Encoder::new(output, ZSTD_LEVEL)?;
             copy(&mut encoder)?;

@@ -106,14 +106,13 @@ impl Writer {
     /// Checks the layer against the import limits and the free disk space.
     fn check_limits(&mut self, path: &[u8]) -> Result<(), SaveError> {
         let unpacked = self.tar.output().bytes();
+        let consumed = self.tar.output().inner().consumed();
         let packed = self.tar.output().inner().written();
         if unpacked > limits::IMAGE_BYTES_MAX {
             let gib = limits::IMAGE_BYTES_MAX >> 30;
             return Err(SaveError::Limit(format!("more than {gib} GiB of changed files")));
         }
-        // Data still buffered in the encoder is negligible compared with the floor.
-        let ratio_limit = packed.saturating_mul(limits::RATIO_MAX).max(limits::RATIO_FLOOR);
-        if unpacked > ratio_limit {
+        if is_bomb(consumed, packed) {
             return Err(SaveError::entry(
                 path,
                 "the layer up to this file is almost all zeros, and would be rejected as a \
@@ -138,8 +137,18 @@ impl Writer {
             io::Result::Ok((diff_id, unpacked, digest, bytes))
         };
         let (diff_id, unpacked, digest, bytes) = finish().map_err(|e| failed(&path, e))?;
+        if is_bomb(unpacked, bytes) {
+            let text = "the changed files are almost all zeros, and would be rejected as a \
+                        decompression bomb";
+            return Err(SaveError::Limit(text.into()));
+        }
         Ok(Layer { path, digest, bytes, diff_id, unpacked })
     }
+}
+
+/// Returns whether an import would refuse a layer for its compression ratio.
+fn is_bomb(unpacked: u64, packed: u64) -> bool {
+    unpacked > packed.saturating_mul(limits::RATIO_MAX).max(limits::RATIO_FLOOR)
 }
 
 fn failed(path: &Path, error: io::Error) -> SaveError {

@@ -52,7 +52,7 @@ impl Node {
             base_name: "base:1".into(),
             squash: false,
             times: Times::Clamp(YEAR_2001),
-            compression: Compression::Zstd,
+            compression: Compression::ZstdFrames,
             settings: Settings::default(),
             allowed: Vec::new(),
         };

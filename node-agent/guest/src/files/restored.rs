@@ -3,12 +3,17 @@
 //!
 //! A file that cannot be written, as on a full disk, only makes the client more careful.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::Duration;
 
-use towline_filesync::restoration::{Reported, Restoration};
+use towline_filesync::restoration::{COPIED, Reported, Restoration};
+use towline_filesync::tree::{Calls, Root, ScanOptions, scan};
+use towline_filesync::{Entry, TreePath, initial};
 use towline_system::time::unix_time;
 
 use super::{clean_stop, index};
@@ -19,6 +24,11 @@ const REPORTED: &str = "reported.v1";
 const RESTORATION: &str = "restoration.v1";
 /// An empty file that exists if the checkpoint of that restoration was taken after a clean stop.
 const WHOLE: &str = "restoration-whole.v1";
+/// The tree's entries at that restoration. They tell a later deletion from a file that the checkpoint
+/// lacks.
+const LISTING: &str = "restoration-listing.v1";
+/// Time for which a boot waits for that listing. A larger tree is listed while its commands run.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A tree's records.
 #[derive(Debug)]
@@ -47,6 +57,12 @@ impl Records {
         }
     }
 
+    /// Reads the entries that the tree had at its latest restoration. Some may be missing.
+    pub(super) fn restored_entries(&self) -> BTreeMap<TreePath, Entry> {
+        let listing = fs::read(self.reported_file.with_file_name(LISTING)).unwrap_or_default();
+        initial::decode(&listing).unwrap_or_default()
+    }
+
     /// Records a state that a client is about to be told.
     pub(super) fn report(&mut self, reported: Reported) {
         if std::mem::replace(&mut self.reported, reported) != reported
@@ -70,10 +86,25 @@ pub fn open_tree(root: &Path, restored_ms: u64) -> bool {
     {
         crate::agent::log(&format!("cannot record the disk's restoration: {error}"));
     }
+    // No client has synced with a copy of another sandbox's tree, so none would ask for its listing.
+    if is_new && restored_ms & COPIED == 0 {
+        let (done, listed) = mpsc::channel();
+        let root = root.to_owned();
+        let _ = std::thread::Builder::new().spawn(move || done.send(save_listing(&root)));
+        let _ = listed.recv_timeout(LISTING_TIMEOUT);
+    }
     let booted_ns = i64::try_from(unix_time().as_nanos()).ok();
     index::of(root).blocking_lock().records =
         Records { restoration, booted_ns, ..Records::load(root) };
     is_new
+}
+
+fn save_listing(root: &Path) -> io::Result<()> {
+    let options = ScanOptions { git: true, secrets_stay: false, excludes: &[] };
+    let scanned = scan(&Root::open_with(root, Calls::Linux)?, options, &|_| true)?;
+    let mut listing = Vec::new();
+    scanned.entries.iter().for_each(|(path, entry)| initial::push(&mut listing, path, entry));
+    fs::write(root.with_file_name(LISTING), listing)
 }
 
 pub(super) fn ctime_ns(file: &fs::Metadata) -> i64 {
@@ -82,6 +113,7 @@ pub(super) fn ctime_ns(file: &fs::Metadata) -> i64 {
 
 fn save(root: &Path, restoration: &Restoration) -> io::Result<()> {
     let _ = fs::remove_file(root.with_file_name(WHOLE));
+    let _ = fs::remove_file(root.with_file_name(LISTING));
     // The index of that stop has been continued since, with other changes, so it is of no more use.
     if clean_stop::take(root).is_some() {
         File::create(root.with_file_name(WHOLE))?;

@@ -7,6 +7,7 @@
 mod page;
 mod stale_locks;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -91,6 +92,8 @@ pub(super) struct Session {
     reported_locked: bool,
     flushed: bool,
     burst: Burst,
+    /// The tree's entries at its latest restoration, once the client has asked for them.
+    restored_entries: Option<BTreeMap<TreePath, Entry>>,
     /// The negotiated protocol version.
     pub(super) version: u32,
     /// The path of a volume, for the sandbox's feed. Empty for the workspace folder.
@@ -123,6 +126,7 @@ impl Session {
             reported_locked,
             flushed,
             burst: Burst::default(),
+            restored_entries: None,
             version: GUEST_PROTOCOL,
             mount: Vec::new(),
             is_review: false,
@@ -216,6 +220,7 @@ impl Session {
             owner: Some(v1::FilesOwner { uid: self.uid, gid: self.gid }),
             restored_ctime_ns: index.records.restored_ctime_ns,
             restored_whole: index.records.is_restored_whole,
+            knows_deletions: true,
         };
         wire.send(FilesKind::Ready, &ready)?;
         if hello.packed {
@@ -469,7 +474,11 @@ impl Session {
             let looked = self.root.stat(&path);
             let mut entry =
                 looked.map_err(|error| Refusal::io(format!("inspecting `{path}`"), &error))?;
-            if let Some(entry) =
+            if request.deleted_since_restore {
+                let records = &self.tree_lock.index()?.records;
+                let then = self.restored_entries.get_or_insert_with(|| records.restored_entries());
+                entry = then.get(&path).filter(|_| entry.is_none()).cloned();
+            } else if let Some(entry) =
                 entry.as_mut().filter(|entry| request.contents && entry.kind == Kind::File)
             {
                 let waiting = (self.live && entry.stamp.size > LARGE_FILE_BYTES).then_some(wire);

@@ -27,6 +27,7 @@ mod ready;
 mod recovery;
 mod registries;
 mod released;
+mod round_trips;
 mod run;
 mod save;
 mod save_debian;

@@ -219,7 +219,14 @@ impl<'a> Builder<'a> {
             ..Default::default()
         });
         // Tools such as make compare the times of a template's files.
-        v1::SaveOpen { keep_times: true, settings, accept_findings, ..Default::default() }
+        let compression = v1::LayerCompression::ZstdFrames.into();
+        v1::SaveOpen {
+            compression,
+            keep_times: true,
+            settings,
+            accept_findings,
+            ..Default::default()
+        }
     }
 
     /// Saves the steps so far, unless they have left a secret: a later step may remove it, but could

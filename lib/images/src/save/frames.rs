@@ -1,0 +1,104 @@
+//! Compresses a stream as independent zstd frames on several threads.
+//!
+//! Frames hold a fixed amount of input and are written in order, so the result does not depend on the
+//! number of threads.
+
+use std::collections::VecDeque;
+use std::io::{self, Write};
+use std::thread::JoinHandle;
+
+/// The input of one frame. Another size would give another digest.
+const FRAME_BYTES: usize = 4 << 20;
+/// More threads would wait for the archive's hash and the secret scan. Each needs about two frames of
+/// memory.
+const THREADS_MAX: usize = 4;
+
+/// The input of the compression.
+pub(super) struct Frames<W> {
+    output: W,
+    level: i32,
+    threads: usize,
+    /// The input of the next frame.
+    input: Vec<u8>,
+    compressing: VecDeque<JoinHandle<io::Result<Vec<u8>>>>,
+}
+
+impl<W: Write> Frames<W> {
+    pub(super) fn new(output: W, level: i32, cpus: usize) -> Self {
+        let threads = cpus.clamp(1, THREADS_MAX);
+        Self { output, level, threads, input: Vec::new(), compressing: VecDeque::new() }
+    }
+
+    /// Returns the amount of input whose frames have not been written yet.
+    pub(super) fn pending_bytes(&self) -> usize {
+        self.compressing.len() * FRAME_BYTES + self.input.len()
+    }
+
+    /// Writes the remaining frames.
+    pub(super) fn finish(mut self) -> io::Result<W> {
+        // Compressed as a stream, a layer of one frame has the same digest as without frames.
+        let last = zstd::encode_all(&self.input[..], self.level)?;
+        self.write_all_but(0)?;
+        self.output.write_all(&last)?;
+        Ok(self.output)
+    }
+
+    /// Writes the oldest frames, until no more than `left` are being compressed.
+    fn write_all_but(&mut self, left: usize) -> io::Result<()> {
+        for thread in self.compressing.drain(..self.compressing.len().saturating_sub(left)) {
+            let frame = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            self.output.write_all(&frame)?;
+        }
+        Ok(())
+    }
+}
+
+impl<W: Write> Write for Frames<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.input.len() == FRAME_BYTES && !bytes.is_empty() {
+            self.write_all_but(self.threads - 1)?;
+            let input = std::mem::replace(&mut self.input, Vec::with_capacity(FRAME_BYTES));
+            let level = self.level;
+            let thread = std::thread::Builder::new().name("compress-frame".into());
+            self.compressing.push_back(thread.spawn(move || zstd::bulk::compress(&input, level))?);
+        }
+        let taken = bytes.len().min(FRAME_BYTES - self.input.len());
+        self.input.extend_from_slice(&bytes[..taken]);
+        Ok(taken)
+    }
+
+    /// Does nothing, because ending a frame early would change the digest.
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read as _;
+
+    use super::*;
+    use crate::layer::compression::unpack_layer;
+
+    fn compress(input: &[u8], cpus: usize, piece_bytes: usize) -> Vec<u8> {
+        let mut frames = Frames::new(Vec::new(), 3, cpus);
+        input.chunks(piece_bytes).for_each(|piece| frames.write_all(piece).unwrap());
+        frames.finish().unwrap()
+    }
+
+    #[test]
+    fn the_result_depends_only_on_the_input_and_can_be_imported() {
+        let all: Vec<u8> = (0..FRAME_BYTES / 2).flat_map(usize::to_le_bytes).collect();
+        for length in [1, FRAME_BYTES, FRAME_BYTES + 1, 2 * FRAME_BYTES, all.len() - 1] {
+            let input = &all[..length];
+            let packed = compress(input, 1, 128 << 10);
+            assert!(packed == compress(input, 64, 100_003), "{length}");
+            let is_as_stream = packed == zstd::encode_all(input, 3).unwrap();
+            assert_eq!(is_as_stream, length <= FRAME_BYTES, "{length}");
+            let mut unpacked = Vec::new();
+            let mut reader = unpack_layer(io::Cursor::new(packed), 1 << 30).unwrap();
+            reader.read_to_end(&mut unpacked).unwrap();
+            assert!(unpacked == input, "{length}");
+        }
+    }
+}
