@@ -77,6 +77,7 @@ class Box:
     folder: Folder
     is_private: bool
     name: str = dataclasses.field(default_factory=unique)
+    is_fork: bool = False
     is_vm: bool = False
     is_protected: bool = False
     has_secret: bool = False

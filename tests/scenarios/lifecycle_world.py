@@ -178,7 +178,7 @@ class World:
         if not done:
             return None
         fork = dataclasses.replace(box, name=json.loads(done.out)["name"], is_private=True, is_protected=False,
-                                   port=0, logs={}, unsynced={}, needs_force=False)
+                                   is_fork=True, port=0, logs={}, unsynced={}, needs_force=False)
         self.boxes.append(fork)
         return fork
 
@@ -517,7 +517,13 @@ class World:
         for box in list(self.boxes):
             self.use(box)
             self.inside(box, HIDDEN_WORK)
-            assert self.tow(box, "rm", box.name, check=False).returncode, "work that does not sync was removed without --force"
+            removal = self.tow(box, "rm", box.name, check=False)
+            # Forks are made to be discarded, so their removal needs no `--force`.
+            if box.is_fork and not removal.returncode:
+                assert ".worktrees/fix" in removal.err, f"the removal of a fork has not named its work: {removal.err}"
+                self.boxes.remove(box)
+                continue
+            assert removal.returncode, "work that does not sync was removed without --force"
             self.inside(box, "git worktree remove --force .worktrees/fix")
             # Work that only the removal can find: it syncs it, or refuses to lose a private copy's.
             self.stop_daemon(box.folder)
