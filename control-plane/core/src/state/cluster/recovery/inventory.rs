@@ -41,6 +41,18 @@ impl State {
         };
         self.revision += 1;
         for copy in inventory.copies {
+            // A node also lists the checkpoints that its sandboxes start from, without having them.
+            let is_only_needed =
+                !copy.fetch && copy.record.as_ref().is_some_and(|record| record.holders.is_empty());
+            let is_from_backup = self
+                .checkpoints
+                .find(&copy.checkpoint_id)
+                .is_some_and(|known| self.awaits_adoption(known));
+            if is_awaited && is_only_needed && is_from_backup && !inventory.from_bucket {
+                self.edit_checkpoint(&copy.checkpoint_id, changes, |known| {
+                    known.holders.retain(|holder| holder != node.as_bytes());
+                });
+            }
             if is_awaited || self.is_lost_without(&copy) {
                 self.adopt_copy(copy, node, changes);
             }

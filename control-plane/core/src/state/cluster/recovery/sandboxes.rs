@@ -353,7 +353,14 @@ impl State {
     /// Makes an adopted sandbox the writer of its disks again, unless a later sandbox is.
     fn reclaim_disks(&mut self, id: SandboxId, changes: &mut Changes) {
         let Some(sandbox) = self.sandbox(id.as_bytes()).cloned() else { return };
-        for mount in mounts_of(&sandbox).iter().filter(|mount| !mount.clone) {
+        for mount in mounts_of(&sandbox) {
+            if mount.clone {
+                // The backup may be older than the recovery that turned the mount into a clone.
+                if self.is_writer(&sandbox.id, &mount.disk_id) {
+                    self.demote_writer(&sandbox.id, &mount.disk_id, changes);
+                }
+                continue;
+            }
             self.adopt_disk(v1::Disk {
                 id: mount.disk_id.clone(),
                 name: mount.name.clone(),
