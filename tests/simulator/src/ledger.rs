@@ -218,6 +218,13 @@ impl Ledger {
         {
             self.disks.insert(disk.id.clone(), Bounds::ANY);
         }
+        // A writer that is between two nodes is not adopted, and never passes its records on. The
+        // check of the recovery requires its disks to keep their newest content.
+        for disk in self.state.disks.iter() {
+            if SandboxId::try_from(&disk.writer_id[..]).is_ok_and(|id| !known.contains_key(&id)) {
+                self.disks.insert(disk.id.clone(), Bounds::ANY);
+            }
+        }
         let now_ms = self.state.now_ms;
         self.state = state;
         // Records are dated by this time, which must not go back.
