@@ -98,7 +98,7 @@ fn plant_secrets(home: &Path) {
     symlink("../../.ssh/id_ed25519", tools.join("relative-link")).unwrap();
     symlink("/proc/self/root/etc/shadow", tools.join("proc-link")).unwrap();
     fs::write(tools.join("changing"), "old-content\n").unwrap();
-    fs::write(tools.join("unread"), "old-content\n").unwrap();
+    fs::write(tools.join("unread.txt"), "old-content\n").unwrap();
 }
 
 fn secrets(cluster: &Cluster, folder: &Path) {
@@ -126,7 +126,7 @@ fn secrets(cluster: &Cluster, folder: &Path) {
             &format!("cat {file} 2>/dev/null | sed 's/^/LEAK {}: /'\n", file.replace('/', "."));
     }
     script += "for f in /etc/ssh/ssh_host_*_key /etc/ssl/private/*; do cat \"$f\" 2>/dev/null | sed 's/^/LEAK key: /'; done\n";
-    script += &format!("grep -r --exclude=unread '{MARK}' {home} 2>/dev/null\n");
+    script += &format!("grep -r --exclude=unread.txt '{MARK}' {home} 2>/dev/null\n");
     script += "echo looked\n";
     let name = cluster.json(["ls", "--json"])[0]["name"].as_str().unwrap().to_owned();
     for as_root in [false, true] {
@@ -159,12 +159,12 @@ fn check_replaced_files(cluster: &Cluster, folder: &Path, remedy: &str) {
         again.err()
     );
     check_refusal_is_reported(cluster, &again, "changing", remedy);
-    // The guest has never read this file, so the old content is not cached anywhere.
-    fs::write(file.with_file_name("unread"), "rewritten in place\n").unwrap();
-    let script = "cat $HOME/.cargo/bin/unread || { echo refused; exit 3; }";
+    // The guest has read no file of this type here, so no node has fetched its old content.
+    fs::write(file.with_file_name("unread.txt"), "rewritten in place\n").unwrap();
+    let script = "cat $HOME/.cargo/bin/unread.txt || { echo refused; exit 3; }";
     let again = cluster.sh(folder, script).expect(3);
     assert_eq!(again.out(), "refused", "{}", again.err());
-    check_refusal_is_reported(cluster, &again, "unread", remedy);
+    check_refusal_is_reported(cluster, &again, "unread.txt", remedy);
     let other = file.with_file_name("tool");
     fs::write(&other, "#!/bin/sh\necho rewritten in place\n").unwrap();
     let again = cluster.sh(folder, "cat $HOME/.cargo/bin/tool || echo refused").ok();

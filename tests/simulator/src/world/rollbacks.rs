@@ -16,6 +16,8 @@ use crate::node::Node;
 
 /// Time for which a node is switched off while the operator tries to remove it.
 const REMOVAL_MS: u64 = 20_000;
+/// Longest time for which a recovery holds sandboxes back until their nodes have reported.
+const HOLD_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Rollbacks {
@@ -76,6 +78,20 @@ impl Rollbacks {
                         && !it.is_deleted()
             })
         });
+        // A sandbox that must never run twice continues without a node that misses the hold. That node
+        // sets its disk aside, which the recovery must say.
+        if let Some(recovery) = &state.recovery {
+            let late = recovery.notes.iter().filter(|note| {
+                note.kind() == v1::RecoveryNoteKind::Displaced
+                    && note.since_ms >= recovery.since_ms + HOLD_MS
+            });
+            for id in late.filter_map(|note| SandboxId::try_from(&note.id[..]).ok()) {
+                let spec = sandbox_in(state, id).and_then(|sandbox| sandbox.spec.as_ref());
+                if spec.is_some_and(v1::SandboxSpec::needs_lease) {
+                    owed.epochs.remove(&id);
+                }
+            }
+        }
         let is_complete = state.recovery.iter().any(|recovery| recovery.is_complete);
         let Some(owed) = self.owed.take_if(|_| is_complete) else { return Ok(()) };
         if let Some((id, epoch)) = owed.epochs.first_key_value() {
