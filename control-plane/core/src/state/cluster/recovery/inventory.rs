@@ -110,6 +110,10 @@ impl State {
             }
             Some(known) if has_same_parts(&known, &record) => {
                 self.edit_checkpoint(&known.id, changes, |known| {
+                    // A recovery that is newer than the backup has kept it for its owner.
+                    if record.kind() == CheckpointKind::Manual {
+                        known.set_kind(CheckpointKind::Manual);
+                    }
                     known.in_bucket |= record.in_bucket;
                     known.holders.retain(|holder| !record.holders.contains(holder));
                     known.holders.extend(record.holders);

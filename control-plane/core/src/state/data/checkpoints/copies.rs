@@ -186,7 +186,12 @@ impl State {
                 sandbox.node_id == *node || sandbox.relocation().is_some_and(is_target)
             })
         };
-        let is_dependable = |node: &&Vec<u8>| self.stays(node) && !is_unreachable(node);
+        // A restored backup may name holders that have given their copies up since.
+        let is_unconfirmed = |node: &Vec<u8>| {
+            self.recovery.iter().any(|recovery| recovery.awaited_inventories.contains(node))
+        };
+        let is_dependable =
+            |node: &&Vec<u8>| self.stays(node) && !is_unreachable(node) && !is_unconfirmed(node);
         let dependable = checkpoint.holders.iter().filter(is_dependable).count();
         let is_safe = dependable >= COPIES || checkpoint.in_bucket;
         for node in checkpoint.holders.iter().filter(|node| !runs_sandbox(node)) {
