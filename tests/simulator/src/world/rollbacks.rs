@@ -167,8 +167,12 @@ impl World {
         };
         let (state, id) = backup.recovered(true_ms(self.now) + id * CLOCK_SKEW_MS, own);
         let owed = self.owed(&state);
-        let revived =
-            sandboxes(&state).map(|(id, _)| id).filter(|id| !owed.epochs.contains_key(id));
+        // A node that was cut off may still have an earlier placement of a removed sandbox.
+        let is_revived = |(id, sandbox): &(SandboxId, &v1::Sandbox)| {
+            let is_removed = sandbox_in(&self.ledger.state, *id).is_none();
+            owed.epochs.get(id).is_none_or(|epoch| is_removed && *epoch < sandbox.epoch)
+        };
+        let revived = sandboxes(&state).filter(is_revived).map(|(id, _)| id);
         self.rollbacks.revived.extend(revived);
         let is_behind = |(id, epoch): &(&SandboxId, &u64)| {
             sandbox_in(&state, **id).is_none_or(|it| it.epoch < **epoch)
