@@ -200,7 +200,7 @@ impl LinkServer {
     }
 
     /// Keeps standby connections open to the given relays (`host:port`), for clients that cannot
-    /// dial this node. The node should advertise a [`Relayed`] address.
+    /// dial this node. The node should advertise a relayed address.
     pub fn wait_at(
         &mut self,
         relays: &[String],
