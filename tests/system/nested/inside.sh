@@ -186,12 +186,12 @@ part_qemu() {
   tow() { as_user /opt/nested/tow "$@"; }
   inside() { tow exec --no-sync "$1" -- sh -ec "$2"; }
   tow image import /opt/nested/busybox busybox:1
-  tow create --quiet --no-sync --image busybox:1 --name first --cpus 2 --memory 256MiB --disk 1GiB
+  tow create --quiet --no-sync --image busybox:1 --name first --cpus "$(nproc)" --memory 256MiB --disk 1GiB
   ls -l "/proc/$(pidof qemu-system-x86_64)/fd" | grep -q kvm-vcpu
   grep -qw svm /proc/cpuinfo
   inside first 'echo memory >/dev/shm/mark; busybox grep -w hypervisor /proc/cpuinfo; ! busybox grep -Eqw "svm|vmx" /proc/cpuinfo'
   grep -qx "IO io" /proc/"$(pidof qemu-system-x86_64)"/task/*/comm
-  inside first 'test -d /sys/block/vda/mq/1; echo disk >/mark; busybox sync'
+  inside first "test -d /sys/block/vda/mq/$(($(nproc) - 1)); echo disk >/mark; busybox sync"
   copy=$(tow fork first)
   [ "$(inside "$copy" 'cat /dev/shm/mark')" = memory ]
   tow rm --force "$copy"
