@@ -14,7 +14,7 @@ use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
 use crate::state::catalog::images::SHARED;
 use crate::state::data::checkpoints::{checkpoint_id, created_ms, is_complete, subject_of};
-use crate::state::data::storage::id_bytes;
+use crate::state::data::storage::{id_bytes, source_ids};
 use crate::state::fleet::nodes::no_node;
 use crate::state::{ApplyResult, Changes, State};
 
@@ -126,7 +126,9 @@ impl State {
     }
 
     fn adopt_checkpoint(&mut self, mut record: Checkpoint, changes: &mut Changes) {
-        if checkpoint_id(&record.id).is_err() || !self.is_in_data_loss_window(created_ms(&record)) {
+        let is_wanted =
+            self.is_in_data_loss_window(created_ms(&record)) || self.may_be_source(&record);
+        if checkpoint_id(&record.id).is_err() || !is_wanted {
             return;
         }
         self.projects.ensure(&record.project, self.now_ms);
@@ -139,6 +141,17 @@ impl State {
         }
         changes.storage.extend(SandboxId::try_from(record.sandbox_id.as_slice()).ok());
         self.add_checkpoint(record, changes);
+    }
+
+    /// Returns whether a node's placement may need a checkpoint to build its disk. The backup has
+    /// pruned that checkpoint if it has a later placement, which an earlier recovery has abandoned.
+    fn may_be_source(&self, record: &Checkpoint) -> bool {
+        let is_users =
+            matches!(record.kind(), CheckpointKind::Manual | CheckpointKind::BeforeRestore);
+        self.sandbox(&record.sandbox_id).is_some_and(|sandbox| {
+            // The offer of a withheld sandbox may arrive after this inventory.
+            source_ids(sandbox).contains(&record.id) || (self.is_withheld(sandbox) && !is_users)
+        })
     }
 
     /// Adds a content to a disk, whose current one it becomes if it is the newest.
