@@ -9,6 +9,7 @@ mod health;
 pub(crate) mod keys;
 pub(crate) mod node;
 pub(crate) mod operator;
+pub(crate) mod proxy;
 mod replication;
 pub(crate) mod reports;
 pub(crate) mod revoked;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 use towline_rpc::config_file;
+use towline_settings::environment::Overrides;
 
 /// Maximum length of `data_dir`: Linux's limit for a Unix socket path, less the socket's name.
 const SOCKET_DIR_MAX: usize = 107 - "/admin.sock".len();
@@ -28,7 +29,7 @@ pub struct Config {
     /// from `listen`.
     #[serde(default)]
     pub advertise: Option<String>,
-    /// The address for `/metrics`, `/healthz` and `/readyz`, served over plain HTTP without
+    /// The address for `/metrics` and the health checks, served over plain HTTP without
     /// authentication. Disabled by default.
     #[serde(default)]
     pub metrics_listen: Option<SocketAddr>,
@@ -73,13 +74,17 @@ pub struct Config {
 }
 
 impl Config {
-    /// Reads and validates a configuration file.
+    /// Reads and validates a configuration file, with the overrides of the environment.
     pub fn load(path: &Path) -> Result<Self> {
         let text = config_file::read(path, config_file::CONFIG_BYTES_MAX)
             .with_context(|| format!("reading the configuration `{}`", path.display()))?;
-        let mut config: Self = towline_settings::from_toml(&text)
+        let overrides = Overrides::from_env("TOWLINE_CONTROL_PLANE");
+        let parse = || anyhow::Ok(towline_settings::from_toml(&overrides.apply(&text)?)?);
+        let mut config: Self = parse()
             .map_err(|error| anyhow::Error::msg(config_file::shorten(&error.to_string())))
-            .with_context(|| format!("in the configuration `{}`", path.display()))?;
+            .with_context(|| {
+                format!("in the configuration `{}`{}", path.display(), overrides.remark())
+            })?;
         config.check()?;
         if let Some(backup) = &mut config.backup {
             let dir = path.parent().unwrap_or(path);

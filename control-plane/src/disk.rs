@@ -63,7 +63,10 @@ pub fn lock(dir: &Path) -> Result<File, OpenError> {
         .open(dir.join(LOCK_FILE))
         .map_err(failed)?;
     match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(lock),
+        Ok(()) => {
+            crate::modes::tighten(dir);
+            Ok(lock)
+        }
         Err(rustix::io::Errno::WOULDBLOCK) => Err(OpenError::InUse(dir.to_owned())),
         Err(errno) => Err(failed(errno.into())),
     }

@@ -117,6 +117,8 @@ pub struct Driver {
     /// The events for the audit log that are on their way to the leader.
     unrecorded: broadcast::Sender<v1::AuditEvent>,
     members: watch::Sender<Vec<v1::MemberRecord>>,
+    /// The address of the leader, if that is another member.
+    leader: watch::Sender<Option<String>>,
     /// The ids of removed members.
     removed: watch::Sender<BTreeSet<u64>>,
     revoked: watch::Sender<Revoked>,
@@ -166,6 +168,7 @@ impl Driver {
             key_ring: watch::Sender::default(),
             unrecorded: audit::channel(),
             members,
+            leader: watch::Sender::default(),
             removed,
             revoked,
             revocations,
@@ -184,6 +187,7 @@ impl Driver {
             inbox: sender,
             durations,
             members: known,
+            leader: driver.leader.subscribe(),
             removed: gone,
             revoked: refused,
             revocations: revocation_list,
@@ -264,6 +268,10 @@ impl Driver {
         if let Some(reply) = self.resigning.take_if(|_| self.core.follows()) {
             info!("leadership transferred");
             let _ = reply.send(());
+        }
+        let leader = self.core.leader_address();
+        if self.leader.borrow().as_deref() != leader {
+            self.leader.send_replace(leader.map(str::to_owned));
         }
         let published = self.key_ring.borrow().generation;
         if let Some(ring) =

@@ -18,6 +18,7 @@ mod join;
 pub mod keys;
 pub mod log_store;
 pub mod metrics;
+mod modes;
 pub mod offline;
 pub mod peers;
 pub mod recovery;

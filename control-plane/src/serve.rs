@@ -23,6 +23,7 @@ use tracing::{info, warn};
 use crate::api::Service;
 use crate::api::bootstrap::Identifier;
 use crate::api::keys::WithKeyGeneration;
+use crate::api::proxy::{FromFollowers, ToLeader};
 use crate::api::revoked::RevocationInterceptor;
 use crate::api::status::WithDetails;
 use crate::bootstrap::unattended::{self, Forming};
@@ -134,7 +135,7 @@ pub async fn start(config: Config) -> Result<Running> {
     tasks.spawn(health::monitor::start(&config, &service, backups, until(stopped.clone())));
     tasks.spawn(forward_audit(service.clone(), stopped.clone()));
     for listener in [Listener::Tcp(tcp, tls), Listener::Unix(unix)] {
-        let routes = routes(&service, probes.clone());
+        let routes = routes(&service, &advertise, probes.clone());
         tasks.spawn(serve(listener, ca.clone(), routes, stopped.clone()));
     }
     if let Some(server) = ingress {
@@ -241,17 +242,20 @@ fn open_core(config: &Config, keys: &Keys, address: &str) -> Result<(Driver, Han
     Ok(Driver::new(core, log, written, Vec::new(), durations))
 }
 
-fn routes(service: &Service, probes: Routes) -> Routes {
+fn routes(service: &Service, advertise: &str, probes: Routes) -> Routes {
     let interceptor = RevocationInterceptor(service.core.clone());
     let clients = grpc::control_plane_server(service.clone());
     let nodes = grpc::node_uplink_server(service.clone());
     let members = grpc::replication_server(service.clone());
     let clients = WithKeyGeneration(clients, Arc::clone(&service.rotation));
+    let clients = Routes::new(InterceptedService::new(clients, interceptor.clone()));
+    let from_followers = FromFollowers(clients.clone());
     let secrets = service.secrets.clone();
     let statement = service.rotation.statement.subscribe();
     probes
         .add_service(WithDetails(BootstrapServer::new(Identifier { secrets, statement })))
-        .add_service(WithDetails(InterceptedService::new(clients, interceptor.clone())))
+        .add_service(WithDetails(ToLeader::new(clients, service, advertise)))
+        .add_service(WithDetails(InterceptedService::new(from_followers, interceptor.clone())))
         .add_service(WithDetails(InterceptedService::new(nodes, interceptor.clone())))
         .add_service(WithDetails(InterceptedService::new(members, interceptor)))
 }

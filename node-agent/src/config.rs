@@ -14,10 +14,12 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use towline_link::relay::RELAYS_MAX;
+use towline_node_helper::cgroups::Parent;
 use towline_proto::labels;
 use towline_rpc::config_file::{self, CONFIG_BYTES_MAX, shorten};
 use towline_rpc::identity::check_name;
 use towline_settings::UnknownKey;
+use towline_settings::environment::Overrides;
 
 use crate::egress::advice::SettingsFile;
 use crate::egress::proxy::{ProxyMode, ProxyRules};
@@ -35,6 +37,8 @@ pub use towline_scanner::Settings as ScannerSettings;
 pub const GUEST_AGENT_VARIABLE: &str = "TOWLINE_GUEST_AGENT";
 /// Environment variable with the path of the helper's socket, if the file sets none.
 pub const HELPER_VARIABLE: &str = "TOWLINE_HELPER";
+/// Prefix of the environment variables that override keys.
+pub(crate) const OVERRIDE_PREFIX: &str = "TOWLINE_NODE_AGENT";
 /// Allowed lease durations. A restart of the node agent must fit within one.
 const LEASE_S: std::ops::RangeInclusive<u64> = 10..=3600;
 /// Allowed intervals between health checks of a guest.
@@ -161,6 +165,8 @@ pub struct Config {
     pub cpus: Option<u32>,
     /// Disk space to offer. Overrides the measured free space.
     pub disk_mib: Option<u64>,
+    /// The cgroup below which sandboxes run, and whose limits bound the capacity.
+    pub cgroup_parent: Option<Parent>,
     /// Size of the chunk store; 0 disables it.
     pub chunk_store_mib: u64,
     /// The limits on the events of removed sandboxes.
@@ -265,6 +271,7 @@ struct File {
     events_retention_s: Option<u64>,
     #[serde(default, deserialize_with = "towline_settings::field::mebibytes")]
     events_retention_mib: Option<u64>,
+    cgroup_parent: Option<Parent>,
     accel: Option<String>,
     vmm: Option<String>,
     cloud_hypervisor: Option<PathBuf>,
@@ -301,11 +308,24 @@ struct File {
 }
 
 impl Config {
-    /// Reads and validates the file.
+    /// Reads and validates the file, with the overrides of the environment.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let text = config_file::read(path, CONFIG_BYTES_MAX)
             .map_err(|source| ConfigError::Read { path: path.into(), source })?;
-        Self::parse(path, &text)
+        let overrides = Overrides::from_env(OVERRIDE_PREFIX);
+        let unusable = |reason: String| ConfigError::Parse { path: path.into(), reason };
+        let text = overrides.apply(&text).map_err(|error| unusable(shorten(&error.to_string())))?;
+        let remark = overrides.remark();
+        Self::parse(path, &text).map_err(|error| match error {
+            _ if remark.is_empty() => error,
+            ConfigError::Read { .. } => error,
+            ConfigError::Parse { reason, .. } | ConfigError::Value { reason, .. } => {
+                unusable(reason + &remark)
+            }
+            ConfigError::UnknownKey { key, nearest, .. } => {
+                unusable(format!("unknown key `{key}`{remark}; did you mean `{nearest}`?"))
+            }
+        })
     }
 
     fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
@@ -361,6 +381,7 @@ impl Config {
             memory_mib: file.memory_mib,
             cpus: file.cpus,
             disk_mib: file.disk_mib,
+            cgroup_parent: file.cgroup_parent,
             chunk_store_mib: file.chunk_store_mib.unwrap_or(chunk_store_mib),
             events_retention: crate::feed::Retention::new(
                 file.events_retention_s,

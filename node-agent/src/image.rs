@@ -307,7 +307,8 @@ impl Images {
         let is_full = self.bytes_of_manifests() > MANIFESTS_MAX;
         if own.exists() {
             // Saved memory needs the manifest that it had.
-            if assignment.sleep.memory_id != 0 || is_full {
+            let is_suspended = dir.record().is_some_and(|record| record.suspended);
+            if assignment.sleep.memory_id != 0 || is_suspended || is_full {
                 return Ok(());
             }
             let current = dir.record().map(|record| record.image_digest).unwrap_or_default();

@@ -11,7 +11,8 @@
 //! [`start`] assembles these parts. The node agent is crash-only: it may be killed at any time, its
 //! VMs keep running, and the next node agent adopts them.
 //!
-//! A module imports only modules after it in this order: [`doctor`], [`node`], [`sandbox`],
+//! A module imports only modules after it in this order: `supervisor`, `kubernetes`,
+//! [`doctor`], [`node`], [`sandbox`],
 //! [`tunnel`], [`checkpoint`], [`image`], [`cluster`], [`config`], [`gpu`], [`guest`], `usage`,
 //! [`egress`], [`access`], [`feed`], [`gpu_driver`], [`vm`], and then the single-file utilities.
 //! `tests/tidy` checks the order.
@@ -34,11 +35,15 @@ pub mod guest;
 mod history;
 pub mod host;
 pub mod image;
+#[doc(hidden)] // internal
+pub mod kubernetes;
 pub mod memory;
 pub mod node;
 pub mod sandbox;
 pub mod store;
 mod streams;
+#[doc(hidden)] // internal
+pub mod supervisor;
 mod traces;
 pub mod tunnel;
 mod usage;

@@ -11,8 +11,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use towline_node_agent::cluster::drain;
 use towline_node_agent::config::{Config, ScannerSettings, cache_of_environment};
 use towline_node_agent::doctor::{self, Check, Grade};
+use towline_node_agent::node::{Exit, start_until};
 use towline_node_agent::vm::kernel;
-use towline_node_agent::{gpu_driver, memory, prepare, start};
+use towline_node_agent::{gpu_driver, kubernetes, memory, prepare, supervisor};
 use towline_telemetry::logging;
 
 /// Runs sandboxes as microVMs on this machine.
@@ -61,6 +62,24 @@ enum Verb {
     },
     /// End a drain that this node started, without a reboot
     Resume,
+    /// Run the helper and the node agent in a container; on SIGTERM, suspend the sandboxes until the next start
+    Supervise,
+    /// Drain this node when Kubernetes evicts this pod, for the Helm chart
+    #[command(hide = true)]
+    DrainGuard {
+        /// The node's pod
+        pod: String,
+        /// The time that a drain may take
+        seconds: u32,
+    },
+    /// Keep a drain guard beside each node's pod, for the Helm chart
+    #[command(hide = true)]
+    DrainController {
+        /// The label selector of the release's pods
+        selector: String,
+        /// The JSON file with a guard's pod for each pool
+        templates: PathBuf,
+    },
     /// Check, update or pack the guest kernel
     #[command(subcommand)]
     Kernel(KernelVerb),
@@ -138,7 +157,7 @@ fn report(error: &anyhow::Error) {
 
 async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let telemetry = logging::init("towline-node-agent");
-    let config = arguments.config.map(|path| Config::load(&path)).transpose()?;
+    let config = arguments.config.as_deref().map(Config::load).transpose()?;
     let result = match arguments.verb {
         Some(Verb::Prepare) => {
             tokio::task::spawn_blocking(move || match config {
@@ -175,22 +194,53 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             drain::drain(&config, stop_after, timeout).await
         }
         Some(Verb::Resume) => drain::resume(&config.context("--config FILE is missing")?).await,
+        Some(Verb::Supervise) => {
+            let (path, config) =
+                arguments.config.zip(config).context("--config FILE is missing")?;
+            supervisor::run(&path, &config, terminated()?).await
+        }
+        Some(Verb::DrainGuard { pod, seconds }) => {
+            let config = config.context("--config FILE is missing")?;
+            kubernetes::guard(&config, &pod, Duration::from_secs(seconds.into()), terminated()?)
+                .await
+        }
+        Some(Verb::DrainController { selector, templates }) => {
+            kubernetes::keep_guards(&selector, &templates, terminated()?).await
+        }
         None => {
             let config = config.context("--config FILE is missing")?;
-            let mut terminate = signal(SignalKind::terminate()).context("listening for SIGTERM")?;
-            let mut interrupt = signal(SignalKind::interrupt()).context("listening for SIGINT")?;
+            let terminated = terminated()?;
+            let mut suspend =
+                signal(SignalKind::user_defined1()).context("listening for SIGUSR1")?;
             let stop = async {
                 tokio::select! {
-                    _ = terminate.recv() => {}
-                    _ = interrupt.recv() => {}
+                    () = terminated => {
+                        tracing::info!("stopping; sandboxes keep running");
+                        Exit::KeepRunning
+                    }
+                    _ = suspend.recv() => {
+                        tracing::info!("stopping; sandboxes are suspended until the next start");
+                        Exit::Suspend
+                    }
                 }
-                tracing::info!("stopping; sandboxes keep running");
             };
-            start(config, stop).await
+            start_until(config, stop).await
         }
     };
     tokio::task::spawn_blocking(move || telemetry.shutdown()).await?;
     result.map(|()| ExitCode::SUCCESS)
+}
+
+/// Returns a future that completes at SIGTERM or SIGINT.
+fn terminated() -> anyhow::Result<impl Future<Output = ()>> {
+    let mut terminate = signal(SignalKind::terminate()).context("listening for SIGTERM")?;
+    let mut interrupt = signal(SignalKind::interrupt()).context("listening for SIGINT")?;
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    })
 }
 
 #[expect(clippy::print_stdout, reason = "prints the command's output")]

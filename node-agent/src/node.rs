@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context;
+use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use towline_images::registry::PrivateRegistries;
@@ -67,8 +68,24 @@ pub struct HostNetwork {
     pub resolver: Arc<dyn Resolve>,
 }
 
+/// The fate of the sandboxes when the node agent exits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(hidden)] // internal
+pub enum Exit {
+    /// They keep running, and the next node agent adopts them.
+    KeepRunning,
+    /// They hibernate or stop, and the next node agent continues them.
+    Suspend,
+}
+
 /// Runs a node agent with this host's drivers until `stop` completes. VMs keep running afterwards.
 pub async fn start(config: Config, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
+    start_until(config, stop.map(|()| Exit::KeepRunning)).await
+}
+
+/// Like [`start`], and `stop` decides what becomes of the sandboxes.
+#[doc(hidden)] // internal
+pub async fn start_until(config: Config, stop: impl Future<Output = Exit>) -> anyhow::Result<()> {
     // Lock the data directory first: only its owner may renew the helper's lease.
     let store = Arc::new(Store::open(&config.data_dir)?);
     let journal = store.crash_journal();
@@ -93,7 +110,7 @@ pub async fn start(config: Config, stop: impl Future<Output = ()>) -> anyhow::Re
 async fn start_on(
     store: Arc<Store>,
     config: Config,
-    stop: impl Future<Output = ()>,
+    stop: impl Future<Output = Exit>,
 ) -> anyhow::Result<()> {
     // A node must start even with a full disk.
     if let Err(error) = gc::sharing::register(&config.data_dir, &config.cache_dir) {
@@ -107,7 +124,7 @@ async fn start_on(
         ),
         resolver: Arc::new(SystemResolver::default()),
     };
-    run(config, store, hypervisors, network, Path::new("/"), stop).await
+    run_until(config, store, hypervisors, network, Path::new("/"), stop).await
 }
 
 /// Runs a node agent on the given store and drivers. Local images are built from `root`.
@@ -118,6 +135,17 @@ pub async fn run(
     network: HostNetwork,
     root: &Path,
     stop: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
+    run_until(config, store, hypervisors, network, root, stop.map(|()| Exit::KeepRunning)).await
+}
+
+async fn run_until(
+    config: Config,
+    store: Arc<Store>,
+    hypervisors: Hypervisors,
+    network: HostNetwork,
+    root: &Path,
+    stop: impl Future<Output = Exit>,
 ) -> anyhow::Result<()> {
     let capacity = capacity::capacity(&config).context("measuring this machine")?;
     let (inputs, waiting) = mpsc::channel(INPUTS_MAX);
@@ -181,6 +209,12 @@ pub async fn run(
             template_queue::run(vms.as_ref(), wanted).await;
         }
         std::future::pending::<Infallible>().await
+    };
+    let stop = async {
+        if stop.await == Exit::Suspend && executor.inputs.send(Input::Shutdown).await.is_ok() {
+            // The driver returns by itself when the last VM has ended.
+            std::future::pending::<()>().await;
+        }
     };
     let result = tokio::select! {
         result = driver.run(waiting, stop) => result,

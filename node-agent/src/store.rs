@@ -79,6 +79,8 @@ struct StoredRecord {
     job: Option<JobStatus>,
     #[prost(string, optional, tag = "80")]
     held: Option<String>,
+    #[prost(bool, tag = "81")]
+    suspended: bool,
 }
 
 /// The persisted state of a sandbox's latest start.
@@ -396,6 +398,7 @@ impl SandboxDir {
             assignment: Assignment::try_from(stored.desired?).ok()?,
             came_up: stored.came_up,
             held: stored.held,
+            suspended: stored.suspended,
             rest: match stored.rest {
                 1 => Some(Rest::Stopped { reason }),
                 2 => Some(Rest::Failed { reason }),
@@ -418,6 +421,7 @@ impl SandboxDir {
             desired: Some((&record.assignment).into()),
             came_up: record.came_up,
             held: record.held.clone(),
+            suspended: record.suspended,
             rest,
             rest_reason,
             main_exit: record.main_exit.clone(),
@@ -609,6 +613,7 @@ mod tests {
             },
             came_up: true,
             held: Some("a rule".into()),
+            suspended: true,
             job: Some(JobStatus { id: vec![7; 16], exit: None, interrupted: true }),
             rest: Some(Rest::Failed { reason: "why".into() }),
             main_exit: None,

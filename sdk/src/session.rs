@@ -175,7 +175,7 @@ impl Session {
         let others = others.lines().map(str::to_owned);
         SshRoutes::load(context)
             .map_err(|source| file_error("read", name, &SshRoutes::path(context), source))?;
-        let members = Members::new(&context.endpoint, others);
+        let members = Members::reached_through(&context.endpoint, others.collect());
         let channels = Channels::new(members, config, SshRoutes::router_of(context))?;
         Ok(Self {
             name: name.into(),

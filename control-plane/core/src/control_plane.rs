@@ -293,6 +293,13 @@ impl ControlPlane {
         !self.leads() && self.replica.leader() != 0
     }
 
+    /// Returns the address of the leader, if that is another member.
+    #[doc(hidden)] // internal
+    pub fn leader_address(&self) -> Option<&str> {
+        let leader = self.state.members.get(self.replica.leader()).filter(|_| self.follows())?;
+        Some(&leader.address)
+    }
+
     /// Returns the index of the last applied entry.
     pub fn applied_index(&self) -> u64 {
         self.applied

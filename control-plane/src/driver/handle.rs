@@ -30,6 +30,7 @@ pub struct Handle {
     pub(super) inbox: mpsc::Sender<Message>,
     pub(super) durations: Durations,
     pub(super) members: watch::Receiver<Vec<v1::MemberRecord>>,
+    pub(super) leader: watch::Receiver<Option<String>>,
     pub(super) removed: watch::Receiver<BTreeSet<u64>>,
     pub(super) revoked: watch::Receiver<Revoked>,
     pub(super) revocations: watch::Receiver<Vec<v1::Revocation>>,
@@ -116,6 +117,11 @@ impl Handle {
     pub fn members(&self) -> Vec<v1::MemberRecord> {
         let known = self.members.borrow();
         known.iter().filter(|member| member.wanted() != MemberRole::Removed).cloned().collect()
+    }
+
+    /// Returns the address of the leader, if that is another member.
+    pub(crate) fn leader_address(&self) -> Option<String> {
+        self.leader.borrow().clone()
     }
 
     /// Returns whether a member with this certificate name is allowed to send as Raft id `id`.
@@ -226,6 +232,7 @@ impl Handle {
             inbox: mpsc::channel(1).0,
             durations: Durations::default(),
             members: watch::channel(Vec::new()).1,
+            leader: watch::channel(None).1,
             removed: watch::channel(BTreeSet::new()).1,
             revoked: watch::channel(revoked).1,
             revocations: watch::channel(Vec::new()).1,

@@ -12,4 +12,5 @@ mod nodes;
 mod secrets;
 mod service;
 mod snapshots;
+mod supervised;
 mod unattended;

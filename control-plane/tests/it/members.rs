@@ -18,13 +18,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 type Client = ControlPlaneClient<Channel>;
 
-struct Group {
-    members: Vec<Server>,
+pub(crate) struct Group {
+    pub(crate) members: Vec<Server>,
 }
 
 impl Group {
     /// Starts one member, then joins members with these names.
-    async fn start(names: &[&str]) -> Self {
+    pub(crate) async fn start(names: &[&str]) -> Self {
         let first = Server::start().await;
         first.configure(&first.endpoint(), "");
         let mut group = Self { members: vec![first] };
@@ -34,7 +34,7 @@ impl Group {
         group
     }
 
-    async fn token(&self, role: TokenRole, name: &str) -> String {
+    pub(crate) async fn token(&self, role: TokenRole, name: &str) -> String {
         let request = || v1::CreateTokenRequest {
             idempotency_key: key(),
             role: role.into(),
@@ -122,7 +122,7 @@ impl Group {
     }
 
     /// Returns the index of the leader.
-    async fn leader(&self) -> usize {
+    pub(crate) async fn leader(&self) -> usize {
         let members = self.until(|members| members.iter().any(|member| member.leads)).await;
         let leader = members.iter().find(|member| member.leads).unwrap();
         self.members.iter().position(|member| named(leader, &member.name)).unwrap()

@@ -11,14 +11,33 @@ const KNOWN_MAX: usize = 16;
 pub struct Members {
     endpoints: Vec<String>,
     current: usize,
+    /// An address that no member advertises, such as a load balancer's.
+    front: Option<String>,
+    /// The number of times that `front` has failed, which selects the member to try instead.
+    front_failures: usize,
 }
 
 impl Members {
     /// Creates a list of `host:port` endpoints that starts at `first`.
     pub fn new(first: &str, others: impl IntoIterator<Item = String>) -> Self {
-        let mut members = Self { endpoints: vec![first.to_owned()], current: 0 };
+        let mut members =
+            Self { endpoints: vec![first.to_owned()], current: 0, front: None, front_failures: 0 };
         members.learn(others);
         members
+    }
+
+    /// Creates a list for a client that has logged in at `entry`. If that is not among the `advertised`
+    /// addresses, it may be the only one that the client can reach, so every second attempt uses it.
+    #[doc(hidden)] // internal
+    pub fn reached_through(entry: &str, advertised: Vec<String>) -> Self {
+        let front = Some(entry.to_owned()).filter(|entry| !advertised.contains(entry));
+        Self { front, ..Self::new(entry, advertised) }
+    }
+
+    /// Returns whether a new connection to this address may lead to another member.
+    #[doc(hidden)] // internal
+    pub fn is_front(&self, endpoint: &str) -> bool {
+        self.front.as_deref() == Some(endpoint)
     }
 
     /// Adds endpoints to the list.
@@ -48,12 +67,23 @@ impl Members {
     /// Selects the next member after the current one returned `error`. Only redirects and
     /// connection failures change the selection.
     pub fn failed(&mut self, error: &RpcError) {
-        let next = (self.current + 1) % self.endpoints.len();
         self.current = match error {
             RpcError::Elsewhere { ask: Some(leader), .. } => self.find_or_insert(leader),
-            RpcError::Elsewhere { ask: None, .. } | RpcError::Unreachable(_) => next,
+            RpcError::Elsewhere { ask: None, .. } | RpcError::Unreachable(_) => self.next(),
             _ => self.current,
         };
+    }
+
+    fn next(&mut self) -> usize {
+        let skipped = match self.front.clone() {
+            None => 0,
+            Some(front) if front != self.current() => return self.find_or_insert(&front),
+            Some(_) => {
+                self.front_failures += 1;
+                (self.front_failures - 1) % (self.count() - 1).max(1)
+            }
+        };
+        (self.current + 1 + skipped) % self.count()
     }
 
     fn find_or_insert(&mut self, endpoint: &str) -> usize {
@@ -73,6 +103,18 @@ impl Members {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_load_balancer_alternates_with_each_member() {
+        for (entry, expected) in [("L", "LaLbLcLa"), ("b", "bacbacba")] {
+            let mut members =
+                Members::reached_through(entry, ["a", "b", "c"].map(String::from).into());
+            for endpoint in expected.chars() {
+                assert_eq!(members.current(), endpoint.to_string());
+                members.failed(&RpcError::Unreachable("gone".into()));
+            }
+        }
+    }
 
     #[test]
     fn selection_follows_redirects_and_failures() {

@@ -1,5 +1,5 @@
 //! A plain HTTP server for Prometheus metrics (`/metrics`) and health checks (`/healthz`,
-//! `/readyz`).
+//! `/readyz`, `/livez`).
 //!
 //! Each process defines its own metrics. Values are collected on every scrape; only histograms are
 //! stored between scrapes.
@@ -89,6 +89,8 @@ where
     let for_health = collect;
     axum::Router::new()
         .route("/metrics", get(move || render_metrics(for_metrics())))
+        // A supervisor restarts a process that fails this check, so it depends on no other process.
+        .route("/livez", get(async || "ok\n"))
         .route("/healthz", get(move || health(for_health())))
 }
 

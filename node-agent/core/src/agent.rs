@@ -26,6 +26,9 @@ use crate::reports::Reports;
 /// changes behind.
 const TOMBSTONES_MAX: usize = 4096;
 
+/// Time that a shutdown waits for the control plane to learn of it.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The sans-IO state machine of a node agent.
 #[derive(Debug, Clone)]
 pub struct NodeAgent {
@@ -48,6 +51,10 @@ pub struct NodeAgent {
     owes_end_of_offers: bool,
     /// Whether the disk of the sandboxes is full, so that none may run.
     is_disk_full: bool,
+    /// Whether `Input::Shutdown` has arrived.
+    is_shutting_down: bool,
+    /// The time until which the shutdown waits for its reports, so that no sandbox is rescheduled.
+    announce_until: Option<Duration>,
     /// The last set sent in `KeepForks`; `None` until the first bookmark.
     forks: Option<BTreeSet<ForkId>>,
     reports: Reports,
@@ -73,6 +80,8 @@ impl NodeAgent {
             unoffered: BTreeSet::new(),
             owes_end_of_offers: false,
             is_disk_full: false,
+            is_shutting_down: false,
+            announce_until: None,
             forks: None,
             reports: Reports::default(),
             counter: 0,
@@ -91,11 +100,29 @@ impl NodeAgent {
     pub fn step(&mut self, now: Duration, input: Input) -> Vec<Effect> {
         let mut effects = Vec::new();
         self.handle(now, input, &mut effects);
+        self.advance_shutdown(now, &mut effects);
         self.update_forks(&mut effects);
         self.offer_orphans(&mut effects);
         let Self { reports, sandboxes, .. } = self;
         effects.extend(reports.next(|id| sandboxes.get(&id)?.observed()));
         effects
+    }
+
+    fn advance_shutdown(&mut self, now: Duration, effects: &mut Vec<Effect>) {
+        if self.is_shutting_down {
+            self.announce_until.take_if(|until| *until <= now);
+            for sandbox in self.sandboxes.values_mut() {
+                sandbox.advance_shutdown(&mut Context { now, counter: &mut self.counter, effects });
+            }
+        }
+    }
+
+    /// Returns whether a shutdown is complete, so that the node agent may exit.
+    #[doc(hidden)] // internal
+    pub fn has_shut_down(&self) -> bool {
+        self.is_shutting_down
+            && self.sandboxes.values().all(Sandbox::has_shut_down)
+            && (self.announce_until.is_none() || self.reports.is_flushed())
     }
 
     /// Emits `KeepForks` when the set of needed fork snapshots has changed.
@@ -129,7 +156,12 @@ impl NodeAgent {
     pub fn next_deadline(&self) -> Option<Duration> {
         let leased = self.sandboxes.values().any(Sandbox::will_be_fenced);
         let fence = leased.then(|| self.lease.saturating_sub(FENCE_BEFORE));
-        self.sandboxes.values().filter_map(Sandbox::deadline).chain(fence).min()
+        self.sandboxes
+            .values()
+            .filter_map(Sandbox::deadline)
+            .chain(fence)
+            .chain(self.announce_until)
+            .min()
     }
 
     /// Returns whether the sandbox's traffic may leave this node only while the node holds a lease.
@@ -230,6 +262,13 @@ impl NodeAgent {
                     self.reports.changed(*id);
                 }
             }
+            Input::Shutdown => {
+                self.is_shutting_down = true;
+                let may_be_rescheduled = self.sandboxes.values().any(Sandbox::needs_lease);
+                self.announce_until = may_be_rescheduled.then_some(now + ANNOUNCE_TIMEOUT);
+            }
+            // The next node agent gets all assignments again.
+            Input::Desired { .. } | Input::Bookmark { .. } if self.is_shutting_down => {}
             Input::Registered { session, node, forgotten } => {
                 self.node = Some(node);
                 self.owes_end_of_offers = forgotten.iter().any(|window| window.generation != 0);
@@ -248,6 +287,13 @@ impl NodeAgent {
             }
             Input::Bookmark { session, .. } if self.is_session(session) => {
                 self.destroy_unlisted(now, effects);
+                for sandbox in self.sandboxes.values_mut() {
+                    sandbox.end_suspension(&mut Context {
+                        now,
+                        counter: &mut self.counter,
+                        effects,
+                    });
+                }
             }
             Input::Lease { session, until } if self.is_session(session) && until > self.lease => {
                 self.lease = until;
@@ -337,6 +383,7 @@ impl NodeAgent {
                 assignment: assignment.clone(),
                 came_up: false,
                 held: None,
+                suspended: false,
                 rest: None,
                 main_exit: None,
                 job: None,
@@ -490,6 +537,9 @@ fn may_be_forgotten(forgotten: &[Forgotten], sandbox: &Sandbox) -> bool {
 
 /// Reconciles one sandbox with the VM found after a restart.
 fn recover_one(sandbox: &mut Sandbox, vm: FoundVm, cx: &mut Context<'_>) {
+    if sandbox.recover_suspension(&vm) {
+        return;
+    }
     let came_up = sandbox.record.came_up;
     match (sandbox.record.assignment.desired, vm) {
         (Desired::Deleted, _) => sandbox.destroy(cx),
@@ -562,6 +612,7 @@ fn target(input: &Input) -> Option<(SandboxId, Option<Run>)> {
         | Input::Tick
         | Input::CapacityChanged(_)
         | Input::DiskFull(_)
+        | Input::Shutdown
         | Input::Registered { .. }
         | Input::Disconnected { .. }
         | Input::Desired { .. }
@@ -609,6 +660,7 @@ fn dispatch(sandbox: &mut Sandbox, input: Input, cx: &mut Context<'_>) {
         | Input::Tick
         | Input::CapacityChanged(_)
         | Input::DiskFull(_)
+        | Input::Shutdown
         | Input::Registered { .. }
         | Input::Disconnected { .. }
         | Input::Desired { .. }

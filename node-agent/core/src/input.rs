@@ -36,6 +36,8 @@ pub struct Record {
     /// The reason why the node keeps the sandbox paused although it should run. The next assignment
     /// or start ends that.
     pub held: Option<String>,
+    /// Whether the node has ended the sandbox's VM for a shutdown, and has yet to continue it.
+    pub suspended: bool,
     /// The status of the latest job, from just before its start.
     pub job: Option<JobStatus>,
     /// Manifest digest of the image in use, once that is known.
@@ -110,6 +112,9 @@ pub enum Input {
     CapacityChanged(Capacity),
     /// The file system of the sandboxes' disks has become full, or has room again.
     DiskFull(bool),
+    /// The node agent is about to exit, and no VM will outlive it. Sandboxes are suspended until
+    /// its next start.
+    Shutdown,
     /// The guest agent of this run can neither flush its disk nor hibernate.
     GuestOutdated {
         /// The sandbox.

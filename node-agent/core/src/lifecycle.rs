@@ -11,7 +11,7 @@
 //!  after a restart of the node agent: Adopting ─▶ Running, or Paused, or Probing, or Stopping
 //!  any ─▶ Destroying ─▶ Gone
 //! ```
-//! Hibernation is a way of stopping, and a wake is a start (see `sleeping`).
+//! Hibernation is a way of stopping, and a wake is a start (see `sleeping` and `suspending`).
 //!
 //! A replaceable sandbox is paused (`fenced`) while the node has no lease. Stale assignments,
 //! reporting and admission are handled in `agent`.
@@ -25,6 +25,7 @@ mod pings;
 mod sleeping;
 mod starting;
 mod stopping;
+mod suspending;
 
 use std::time::Duration;
 
@@ -35,6 +36,7 @@ use crate::input::{Assignment, Effect, Failure, Gate, Record, Rest, Run, Session
 use jobs::Commands;
 use pings::{Pings, UNRESPONSIVE_REASON};
 use sleeping::Sleep;
+use suspending::SUSPENDED_REASON;
 
 /// Timeouts and retry limits of the sandbox lifecycle.
 pub mod bounds {
@@ -179,6 +181,8 @@ pub(crate) struct Sandbox {
     pub(crate) fenced: bool,
     /// Whether the node's disk is full. Like `fenced`, it overrides a desired state of running.
     pub(crate) is_starved: bool,
+    /// Whether the node agent is about to exit, so that the VM must end.
+    is_shutting_down: bool,
     /// The run whose guest agent is outdated.
     pub(crate) outdated_run: Option<Run>,
     /// Whether the sandbox was placed on this node again while its old data is being removed.
@@ -210,6 +214,7 @@ impl Sandbox {
             unwanted: false,
             fenced: false,
             is_starved: false,
+            is_shutting_down: false,
             outdated_run: None,
             replaced: false,
             pings: Pings::new(ping_interval),
@@ -295,6 +300,7 @@ impl Sandbox {
     /// Returns the reported phase. A pausing sandbox counts as running, a resuming one as paused.
     pub(crate) fn phase(&self) -> Phase {
         match &self.stage {
+            _ if self.is_suspended() => Phase::Unknown,
             Stage::Placed { .. } | Stage::Preparing { .. } | Stage::Waiting { .. } => {
                 Phase::Preparing
             }
@@ -328,10 +334,11 @@ impl Sandbox {
     pub(crate) fn observed(&self) -> Option<Observed> {
         let settled = self.version == self.version_answered
             || matches!(self.stage, Stage::Destroying { .. } | Stage::Gone);
-        if self.unwanted || !settled || self.is_saving() {
+        if self.unwanted || !settled || (self.is_saving() && !self.is_suspended()) {
             return None;
         }
         let reason = match &self.stage {
+            _ if self.is_suspended() => SUSPENDED_REASON,
             _ if self.is_unresponsive() => UNRESPONSIVE_REASON,
             Stage::Adopting { .. } | Stage::Pausing { .. } | Stage::Resuming { .. } => return None,
             Stage::Placed { .. }
@@ -352,7 +359,7 @@ impl Sandbox {
         let is_held = self.stage == Stage::Paused && self.record.held.is_some();
         let cause = if is_held {
             v1::Cause::EventRule
-        } else if self.reports_lost_memory(reason) {
+        } else if self.is_suspended() || self.reports_lost_memory(reason) {
             v1::Cause::Sleep
         } else {
             v1::Cause::Unspecified
@@ -404,6 +411,7 @@ impl Sandbox {
         let new_epoch = assignment.epoch > self.record.assignment.epoch;
         let removed = matches!(self.stage, Stage::Destroying { .. } | Stage::Gone);
         self.replaced |= new_epoch && removed;
+        self.record.suspended &= !new_epoch && assignment.desired.is_up();
         if self.record.held.take().is_some() {
             self.note.clear();
         }
@@ -573,7 +581,7 @@ impl Sandbox {
         );
         // A command that a sleep ends has not exited by itself.
         let is_ended_by_sleep = matches!(self.stage, Stage::Stopping { .. })
-            && self.is_sleep_wanted()
+            && (self.is_sleep_wanted() || self.is_suspending())
             && !self.is_saving();
         if up && !is_ended_by_sleep {
             self.record.main_exit = Some(status);

@@ -37,6 +37,11 @@ impl Reports {
         *self = Self::default();
     }
 
+    /// Returns whether the control plane has committed every status.
+    pub(crate) fn is_flushed(&self) -> bool {
+        self.session.is_some() && self.in_flight.is_none() && self.dirty.is_empty()
+    }
+
     pub(crate) fn changed(&mut self, sandbox: SandboxId) {
         if self.session.is_some() {
             self.dirty.insert(sandbox);

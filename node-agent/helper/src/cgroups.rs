@@ -6,6 +6,7 @@
 //! sandbox. All operations are idempotent and stateless: cleanup needs only the name.
 
 mod devices;
+mod parent;
 
 use std::fmt;
 use std::fs;
@@ -17,6 +18,8 @@ use std::time::Duration;
 use towline_system::time::Poll;
 
 pub use devices::DeviceRule;
+#[doc(hidden)] // internal
+pub use parent::{Allowance, Parent};
 
 use crate::protocol::Name;
 
@@ -93,29 +96,28 @@ impl Tree {
     /// Discovers the mounted hierarchies and creates the parent cgroup `folder` in each. Fails with
     /// `Unsupported` if cgroup v2 is not mounted.
     pub fn find(folder: &str) -> io::Result<Self> {
-        let mounts = fs::read_to_string("/proc/self/mounts")?;
+        Self::find_below(None, folder)
+    }
+
+    /// Like [`Self::find`], and creates `folder` in this cgroup instead of the root.
+    #[doc(hidden)] // internal
+    pub fn find_below(parent: Option<&Parent>, folder: &str) -> io::Result<Self> {
         let mut hierarchies: Vec<Box<dyn Hierarchy>> = Vec::new();
         let mut unified = None;
-        for line in mounts.lines() {
-            let fields: Vec<&str> = line.split(' ').collect();
-            let [_, mount_point, kind, options, ..] = fields[..] else { continue };
-            match kind {
-                "cgroup2" if unified.is_none() => {
-                    let base = Path::new(mount_point).join(folder);
-                    ensure_dir(&base)?;
-                    unified =
-                        Some(Unified { controllers: enable(Path::new(mount_point), &base), base });
-                }
-                "cgroup" => {
-                    let available =
-                        CONTROLLERS.iter().find(|c| options.split(',').any(|o| o == **c));
-                    let Some(kind) = available else { continue };
-                    let base = Path::new(mount_point).join(folder);
-                    ensure_dir(&base)?;
-                    hierarchies.push(Box::new(Controller { base, kind }));
-                }
-                _ => {}
+        for location in parent::locate(parent)? {
+            let base = location.dir.join(folder);
+            let failed = |error: io::Error| {
+                io::Error::new(error.kind(), format!("{}: {error}", base.display()))
+            };
+            fs::create_dir_all(&base).map_err(failed)?;
+            if let Some(kind) = location.controller {
+                hierarchies.push(Box::new(Controller { base, kind }));
+                continue;
             }
+            if parent == Some(&Parent::Own) {
+                parent::vacate(&location.dir).map_err(failed)?;
+            }
+            unified = Some(Unified { controllers: enable(&location.dir, &base), base });
         }
         let Some(unified) = unified else {
             let problem = "no cgroup2 file system is mounted (mount -t cgroup2 cgroup2 \

@@ -7,11 +7,16 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
+use towline_settings::environment::Overrides;
 
+use crate::cgroups::Parent;
 use crate::pci::Address;
 
 /// Default path of the helper's socket.
 pub const SOCKET: &str = "/run/towline/helper.sock";
+/// Prefix of the environment variables that override keys.
+#[doc(hidden)] // internal
+pub const OVERRIDE_PREFIX: &str = "TOWLINE_NODE_HELPER";
 /// Default parent cgroup of VMMs.
 const CGROUP: &str = "towline-vmm";
 /// Default first user id of VMMs, above the ranges of users, services and containers (systemd's
@@ -62,6 +67,8 @@ pub struct Config {
     pub uids: (u32, u32),
     /// The parent cgroup of VMMs in each hierarchy.
     pub cgroup: String,
+    /// The cgroup that contains `cgroup`, unless that is the root.
+    pub cgroup_parent: Option<Parent>,
     /// The PCI devices that may be assigned to VMMs.
     pub devices: Vec<Address>,
 }
@@ -76,16 +83,20 @@ struct File {
     uids_first: Option<u32>,
     uids_count: Option<u32>,
     cgroup: Option<String>,
+    cgroup_parent: Option<Parent>,
     #[serde(default)]
     devices: Vec<Address>,
 }
 
 impl Config {
-    /// Reads and checks the file.
+    /// Reads and checks the file, with the overrides of the environment.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let text = read(path).map_err(|source| ConfigError::Read { path: path.into(), source })?;
-        Self::parse(&text).map_err(|reason| {
-            let reason = reason.chars().take(ERROR_CHARS_MAX).collect();
+        let overrides = Overrides::from_env(OVERRIDE_PREFIX);
+        let text = overrides.apply(&text).map_err(|error| error.to_string());
+        text.and_then(|text| Self::parse(&text)).map_err(|reason| {
+            let reason =
+                reason.chars().take(ERROR_CHARS_MAX).collect::<String>() + &overrides.remark();
             ConfigError::Value { path: path.into(), reason }
         })
     }
@@ -120,7 +131,15 @@ impl Config {
             return Err(format!("`devices` lists more than {DEVICES_MAX} devices"));
         }
         let agent = (file.agent_uid, file.agent_gid);
-        Ok(Self { agent, socket, programs, uids, cgroup, devices })
+        Ok(Self {
+            agent,
+            socket,
+            programs,
+            uids,
+            cgroup,
+            cgroup_parent: file.cgroup_parent,
+            devices,
+        })
     }
 }
 

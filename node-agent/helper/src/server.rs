@@ -64,7 +64,7 @@ struct Watched {
 impl Server {
     /// Binds the socket and adopts the VMMs of an earlier helper.
     pub fn new(config: Config) -> io::Result<Self> {
-        let cgroups = Arc::new(Tree::find(&config.cgroup)?);
+        let cgroups = Arc::new(Tree::find_below(config.cgroup_parent.as_ref(), &config.cgroup)?);
         let state_dir = config.socket.parent().unwrap_or(Path::new("/")).join("helper");
         fs::DirBuilder::new()
             .recursive(true)

@@ -78,7 +78,7 @@ pub(crate) struct DrainClient {
 }
 
 impl DrainClient {
-    fn load(config: &Config) -> Result<Self> {
+    pub(crate) fn load(config: &Config) -> Result<Self> {
         let membership = Membership::stored(config).with_context(|| {
             format!(
                 "`{}` has no valid certificate for this node: run this as the node agent's user, \

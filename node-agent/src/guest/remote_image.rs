@@ -477,6 +477,7 @@ mod tests {
             assignment: Assignment::try_from(desired).unwrap(),
             came_up: false,
             held: None,
+            suspended: false,
             job: None,
             rest: None,
             main_exit: None,

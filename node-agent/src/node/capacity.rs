@@ -7,6 +7,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use towline_node_helper::cgroups::{Allowance, Parent};
 use towline_proto::v1::Capacity;
 
 use super::gc::device;
@@ -25,16 +26,27 @@ pub const EMBEDDED_DISK_OVERSUBSCRIPTION: u64 = 4;
 
 /// Returns the capacity that this node offers.
 pub fn capacity(config: &Config) -> io::Result<Capacity> {
-    let cpus = machine_cpus()?.saturating_mul(CPU_OVERSUBSCRIPTION);
+    let limit_mib = allowance(config)?.memory_mib.unwrap_or(u64::MAX);
+    let usable_mib = memory_mib()?.min(limit_mib);
+    let cpus = usable_cpus(config)?.saturating_mul(CPU_OVERSUBSCRIPTION);
     let percent = if config.embedded { EMBEDDED_MEMORY_PERCENT } else { NODE_MEMORY_PERCENT };
     let disk =
         (disk_mib(&config.data_dir)? + images_mib(config)).saturating_sub(config.chunk_store_mib);
     let factor = if config.embedded { EMBEDDED_DISK_OVERSUBSCRIPTION } else { 1 };
     Ok(Capacity {
         cpus: config.cpus.unwrap_or(cpus),
-        memory_mib: config.memory_mib.unwrap_or(memory_mib()? * percent / 100),
+        memory_mib: config.memory_mib.unwrap_or(usable_mib * percent / 100).min(limit_mib),
         disk_mib: config.disk_mib.unwrap_or(disk * factor),
     })
+}
+
+/// Returns the number of CPUs that one sandbox can use.
+pub(super) fn usable_cpus(config: &Config) -> io::Result<u32> {
+    Ok(machine_cpus()?.min(allowance(config)?.cpus.unwrap_or(u32::MAX)))
+}
+
+fn allowance(config: &Config) -> io::Result<Allowance> {
+    config.cgroup_parent.as_ref().map_or(Ok(Allowance::default()), Parent::allowance)
 }
 
 fn memory_mib() -> io::Result<u64> {

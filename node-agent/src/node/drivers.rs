@@ -45,7 +45,7 @@ pub(super) async fn load(store: &Store, config: &Config) -> anyhow::Result<Hyper
     let mut drivers =
         vec![vm_driver(config, running, qemu).await.context("looking for a hypervisor")?];
     if config.isolation_process {
-        let process = Process::new(&config.guest_agent);
+        let process = Process::below(config.cgroup_parent.as_ref(), &config.guest_agent);
         drivers.push(Arc::new(process.context("`isolation_process = true` is configured")?));
     }
     for driver in &drivers {

@@ -127,7 +127,7 @@ fn registration(
         drivers: executor.hypervisors.iter().map(driver).collect(),
         embedded: config.embedded,
         version: env!("CARGO_PKG_VERSION").into(),
-        machine_cpus: host::machine_cpus()?,
+        machine_cpus: super::capacity::usable_cpus(config)?,
         pool: config.pool.clone(),
         labels: config.labels.clone(),
         architecture: towline_proto::architecture::of_this_machine().into(),

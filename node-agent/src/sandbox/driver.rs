@@ -106,7 +106,7 @@ impl Driver {
     }
 
     /// Recovers the sandboxes of an earlier node agent, then runs until `stop` completes. VMs keep
-    /// running afterwards.
+    /// running afterwards. It also returns when an `Input::Shutdown` has ended them all.
     pub async fn run(
         mut self,
         mut inputs: mpsc::Receiver<Input>,
@@ -120,7 +120,7 @@ impl Driver {
         let found = self.find().await?;
         self.step(Input::Recovered(found)).await;
         tokio::pin!(stop);
-        loop {
+        while !self.core.has_shut_down() {
             let now = boottime();
             let wait = self.core.next_deadline().map(|deadline| deadline.saturating_sub(now));
             let input = tokio::select! {
@@ -135,6 +135,8 @@ impl Driver {
             };
             self.step(input).await;
         }
+        tracing::info!("all sandboxes are suspended");
+        Ok(())
     }
 
     /// Reads every sandbox directory and looks for its VM.

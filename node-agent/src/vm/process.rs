@@ -23,7 +23,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use prost::Message;
 use sha2::{Digest, Sha256};
-use towline_node_helper::cgroups::{Cgroup, DeviceRule, Limits, Tree};
+use towline_node_helper::cgroups::{Cgroup, DeviceRule, Limits, Parent, Tree};
 use towline_proto::process::{IDS, PROCESS_NAME, ProcessSetup};
 use towline_proto::v1::Isolation;
 
@@ -61,6 +61,14 @@ impl Process {
     /// Creates the driver. Copies the static guest agent into a sealed memfd, which no sandbox can
     /// modify.
     pub fn new(guest_agent: &Path) -> Result<Self, HypervisorError> {
+        Self::below(None, guest_agent)
+    }
+
+    /// Like [`Self::new`], for sandboxes below this cgroup.
+    pub(crate) fn below(
+        parent: Option<&Parent>,
+        guest_agent: &Path,
+    ) -> Result<Self, HypervisorError> {
         let io = HypervisorError::io;
         if !rustix::process::geteuid().is_root() {
             return Err(HypervisorError::NoPrivileges);
@@ -68,11 +76,11 @@ impl Process {
         let content = fs::read(guest_agent).map_err(io("read", guest_agent))?;
         let program = spawn::sealed(c"towline-guest-agent", &content, true)
             .map_err(io("copy to memory", guest_agent))?;
-        let cgroups = Tree::find(CGROUPS).map_err(|error| match error.kind() {
+        let cgroups = Tree::find_below(parent, CGROUPS).map_err(|error| match error.kind() {
             io::ErrorKind::Unsupported => {
                 HypervisorError::Spec(format!("the `process` driver needs cgroups: {error}"))
             }
-            _ => io("look for cgroups in", Path::new("/proc/self/mounts"))(error),
+            _ => io("look for cgroups in", Path::new("/proc/self/mountinfo"))(error),
         });
         let cgroups = Arc::new(cgroups?);
         cgroups.sweep();

@@ -79,6 +79,10 @@ impl Channels {
         if known.members.current() == endpoint {
             known.members.failed(error);
         }
+        // The member behind a load balancer may be cut off from the others.
+        if known.members.is_front(endpoint) && matches!(error, RpcError::Elsewhere { .. }) {
+            known.channels.remove(endpoint);
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -80,6 +80,8 @@ const CONTROL_CORE_LAYERS: &[&str] = &[
 ];
 
 const NODE_AGENT_LAYERS: &[&str] = &[
+    "supervisor",
+    "kubernetes",
     "doctor",
     "node",
     "sandbox",

@@ -14,7 +14,7 @@ use crate::formats::command::internal;
 use crate::proposals::{Replacement, Waiter};
 use crate::scheduler::storage::storage_command;
 use crate::state::fleet::draining::move_target;
-use crate::state::fleet::nodes::is_ready;
+use crate::state::fleet::nodes::{is_declared_lost, is_ready};
 use crate::state::fleet::replacing::may_be_replaced;
 
 /// Ticks between scans.
@@ -22,6 +22,8 @@ const SCAN_INTERVAL_TICKS: u64 = 5;
 /// Number of failed placements after which a scan ends, because the remaining ones would probably
 /// fail too.
 const FAILED_PLACEMENTS_MAX: usize = 16;
+/// Time that a node has to return after it has suspended its sandboxes, which includes pulling an image.
+const RESTART_TIMEOUT_MS: u64 = 10 * 60 * 1000;
 
 impl ControlPlane {
     pub(crate) fn replace_lost(&mut self) {
@@ -45,6 +47,9 @@ impl ControlPlane {
         let Some(record) = self.state.sandboxes.get(id) else { return true };
         let Some(sandbox) = &record.sandbox else { return true };
         if self.replacing.get(&from).is_some_and(|moving| moving.contains(&id)) {
+            return true;
+        }
+        if self.awaits_restart(sandbox, from) {
             return true;
         }
         if !may_be_replaced(record) {
@@ -72,6 +77,15 @@ impl ControlPlane {
         let command = internal(What::ReplaceSandbox(command));
         self.propose_replacement(Replacement { sandbox: id, from, room }, command);
         true
+    }
+
+    /// Returns whether a node has suspended a sandbox for a restart, and may yet continue it.
+    fn awaits_restart(&self, sandbox: &v1::Sandbox, node: NodeId) -> bool {
+        let cause = sandbox.observed.as_ref().map(v1::Observed::cause);
+        cause == Some(v1::Cause::Sleep)
+            && !sandbox.guest_runs()
+            && self.time_ms() < sandbox.since_ms.saturating_add(RESTART_TIMEOUT_MS)
+            && !self.state.nodes.get(node).is_some_and(is_declared_lost)
     }
 
     /// Like `replace`, for a sandbox that is restored from its newest checkpoint. It waits for the

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 
+mod environment;
 mod keys;
 mod released;
 mod values;

@@ -64,7 +64,8 @@ impl Sandbox {
 
     /// Returns whether the sandbox has slept, and its new VM is about to admit streams.
     pub(crate) fn is_waking(&self) -> bool {
-        matches!(self.stage, Stage::Probing { .. }) && self.assigned_image().id != 0
+        matches!(self.stage, Stage::Probing { .. })
+            && (self.assigned_image().id != 0 || self.record.suspended)
     }
 
     /// Returns whether the sandbox is not running yet, but on its way.
@@ -148,7 +149,6 @@ impl Sandbox {
 
     /// Hibernates a VM that is neither paused nor starting, unless it is known to be in use.
     pub(super) fn fall_asleep(&mut self, cx: &mut Context<'_>) {
-        let image = self.assigned_image();
         let if_idle = self.record.assignment.sleep.if_idle;
         if if_idle && !self.sleep.is_idle {
             self.sleep.is_refused = true;
@@ -157,6 +157,11 @@ impl Sandbox {
         if !if_idle {
             self.gate_shut(ASLEEP_REASON, cx);
         }
+        self.save_memory(if_idle, cx);
+    }
+
+    pub(super) fn save_memory(&mut self, if_idle: bool, cx: &mut Context<'_>) {
+        let image = self.assigned_image();
         self.note.clear();
         self.sleep.is_idle = false;
         self.sleep.memory = Memory::Saving(image);
@@ -190,7 +195,9 @@ impl Sandbox {
         if !self.end_save(cx) {
             return;
         }
-        if self.is_sleep_wanted() {
+        if self.is_suspending() {
+            self.shut_down(Cause::Wanted, super::SUSPENDED_REASON.to_owned(), cx);
+        } else if self.is_sleep_wanted() {
             let cause = Cause::Requested { reason: not_saved(reason) };
             self.shut_down(cause, ASLEEP_REASON.to_owned(), cx);
         } else {
@@ -233,7 +240,7 @@ impl Sandbox {
 
     /// Continues with an image that an earlier node agent has saved.
     pub(crate) fn found_memory(&mut self, id: u64, cx: &mut Context<'_>) {
-        self.sleep.memory = Memory::Saved(Image { id, ..self.assigned_image() });
+        self.keep_memory(id);
         if self.record.rest.is_some() {
             return;
         }
@@ -242,6 +249,10 @@ impl Sandbox {
         } else {
             self.fell_asleep(cx);
         }
+    }
+
+    pub(super) fn keep_memory(&mut self, id: u64) {
+        self.sleep.memory = Memory::Saved(Image { id, ..self.assigned_image() });
     }
 
     pub(crate) fn memory_not_resumed(&mut self, reason: &str) {
@@ -263,7 +274,10 @@ impl Sandbox {
         }
         let is_stale = match self.sleep.memory {
             Memory::None | Memory::Saving(_) => false,
-            Memory::Saved(image) => image != self.assigned_image(),
+            // Only a suspension saves an image without an id, and a stop gives that up.
+            Memory::Saved(image) => {
+                image != self.assigned_image() || (image.id == 0 && !self.desired().is_up())
+            }
             Memory::Unknown => self.stage == Stage::Resting,
         };
         if is_stale {

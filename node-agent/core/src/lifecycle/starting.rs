@@ -15,9 +15,12 @@ impl Sandbox {
     pub(super) fn start(&mut self, cx: &mut Context<'_>) {
         self.record.rest = None;
         self.record.came_up = false;
-        self.record.held = None;
-        self.record.main_exit = None;
-        self.interrupt_job();
+        // If a suspended sandbox has to boot, its guest reports that it does not know the job.
+        if !self.record.suspended {
+            self.record.held = None;
+            self.record.main_exit = None;
+            self.interrupt_job();
+        }
         self.prepare_tries = 0;
         self.boot_tries = 0;
         self.note.clear();
@@ -96,6 +99,7 @@ impl Sandbox {
         if self.stage == (Stage::Placed { version }) {
             let reason = format!("the node could not write the sandbox's record: {reason}");
             self.record.rest = Some(Rest::Failed { reason });
+            self.record.suspended = false;
             self.stage = Stage::Resting;
         }
     }
@@ -160,6 +164,7 @@ impl Sandbox {
         self.pings.answered();
         if matches!(self.stage, Stage::Probing { .. }) {
             self.record.came_up = true;
+            self.record.suspended = false;
             self.persist(cx);
             self.enter_desired_state(cx);
         }
@@ -169,6 +174,7 @@ impl Sandbox {
     pub(super) fn enter_desired_state(&mut self, cx: &mut Context<'_>) {
         match self.wanted() {
             Desired::Stopped => self.stop(cx),
+            _ if self.is_shutting_down => self.suspend(cx),
             Desired::Paused => self.pause(cx),
             Desired::Running | Desired::Deleted | Desired::Unspecified => self.open(cx),
         }

@@ -103,6 +103,7 @@ impl Sandbox {
         let stopped = self.record.assignment.desired == Desired::Stopped;
         self.abandon_save();
         match cause {
+            _ if self.is_suspending() => self.stage = Stage::Resting,
             Cause::Wanted if self.is_sleep_wanted() => self.fell_asleep(cx),
             Cause::Wanted if stopped => {
                 self.gate_shut(&self.with_reason("the sandbox was stopped"), cx);
@@ -157,6 +158,7 @@ impl Sandbox {
     pub(crate) fn rest(&mut self, rest: Rest, cx: &mut Context<'_>) {
         self.note.clear();
         self.forget_loss();
+        self.record.suspended = false;
         self.record.rest = Some(rest);
         self.interrupt_job();
         self.stage = Stage::Resting;

@@ -8,3 +8,4 @@ mod properties;
 mod restores;
 mod sleep;
 mod space;
+mod suspension;

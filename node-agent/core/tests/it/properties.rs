@@ -10,14 +10,25 @@ const DAY: std::time::Duration = std::time::Duration::from_secs(24 * 3600);
 
 #[derive(Debug, Clone)]
 enum Action {
-    Assign { n: u8, epoch: u64, generation: u64, desired: Desired },
-    Answer { index: usize, succeed: bool },
+    Assign {
+        n: u8,
+        epoch: u64,
+        generation: u64,
+        desired: Desired,
+    },
+    Answer {
+        index: usize,
+        succeed: bool,
+    },
     Die(u8),
     Tick(u64),
     Disconnect,
     Connect,
     Restart,
     Heartbeat,
+    Bookmark,
+    /// A shutdown, with the index and the success of the effects that complete before the exit.
+    Shutdown(Vec<(usize, bool)>),
 }
 
 fn acts() -> impl Strategy<Value = Vec<Action>> {
@@ -39,6 +50,8 @@ fn acts() -> impl Strategy<Value = Vec<Action>> {
         1 => Just(Action::Connect),
         1 => Just(Action::Restart),
         3 => Just(Action::Heartbeat),
+        1 => Just(Action::Bookmark),
+        1 => prop::collection::vec((0..8usize, prop::bool::weighted(0.8)), 0..20).prop_map(Action::Shutdown),
     ];
     prop::collection::vec(act, 0..120)
 }
@@ -78,11 +91,30 @@ fn act(world: &mut World, act: Action) {
         Action::Connect => world.connect(),
         Action::Restart => world.restart(),
         Action::Heartbeat => world.heartbeat(),
+        Action::Bookmark => world.bookmark(),
+        Action::Shutdown(answers) => {
+            world.input(Input::Shutdown);
+            for (index, succeed) in answers {
+                self::act(world, Action::Answer { index, succeed });
+            }
+            world.restart();
+        }
     }
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 512, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn a_shutdown_ends_every_vm_from_any_state(acts in acts()) {
+        let mut world = World::new();
+        world.connect();
+        acts.into_iter().for_each(|one| act(&mut world, one));
+        world.input(Input::Shutdown);
+        world.settle_with_time();
+        prop_assert!(world.core.has_shut_down());
+        prop_assert!(world.core.sandboxes().all(|id| !world.alive.contains(&id)));
+    }
 
     #[test]
     fn invariants_hold_and_node_converges(acts in acts(), last in prop::sample::subsequence(vec![1u8, 2, 3, 4], 0..=4)) {

@@ -1,12 +1,12 @@
 //! Sleeping sandboxes with moves, restores, periodic checkpoints and lost nodes.
 #![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
-use towline_control_core::{Request, StorageRequest};
+use towline_control_core::{Input, Request, StorageRequest};
 use towline_proto::reason::Reason;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Desired, OnNodeLoss, Phase, TransitAction};
 
-use super::cluster::spec;
+use super::cluster::{NODES, spec};
 use super::{leave, listed, lose_node_of, metrics, protected, relocation, restoration};
 use crate::common::{World, assert_remedy, phase};
 use crate::resources::reason;
@@ -154,4 +154,23 @@ fn a_wake_never_starts_a_sandbox_of_a_lost_node_anew() {
         &world.wake_as("ada", &sandbox).unwrap_err(),
         &Remedy::RemoveSandbox { sandbox: "app".into() },
     );
+}
+
+#[test]
+fn a_suspended_sandbox_waits_ten_minutes_for_its_node() {
+    let on_node_loss = OnNodeLoss::Replace.into();
+    for spec in [protected(), v1::SandboxSpec { on_node_loss, ..spec(Default::default()) }] {
+        let (mut world, sandbox) = running(spec);
+        world.work(8000);
+        let mut suspended = world.current(&sandbox).observed.unwrap();
+        suspended.set_phase(Phase::Unknown);
+        suspended.set_cause(v1::Cause::Sleep);
+        let home = NODES.into_iter().find(|(name, _)| *name == world.node_name(&sandbox.node_id));
+        let batch = v1::ObservedBatch { sequence: 1, observed: vec![suspended] };
+        world.input(Input::Observed(home.unwrap().1, batch));
+        lose_node_of(&mut world, &sandbox, 590_000);
+        assert_eq!(world.current(&sandbox).node_id, sandbox.node_id);
+        lose_node_of(&mut world, &sandbox, 20_000);
+        assert_ne!(world.current(&sandbox).node_id, sandbox.node_id);
+    }
 }
