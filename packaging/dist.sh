@@ -1,7 +1,8 @@
 #!/bin/sh
 # Builds the release files into target/dist: the tarball, the Debian packages, the guest kernel
 # archive, the Terraform provider's mirror, the clients of each platform, the install script, the
-# Homebrew formula, and their checksums. RELEASE_URL is where they will be published.
+# Homebrew formula, the images, the Helm chart, and their checksums. RELEASE_URL is where they will
+# be published.
 #
 #   [RELEASE_URL=URL] packaging/dist.sh BINARIES [PLATFORM]...
 set -eu
@@ -26,6 +27,7 @@ tar --create --xz --file "$dist/$name.tar.xz" --sort=name --owner=0 --group=0 --
   --directory "$dist/stage/tarball/usr" --transform "s/^local/$name/" local
 
 packaging/debs.sh "$binaries" "$dist"
+packaging/images/dist.sh "$binaries" "$dist"
 
 # The platform x86_64-linux replaces this provider with one that needs no glibc.
 install -D --strip "$binaries/terraform-provider-towline" \
@@ -37,5 +39,5 @@ for platform; do packaging/client/archives.sh "$binaries" "$dist" "$platform"; d
 packaging/client/installers.sh "$dist" "$version" "$url"
 
 cd "$dist"
-sha256sum -- *.tar.* *.deb install.sh tow.rb >SHA256SUMS
-du -h -- *.tar.* *.deb
+sha256sum -- *.tar.* *.deb *.oci.tar *.json *.tgz install.sh tow.rb >SHA256SUMS
+du -h -- *.tar.* *.deb *.oci.tar

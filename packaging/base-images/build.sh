@@ -11,7 +11,7 @@
 set -euf
 here=$(cd "$(dirname "$0")" && pwd)
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/towline-bases
-release=trixie
+. "$here/../debian-sources.sh"
 fail() { echo "error: $*" >&2 && exit 2; }
 
 step=all
@@ -30,21 +30,10 @@ mkdir -p "$cache"
 work=$(mktemp -d "$cache/work.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 
-mirror() {
-  apt-get indextargets --format '$(COMPONENT) $(REPO_URI)' 'Created-By: Packages' "Label: $1" 2>/dev/null |
-    sed -n 's/^main //p' | head -n 1
-}
-
 # Writes the full system as a `docker save` archive.
 download() {
-  command -v mmdebstrap >/dev/null || fail "mmdebstrap is missing: install the package mmdebstrap"
-  main=${DEBIAN_MIRROR:-$(mirror Debian)} security=${DEBIAN_SECURITY_MIRROR:-$(mirror Debian-Security)}
-  [ -n "$main" ] && [ -n "$security" ] || fail "set DEBIAN_MIRROR and DEBIAN_SECURITY_MIRROR"
-  deb="deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg]"
   echo "installing Debian $release with $packages" >&2
-  mmdebstrap --quiet --variant=essential --include="$packages" --skip=output/dev \
-    --customize-hook='rm -f "$1/etc/hostname" "$1/etc/resolv.conf"' \
-    "$release" "$work/layer.tar" "$deb $main $release main" "$deb $security $release-security main"
+  install_debian "$work/layer.tar" --include="$packages"
   cat >"$work/config.json" <<JSON
 {"architecture":"$(dpkg --print-architecture)","os":"linux",
  "rootfs":{"type":"layers","diff_ids":["sha256:$(sha256sum "$work/layer.tar" | cut -d' ' -f1)"]},

@@ -16,7 +16,8 @@ case "${1:-}" in
   test) needed="$needed tmux:tmux vim.tiny:vim-tiny unsquashfs:squashfs-tools git:git busybox:busybox-static cpio:cpio ip:iproute2 ssh-agent:openssh-client sshd:openssh-server rsync:rsync skopeo:skopeo umoci:umoci docker-registry:docker-registry mmdebstrap:mmdebstrap perl:perl zstd:zstd xz:xz-utils lz4:lz4 sqlite3:sqlite3 git-lfs:git-lfs tinyproxy:tinyproxy-bin openssl:openssl pgrep:procps shellcheck:shellcheck buildah:buildah socat:socat mkntfs:ntfs-3g mkfs.exfat:exfatprogs mount.exfat-fuse:exfat-fuse losetup:mount faketime:faketime mkfs.xfs:xfsprogs" ;;
   policies) needed="$needed /usr/bin/npm:npm /usr/bin/javac:default-jdk-headless /usr/bin/go:golang-go" ;;
   bench-policy) needed="$needed mitmdump:mitmproxy busybox:busybox-static ip:iproute2 openssl:openssl" ;;
-  dist) needed="$needed help2man:help2man dpkg-shlibdeps:dpkg-dev xz:xz-utils strip:binutils" ;;
+  dist) needed="$needed help2man:help2man dpkg-shlibdeps:dpkg-dev xz:xz-utils strip:binutils mmdebstrap:mmdebstrap umoci:umoci git:git" ;;
+  kubernetes) needed="$needed iptables:iptables strip:binutils" ;;
   platforms) needed="$needed qemu-aarch64:qemu-user ruby:ruby" ;;
   machines) needed="$needed mmdebstrap:mmdebstrap systemd-nspawn:systemd-container ip:iproute2 iptables:iptables strip:binutils pgrep:procps umoci:umoci git:git ssh-agent:openssh-client" ;;
   vfio) needed="$needed busybox:busybox-static cpio:cpio jq:jq setpriv:util-linux strip:binutils" ;;
