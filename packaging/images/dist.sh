@@ -25,6 +25,7 @@ for name in control-plane node; do
   packaging/images/base.sh $name "$work/base.tar"
   packaging/images/build.sh $name "$binaries" "$work/base.tar" "$kernel" "$stem.oci.tar"
   manifest=$(tow image import "$stem.oci.tar" "towline-$name:$version")
+  tow image attest "towline-$name:$version" >&2
   tow image sbom "towline-$name:$version" --format spdx >"$stem.spdx.json"
   # Towline records the provenance only of images that were saved from a sandbox.
   cat >"$stem.provenance.json" <<JSON
