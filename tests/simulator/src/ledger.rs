@@ -355,6 +355,12 @@ impl Ledger {
                 check_keeps_running(id, old, sandbox)?;
             }
             if let Some(origin) = origin {
+                // An adopted checkpoint may be from a later placement than the backup knows.
+                let restored = sandbox.storage.as_ref().and_then(|status| status.restored.as_ref());
+                let source = restored.filter(|_| matches!(origin, Origin::Recovered(_))).and_then(
+                    |restored| before.checkpoints.named(&sandbox.project, &restored.checkpoint),
+                );
+                let previous = previous.max(source.map_or(0, |source| source.epoch));
                 self.placements
                     .insert((id, sandbox.epoch), Placement { origin, previous, written: None });
             }

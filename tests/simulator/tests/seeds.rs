@@ -287,8 +287,9 @@ fn planted_bugs_of_checkpoints_are_caught() {
 fn a_restored_backup_and_a_replaced_node_destroy_nothing() {
     let play = |seed| run(Setup::rolling_back(seed)).unwrap_or_else(|it| panic!("rollbacks: {it}"));
     // The fixed seeds restore backups repeatedly, lose a moving writer, and have a node that reports late.
-    let reports =
-        (1..=seeds(8)).chain([880_026, 880_042, 880_198, 880_361, 880_555, 890_155]).map(play);
+    let reports = (1..=seeds(8))
+        .chain([880_026, 880_042, 880_198, 880_361, 880_555, 890_155, 891_004, 891_270, 891_317])
+        .map(play);
     let counts = reports.flat_map(|report| report.rollbacks).filter(|(_, count)| *count > 0);
     let seen: BTreeSet<&str> = counts.map(|(what, _)| what).collect();
     assert_eq!(seen, ["checkpoints", "placements", "removed nodes", "rollbacks"].into());

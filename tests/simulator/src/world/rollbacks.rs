@@ -39,6 +39,13 @@ struct Owed {
     epochs: BTreeMap<SandboxId, u64>,
     /// The users' checkpoints, and the current contents of named disks.
     checkpoints: Vec<v1::Checkpoint>,
+    /// The ids of the checkpoints that a node lists as not being a user's.
+    listed_as_automatic: BTreeSet<Vec<u8>>,
+}
+
+fn has_same_manifests(one: &v1::Checkpoint, other: &v1::Checkpoint) -> bool {
+    let manifests = one.parts.iter().map(|part| &part.manifest);
+    manifests.eq(other.parts.iter().map(|part| &part.manifest))
 }
 
 /// Returns whether a checkpoint must outlive its sandbox and its node.
@@ -100,9 +107,15 @@ impl Rollbacks {
                 sandbox_in(state, *id)
             ));
         }
+        let untold = &owed.listed_as_automatic;
         let is_adopted = |owed: &&v1::Checkpoint| {
             let is_same_or_newer = |known: &v1::Checkpoint| match owed.kind() {
-                CheckpointKind::Manual => known.id == owed.id,
+                // No node may have learned that an earlier recovery kept an automatic checkpoint. Its
+                // record is then replaced if its sandbox is recovered from it.
+                CheckpointKind::Manual => {
+                    known.id == owed.id
+                        || (untold.contains(&owed.id) && has_same_manifests(known, owed))
+                }
                 _ => {
                     is_kept(known, state)
                         && known.parts[0].disk_id == owed.parts[0].disk_id
@@ -242,7 +255,13 @@ impl World {
             .checkpoints
             .after(None)
             .filter(|it| is_kept(it, state) && is_listed(it) && exists(it));
-        Owed { epochs, checkpoints: kept.cloned().collect() }
+        let catalogs = self.nodes.iter().flat_map(|node| &node.catalog);
+        let listed_as_automatic = catalogs
+            .flat_map(|catalog| &catalog.copies)
+            .filter(|copy| copy.record.iter().any(|record| record.kind() != CheckpointKind::Manual))
+            .map(|copy| copy.checkpoint_id.clone())
+            .collect();
+        Owed { epochs, checkpoints: kept.cloned().collect(), listed_as_automatic }
     }
 
     /// Switches a node without sandboxes off.

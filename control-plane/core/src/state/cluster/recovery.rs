@@ -200,12 +200,14 @@ impl State {
             Some(Step::OffersEnded(node)) => {
                 recovery.awaited_offers.retain(|id| id != node);
                 if !recovery.is_holding {
+                    self.demote_superseded_writers(changes);
                     let ids = self.sandboxes.on_node(node_id(node)?).collect();
                     self.release_withheld(ids, changes);
                 }
             }
             Some(Step::EndHold(_)) => {
                 recovery.is_holding = false;
+                self.demote_superseded_writers(changes);
                 let ids = self.sandboxes.after(None).map(|(id, _)| id).collect();
                 self.release_withheld(ids, changes);
             }

@@ -74,6 +74,7 @@ impl State {
         }
         if is_awaited {
             self.share_holders(changes);
+            self.demote_superseded_writers(changes);
         }
         if !inventory.from_bucket {
             changes.inventoried.insert(node);

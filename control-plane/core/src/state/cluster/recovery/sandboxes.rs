@@ -387,6 +387,31 @@ impl State {
         }
     }
 
+    /// Demotes each writer whose disk has been saved by a later placement or a later writer. A node
+    /// that was cut off offers such a writer, whose next checkpoint would replace the newer content.
+    pub(super) fn demote_superseded_writers(&mut self, changes: &mut Changes) {
+        let Some(recovery) = self.recovery.as_ref().filter(|it| !it.is_holding) else { return };
+        let is_superseded = |disk: &&v1::Disk| {
+            let Some(writer) = self.sandbox(&disk.writer_id) else { return false };
+            let Some(content) = self.checkpoints.find(&disk.checkpoint_id) else { return false };
+            let checkpoints = self.checkpoints.of_subject(&writer.id);
+            let own = checkpoints.filter(|own| own.epoch <= writer.epoch && !own.parts.is_empty());
+            let restored = writer.storage.iter().flat_map(|status| &status.restored);
+            let mut own_times = own
+                .map(|own| own.captured_ms)
+                .chain(restored.map(|restored| restored.restored_ms))
+                .chain([writer.created_ms]);
+            self.node_has(&writer.node_id, NodeFeature::Inventory)
+                && !recovery.awaited_inventories.contains(&writer.node_id)
+                && !content.holders.contains(&writer.node_id)
+                && self.survives(content, &[])
+                && own_times.all(|own_ms| own_ms < content.captured_ms)
+        };
+        for disk in self.disks.iter().filter(is_superseded).cloned().collect::<Vec<_>>() {
+            self.demote_writer(&disk.writer_id, &disk.id, changes);
+        }
+    }
+
     /// Turns a sandbox's mount of a disk into a clone.
     fn demote_writer(&mut self, id: &[u8], disk: &[u8], changes: &mut Changes) {
         if self.is_writer(id, disk) {
