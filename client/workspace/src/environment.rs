@@ -12,7 +12,7 @@ use crate::devcontainer::{self, Devcontainer, DevcontainerOptions, Record};
 use crate::error::{Failure, Result};
 use crate::folder::{FILE, FolderConfig, ProjectFolder};
 use crate::frontend::Frontend;
-use crate::images::{check_name, default};
+use crate::images::{check_name, default, pull};
 use crate::queue::Wait;
 use crate::recipe::{Recipe, shown};
 use crate::spec::SpecOptions;
@@ -105,6 +105,17 @@ impl Environment {
     ) -> Result<()> {
         *spec = self.provide(cluster, spec, wait, frontend).await?.spec;
         Ok(())
+    }
+
+    /// Returns the spec as it is, if it names an image that needs at most a pull.
+    pub(crate) fn without_pull(&self, spec: &v1::SandboxSpec) -> Option<Provided> {
+        let is_plain =
+            self.flags.from.is_none() && self.recipe.is_none() && self.devcontainer.is_none();
+        (is_plain && pull::may_need(spec)).then(|| Provided {
+            spec: spec.clone(),
+            record: None,
+            default: None,
+        })
     }
 
     /// Provides the images of a new sandbox, and completes its spec.

@@ -187,7 +187,9 @@ impl<'a> Workspace<'a> {
     pub async fn find_or_create(&self, cluster: &Cluster) -> Result<v1::Sandbox> {
         let has_remote_default = self.spec.image.is_none() && cluster.context() != EMBEDDED;
         let may_pull = has_remote_default || pull::may_need(&self.spec);
-        let mut provided = None;
+        let mut provided = self.assume_image();
+        let mut may_lack_image = provided.is_some();
+        let mut consent = None;
         loop {
             let lock = match &self.folder {
                 Some(folder) => Some(lock::take_folder(folder, self.options.wait.timeout()).await?),
@@ -197,7 +199,7 @@ impl<'a> Workspace<'a> {
                 self.reuse(cluster, &found).await?;
                 return Ok(found);
             }
-            let provided = match provided {
+            let provided = match provided.take() {
                 Some(provided) => provided,
                 // A pull or a build can take long, and others would have to wait for the lock.
                 None if may_pull => {
@@ -207,15 +209,36 @@ impl<'a> Workspace<'a> {
                 }
                 None => self.provide(cluster).await?,
             };
-            return self.create_with(cluster, provided, self.consent()?).await;
+            if consent.is_none() {
+                consent = self.consent()?;
+            }
+            match self.create_with(cluster, provided, &mut consent).await {
+                Err(failure) if may_lack_image && pull::may_explain(&failure) => {
+                    may_lack_image = false;
+                }
+                created => return created,
+            }
         }
     }
 
     /// Creates a sandbox, even if the folder has one.
     pub async fn create(&self, cluster: &Cluster) -> Result<v1::Sandbox> {
-        let consent = self.consent()?;
+        let mut consent = self.consent()?;
+        if let Some(assumed) = self.assume_image() {
+            match self.create_with(cluster, assumed, &mut consent).await {
+                Err(failure) if pull::may_explain(&failure) => {}
+                created => return created,
+            }
+        }
         let provided = self.provide(cluster).await?;
-        self.create_with(cluster, provided, consent).await
+        self.create_with(cluster, provided, &mut consent).await
+    }
+
+    /// Returns the spec for a first attempt. The cluster usually has the image, and asking for it
+    /// beforehand would take a round trip.
+    fn assume_image(&self) -> Option<Provided> {
+        let is_immediate = self.options.wait.timeout().is_zero();
+        self.environment.without_pull(&self.spec).filter(|_| is_immediate)
     }
 
     /// Creates `count` sandboxes atomically.
@@ -285,11 +308,11 @@ impl<'a> Workspace<'a> {
         &self,
         cluster: &Cluster,
         provided: Provided,
-        consent: Option<Consent>,
+        consent: &mut Option<Consent>,
     ) -> Result<v1::Sandbox> {
         let spec = self.with_git_identity(provided.spec.clone()).await;
         let created = self.options.wait.create(cluster, spec, self.frontend).await?;
-        if let Some(consent) = consent {
+        if let Some(consent) = consent.take() {
             consent.store(&self.spec)?;
         }
         provided.record(&created)?;

@@ -4,6 +4,7 @@ use oci_spec::distribution::Reference;
 use towline_proto::v1;
 use towline_proto::v1::image_ref::Source;
 use towline_sdk::images::ImageName;
+use towline_sdk::{ErrorKind, Reason};
 
 use super::names;
 use crate::cluster::Cluster;
@@ -23,6 +24,14 @@ fn named(spec: &v1::SandboxSpec) -> Option<&str> {
 /// Returns whether the spec's image could need a pull.
 pub(crate) fn may_need(spec: &v1::SandboxSpec) -> bool {
     named(spec).is_some()
+}
+
+/// Returns whether a creation may have been refused for an image that [`ensure`] would pull or reject.
+pub(crate) fn may_explain(failure: &Failure) -> bool {
+    matches!(
+        failure.sdk_kind(),
+        Some(ErrorKind::Refused(Reason::NotFound | Reason::InvalidArgument))
+    )
 }
 
 /// Pulls a new sandbox's image unless the project can use it already.
