@@ -58,7 +58,8 @@ for test in $tests; do
     sed -n 's/.*"executable":"\([^"]*\)".*/\1/p')
   strip -o "$work/bring/$test-tests" "$found"
 done
-for name in tow towline-control-plane towline-node-agent ${vmm:+towline-node-helper towline-benches}; do
+case $* in *bench*) benches=towline-benches ;; *) benches="" ;; esac
+for name in tow towline-control-plane towline-node-agent ${vmm:+towline-node-helper} $benches; do
   strip -o "$work/bring/$name" "$bin/$name"
 done
 if [ -n "$vmm" ]; then
