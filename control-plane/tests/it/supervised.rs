@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -49,7 +50,13 @@ async fn a_follower_forwards_with_the_rights_of_the_caller() {
     let role = TokenRole::User.into();
     let revoke =
         v1::RevokeAccessRequest { idempotency_key: key(), role, name: "user".into(), force: false };
-    grpc::control_plane(connect(&front, &operator).await).revoke_access(revoke).await.unwrap();
+    let mut client = grpc::control_plane(connect(&front, &operator).await);
+    // The leader refuses newer commands until it has recorded the version of the member that joined.
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while let Err(status) = client.revoke_access(revoke.clone()).await {
+        assert!(status.code() == Code::FailedPrecondition && Instant::now() < deadline, "{status}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
     let ended = loop {
         match events.message().await {
             Ok(event) => assert!(event.is_some()),
