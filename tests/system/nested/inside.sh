@@ -155,13 +155,16 @@ part_memory() {
   export TOWLINE_WARM=off
   tow() { as_user /opt/nested/tow "$@"; }
   inside() { tow exec --no-sync "$1" -- sh -ec "$2"; }
-  tow create --quiet --no-sync --image local --name first --cpus 1 --memory 1GiB --disk 1GiB
+  tow image import /opt/nested/busybox busybox:1
+  # The log says why a driver is not used.
+  cat "$XDG_DATA_HOME/towline/log/node-agent.log"
+  tow create --quiet --no-sync --image busybox:1 --name first --cpus 1 --memory 1GiB --disk 1GiB
   vmm=$(pidof cloud-hypervisor)
   resident_mib() { awk '/^RssShmem:/ { print int($2 / 1024) }' "/proc/$vmm/status"; }
   written_mib() { awk '/^wchar:/ { print int($2 / 1048576) }' "/proc/$vmm/io"; }
-  inside first 'echo memory >/dev/shm/mark; dd if=/dev/zero of=/dev/shm/big bs=1M count=200'
+  inside first 'echo memory >/dev/shm/mark; busybox dd if=/dev/zero of=/dev/shm/big bs=1M count=200'
   full=$(resident_mib)
-  inside first 'rm /dev/shm/big'
+  inside first 'busybox rm /dev/shm/big'
   for _ in $(seq 120); do
     [ "$(resident_mib)" -gt $((full - 180)) ] || break
     sleep 1

@@ -62,12 +62,9 @@ case $* in *bench*) benches=towline-benches ;; *) benches="" ;; esac
 for name in tow towline-control-plane towline-node-agent ${vmm:+towline-node-helper} $benches; do
   strip -o "$work/bring/$name" "$bin/$name"
 done
-if [ -n "$vmm" ]; then
-  cp "$vmm" "$work/bring/cloud-hypervisor"
-else
-  . "$here/../../setup/machines.sh"
-  root="" busybox_image "$work/bring/busybox"
-fi
+[ -z "$vmm" ] || cp "$vmm" "$work/bring/cloud-hypervisor"
+. "$here/../../setup/machines.sh"
+root="" busybox_image "$work/bring/busybox"
 cp "$bin/towline-guest-agent-static" "$here/inside.sh" "$here/../../setup/offline.sh" "$work/bring/"
 # The nested guests use the same guest kernel.
 cp -a "$cache/kernels" "$work/bring/cache/"
