@@ -24,6 +24,7 @@ from harness import run
 GOAL_RATIO = 1.05
 GOAL_EXTRA_SECONDS = 0.1
 EDITS = 2
+HOT_LAYER_SECONDS = 10
 CRATE = "regex-syntax", "0.8.5"
 PACKAGE = "click", "8.1.7"
 
@@ -106,16 +107,20 @@ def main() -> None:
         for name in arguments.only:
             PROJECTS[name].fetch(Path(sources, name))
         with harness.session(arguments.binaries):
-            user = Embedded(env=toolchains)
+            user = Embedded(env=toolchains, warm=True)
             shape = user.flags(image="local", isolation=arguments.isolation, cpus=os.cpu_count(), memory="4g")
             # A node lists this machine's system once, for its first sandbox.
             user.tow("run", "--rm", *shape, "--", "true")
             for name in arguments.only:
                 ours: list[list[float]] = []
                 local: list[list[float]] = []
+                # The first sandbox shows the node which files belong into the hot layer.
+                first = work(user, PROJECTS[name], Path(sources, name), user.command("run", *shape, "--"))
+                time.sleep(HOT_LAYER_SECONDS)
                 for _ in range(arguments.runs):
                     local.append(work(user, PROJECTS[name], Path(sources, name), []))
                     ours.append(work(user, PROJECTS[name], Path(sources, name), user.command("run", *shape, "--")))
+                row(f"{name}, first sandbox", first[:1], [each[0] for each in local])
                 for label, part in [("cold", slice(1)), ("after an edit", slice(1, None))]:
                     times = [[took for each in side for took in each[part]] for side in [ours, local]]
                     row(f"{name}, {label}", *times)

@@ -22,8 +22,8 @@ const IMAGES: [(&str, &str, &str); 2] = [
     ),
     ("local", "warm: the same with `--image local`", "ready: the same with `--image local`"),
 ];
-/// Interval between attempts to use a ready guest, which is prepared 2 s after the previous start.
-const RETRY_INTERVAL: Duration = Duration::from_secs(4);
+/// Time in which the next guest becomes ready. Its restore begins 2 s after the previous start.
+pub(crate) const REFILL_TIME: Duration = Duration::from_secs(6);
 
 /// Measures cold, warm and ready starts alternately.
 pub(crate) fn measure(
@@ -74,9 +74,11 @@ pub(crate) fn measure(
 fn once_ready(cluster: &Cluster, image: &str, shape: &[&str]) -> anyhow::Result<Duration> {
     let until = Instant::now() + TEMPLATE_TIMEOUT;
     loop {
-        std::thread::sleep(RETRY_INTERVAL);
+        std::thread::sleep(REFILL_TIME);
         let (took, started) = start(cluster, image, shape)?;
         if started == "ready" {
+            // The refill must not slow the next measurement.
+            std::thread::sleep(REFILL_TIME);
             return Ok(took);
         }
         anyhow::ensure!(Instant::now() < until, "no ready guest was used: {}", cluster.logs());
@@ -92,7 +94,7 @@ pub(crate) fn wait_for_template(
     let until = Instant::now() + TEMPLATE_TIMEOUT;
     loop {
         let (took, how) = start(cluster, image, shape)?;
-        if how == "warm" {
+        if how != "cold" {
             return Ok(());
         }
         anyhow::ensure!(Instant::now() < until, "no sandbox started warm: {}", cluster.logs());

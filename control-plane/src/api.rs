@@ -9,6 +9,7 @@ mod health;
 pub(crate) mod keys;
 pub(crate) mod node;
 pub(crate) mod operator;
+mod prefetch;
 pub(crate) mod proxy;
 mod replication;
 pub(crate) mod reports;

@@ -25,6 +25,7 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::StreamErrorCode;
 
 use crate::host::boottime;
+use crate::vm::seeds::Seeds;
 
 /// The reason why a stream is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -49,6 +50,8 @@ pub struct Gates {
     gates: Mutex<BTreeMap<SandboxId, Entry>>,
     lease: Arc<Lease>,
     uploads: uploads::Uploads,
+    /// The seeds that admitted uploads have left.
+    pub(crate) seeds: Seeds,
 }
 
 /// The node's lease from the control plane.
@@ -161,6 +164,7 @@ impl Gates {
     /// Removes the gate of a destroyed sandbox.
     pub fn forget(&self, sandbox: SandboxId) {
         self.gates.lock().remove(&sandbox);
+        self.seeds.release(sandbox);
     }
 
     /// Admits a client's stream whose ticket has this epoch.

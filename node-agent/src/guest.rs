@@ -8,6 +8,7 @@ mod clock;
 mod commands;
 mod events;
 mod halting;
+pub(crate) mod hot_layers;
 mod idle;
 mod limits;
 pub mod local_image;

@@ -41,6 +41,7 @@ use towline_scanner::{Scanner, Settings};
 
 use crate::error::{chain, permanent};
 use crate::gates::Refused;
+use crate::guest::hot_layers::HotLayers;
 use crate::guest::local_image::{LocalImage, RemoteImage};
 use crate::guest::remote_image::HostImageExports;
 use crate::store::SandboxDir;
@@ -60,7 +61,7 @@ const MANIFESTS_MAX: usize = 1 << 30;
 pub struct Image {
     /// Manifest digest, or the local image's id.
     pub digest: String,
-    /// Squashfs files, the lowest first; empty for a local image.
+    /// Squashfs files, the lowest first. A local image has at most its hot layer.
     pub layers: Vec<PathBuf>,
     /// The image's defaults for starting programs.
     pub config: ImageConfig,
@@ -84,6 +85,8 @@ pub struct Images {
     /// The clients that export their system to sandboxes, and the cache of their content.
     image_exports: HostImageExports,
     remote_cache: Arc<BlockCache>,
+    /// `None` without warm starts.
+    pub(crate) hot: Option<Arc<HotLayers>>,
     /// A lock file that every node agent using the cache holds in shared mode.
     users: Mutex<fs::File>,
     scan_lock: ScanLock,
@@ -168,6 +171,7 @@ impl Images {
             latest_local,
             image_exports,
             remote_cache,
+            hot: None,
             users: Mutex::new(users),
             scan_lock,
             admission_scans: tokio::sync::Mutex::default(),
@@ -244,7 +248,7 @@ impl Images {
             Some(Source::Oci(name)) => self.prepare_oci(name, &assignment.image_digest, progress),
             Some(Source::Local(image)) => {
                 let home = Path::new(std::ffi::OsStr::from_bytes(&image.home));
-                self.prepare_local(home, self.remote(assignment), dir, progress)
+                self.prepare_local(home, assignment, dir, progress)
             }
             None => Err(permanent("the control plane sent a sandbox without an image".into())),
         }
@@ -336,6 +340,7 @@ impl Images {
     /// Makes a sandbox's local image follow this host, before a boot. A guest that continues from
     /// saved memory needs the manifest that it had.
     pub(crate) fn renew_local(&self, dir: &SandboxDir) {
+        let _ = fs::remove_file(dir.hot_layer());
         if self.embedded {
             // A sandbox with an OCI image has no manifest.
             let _ = fs::remove_file(dir.local_manifest());
@@ -355,11 +360,12 @@ impl Images {
     fn prepare_local(
         &self,
         home: &Path,
-        remote: Option<RemoteImage>,
+        assignment: &Assignment,
         dir: &SandboxDir,
         progress: &mut dyn FnMut(String),
     ) -> Result<Image, Failure> {
         let failed = |error: local::LocalError| permanent(chain(&error));
+        let remote = self.remote(assignment);
         let stored = dir.local_manifest();
         let manifest = if stored.exists() {
             self.latest_if_linked(&stored)
@@ -387,8 +393,11 @@ impl Images {
         if let Some(cutoff_ns) = cutoff_ns {
             server = server.with_cutoff(cutoff_ns);
         }
-        let local = Some(Arc::new(LocalImage::new(server, remote)));
-        Ok(Image { digest, layers: Vec::new(), config: ImageConfig::default(), local })
+        let owner = (assignment.project.clone(), assignment.owner.clone());
+        let local = Some(Arc::new(LocalImage::new(server, remote, owner, self.hot.clone())));
+        let shared = self.hot.as_ref().and_then(|hot| hot.shared_path(dir));
+        let layer = Some(shared.unwrap_or_else(|| dir.hot_layer())).filter(|path| path.exists());
+        Ok(Image { digest, layers: Vec::from_iter(layer), config: ImageConfig::default(), local })
     }
 
     /// Returns the image of this host. If that is the latest one again, also returns the time of

@@ -34,6 +34,7 @@ use crate::egress::resolver::{Resolve, SystemResolver};
 use crate::error::chain;
 use crate::feed::Feeds;
 use crate::gpu::Gpus;
+use crate::guest::hot_layers::HotLayers;
 use crate::image::Images;
 use crate::sandbox::cleanup;
 use crate::sandbox::driver::{Driver, INPUTS_MAX, Parts};
@@ -177,6 +178,7 @@ async fn run_until(
     };
     let driver = Driver::new(Parts {
         core: NodeAgent::new(capacity)
+            .with_quiet_starts()
             .with_ping_interval(config.guest_ping.unwrap_or(PING_INTERVAL)),
         machine: Arc::clone(&executor),
         gates: Arc::clone(&executor.gates),
@@ -260,7 +262,8 @@ fn executor(
         false => PrivateRegistries::Only(config.private_registries.clone()),
     };
     let images = Images::open(&config.cache_dir, root, config.embedded, private)?;
-    let images = images.with_scanner(&config.scanner, &config.data_dir).with_room(store.room());
+    let mut images = images.with_scanner(&config.scanner, &config.data_dir).with_room(store.room());
+    images.hot = config.warm.then(|| Arc::new(HotLayers::new(&config.data_dir)));
     let kernel = hypervisors.get(Isolation::Vm).and_then(|vms| vms.kernel_release());
     let kernel = kernel.unwrap_or_default().to_owned();
     let vms = hypervisors.get(Isolation::Vm);
@@ -299,7 +302,7 @@ fn executor(
         console: config.guest_console,
         warm: config.warm,
         templates,
-        ready: Arc::new(ReadyGuests::new(config.ready_guests, &store, &config.cache_dir)),
+        ready: Arc::new(ReadyGuests::of_node(config, &store)),
         starts: metrics::starts(),
         traces: Arc::default(),
         vms: Mutex::default(),

@@ -15,6 +15,7 @@ pub mod ready;
 mod repair;
 pub(crate) mod start_snapshots;
 mod upload;
+mod warm_up;
 
 #[doc(hidden)]
 pub use upload::fuzz as fuzz_initial_upload;

@@ -17,6 +17,7 @@
 //! - `log.previous`: that output before its latest job.
 //! - `local.manifest`: the manifest of its local image, if it has one.
 //! - `local.cutoff.v1`: if that was reused, the time of its validation, in decimal Unix nanoseconds.
+//! - `local.hot.v1`: the squashfs disk above that image (see `guest/hot_layers.rs`).
 //! - `crashes`: the number of node agent crashes that it has caused.
 //! - `repaired`: a notice for the user, from a repair of its disk until its guest has started.
 //! - `saving`: a marker that exists while it is saved for a fork or a hibernation.
@@ -354,6 +355,11 @@ impl SandboxDir {
         fs::read_to_string(self.local_cutoff()).ok()?.parse().ok()
     }
 
+    /// Returns the path of the hot layer with which the sandbox last booted, if it had one.
+    pub(crate) fn hot_layer(&self) -> PathBuf {
+        self.root.join("local.hot.v1")
+    }
+
     /// Returns the path of the local image's manifest.
     pub fn local_manifest(&self) -> PathBuf {
         self.root.join("local.manifest")
@@ -432,9 +438,24 @@ impl SandboxDir {
         write(&self.root, SPEC, &stored.encode_to_vec())
     }
 
-    /// Returns the state of the latest start.
+    /// Returns the state of the latest start. If a power failure has damaged it, it is of no boot of this
+    /// host.
     pub fn state(&self) -> Option<State> {
-        State::decode(fs::read(self.root.join(STATE)).ok()?.as_slice()).ok()
+        Some(State::decode(fs::read(self.root.join(STATE)).ok()?.as_slice()).unwrap_or_default())
+    }
+
+    /// Writes the state of a first start, without a flush. Only a running VM needs its content, and its
+    /// name becomes durable with the next record.
+    pub(crate) fn set_first_state(&self, state: &State) -> Result<(), StoreError> {
+        let path = self.root.join(STATE);
+        let new = self.root.join(".new-state");
+        let replace = || {
+            let mut file =
+                File::options().create(true).truncate(true).write(true).mode(0o600).open(&new)?;
+            file.write_all(&state.encode_to_vec())?;
+            fs::rename(&new, &path)
+        };
+        replace().map_err(failed("write", &path))
     }
 
     /// Writes the state durably.
@@ -573,6 +594,12 @@ mod tests {
         let stored = fs::read(root.path().join("disk_epoch.v1")).unwrap();
         assert_eq!(stored, include_bytes!("../tests/golden/disk-epoch-1.txt"));
         assert_eq!(dir.disk_epoch(), Some(12));
+    }
+
+    #[test]
+    fn a_suspension_matches_its_golden_file() {
+        let stored = StoredRecord { came_up: true, suspended: true, ..StoredRecord::default() };
+        assert_eq!(stored.encode_to_vec(), include_bytes!("../tests/golden/record-suspended-1"));
     }
 
     #[test]

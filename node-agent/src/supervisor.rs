@@ -22,6 +22,8 @@ use crate::config::{Config, OVERRIDE_PREFIX};
 /// The helper's configuration, beside that of the node agent.
 const HELPER_FILE: &str = "node-helper.toml";
 const RESTART_DELAY: Duration = Duration::from_secs(2);
+/// The number of crashes after which a stop gives up.
+const STOP_FAILURES_MAX: u32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A program that is started again when it exits.
@@ -56,6 +58,17 @@ impl Server {
         tracing::info!(program = %self.command.get_program().display(), ?status, "server exited");
         self.start_at = Instant::now() + RESTART_DELAY;
         true
+    }
+
+    /// Returns whether the server runs, and has installed its handler for a signal.
+    fn handles(&self, signal: Signal) -> bool {
+        let caught = || {
+            let status =
+                fs::read_to_string(format!("/proc/{}/status", self.pid?.as_raw_nonzero())).ok()?;
+            let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"))?;
+            u64::from_str_radix(mask.trim(), 16).ok()
+        };
+        caught().is_some_and(|mask| mask & (1 << (signal.as_raw() - 1)) != 0)
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
@@ -104,30 +117,31 @@ async fn supervise(
 ) -> Result<()> {
     let mut stop = std::pin::pin!(stop);
     let mut is_stopping = false;
-    while !is_stopping || agent.pid.is_some() {
+    let mut failures = 0;
+    loop {
         helper.start_if_due()?;
         if socket.exists() {
             agent.start_if_due()?;
         }
         tokio::select! {
             () = tokio::time::sleep(POLL_INTERVAL) => {}
-            () = &mut stop, if !is_stopping => {
-                is_stopping = true;
-                agent.signal(Signal::USR1)?;
-            }
+            () = &mut stop, if !is_stopping => is_stopping = true,
+        }
+        // Sandboxes outlive a node agent that has crashed, so the next one must suspend them.
+        if is_stopping && agent.handles(Signal::USR1) {
+            agent.signal(Signal::USR1)?;
         }
         // The first process of a container also inherits every orphan, and must reap it.
         while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
-            helper.exited(pid, status);
-            if agent.exited(pid, status) && is_stopping {
-                ensure!(
-                    status.exit_status() == Some(0),
-                    "the node agent failed to suspend its sandboxes"
-                );
+            let is_helper = helper.exited(pid, status);
+            let is_agent = agent.exited(pid, status);
+            if is_stopping && is_agent && status.exit_status() == Some(0) {
+                return Ok(());
             }
+            failures += u32::from(is_stopping && (is_agent || is_helper));
+            ensure!(failures < STOP_FAILURES_MAX, "the node agent failed to suspend its sandboxes");
         }
     }
-    Ok(())
 }
 
 /// Creates a directory for the node agent's user, or transfers it from another user.

@@ -6,6 +6,7 @@
 //! chunk store's part of a folder sync.
 
 mod answers;
+mod caches;
 pub mod chunks;
 mod owners;
 mod stalled;
@@ -51,7 +52,7 @@ use crate::image::save::{self, Saves};
 use crate::image::{Images, export, import};
 use crate::store::Store;
 use crate::streams;
-use crate::tunnel::chunks::{Access, Chunks};
+use crate::tunnel::chunks::Chunks;
 use stalled::Stalled;
 use traffic::Traffic;
 
@@ -533,7 +534,10 @@ impl Tunnel {
         if let Some(Kind::Files(files)) = &open.kind
             && files.initial
             && files.volume.is_none()
-            && let Some(upload) = self.gates.enter_upload(sandbox, ticket.epoch).await
+            && let Some(upload) = self
+                .gates
+                .enter_upload(sandbox, ticket.epoch, || self.seed_of(sandbox, ticket))
+                .await
         {
             let chunks = files.chunks.then(|| self.chunks_of(sandbox, ticket)).flatten();
             let ended = relay(stream.into_io(), upload, chunks).await;
@@ -611,21 +615,6 @@ impl Tunnel {
             () = pass.revoked() => tracing::debug!(%sandbox, "stream ended with its sandbox"),
         }
         Ok(())
-    }
-
-    /// Returns a files stream's handle on the chunk store. There is none if an older control plane
-    /// named no project.
-    fn chunks_of(&self, sandbox: SandboxId, ticket: &CheckedTicket) -> Option<Access> {
-        let chunks = self.chunks.as_ref()?;
-        let project = self.sandboxes.sandbox(sandbox).record()?.assignment.project;
-        if project.is_empty() {
-            return None;
-        }
-        let user = match ticket.identity_revision {
-            0 => ticket.identity.to_string(),
-            revision => format!("{} {revision}", ticket.identity),
-        };
-        chunks.access(sandbox, &project, &user)
     }
 
     async fn check(

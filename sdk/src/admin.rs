@@ -23,6 +23,7 @@ use crate::{Client, Error, ErrorKind, Result};
 pub use access::TokenOptions;
 pub use nodes::DrainOptions;
 pub use ownership::Holding;
+pub(crate) use policies::access_of;
 pub use policies::{CLUSTER_CEILING, CeilingSpec};
 pub use resources::{Expect, Kind, Object, ResourceName};
 

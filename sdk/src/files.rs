@@ -31,14 +31,18 @@ const OPERATION: &str = "copy";
 impl Client {
     /// Returns the file rules of a policy and its ceilings. An empty `project` selects the caller's.
     pub async fn file_rules(&self, project: &str, policy: &str) -> Result<Restrictions> {
-        let unusable = |error: &dyn std::error::Error| {
-            Error::protocol(format!("the policy's file rules are unusable: {error}"))
-        };
-        let access = self.policy_access(project, policy).await?;
-        let rules = towline_policy::Rules::new(&access).map_err(|error| unusable(&error))?;
-        let files = rules.files();
-        Restrictions::new(&files.hide, &files.read_only).map_err(|error| unusable(&error))
+        rules_of(&self.policy_access(project, policy).await?)
     }
+}
+
+/// Returns the file rules of a policy and its ceilings.
+pub(crate) fn rules_of(access: &towline_proto::v1::SandboxAccess) -> Result<Restrictions> {
+    let unusable = |error: &dyn std::error::Error| {
+        Error::protocol(format!("the policy's file rules are unusable: {error}"))
+    };
+    let rules = towline_policy::Rules::new(access).map_err(|error| unusable(&error))?;
+    let files = rules.files();
+    Restrictions::new(&files.hide, &files.read_only).map_err(|error| unusable(&error))
 }
 
 /// Copies a local file or directory into a sandbox, as `user` or else as the sandbox's user.

@@ -10,6 +10,7 @@
 
 mod cache;
 mod members;
+mod prefetched;
 mod renewal;
 mod shared;
 
@@ -39,6 +40,7 @@ use crate::BoxError;
 use crate::config::{self, Config, ConfigError, Context};
 use crate::ssh_routes::SshRoutes;
 use members::Channels;
+use prefetched::Prefetched;
 use renewal::renew_expired;
 
 pub use cache::Sessions;
@@ -109,8 +111,9 @@ pub struct Session {
     ca: CaCertificate,
     store: CertStore,
     channels: Channels,
-    /// The connection of another process, which unary calls prefer.
+    /// The connection of another process, which most calls prefer.
     shared: Mutex<Option<Channel>>,
+    prefetched: Prefetched,
     budget: RetryBudget,
     /// The newest key generation that a member has announced.
     announced: AtomicU64,
@@ -184,6 +187,7 @@ impl Session {
             store,
             channels,
             shared: Mutex::default(),
+            prefetched: Prefetched::default(),
             budget: RetryBudget::default(),
             announced: AtomicU64::new(0),
             is_stored: true,
@@ -213,8 +217,19 @@ impl Session {
         };
         let channels =
             Channels::new(Members::new(&context.endpoint, members), config, Router::default())?;
-        let (shared, budget, announced) = Default::default();
-        Ok(Self { name, context, ca, store, channels, shared, budget, announced, is_stored: false })
+        let (shared, prefetched, budget, announced) = Default::default();
+        Ok(Self {
+            name,
+            context,
+            ca,
+            store,
+            channels,
+            shared,
+            prefetched,
+            budget,
+            announced,
+            is_stored: false,
+        })
     }
 
     /// Returns the name of the context.
@@ -306,6 +321,11 @@ impl Session {
             let which = which.clone();
             async move { client.watch_sandbox(which).await }
         };
+        if let Some(answer) = self.begin_shared(|client| Box::pin(begin(client)))
+            && let Ok(changes) = self.finish_shared(answer).await
+        {
+            return Ok(changes.into_inner());
+        }
         self.stream(begin).await
     }
 

@@ -13,7 +13,7 @@ fi
 # Each entry is COMMAND:PACKAGE.
 needed="qemu-system-x86_64:qemu-system-x86 mksquashfs:squashfs-tools mke2fs:e2fsprogs depmod:kmod dpkg-deb:dpkg cc:gcc curl:curl"
 case "${1:-}" in
-  test) needed="$needed tmux:tmux vim.tiny:vim-tiny unsquashfs:squashfs-tools git:git busybox:busybox-static cpio:cpio ip:iproute2 ssh-agent:openssh-client sshd:openssh-server rsync:rsync skopeo:skopeo umoci:umoci docker-registry:docker-registry mmdebstrap:mmdebstrap perl:perl zstd:zstd xz:xz-utils lz4:lz4 sqlite3:sqlite3 git-lfs:git-lfs tinyproxy:tinyproxy-bin openssl:openssl pgrep:procps shellcheck:shellcheck buildah:buildah socat:socat mkntfs:ntfs-3g mkfs.exfat:exfatprogs mount.exfat-fuse:exfat-fuse losetup:mount faketime:faketime mkfs.xfs:xfsprogs" ;;
+  test) needed="$needed strace:strace tmux:tmux vim.tiny:vim-tiny unsquashfs:squashfs-tools git:git busybox:busybox-static cpio:cpio ip:iproute2 ssh-agent:openssh-client sshd:openssh-server rsync:rsync skopeo:skopeo umoci:umoci docker-registry:docker-registry mmdebstrap:mmdebstrap perl:perl zstd:zstd xz:xz-utils lz4:lz4 sqlite3:sqlite3 git-lfs:git-lfs tinyproxy:tinyproxy-bin openssl:openssl pgrep:procps shellcheck:shellcheck buildah:buildah socat:socat mkntfs:ntfs-3g mkfs.exfat:exfatprogs mount.exfat-fuse:exfat-fuse losetup:mount faketime:faketime mkfs.xfs:xfsprogs" ;;
   policies) needed="$needed /usr/bin/npm:npm /usr/bin/javac:default-jdk-headless /usr/bin/go:golang-go" ;;
   bench-policy) needed="$needed mitmdump:mitmproxy busybox:busybox-static ip:iproute2 openssl:openssl" ;;
   dist) needed="$needed help2man:help2man dpkg-shlibdeps:dpkg-dev xz:xz-utils strip:binutils mmdebstrap:mmdebstrap umoci:umoci git:git" ;;
@@ -40,9 +40,10 @@ case "${1:-}" in test | dist) [ -d /usr/lib/python3/dist-packages/pip ] || missi
 [ "${1:-}" != test ] || [ -d /usr/lib/python3/dist-packages/hypothesis ] || missing="$missing python3-hypothesis"
 # The tests' file system that ignores case is written in Python.
 [ "${1:-}" != test ] || [ -e /usr/lib/python3/dist-packages/fusepy.py ] || missing="$missing python3-fusepy"
-# The differential tests create virtualenvs with pip in them, and build git's test helper.
+# The differential tests create virtualenvs with pip in them, and build git's test helper. A benchmark
+# builds zlib's examples.
 [ "${1:-}" != differential ] || /usr/bin/python3 -c 'import ensurepip' 2>/dev/null || missing="$missing python3-venv"
-[ "${1:-}" != differential ] || [ -e /usr/include/zlib.h ] || missing="$missing zlib1g-dev"
+case "${1:-}" in differential | bench) [ -e /usr/include/zlib.h ] || missing="$missing zlib1g-dev" ;; esac
 # The static guest agent needs the static C library, which comes with its headers.
 [ -e /usr/lib/x86_64-linux-gnu/libc.a ] || missing="$missing libc6-dev"
 [ -e /etc/ssl/certs/ca-certificates.crt ] || missing="$missing ca-certificates"

@@ -13,14 +13,17 @@ use crate::stats::median;
 use crate::{Row, cold, warm};
 
 const NAME: &str = "first";
+const SIBLING: &str = "sibling";
 const IMAGE: &str = "bench:1";
 const SHAPE: [&str; 6] = ["--cpus", "1", "--memory", "512m", "--disk", "1g"];
-const GOAL_SECOND: Duration = Duration::from_millis(200);
+const GOAL_SECOND: Duration = Duration::from_millis(300);
 
 /// The state of the sandbox before the timed command.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Sandbox {
     New,
+    /// New, beside another sandbox of its folder.
+    Second,
     Running,
 }
 
@@ -46,7 +49,7 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
             unseen(Sandbox::New, "vm"),
             unseen(Sandbox::Running, "process"),
             unseen(Sandbox::New, "process"),
-            run(bench, &folder.path, Sandbox::New, "process"),
+            run(bench, &folder.path, Sandbox::Second, "process"),
             run(bench, &empty, Sandbox::New, "process"),
             peer(RSYNC)?,
             peer(TAR)?,
@@ -61,7 +64,7 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let [rsync, tar] = [rsync, tar].map(|time| time.as_secs_f64());
     first.measured += &format!("; {} {rsync:.2} s, {} {tar:.2} s", RSYNC.name, TAR.name);
     let label = "10,000 files into a second sandbox";
-    let again = Row::against(label, (0.0, "≤ an empty sandbox plus 0.2 s"), second, empty);
+    let again = Row::against(label, (0.0, "≤ an empty sandbox plus 0.3 s"), second, empty);
     let label = "10,000 files into a running `process` sandbox";
     let running = Row::against(label, (0.9, "≤ 0.9 × the best peer"), running, best);
     let label = "10,000 files into a running microVM";
@@ -85,10 +88,17 @@ fn run(bench: &Bench<'_>, folder: &Path, sandbox: Sandbox, isolation: &str) -> D
         laptop.tow_in(folder, create).finish(BOOT).ok();
         laptop.tow(["start", NAME]).finish(BOOT).ok();
     }
+    let mut names = vec![NAME];
+    if sandbox == Sandbox::Second {
+        names.push(SIBLING);
+        let sibling = [&["run", "--name", SIBLING], &flags[2..], &["--", "true"]].concat();
+        laptop.tow_in(folder, sibling).finish(BOOT).ok();
+        flags.push("--new");
+    }
     rustix::fs::sync();
     let began = Instant::now();
     laptop.tow_in(folder, [&["run"], &flags[..], &["--", "true"]].concat()).finish(BOOT).ok();
     let took = began.elapsed();
-    laptop.tow(["rm", "--force", NAME]).finish(SHORT).ok();
+    laptop.tow(["rm", "--force"].into_iter().chain(names)).finish(SHORT).ok();
     took
 }

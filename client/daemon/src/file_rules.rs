@@ -240,6 +240,16 @@ impl SandboxRules {
             ..TransportError::invalid(format!("could not read the sandbox's policy: {error}"))
         };
         let cluster = self.clusters.get(&self.scope.config, &self.scope.context).await?;
+        let prefetched = cluster.session().take_prefetched_rules(self.scope.sandbox);
+        let prefetched = prefetched.map(|(sandbox, rules, arrived)| Known {
+            sandbox: Arc::new(sandbox),
+            rules,
+            read_at: arrived.into(),
+            is_cut_off: false,
+        });
+        if let Some(known) = prefetched.filter(|known| !known.is_too_old()) {
+            return Ok(known);
+        }
         let client = Client::from_session(Arc::clone(cluster.session()));
         let sandbox = match sandbox {
             Some(sandbox) => sandbox,

@@ -172,6 +172,7 @@ fn node_config(layout: &Layout, listen: SocketAddr) -> anyhow::Result<NodeConfig
         ),
     };
     let [syft, grype] = configured_scanners(layout)?;
+    let warm = env_vars::get(env_vars::TOWLINE_WARM).is_none_or(|value| value != "off");
     Ok(NodeConfig {
         name: NODE.to_owned(),
         data_dir: layout.node(),
@@ -181,7 +182,7 @@ fn node_config(layout: &Layout, listen: SocketAddr) -> anyhow::Result<NodeConfig
         link_listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
         embedded: true,
         accel: accel.map_or_else(|| "auto".into(), |accel| accel.to_string_lossy().into_owned()),
-        warm: env_vars::get(env_vars::TOWLINE_WARM).is_none_or(|value| value != "off"),
+        warm,
         isolation_process,
         nested_virtualization: user.nested_virtualization,
         guest_ping_s: user.guest_ping_s,
@@ -198,7 +199,7 @@ fn node_config(layout: &Layout, listen: SocketAddr) -> anyhow::Result<NodeConfig
             disk_mib: user.disk_mib,
             disk_mib_s: user.disk_mib_s,
             disk_iops: user.disk_iops,
-            ready_guests: user.ready_guests,
+            ready_guests: user.ready_guests.or(warm.then_some(1)),
         },
         egress: user.egress,
         gpus: user.gpus,

@@ -11,6 +11,7 @@ use towline_proto::v1::ChunksHave;
 
 use super::digests::DigestCache;
 use super::link::{Sender, SyncError};
+use super::seed::Seed;
 
 /// Bytes sent without an offer. At 100 Mbit/s they take as long as a 20 ms round trip.
 const DIRECT_BYTES: usize = 256 << 10;
@@ -20,6 +21,7 @@ const DIRECT_BYTES: usize = 256 << 10;
 pub(super) struct Files<'a> {
     pub(super) root: &'a Root,
     pub(super) digests: Option<&'a DigestCache>,
+    pub(super) seed: Option<&'a Seed>,
 }
 
 impl Files<'_> {

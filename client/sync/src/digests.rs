@@ -33,7 +33,7 @@ const HEADER_LEN: usize = KEY_LEN + 4 + OUT_LEN;
 const BLOCK_LEN: usize = 8 + OUT_LEN;
 
 /// The digest of a path with its stamp.
-type Key = [u8; KEY_LEN];
+pub(crate) type Key = [u8; KEY_LEN];
 
 /// The offset and digest of each non-zero block of a file.
 pub(crate) type Blocks = Vec<(u64, Hash)>;
@@ -52,11 +52,10 @@ pub(crate) struct DigestCache {
 impl DigestCache {
     pub(crate) fn load(directory: &Path) -> Self {
         let bytes = fs::read(directory.join(FILE)).unwrap_or_default();
-        let cutoff = unix_time().saturating_sub(AGE_MIN);
         Self {
             directory: directory.to_owned(),
             records: Mutex::new(decode(bytes.into()).unwrap_or_default()),
-            cutoff_ns: cutoff.as_nanos().try_into().unwrap_or(0),
+            cutoff_ns: cutoff_ns(),
             is_modified: AtomicBool::new(false),
             node_has_most: AtomicBool::new(false),
         }
@@ -123,16 +122,32 @@ impl DigestCache {
                 bytes.put_slice(record);
             }
         }
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-        let mut file = tempfile::NamedTempFile::new_in(&self.directory)?;
-        file.write_all(&bytes)?;
-        file.write_all(blake3::hash(&bytes).as_bytes())?;
-        file.persist(self.directory.join(FILE))?;
-        Ok(())
+        write_checked(&self.directory, FILE, &bytes)
     }
 }
 
-fn key(path: &TreePath, stamp: Stamp) -> Key {
+/// Returns the time before which a file must have been modified for its stamp to identify its content.
+pub(crate) fn cutoff_ns() -> i64 {
+    unix_time().saturating_sub(AGE_MIN).as_nanos().try_into().unwrap_or(0)
+}
+
+/// Replaces a file with these bytes and their checksum.
+pub(crate) fn write_checked(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    let mut file = tempfile::NamedTempFile::new_in(directory)?;
+    file.write_all(bytes)?;
+    file.write_all(blake3::hash(bytes).as_bytes())?;
+    file.persist(directory.join(name))?;
+    Ok(())
+}
+
+/// Returns the bytes of such a file without the checksum, unless it is damaged.
+pub(crate) fn verified(mut bytes: Bytes) -> Option<Bytes> {
+    let checksum = bytes.split_off(bytes.len().checked_sub(OUT_LEN)?);
+    (blake3::hash(&bytes) == checksum[..]).then_some(bytes)
+}
+
+pub(crate) fn key(path: &TreePath, stamp: Stamp) -> Key {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&stamp.inode.to_le_bytes()).update(&stamp.size.to_le_bytes());
     hasher.update(&stamp.mtime_ns.to_le_bytes()).update(&stamp.ctime_ns.to_le_bytes());
@@ -141,11 +156,8 @@ fn key(path: &TreePath, stamp: Stamp) -> Key {
     key
 }
 
-fn decode(mut bytes: Bytes) -> Option<HashMap<Key, Bytes>> {
-    let checksum = bytes.split_off(bytes.len().checked_sub(OUT_LEN)?);
-    if blake3::hash(&bytes) != checksum[..] {
-        return None;
-    }
+fn decode(bytes: Bytes) -> Option<HashMap<Key, Bytes>> {
+    let mut bytes = verified(bytes)?;
     let mut records = HashMap::new();
     while let Some((&key, mut rest)) = bytes.split_first_chunk() {
         let length = HEADER_LEN + rest.try_get_u32_le().ok()? as usize * BLOCK_LEN;

@@ -31,6 +31,7 @@ use super::exposed::Exposed;
 use super::git_layout::Layout;
 use super::groups::Groups;
 use super::history::History;
+use super::initial::InitialUpload;
 use super::link::{Receiver, Sender, SyncError};
 use super::live::{self, SyncRequest};
 use super::one_way::OneWay;
@@ -122,6 +123,7 @@ pub(super) struct Engine {
     pub(super) is_live: bool,
     /// The stream's peer is the node, which takes the initial upload.
     pub(super) is_initial_upload: bool,
+    pub(super) initial: InitialUpload,
     pub(super) progress: Progress,
     pub(super) report: Report,
     /// Paths that changed concurrently with an attempt to sync them.
@@ -209,6 +211,7 @@ impl Engine {
             is_remote_current: false,
             is_live: false,
             is_initial_upload: false,
+            initial: InitialUpload::default(),
             progress: Arc::new(|_| {}),
             report: Report::default(),
             raced: BTreeSet::new(),
@@ -253,13 +256,9 @@ impl Engine {
         self.is_scanned = false;
     }
 
-    /// Performs the handshake on a new stream.
-    pub(super) fn handshake(
-        &mut self,
-        out: &Sender,
-        incoming: &mut Receiver,
-    ) -> Result<(), SyncError> {
-        let hello = v1::FilesHello {
+    /// Returns the first message of a stream.
+    pub(super) fn hello(&mut self) -> v1::FilesHello {
+        v1::FilesHello {
             excludes: self.git.excludes(),
             git: true,
             git_layout: self.git.for_hello(),
@@ -267,8 +266,20 @@ impl Engine {
             packed: true,
             live: true,
             window_log: WINDOW_LOG,
-        };
-        out.send(FilesKind::Hello, &hello)?;
+        }
+    }
+
+    /// Performs the handshake on a new stream.
+    pub(super) fn handshake(
+        &mut self,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<(), SyncError> {
+        let hello = self.hello();
+        let next_stream = self.initial.next_stream.take();
+        if !std::mem::take(&mut self.initial.is_hello_sent) {
+            out.send(FilesKind::Hello, &hello)?;
+        }
         let ready: v1::FilesReady = incoming.expect(FilesKind::Ready, "waiting for its READY")?;
         let is_known = (GUEST_PROTOCOL..=wire::GROUPS_VERSION).contains(&ready.protocol);
         if !is_known || ready.incarnation.is_empty() {
@@ -298,7 +309,9 @@ impl Engine {
             self.dirty_paths = None;
         }
         if self.is_initial_upload {
-            self.state.head.index.clone_from(&ready.index);
+            self.begin_initial_upload(&ready);
+            // The receiver is gone if the session is ending.
+            let _ = next_stream.map(|next_stream| next_stream.send(hello));
         }
         self.is_remote_current =
             self.state.head.index.is_some() && self.state.head.index == ready.index;

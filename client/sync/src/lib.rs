@@ -38,6 +38,7 @@ mod repository;
 mod restored;
 mod restrictions;
 pub mod review;
+mod seed;
 mod state;
 mod trees;
 mod unlisted;

@@ -4,6 +4,7 @@
 //! written are deferred until the folder is idle or the next barrier. Only a barrier wakes a sandbox
 //! that sleeps; edits wait until something else does.
 
+mod early_stream;
 mod retry;
 
 use std::collections::VecDeque;
@@ -286,15 +287,17 @@ async fn run_session(
         let (OpenError { error, retry }, timeout) = match opened {
             Ok(Stream { reader, writer, held }) => {
                 let waiting = std::mem::take(&mut requests);
+                let early = early_stream::prepare(&mut engine, &opener);
                 let work = move |out, incoming| follow(engine, waiting, &out, incoming);
-                let ended = link::with_stream(reader, writer, &mut request_rx, work).await;
+                let following = link::with_stream(reader, writer, &mut request_rx, work);
+                let (ended, early) = tokio::join!(following, early);
                 drop(held);
                 engine = ended.engine;
                 requests = ended.requests;
                 if std::mem::take(&mut engine.is_initial_upload) {
                     // The guest takes over, however the node's part ended.
                     requests.iter().for_each(|request| (request.progress)(WAITING.to_owned()));
-                    opened = open(&opener, Attempt { was_refused: false, is_new: true }).await;
+                    opened = early_stream::or_open(early, &mut engine, &opener).await;
                     continue;
                 }
                 let Err(error) = ended.why else { return };

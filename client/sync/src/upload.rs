@@ -97,7 +97,8 @@ impl Engine {
         let uses_cache =
             answers.is_some() && bytes >= CACHED_BATCH_BYTES_MIN && self.root.features().has_modes;
         let digests = uses_cache.then(|| DigestCache::load(&self.shared_state));
-        let files = Files { root: &root, digests: digests.as_ref() };
+        let seed = self.initial.seed.clone().filter(|_| self.is_initial_upload);
+        let files = Files { root: &root, digests: digests.as_ref(), seed: seed.as_deref() };
         let uploader = Uploader::new(
             FrameSink::new(files, out.clone(), answers),
             prefixes,

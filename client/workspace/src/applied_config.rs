@@ -10,9 +10,8 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use towline_daemon::client::DaemonClient;
 use towline_proto::v1;
-use towline_sdk::config;
 
-use crate::error::{Context as _, Failure, Result, TOWLINE_FAILED};
+use crate::error::{Failure, Result, TOWLINE_FAILED};
 use crate::folder::{self, FolderConfig, ProjectFolder};
 use crate::frontend::Frontend;
 use crate::guest::Guest;
@@ -38,8 +37,7 @@ fn path(found: &v1::Sandbox) -> Result<PathBuf> {
 pub fn store(found: &v1::Sandbox, config: &FolderConfig) -> Result<()> {
     let path = path(found)?;
     let text = toml::to_string(&Record { version: VERSION, config: config.clone() })?;
-    config::write_private(&path, text.as_bytes())
-        .with_context(|| format!("could not write `{}`", path.display()))
+    state::write_hint(&path, text.as_bytes())
 }
 
 fn load(found: &v1::Sandbox) -> Option<FolderConfig> {

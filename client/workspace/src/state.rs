@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use towline_proto::v1;
-use towline_sdk::config::write_private;
+use towline_sdk::config::{ensure_private_dir, write_private};
 use towline_sync::Target;
 use towline_sync::review::Review;
 
@@ -122,7 +122,7 @@ const DEFAULT_MARKER: &str = "default";
 
 /// Records that a sandbox was created to be its folder's default.
 pub(crate) fn mark_default(created: &v1::Sandbox) -> Result<()> {
-    write(&directory(&created.id)?.join(DEFAULT_MARKER), b"")
+    write_hint(&directory(&created.id)?.join(DEFAULT_MARKER), b"")
 }
 
 /// Whether [`mark_default`] has marked a sandbox.
@@ -133,6 +133,19 @@ pub(crate) fn was_made_default(found: &v1::Sandbox) -> bool {
 /// Writes a file that only the user can read.
 pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<()> {
     write_private(path, bytes).with_context(|| format!("could not write `{}`", path.display()))
+}
+
+/// Like [`write()`], without a flush. The reader must have a fallback for a file that a power failure has
+/// emptied or removed.
+pub(crate) fn write_hint(path: &Path, bytes: &[u8]) -> Result<()> {
+    let replace = || {
+        let directory = path.parent().ok_or(std::io::ErrorKind::InvalidInput)?;
+        ensure_private_dir(directory)?;
+        let file = tempfile::Builder::new().prefix(".new-").tempfile_in(directory)?;
+        std::fs::write(&file, bytes)?;
+        file.persist(path).map(drop).map_err(|error| error.error)
+    };
+    replace().with_context(|| format!("could not write `{}`", path.display()))
 }
 
 /// Returns the path of the empty file which says that the folder has all work of a checkpoint.

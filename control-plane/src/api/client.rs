@@ -13,7 +13,7 @@ use towline_control_core::{StorageAnswer, StorageRequest, SupplyChainAnswer, Sup
 use towline_proto::ids::TicketId;
 use towline_proto::limits::TICKET_LIFE_MAX;
 use towline_proto::v1::{self, create_outcome::Outcome};
-use towline_rpc::grpc::ControlPlane;
+use towline_rpc::grpc::{ControlPlane, PREFETCH_HEADER};
 use towline_rpc::identity::check_name;
 use towline_rpc::peer::Peer;
 use towline_rpc::ticket::keep_digest;
@@ -124,9 +124,17 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::CreateSandboxRequest>,
     ) -> Reply<v1::Sandbox> {
-        let caller = self.caller(&request)?;
+        let peer = self.peer(&request)?;
+        let wants_prefetch = request.metadata().get_bin(PREFETCH_HEADER).is_some();
         let call = CoreRequest::CreateSandbox(request.into_inner());
-        expect!(self.core.request(caller, call).await?, Answer::Sandbox(sandbox) => *sandbox)
+        let answer = self.core.request(caller(&peer)?, call).await?;
+        let mut response = expect!(answer, Answer::Sandbox(sandbox) => *sandbox)?;
+        if wants_prefetch
+            && let Some(header) = Box::pin(self.prefetch(&peer, response.get_ref())).await
+        {
+            response.metadata_mut().insert_bin(PREFETCH_HEADER, header);
+        }
+        Ok(response)
     }
 
     async fn create_sandboxes(

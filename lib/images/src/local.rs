@@ -19,6 +19,7 @@ use rustix::fs::{Mode, OFlags};
 mod cache;
 mod files;
 mod fuse;
+mod hot;
 pub mod manifest;
 mod prefetch;
 mod related;
@@ -28,6 +29,8 @@ mod server;
 mod walk;
 
 pub use cache::{BlockCache, ProjectCache};
+#[doc(hidden)] // internal
+pub use hot::HotSet;
 pub use manifest::Manifest;
 pub use prefetch::Prefetcher;
 #[doc(hidden)] // internal

@@ -49,6 +49,10 @@ pub type ControlPlaneClient<C> = control_plane_client::ControlPlaneClient<Traced
 /// The response header with a member's key generation. It is absent until the first rotation.
 pub const KEY_GENERATION_HEADER: &str = "towline-key-generation";
 
+/// The header with which a request asks for a `Prefetch`, and a response carries it.
+#[doc(hidden)] // internal
+pub const PREFETCH_HEADER: &str = "towline-prefetch-bin";
+
 /// Largest gRPC message either side accepts: a page of 1000 sandboxes with long environments.
 pub const MESSAGE_MAX: usize = 16 << 20;
 

@@ -58,6 +58,7 @@ pub struct NodeAgent {
     /// The last set sent in `KeepForks`; `None` until the first bookmark.
     forks: Option<BTreeSet<ForkId>>,
     reports: Reports,
+    progress_delay: Duration,
     counter: u64,
     /// Expiry of the node's lease, which replaceable sandboxes need in order to run.
     lease: Duration,
@@ -84,6 +85,7 @@ impl NodeAgent {
             announce_until: None,
             forks: None,
             reports: Reports::default(),
+            progress_delay: Duration::ZERO,
             counter: 0,
             lease: Duration::ZERO,
             ping_interval: PING_INTERVAL,
@@ -104,8 +106,16 @@ impl NodeAgent {
         self.update_forks(&mut effects);
         self.offer_orphans(&mut effects);
         let Self { reports, sandboxes, .. } = self;
-        effects.extend(reports.next(|id| sandboxes.get(&id)?.observed()));
+        effects.extend(reports.next(now, self.progress_delay, |id| sandboxes.get(&id)?.observed()));
         effects
+    }
+
+    /// Reports the steps of a first start only if it takes a second. Each report is a flush on every
+    /// member, and delays the next.
+    #[doc(hidden)] // internal
+    #[must_use]
+    pub fn with_quiet_starts(self) -> Self {
+        Self { progress_delay: Duration::from_secs(1), ..self }
     }
 
     fn advance_shutdown(&mut self, now: Duration, effects: &mut Vec<Effect>) {
@@ -161,6 +171,7 @@ impl NodeAgent {
             .filter_map(Sandbox::deadline)
             .chain(fence)
             .chain(self.announce_until)
+            .chain(self.reports.deadline())
             .min()
     }
 

@@ -14,6 +14,8 @@ use std::time::Duration;
 const KINDS_MAX: usize = 4;
 /// Time after its last start for which a kind stays in the pool.
 const KIND_TTL: Duration = Duration::from_secs(24 * 3600);
+/// The same time on a laptop, whose memory belongs to its user.
+const LAPTOP_KIND_TTL: Duration = Duration::from_secs(30 * 60);
 /// Consecutive failures after which a kind is skipped until its next start.
 const FAILURES_MAX: u32 = 3;
 /// Delay between a start and refilling the pool, so that the new sandbox gets the CPU first.
@@ -71,6 +73,8 @@ struct RecentKind {
 #[derive(Debug, Clone)]
 pub struct Ready {
     wanted: usize,
+    kinds_max: usize,
+    kind_ttl: Duration,
     free_mib: u64,
     /// Ordered by last start, most recent first.
     kinds: Vec<RecentKind>,
@@ -81,7 +85,21 @@ pub struct Ready {
 impl Ready {
     /// Creates a pool of `wanted` guests per kind. It stays empty until free memory is set.
     pub fn new(wanted: usize) -> Self {
-        Self { wanted, free_mib: 0, kinds: Vec::new(), guests: BTreeMap::new(), ids: 0 }
+        Self {
+            wanted,
+            kinds_max: KINDS_MAX,
+            kind_ttl: KIND_TTL,
+            free_mib: 0,
+            kinds: Vec::new(),
+            guests: BTreeMap::new(),
+            ids: 0,
+        }
+    }
+
+    /// Creates a pool of one guest, of the kind that was started last.
+    #[doc(hidden)] // internal
+    pub fn for_laptop() -> Self {
+        Self { kinds_max: 1, kind_ttl: LAPTOP_KIND_TTL, ..Self::new(1) }
     }
 
     /// Sets the node's unreserved memory. Returns whether the value changed.
@@ -99,7 +117,7 @@ impl Ready {
             _ => now + REFILL_DELAY,
         };
         self.kinds.insert(0, RecentKind { kind, last: now, failures: 0, not_before });
-        self.kinds.truncate(KINDS_MAX);
+        self.kinds.truncate(self.kinds_max);
     }
 
     /// Removes and returns the oldest idle guest of this kind.
@@ -150,7 +168,7 @@ impl Ready {
 
     /// Returns the actions that are due, in order.
     pub fn next(&mut self, now: Duration) -> Vec<ReadyEffect> {
-        self.kinds.retain(|used| now.saturating_sub(used.last) < KIND_TTL);
+        self.kinds.retain(|used| now.saturating_sub(used.last) < self.kind_ttl);
         let mut effects = Vec::new();
         while let Some(id) = self.excess() {
             let guest = self.guests.get_mut(&id).expect("`excess` returns an existing guest");
@@ -163,7 +181,7 @@ impl Ready {
 
     /// Returns the time at which `next` must be called again if no event occurs first.
     pub fn next_deadline(&self, now: Duration) -> Option<Duration> {
-        let ends = self.kinds.iter().map(|used| used.last + KIND_TTL);
+        let ends = self.kinds.iter().map(|used| used.last + self.kind_ttl);
         let retries = self.kinds.iter().map(|used| used.not_before);
         ends.chain(retries).filter(|&at| at > now).min()
     }

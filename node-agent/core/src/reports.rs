@@ -5,9 +5,10 @@
 //! statuses are reported in order and never twice in a row.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use towline_proto::ids::SandboxId;
-use towline_proto::v1::Observed;
+use towline_proto::v1::{Observed, Phase};
 
 use crate::input::{Effect, Session};
 
@@ -22,6 +23,8 @@ pub(crate) struct Reports {
     /// The last status sent for each sandbox in this session.
     reported: BTreeMap<SandboxId, Observed>,
     in_flight: Option<Vec<SandboxId>>,
+    /// The time until which the progress of each new sandbox is withheld.
+    withheld: BTreeMap<SandboxId, Duration>,
 }
 
 impl Reports {
@@ -51,6 +54,16 @@ impl Reports {
     pub(crate) fn forget(&mut self, sandbox: SandboxId) {
         self.dirty.remove(&sandbox);
         self.reported.remove(&sandbox);
+        self.withheld.remove(&sandbox);
+    }
+
+    /// Returns the time at which withheld progress must be marked as changed.
+    pub(crate) fn deadline(&self) -> Option<Duration> {
+        self.withheld
+            .iter()
+            .filter(|(id, _)| !self.dirty.contains(id))
+            .map(|(_, until)| *until)
+            .min()
     }
 
     /// Handles an acknowledgement and returns the statuses that it commits.
@@ -62,9 +75,12 @@ impl Reports {
         settled.into_iter().filter_map(|id| Some((id, self.reported.get(&id)?.clone()))).collect()
     }
 
-    /// Returns the next report, if none is in flight and a status has changed.
+    /// Returns the next report, if none is in flight and a status has changed. The first progress of a new
+    /// sandbox waits for `delay`.
     pub(crate) fn next(
         &mut self,
+        now: Duration,
+        delay: Duration,
         observed: impl Fn(SandboxId) -> Option<Observed>,
     ) -> Option<Effect> {
         let session = self.session?;
@@ -74,7 +90,18 @@ impl Reports {
         let mut changes = Vec::new();
         while changes.len() < REPORT_MAX {
             let Some(id) = self.dirty.pop_first() else { break };
+            let until = self.withheld.remove(&id).unwrap_or(now + delay);
             let Some(status) = observed(id) else { continue };
+            let is_progress =
+                matches!(status.phase(), Phase::Placed | Phase::Preparing | Phase::Booting);
+            if is_progress
+                && status.generation == 1
+                && !self.reported.contains_key(&id)
+                && now < until
+            {
+                self.withheld.insert(id, until);
+                continue;
+            }
             if self.reported.get(&id) != Some(&status) {
                 self.reported.insert(id, status.clone());
                 changes.push((id, status));
@@ -87,5 +114,30 @@ impl Reports {
         let (ids, observed) = changes.into_iter().unzip();
         self.in_flight = Some(ids);
         Some(Effect::Report { session, sequence: self.sequence, observed })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_slow_start_reports_its_progress() {
+        const DELAY: Duration = Duration::from_secs(1);
+        let id = SandboxId::from_bytes([1; 16]);
+        for (now, phase) in
+            [(DELAY / 2, Phase::Running), (DELAY / 2, Phase::Failed), (DELAY, Phase::Booting)]
+        {
+            let mut reports = Reports::default();
+            reports.begin(1, std::iter::empty());
+            let mut change = |now, phase: Phase| {
+                let status = Observed { generation: 1, phase: phase.into(), ..Observed::default() };
+                reports.changed(id);
+                (reports.next(now, DELAY, |_| Some(status.clone())).is_some(), reports.deadline())
+            };
+            assert_eq!(change(Duration::ZERO, Phase::Placed), (false, Some(DELAY)));
+            assert_eq!(change(DELAY / 4, Phase::Preparing), (false, Some(DELAY)));
+            assert_eq!(change(now, phase), (true, None));
+        }
     }
 }

@@ -16,7 +16,7 @@ use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1::{
     Became, Become, Freeze, Frozen, GuestCommand, GuestConfigure, GuestConfigured, GuestHello,
-    Shutdown, StreamErrorCode, StreamOpen, guest_command::Command, guest_event::Event,
+    Shutdown, StreamErrorCode, StreamOpen, WarmUp, guest_command::Command, guest_event::Event,
     stream_open::Kind,
 };
 use towline_streams::{
@@ -34,6 +34,7 @@ use crate::net::Network;
 use crate::refusal::Refusal;
 use crate::serve::{Services, serve};
 use crate::shutdown;
+use crate::warm_up;
 
 /// Unconfigured -> Configuring -> Ready or Failed. A failed guest only reports its error.
 #[derive(Debug, Clone)]
@@ -160,6 +161,12 @@ async fn serve_control(
                     let message: GuestConfigure = decode(&frame)?;
                     if message.repair_disk {
                         let answer = repair_disk(message, agent.kernel).await;
+                        writer.send_message(FrameKind::Configured, &answer).await?;
+                        continue;
+                    }
+                    if message.warm_up() != WarmUp::Unspecified {
+                        let error = warm_up::run(message).await.err().map(|refusal| refusal.to_message());
+                        let answer = GuestConfigured { error, ..GuestConfigured::default() };
                         writer.send_message(FrameKind::Configured, &answer).await?;
                         continue;
                     }
@@ -363,6 +370,7 @@ fn hello(configured: bool, frozen: bool) -> GuestHello {
         boot_id: if configured { read("/proc/sys/kernel/random/boot_id") } else { String::new() },
         configured,
         frozen,
+        warms_up: true,
     }
 }
 

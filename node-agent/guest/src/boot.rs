@@ -98,7 +98,14 @@ pub fn prepare() -> io::Result<()> {
     fs::write("/proc/self/oom_score_adj", "-1000")?;
     raise_files_limit()?;
     bring_loopback_up()?;
-    crate::workload::prepare(Path::new(CGROUPS), Path::new(crate::root::ROOT))
+    crate::workload::prepare(Path::new(CGROUPS), Path::new(crate::root::ROOT))?;
+    randomise_addresses(true)
+}
+
+/// Sets whether programs that start from now on get random addresses. Under emulation the kernel boots
+/// without.
+pub(crate) fn randomise_addresses(is_on: bool) -> io::Result<()> {
+    fs::write("/proc/sys/kernel/randomize_va_space", if is_on { "2" } else { "0" })
 }
 
 /// Completes the boot after entropy has been added: devices that appear later get their drivers.

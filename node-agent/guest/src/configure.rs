@@ -42,14 +42,7 @@ pub async fn configure(
     kernel: Kernel,
 ) -> Result<Services, Refusal> {
     if kernel == Kernel::Own {
-        // Reseed first: guests restored from one snapshot share their random state.
-        if configure.entropy.len() < ENTROPY_MIN {
-            return Err(Refusal::invalid("the node sent too little entropy"));
-        }
-        boot::add_entropy(&configure.entropy)
-            .map_err(|error| Refusal::io("cannot add the node's entropy", &error))?;
-        set_clock(configure.unix_ns)?;
-        boot::finish().map_err(|error| Refusal::io("cannot finish booting", &error))?;
+        finish_boot(configure)?;
     }
     let hostname = checked_hostname(&configure.hostname)?;
     rustix::system::sethostname(hostname.as_bytes())
@@ -167,6 +160,18 @@ pub async fn configure(
         project,
     });
     Ok(services)
+}
+
+/// Sets the entropy and the clock of a guest with its own kernel, and completes its boot.
+pub(crate) fn finish_boot(configure: &GuestConfigure) -> Result<(), Refusal> {
+    // Reseed first: guests restored from one snapshot share their random state.
+    if configure.entropy.len() < ENTROPY_MIN {
+        return Err(Refusal::invalid("the node sent too little entropy"));
+    }
+    boot::add_entropy(&configure.entropy)
+        .map_err(|error| Refusal::io("cannot add the node's entropy", &error))?;
+    set_clock(configure.unix_ns)?;
+    boot::finish().map_err(|error| Refusal::io("cannot finish booting", &error))
 }
 
 /// Gives the folder a new incarnation after a repair or a restore. Returns whether this is the first

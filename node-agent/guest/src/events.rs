@@ -98,6 +98,15 @@ pub fn start(kernel: crate::boot::Kernel, network: &Network) {
     });
 }
 
+/// Discards all events, before any node has asked for them.
+pub(crate) fn discard() {
+    with_state(|state| {
+        let network = std::mem::take(&mut state.tracker).network;
+        state.tracker.network = network;
+        state.queue = Queue::default();
+    });
+}
+
 async fn read_sensors(ring: NonBlocking) {
     while ring.next_edge().await.is_ok() {
         with_state(|_| ());

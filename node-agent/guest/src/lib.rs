@@ -58,4 +58,6 @@ pub mod trust;
 pub mod udp;
 mod volumes;
 pub mod vsock;
+#[doc(hidden)] // internal
+pub mod warm_up;
 pub mod workload;

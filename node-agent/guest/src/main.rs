@@ -1,5 +1,5 @@
 //! The guest agent's binary. Depending on `argv[0]` it is PID 1 of a microVM, PID 1 of a sandbox on
-//! the node's kernel, the workload's init, a job control or container helper, or a built-in
+//! the node's kernel, the workload's init, a rehearsal, a job control or container helper, or a built-in
 //! program.
 
 use std::io::ErrorKind;
@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use towline_guest_agent::boot::Kernel;
 use towline_guest_agent::vsock::Vsock;
 use towline_guest_agent::{
-    agent, boot, containers, events, exec, net, process, shutdown, workload,
+    agent, boot, containers, events, exec, net, process, shutdown, warm_up, workload,
 };
 use towline_proto::mux::PORT_NAME;
 use towline_proto::process::PROCESS_NAME;
@@ -41,6 +41,9 @@ fn main() -> ExitCode {
     }
     if let Some(code) = towline_guest_agent::builtin::run(&name) {
         return code;
+    }
+    if name == warm_up::REHEARSAL_NAME {
+        return warm_up::run_rehearsal();
     }
     if name == containers::MODPROBE {
         return ExitCode::from(u8::from(containers::run_modprobe().is_err()));

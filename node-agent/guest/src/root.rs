@@ -36,6 +36,7 @@ const RUN_TOWLINE: &[u8] = b"/run/towline";
 /// The workspace folder, on the same disk beside the overlay.
 pub const FOLDER: &str = "/run/towline/upper/folder";
 const LAYERS: &str = "/run/towline/layers";
+const SQUASHFS_MAGIC: rustix::fs::FsWord = 0x7371_7368;
 const LOCAL: &str = "/run/towline/local";
 /// The mount point for kernel modules, in images that have /lib.
 const MODULES: &str = "lib/modules";
@@ -51,7 +52,7 @@ pub struct RootSpec {
     pub kernel: Kernel,
     /// The number of layer disks. Index 0 is the lowest.
     pub layers: u32,
-    /// The local image's file system instead of layers.
+    /// The local image's file system, below any layers.
     pub fuse: Option<fuse::Device>,
     /// For /etc/hostname and /etc/hosts.
     pub hostname: String,
@@ -85,7 +86,12 @@ pub fn mount_root(spec: &RootSpec) -> io::Result<Mounted> {
         Some(device) => mount_local(device, spec.kernel)?,
         None => mount_layers(&disks, spec.layers)?,
     };
-    mount_overlay(&lower, spec.kernel)?;
+    if spec.fuse.is_some() && spec.layers > 0 {
+        // A hot layer only repeats files of the local image.
+        mount_overlay(&format!("{}:{lower}", mount_layers(&disks, spec.layers)?), spec.kernel)?;
+    } else {
+        mount_overlay(&lower, spec.kernel)?;
+    }
     let below = mount_below(&lower, spec.kernel)?;
     let root = open_root()?;
     mount_system(&root, spec.kernel)?;
@@ -115,8 +121,9 @@ fn mount_upper(disks: &Disks) -> io::Result<()> {
     Ok(())
 }
 
-/// Mounts the layers and returns them in `lowerdir` order, topmost first.
-fn mount_layers(disks: &Disks, layers: u32) -> io::Result<String> {
+/// Mounts the layers and returns them in `lowerdir` order, topmost first. A warm-up may have mounted them
+/// already.
+pub(crate) fn mount_layers(disks: &Disks, layers: u32) -> io::Result<String> {
     if layers == 0 {
         return Ok(format!("{UPPER}/empty"));
     }
@@ -124,7 +131,9 @@ fn mount_layers(disks: &Disks, layers: u32) -> io::Result<String> {
     for index in (0..layers).rev() {
         let target = format!("{LAYERS}/{index}");
         let kind = ("squashfs", MountFlags::RDONLY | MountFlags::NODEV, "");
-        disks.mount(&format!("layer{index}"), Path::new(&target), kind)?;
+        if !rustix::fs::statfs(&target).is_ok_and(|found| found.f_type == SQUASHFS_MAGIC) {
+            disks.mount(&format!("layer{index}"), Path::new(&target), kind)?;
+        }
         lower.push(target);
     }
     Ok(lower.join(":"))

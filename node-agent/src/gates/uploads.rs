@@ -9,6 +9,7 @@ use tokio::sync::{Notify, oneshot};
 use towline_proto::ids::SandboxId;
 
 use super::Gates;
+use crate::vm::seeds::SeedSlot;
 
 /// Time for which a stream waits for its sandbox to start. The client's timeout is longer.
 const START_TIMEOUT: Duration = Duration::from_secs(45);
@@ -19,17 +20,20 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// closes it.
 type Ends = (DuplexStream, DuplexStream);
 
+/// The writer's ends of a client's stream, and the seed that this client may use.
+type Upload = (Ends, Option<SeedSlot>);
+
 /// The starts that wait for an initial upload.
 #[derive(Debug, Default)]
 pub(super) struct Uploads {
-    offers: Mutex<BTreeMap<(SandboxId, u64), oneshot::Sender<Ends>>>,
+    offers: Mutex<BTreeMap<(SandboxId, u64), oneshot::Sender<Upload>>>,
     /// Notified of each new offer or gate.
     pub(super) changed: Notify,
 }
 
 impl Gates {
     /// Offers to take the initial upload of a sandbox, until the receiver is dropped.
-    pub(crate) fn offer_upload(&self, sandbox: SandboxId, epoch: u64) -> oneshot::Receiver<Ends> {
+    pub(crate) fn offer_upload(&self, sandbox: SandboxId, epoch: u64) -> oneshot::Receiver<Upload> {
         let (sender, receiver) = oneshot::channel();
         let mut offers = self.uploads.offers.lock();
         offers.retain(|_, offer| !offer.is_closed());
@@ -40,11 +44,16 @@ impl Gates {
 
     /// Returns a stream to the writer of a sandbox's initial upload. Returns `None` once the sandbox
     /// has a gate, which then admits or refuses the client.
-    pub(crate) async fn enter_upload(&self, sandbox: SandboxId, epoch: u64) -> Option<Ends> {
+    pub(crate) async fn enter_upload(
+        &self,
+        sandbox: SandboxId,
+        epoch: u64,
+        seed: impl Fn() -> Option<SeedSlot>,
+    ) -> Option<Ends> {
         let wait = async {
             loop {
                 let changed = self.uploads.changed.notified();
-                if let Some(stream) = self.take_offer(sandbox, epoch) {
+                if let Some(stream) = self.take_offer(sandbox, epoch, &seed) {
                     return Some(stream);
                 }
                 if self.gates.lock().contains_key(&sandbox) {
@@ -56,11 +65,15 @@ impl Gates {
         tokio::time::timeout(START_TIMEOUT, wait).await.ok()?
     }
 
-    fn take_offer(&self, sandbox: SandboxId, epoch: u64) -> Option<Ends> {
-        let mut offers = self.uploads.offers.lock();
-        let offer = offers.remove(&(sandbox, epoch))?;
+    fn take_offer(
+        &self,
+        sandbox: SandboxId,
+        epoch: u64,
+        seed: impl Fn() -> Option<SeedSlot>,
+    ) -> Option<Ends> {
+        let offer = self.uploads.offers.lock().remove(&(sandbox, epoch))?;
         let [(to_writer, from_client), (to_client, from_writer)] =
             [BUFFER_BYTES; 2].map(tokio::io::duplex);
-        offer.send((from_client, to_client)).ok().map(|()| (from_writer, to_writer))
+        offer.send(((from_client, to_client), seed())).ok().map(|()| (from_writer, to_writer))
     }
 }

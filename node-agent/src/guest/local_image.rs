@@ -7,9 +7,10 @@
 //!
 //! `towline-images` enforces that only files of the image can be named and read.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -18,6 +19,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinError;
+use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use towline_images::Digest;
 use towline_images::local::{
@@ -28,6 +30,7 @@ use towline_proto::v1::LocalContentWanted;
 use towline_streams::{FrameReader, FrameWriter, serve_requests};
 
 use crate::crashes::spawn_blocking;
+use crate::guest::hot_layers::{HotLayers, Owner};
 use crate::guest::remote_image::{ExportUnavailable, HostImageExport};
 
 /// Maximum concurrent requests per guest. Each may hold a response of 1 MiB.
@@ -43,11 +46,18 @@ const RECENT_BLOCKS_MAX: usize = 4;
 const MANIFEST_MAX: usize = 64 << 20;
 /// Manifest blocks requested at once.
 const MANIFEST_BATCH: u64 = 16;
+/// Time without a newly read file after which the hot layer is extended.
+const LEARN_DELAY: Duration = Duration::from_secs(10);
+/// The number of read files that are remembered for it.
+const READ_FILES_MAX: usize = 20_000;
 
 /// The local image of one sandbox.
 #[derive(Debug)]
 pub struct LocalImage {
-    server: Server,
+    pub(super) server: Server,
+    pub(super) owner: Owner,
+    /// `None` if the node keeps no hot layers.
+    hot: Option<Arc<HotLayers>>,
     /// The source of the files, unless they are this host's.
     remote: Option<RemoteImage>,
     related: Mutex<RelatedFiles>,
@@ -116,10 +126,48 @@ pub(crate) async fn serve<R, W>(
     let (ahead, wanted) = mpsc::channel(PREFETCH_QUEUE_CAPACITY);
     let window = Semaphore::new(PREFETCH_BYTES_MAX);
     let fetch = |wanted| image.prefetch(wanted, &window, &ahead);
-    let answer = |frame| answer(Arc::clone(&image), notices.clone(), ahead.clone(), frame);
+    let reads = Reads { image: &image, files: watch::Sender::default() };
+    let answer = |frame: Frame| {
+        reads.note(&frame.body);
+        answer(Arc::clone(&image), notices.clone(), ahead.clone(), frame)
+    };
     tokio::select! {
+        () = reads.learn_in_pauses() => {}
         _ = serve_requests(&mut reader, &mut writer, FrameKind::FuseRequest, REQUESTS_MAX, answer) => {}
         () = ReceiverStream::new(wanted).for_each_concurrent(PREFETCH_MAX, fetch) => {}
+    }
+}
+
+/// The files that a guest has read on one stream. They extend the hot layer in each pause, and at the end.
+struct Reads<'a> {
+    image: &'a Arc<LocalImage>,
+    files: watch::Sender<BTreeSet<u32>>,
+}
+
+impl Reads<'_> {
+    fn note(&self, request: &[u8]) {
+        if let Some(file) = self.image.server.entry_read_by(request) {
+            self.files.send_if_modified(|files| files.len() < READ_FILES_MAX && files.insert(file));
+        }
+    }
+
+    async fn learn_in_pauses(&self) {
+        let mut files = self.files.subscribe();
+        while files.changed().await.is_ok() {
+            while timeout(LEARN_DELAY, files.changed()).await.is_ok() || !self.learn() {}
+        }
+    }
+
+    /// Returns false if it must be tried again.
+    fn learn(&self) -> bool {
+        let files = self.files.borrow().clone();
+        files.is_empty() || self.image.hot.as_ref().is_none_or(|hot| hot.learn(self.image, files))
+    }
+}
+
+impl Drop for Reads<'_> {
+    fn drop(&mut self) {
+        self.learn();
     }
 }
 
@@ -159,9 +207,33 @@ fn enqueue(ahead: &PrefetchQueue, blocks: Vec<LocalContentWanted>) {
 }
 
 impl LocalImage {
-    pub(crate) fn new(server: Server, remote: Option<RemoteImage>) -> Self {
+    pub(crate) fn new(
+        server: Server,
+        remote: Option<RemoteImage>,
+        owner: Owner,
+        hot: Option<Arc<HotLayers>>,
+    ) -> Self {
         let (related, fetching, recent) = Default::default();
-        Self { server, remote, related, fetching, recent }
+        Self { server, owner, hot, remote, related, fetching, recent }
+    }
+
+    /// Returns whether all of a file can be read without its client. Blocks.
+    pub(super) fn has_content(&self, file: u32) -> bool {
+        let mut blocks = self.server.blocks_of(file);
+        match &self.remote {
+            Some(RemoteImage { cache, owner, .. }) => {
+                blocks.all(|block| cache.contains_key(&self.server.block_key(owner, block)))
+            }
+            None => blocks.last().is_some_and(|last| self.server.local_block(last).is_some()),
+        }
+    }
+
+    /// Reads a block of such a file. Blocks.
+    pub(super) fn stored_block(&self, wanted: LocalContentWanted) -> Option<Vec<u8>> {
+        match &self.remote {
+            Some(remote) => remote.cache.get_by_key(&self.server.block_key(&remote.owner, wanted)),
+            None => self.server.local_block(wanted),
+        }
     }
 
     /// Answers a guest's read request.

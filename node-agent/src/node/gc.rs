@@ -110,6 +110,12 @@ impl Collector {
                 () = tokio::time::sleep(MEASURE_INTERVAL) => {}
             }
             self.measure();
+            if !demands.is_empty() || self.marks.is_short(self.file_systems[0].space) {
+                // Seeds and hot layers are the cheapest data to lose.
+                self.executor.gates.seeds.clear();
+                self.executor.images.hot.iter().for_each(|hot| hot.clear());
+                self.measure();
+            }
             if demands.is_empty() && !self.is_due() {
                 continue;
             }
@@ -143,6 +149,10 @@ impl Collector {
     }
 
     async fn pass(&mut self, demands: Vec<Demand>) -> Result<(), JoinError> {
+        if let Some(hot) = self.executor.images.hot.clone() {
+            spawn_blocking(move || hot.sweep()).await?;
+            self.measure();
+        }
         let began = Instant::now();
         let executor = Arc::clone(&self.executor);
         let count = self.file_systems.len();

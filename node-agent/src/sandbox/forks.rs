@@ -60,6 +60,7 @@ pub(super) const SAVED: &str = "saved";
 const BOOT_FILES: &str = "boot.json";
 const MANIFEST: &str = "local.manifest";
 const CUTOFF: &str = "local.cutoff";
+const HOT_LAYER: &str = "local.hot";
 const HISTORY: &str = "history";
 /// Prefix of incomplete snapshots, which `cleanup` removes after a crash.
 const TEMP_PREFIX: &str = ".new-";
@@ -384,8 +385,13 @@ impl Source {
 }
 
 /// Returns the immutable files that a clone inherits, each with its name in a snapshot.
-fn inherited(dir: &SandboxDir) -> [(&'static str, PathBuf); 3] {
-    [(MANIFEST, dir.local_manifest()), (CUTOFF, dir.local_cutoff()), (AUTHORITY, dir.authority())]
+fn inherited(dir: &SandboxDir) -> [(&'static str, PathBuf); 4] {
+    [
+        (MANIFEST, dir.local_manifest()),
+        (CUTOFF, dir.local_cutoff()),
+        (HOT_LAYER, dir.hot_layer()),
+        (AUTHORITY, dir.authority()),
+    ]
 }
 
 fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {

@@ -18,7 +18,7 @@ use crate::image::Image;
 use crate::vm::disks;
 
 /// Bytes of entropy for the guest's random number generator: twice its seed size.
-const ENTROPY: usize = 64;
+pub(super) const ENTROPY: usize = 64;
 /// Maximum hostname length on Linux.
 const HOSTNAME_MAX: usize = 64;
 

@@ -18,10 +18,13 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 use towline_node_core::{Ready, ReadyEffect, ReadyId, ReadyKind};
+use towline_proto::v1::WarmUp;
 
+use crate::config::Config;
 use crate::error::chain;
 use crate::host::boottime;
 use crate::sandbox::guest_config::random;
+use crate::sandbox::warm_up;
 use crate::store::{Store, UPPER, VM};
 use crate::vm::disks::{self, DiskError};
 use crate::vm::guest_link::{GuestLink, GuestLinkError};
@@ -108,6 +111,15 @@ impl ReadyGuests {
             dir: store.ready(),
             cache_dir: cache_dir.to_owned(),
         }
+    }
+
+    /// Creates the pool that a node's configuration asks for.
+    pub(crate) fn of_node(config: &Config, store: &Store) -> Self {
+        let pool = Self::new(config.ready_guests, store, &config.cache_dir);
+        if config.embedded && config.ready_guests == 1 {
+            pool.lock().core = Ready::for_laptop();
+        }
+        pool
     }
 
     /// Sets the amount of the node's memory that no sandbox has reserved.
@@ -317,9 +329,15 @@ impl ReadyGuests {
         let Some(vm) = restored.map(Arc::new) else { return Ok(None) };
         let vm = made_vm.get_or_init(|| vm);
         let ending = KillOnDrop(Some(Arc::clone(vm)));
-        let link = GuestLink::connect(vm, secret, HELLO_TIMEOUT).await?;
+        let mut link = GuestLink::connect(vm, secret, HELLO_TIMEOUT).await?;
         if link.hello.configured {
             return Err(StartError::AlreadyConfigured);
+        }
+        if warm_up::pays(driver) {
+            warm_up::run(&mut link, vm, WarmUp::Rehearsal, kind.layers.len()).await?;
+            let cache = self.cache_dir.clone();
+            let disk = folder.join(UPPER);
+            tokio::task::spawn_blocking(move || disks::reset(&cache, &disk, disk_mib)).await??;
         }
         Ok(Some(ReadyGuest { folder, secret, link, vm: ending, watcher: None }))
     }

@@ -1,11 +1,12 @@
 //! The initial upload of a new sandbox's folder, which the node writes into the disk while the VM
 //! starts (decision 0053).
 //!
-//! The guest touches no disk before it is configured, and it is configured only after
+//! The guest does not mount the disk before it is configured, and it is configured only after
 //! [`InitialUpload::finish`]. However the upload ends, the disk then has a valid file system, and
 //! the client sends the rest to the guest.
 
 mod receiver;
+mod seeding;
 #[cfg(test)]
 mod tests;
 
@@ -14,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant, timeout, timeout_at};
 use towline_node_core::Assignment;
 use towline_proto::v1::SandboxSpec;
@@ -26,6 +27,7 @@ use crate::streams::read_batch;
 use crate::vm::disks::{self, DiskError};
 use crate::vm::ext4::{self, FileSystem};
 use receiver::Receiver;
+use seeding::Seeding;
 
 /// Time for the client to open its stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,6 +43,7 @@ type IndexId = [u8; 16];
 #[derive(Debug, Default)]
 pub(super) struct InitialUpload {
     task: JoinSet<io::Result<Option<IndexId>>>,
+    handle: Option<AbortHandle>,
     written: Option<IndexId>,
 }
 
@@ -61,20 +64,28 @@ impl InitialUpload {
         let disk = disk.to_owned();
         let size_mib = disks::own_mib(&assignment.spec);
         let owner = owner(&assignment.spec, image_user);
-        task.spawn(async move {
-            let Ok(Ok((from_client, to_client))) = timeout(OPEN_TIMEOUT, offer).await else {
+        let handle = task.spawn(async move {
+            let Ok(Ok(((from_client, to_client), slot))) = timeout(OPEN_TIMEOUT, offer).await
+            else {
                 return Ok(None);
             };
             let receiver = spawn_blocking(move || {
                 let now_ns = unix_ns().cast_signed();
-                let all = FileSystem::create(&disk, size_mib, now_ns, random()?)?;
+                let mut all = FileSystem::create(&disk, size_mib, now_ns, random()?)?;
+                let start = all.end_of_content()?;
                 let mut receiver = Receiver::new(all, owner, now_ns, random()?);
+                receiver.seeding = slot.map(|slot| Seeding::new(slot, disk, start));
                 receiver.compresses = !is_client_local;
                 io::Result::Ok(receiver)
             });
             receive(receiver.await??, from_client, to_client).await.map(Some)
         });
-        Self { task, written: None }
+        Self { task, handle: Some(handle), written: None }
+    }
+
+    /// Returns whether the disk is still being written, or the client is still awaited.
+    pub(super) fn is_running(&self) -> bool {
+        self.handle.as_ref().is_some_and(|handle| !handle.is_finished())
     }
 
     /// Returns the id of the written folder's index, or nothing. Only the first guest that mounts

@@ -45,6 +45,7 @@ const QUEUE: usize = 16;
 /// A node's chunk store.
 #[derive(Debug)]
 pub struct Chunks {
+    pub(super) bytes_max: u64,
     segments: Arc<Segments>,
     streams: Mutex<BTreeMap<SandboxId, Weak<Semaphore>>>,
 }
@@ -61,8 +62,9 @@ impl Chunks {
     /// Opens the store in a data directory and limits it to `mib` MiB. A limit of 0 disables the
     /// store and deletes its content.
     pub fn open(data: &Path, mib: u64) -> Option<Self> {
-        let segments = Arc::new(Segments::open(data.join(FOLDER), mib.saturating_mul(1 << 20)));
-        (mib > 0).then(|| Self { segments, streams: Mutex::default() })
+        let bytes_max = mib.saturating_mul(1 << 20);
+        let segments = Arc::new(Segments::open(data.join(FOLDER), bytes_max));
+        (mib > 0).then(|| Self { bytes_max, segments, streams: Mutex::default() })
     }
 
     /// Returns a handle for one stream, or `None` if the sandbox has too many. Chunks are scoped to

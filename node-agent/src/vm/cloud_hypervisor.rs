@@ -161,6 +161,7 @@ impl CloudHypervisor {
             kernel: &driver.kernel,
             initramfs: &driver.initramfs,
             starter: &driver.starter,
+            timeout: probe::REQUIRED_KVM_TIMEOUT,
         };
         let boot = async |spec: &VmSpec| driver.start(spec, Start::Probe).await;
         let verdict = probe::verdict(subject, boot).await;

@@ -63,6 +63,17 @@ pub fn create(cache_dir: &Path, path: &Path, size_mib: u64) -> Result<(), DiskEr
     Ok(())
 }
 
+/// Makes a disk as [`create`] left it, in the same file, which a VMM has open.
+pub(crate) fn reset(cache_dir: &Path, path: &Path, size_mib: u64) -> Result<(), DiskError> {
+    let empty = template(cache_dir, size_mib)?;
+    let write = || {
+        let disk = File::create(path)?;
+        copy_sparse(&empty, &disk)?;
+        disk.sync_all()
+    };
+    write().map_err(failed("write", path))
+}
+
 /// Returns the size of the Docker disk within a sandbox's disk, if it has one. The default is half.
 pub(crate) fn docker_mib(spec: &SandboxSpec) -> Option<u64> {
     Some(match spec.docker?.disk_mib {
@@ -81,16 +92,16 @@ fn unnamed_mib(spec: &SandboxSpec) -> u64 {
     spec.shape.unwrap_or_default().disk_mib.saturating_sub(spec.named_disks_mib())
 }
 
-/// Creates a disk for an initial upload, which writes its file system, unless the file exists.
+/// Creates a disk for an initial upload, which writes its file system, unless the file exists. The
+/// upload flushes it, so after a power failure the file may be too short.
 pub(crate) fn create_unfinished(path: &Path, size_mib: u64) -> Result<(), DiskError> {
-    if path.exists() {
+    if path.metadata().is_ok_and(|found| found.len() >= DISK_MIN_MIB << 20) {
         return Ok(());
     }
     let mut file = temporary_beside(path)?;
     let mut write = || {
         io::Write::write_all(&mut file, super::ext4::UNFINISHED)?;
-        file.as_file().set_len(size_mib << 20)?;
-        file.as_file().sync_all()
+        file.as_file().set_len(size_mib << 20)
     };
     write().map_err(failed("write", path))?;
     file.persist(path).map_err(|error| failed("write", path)(error.error))?;

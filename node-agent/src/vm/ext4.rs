@@ -5,6 +5,7 @@
 //! the disk, and nothing on it needs to be zero. Until the file system is complete, the disk starts
 //! with [`UNFINISHED`].
 
+mod blocks;
 mod directory;
 mod groups;
 mod inode;
@@ -14,14 +15,16 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io;
-use std::num::NonZeroU64;
+use std::io::{self, Read as _};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::sync::Arc;
 
-use rustix::fs::{Advice, FileType, FlockOperation, fadvise, flock};
+use rustix::fs::{FileType, FlockOperation, flock};
 
+use blocks::Blocks;
+pub(crate) use blocks::copy_range;
 use groups::Geometry;
 use inode::Inode;
 pub(crate) use inode::{Attributes, Content, storable_time};
@@ -36,17 +39,16 @@ const FIRST_INODE: u32 = 11;
 /// Inodes set aside for directories at a time. A guest that watches the folder then reads few
 /// blocks of the inode table.
 const DIRECTORY_RUN: u32 = 512;
-/// Bytes of content that are written at once.
-const BUFFER_BYTES: usize = 1 << 20;
 
 /// The start of a disk that has no file system yet. ext4 does not use these bytes.
 pub(crate) const UNFINISHED: &[u8; 32] = b"towline: disk is being written\n\0";
 
-/// Returns whether a disk still needs a file system.
+/// Returns whether a disk still needs a file system. A new disk is not flushed, so a power failure can
+/// leave it empty, or with zeros in place of its mark and its superblock.
 pub(crate) fn is_unfinished(disk: &Path) -> io::Result<bool> {
-    let mut start = [0; UNFINISHED.len()];
-    File::open(disk)?.read_exact_at(&mut start, 0)?;
-    Ok(start == *UNFINISHED)
+    let mut start = Vec::new();
+    File::open(disk)?.take(BLOCK_BYTES).read_to_end(&mut start)?;
+    Ok(start.starts_with(UNFINISHED) || start.iter().all(|byte| *byte == 0))
 }
 
 /// A file system that is being written.
@@ -88,7 +90,7 @@ impl FileSystem {
         let directory = |mode| Attributes { mode, uid: 0, gid: 0, mtime_ns: now_ns };
         let mut inodes = vec![None; FIRST_INODE as usize - 1];
         inodes[ROOT as usize - 1] = Some(Inode::new(FileType::Directory, directory(0o755)));
-        let mut blocks = Blocks { file, next: geometry.first_data_block(), buffer: Vec::new() };
+        let mut blocks = Blocks::new(file, geometry.first_data_block());
         let journal = journal::create(&mut blocks, size_mib, now_ns, uuid)?;
         inodes[journal::JOURNAL as usize - 1] = Some(journal);
         let root = Directory { parent: ROOT, children: BTreeMap::new() };
@@ -170,6 +172,21 @@ impl FileSystem {
         Ok(())
     }
 
+    /// Copies a file's blocks from another disk of this writer.
+    pub(crate) fn copy(&mut self, disk: &Arc<File>, file: &Content) -> io::Result<Content> {
+        let mut copy = Content::default();
+        for (first, blocks) in file.ranges() {
+            copy.add(first, self.blocks.append_from(disk, blocks)?);
+        }
+        Ok(copy)
+    }
+
+    /// Writes all content so far to the disk, and returns the offset at which it ends.
+    pub(crate) fn end_of_content(&mut self) -> io::Result<u64> {
+        self.blocks.flush()?;
+        Ok(u64::from(self.blocks.next) * BLOCK_BYTES)
+    }
+
     /// Frees the blocks of the file that was written last.
     pub(crate) fn discard(&mut self, file: Content) -> io::Result<()> {
         self.blocks.flush()?;
@@ -227,40 +244,6 @@ impl FileSystem {
         self.owed_bytes += 2 * directory::record_len(name) as u64;
         self.inodes[number as usize - 1] = Some(inode);
         number
-    }
-}
-
-/// The data blocks, which are allocated and written in order.
-#[derive(Debug)]
-struct Blocks {
-    file: File,
-    /// The first free block. The buffer holds the ones just before it.
-    next: u32,
-    buffer: Vec<u8>,
-}
-
-impl Blocks {
-    /// Writes bytes to new blocks, and returns those.
-    fn append(&mut self, bytes: &[u8]) -> io::Result<Range<u32>> {
-        let first = self.next;
-        self.next += number::<u32>(bytes.len().div_ceil(BLOCK));
-        self.buffer.extend_from_slice(bytes);
-        self.buffer.resize(self.buffer.len().next_multiple_of(BLOCK), 0);
-        if self.buffer.len() >= BUFFER_BYTES {
-            self.flush()?;
-        }
-        Ok(first..self.next)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        let Some(len) = NonZeroU64::new(self.buffer.len() as u64) else { return Ok(()) };
-        let offset = u64::from(self.next) * BLOCK_BYTES - len.get();
-        self.file.write_all_at(&self.buffer, offset)?;
-        self.buffer.clear();
-        // This starts the writeback, so that little is left for the final flush. Dirty pages stay
-        // in the cache.
-        let _ = fadvise(&self.file, offset, Some(len), Advice::DontNeed);
-        Ok(())
     }
 }
 

@@ -182,6 +182,16 @@ impl GuestLink {
         }
     }
 
+    /// Sends a configuration with `warm_up`, unless the guest agent would take it for the real one.
+    pub(crate) async fn warm_up(
+        &mut self,
+        vm: &Vm,
+        request: &GuestConfigure,
+        bound: Duration,
+    ) -> Result<(), GuestLinkError> {
+        if self.hello.warms_up { self.configure(vm, request, bound).await } else { Ok(()) }
+    }
+
     /// Sends a configuration with `repair_disk`, and waits for the guest's report.
     pub(crate) async fn repair_disk(
         &mut self,

@@ -631,10 +631,10 @@ pub(super) fn recorded_program(dir: &Path, running: &Running) -> Option<PathBuf>
     is.then_some(recorded.executable)
 }
 
+/// Records a process. It ends with the host, so the file is not flushed.
 fn write_identity(dir: &Path, identity: &VmIdentity) -> io::Result<()> {
     let mut file = tempfile::NamedTempFile::new_in(dir)?;
     file.write_all(&serde_json::to_vec(identity)?)?;
-    file.as_file().sync_all()?;
     file.persist(dir.join(IDENTITY_FILE))?;
     Ok(())
 }

@@ -17,9 +17,12 @@ use crate::host::boot_id;
 use crate::vm::guest_link::GuestLink;
 use crate::vm::kernel::Kernel;
 
-/// Timeout of the probe. A guest responds within a second or two, or later if KVM itself is
+/// Timeout of a probe after which the driver falls back to emulation. A guest normally responds within a
+/// second or two.
+pub(super) const OPTIONAL_KVM_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout of a probe without which the driver is useless. A guest needs up to a minute if KVM itself is
 /// emulated.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const REQUIRED_KVM_TIMEOUT: Duration = Duration::from_secs(120);
 const PROBE_MEMORY_MIB: u64 = 256;
 /// Number of most recent results to cache: several builds of Towline may share a cache.
 const VERDICTS_MAX: usize = 8;
@@ -30,6 +33,8 @@ struct Verdict {
     initramfs: String,
     vmm: String,
     boot_id: String,
+    #[serde(default)]
+    timeout_s: u64,
     /// The reason for the failure; `None` if KVM works.
     refused: Option<String>,
 }
@@ -51,8 +56,8 @@ pub(super) enum KvmError {
     Boot(#[source] HypervisorError),
     #[error("a guest does not run under KVM here: {0}")]
     Exited(VmExit),
-    #[error("a guest under KVM did not answer within {} s", PROBE_TIMEOUT.as_secs())]
-    TimedOut,
+    #[error("a guest under KVM did not answer within {} s", .0.as_secs())]
+    TimedOut(Duration),
     #[error("{0}")]
     Cached(String),
 }
@@ -66,6 +71,7 @@ pub(super) struct Subject<'a> {
     pub(super) kernel: &'a Kernel,
     pub(super) initramfs: &'a Path,
     pub(super) starter: &'a Starter,
+    pub(super) timeout: Duration,
 }
 
 /// Checks that KVM works. `boot` must start a VM under KVM that dies with this process.
@@ -80,12 +86,13 @@ pub(super) async fn verdict(
         initramfs: subject.initramfs.file_name().unwrap_or_default().to_string_lossy().into_owned(),
         vmm: subject.version.to_owned(),
         boot_id: boot_id(),
+        timeout_s: subject.timeout.as_secs(),
         refused: None,
     };
     if let Some(known) = read(&path).into_iter().find(|known| same(known, &new)) {
         return known.refused.map_or(Ok(()), |reason| Err(KvmError::Cached(reason)));
     }
-    let result = probe(subject.cache_dir, boot).await;
+    let result = probe(subject.cache_dir, subject.timeout, boot).await;
     new.refused = result.as_ref().err().map(|error| chain(error));
     // If the result cannot be cached, the probe runs again next time.
     let _ = remember(&path, new);
@@ -110,6 +117,7 @@ fn opens(starter: &Starter) -> Result<(), KvmError> {
 
 async fn probe(
     cache_dir: &Path,
+    bound: Duration,
     boot: impl AsyncFnOnce(&VmSpec) -> Result<Vm, HypervisorError>,
 ) -> Result<(), KvmError> {
     // Use the cache directory, where leftovers of a killed process are cleaned up.
@@ -125,19 +133,19 @@ async fn probe(
         console: false,
     };
     let vm = boot(&spec).await.map_err(KvmError::Boot)?;
-    let answered = timeout(PROBE_TIMEOUT, GuestLink::wait_for_boot(&vm)).await;
+    let answered = timeout(bound, GuestLink::wait_for_boot(&vm)).await;
     let _ = vm.kill();
     let exit = vm.wait_exit().await;
     match answered {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => Err(KvmError::Exited(exit)),
-        Err(_) => Err(KvmError::TimedOut),
+        Err(_) => Err(KvmError::TimedOut(bound)),
     }
 }
 
 fn same(known: &Verdict, new: &Verdict) -> bool {
-    (&known.kernel, &known.initramfs, &known.vmm, &known.boot_id)
-        == (&new.kernel, &new.initramfs, &new.vmm, &new.boot_id)
+    (&known.kernel, &known.initramfs, &known.vmm, &known.boot_id, known.timeout_s)
+        == (&new.kernel, &new.initramfs, &new.vmm, &new.boot_id, new.timeout_s)
 }
 
 fn read(path: &Path) -> Vec<Verdict> {
@@ -168,6 +176,7 @@ mod tests {
             initramfs: initramfs.into(),
             vmm: "7.2".into(),
             boot_id: "boot".into(),
+            timeout_s: 30,
             refused: None,
         }
     }

@@ -154,7 +154,8 @@ impl Qemu {
         };
         let verdict = match config.accel {
             AccelChoice::Tcg => Err(KvmError::Disabled),
-            AccelChoice::Auto | AccelChoice::Kvm => qemu.try_kvm(&config.cache_dir).await,
+            AccelChoice::Auto => qemu.try_kvm(&config.cache_dir, probe::OPTIONAL_KVM_TIMEOUT).await,
+            AccelChoice::Kvm => qemu.try_kvm(&config.cache_dir, probe::REQUIRED_KVM_TIMEOUT).await,
         };
         match verdict {
             Ok(()) => qemu.capabilities.accel = Accel::Kvm,
@@ -179,7 +180,11 @@ impl Qemu {
         Ok(qemu)
     }
 
-    async fn try_kvm(&self, cache_dir: &Path) -> Result<(), KvmError> {
+    async fn try_kvm(
+        &self,
+        cache_dir: &Path,
+        timeout: std::time::Duration,
+    ) -> Result<(), KvmError> {
         let subject = Subject {
             cache_dir,
             driver: self.capabilities.driver,
@@ -187,6 +192,7 @@ impl Qemu {
             kernel: &self.kernel,
             initramfs: &self.initramfs,
             starter: &self.starter,
+            timeout,
         };
         let boot = async |spec: &VmSpec| self.spawn(spec, Accel::Kvm, Start::Probe);
         probe::verdict(subject, boot).await

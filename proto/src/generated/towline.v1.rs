@@ -5400,6 +5400,21 @@ pub struct Ticket {
     #[prost(bytes = "vec", repeated, tag = "12")]
     pub lineages: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
 }
+/// The answers that a client needs before it can upload a new sandbox's folder. CreateSandbox returns
+/// them in the header `towline-prefetch-bin`, if the request has that header and they fit.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Prefetch {
+    #[prost(message, optional, tag = "1")]
+    pub sandbox: ::core::option::Option<Sandbox>,
+    #[prost(message, optional, tag = "2")]
+    pub ticket: ::core::option::Option<IssueTicketResponse>,
+    #[prost(message, optional, tag = "3")]
+    pub policy: ::core::option::Option<Resource>,
+    #[prost(message, optional, tag = "4")]
+    pub cluster_ceiling: ::core::option::Option<Resource>,
+    #[prost(message, optional, tag = "5")]
+    pub project_ceiling: ::core::option::Option<Resource>,
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum TokenRole {
@@ -7332,6 +7347,9 @@ pub struct EgressDecision {
 /// ---- guest control (guest link only) ----
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuestHello {
+    /// The guest agent knows `GuestConfigure.warm_up`.
+    #[prost(bool, tag = "20")]
+    pub warms_up: bool,
     #[prost(uint32, tag = "1")]
     pub protocol: u32,
     #[prost(string, tag = "2")]
@@ -7435,6 +7453,9 @@ pub struct GuestConfigure {
     /// What the guest last reported. After a restore, it replaces the records on the disk.
     #[prost(message, optional, tag = "43")]
     pub restarting: ::core::option::Option<RestartingCommands>,
+    /// Do only this work. The guest stays unconfigured.
+    #[prost(enumeration = "WarmUp", tag = "44")]
+    pub warm_up: i32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuestDisk {
@@ -8103,6 +8124,38 @@ impl EgressProtocol {
         }
     }
 }
+/// The work that a guest can do before it has its sandbox's disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum WarmUp {
+    Unspecified = 0,
+    /// Mount the layers.
+    Layers = 1,
+    /// Also start and end a sandbox on the writable disk, which the node then resets.
+    Rehearsal = 2,
+}
+impl WarmUp {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "WARM_UP_UNSPECIFIED",
+            Self::Layers => "WARM_UP_LAYERS",
+            Self::Rehearsal => "WARM_UP_REHEARSAL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "WARM_UP_UNSPECIFIED" => Some(Self::Unspecified),
+            "WARM_UP_LAYERS" => Some(Self::Layers),
+            "WARM_UP_REHEARSAL" => Some(Self::Rehearsal),
+            _ => None,
+        }
+    }
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum DiskFault {
@@ -8605,6 +8658,12 @@ pub struct FilesReady {
     /// The sender reads `FilesLookup.deleted_since_restore`.
     #[prost(bool, tag = "13")]
     pub knows_deletions: bool,
+    /// Initial upload only: the node may keep this upload as the folder's seed.
+    #[prost(bool, tag = "14")]
+    pub keeps_seed: bool,
+    /// Initial upload only: the index id of the earlier upload that is the folder's seed, if there is one.
+    #[prost(bytes = "vec", tag = "15")]
+    pub seed: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FilesOwner {
@@ -8790,6 +8849,9 @@ pub struct FilesOp {
     /// For streamed files: the offset at which data starts. The guest has the bytes before it.
     #[prost(uint64, tag = "7")]
     pub from: u64,
+    /// Initial upload only: the content is that of the same path in the seed (`FilesReady.seed`).
+    #[prost(bool, tag = "8")]
+    pub from_seed: bool,
     #[prost(oneof = "files_op::What", tags = "2, 3, 4")]
     pub what: ::core::option::Option<files_op::What>,
 }

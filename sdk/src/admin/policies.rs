@@ -41,6 +41,23 @@ impl Kind for CeilingSpec {
     }
 }
 
+/// Combines a policy with the ceilings of the cluster and of its project.
+pub(crate) fn access_of(
+    policy: super::Object<v1::PolicySpec>,
+    cluster: Option<super::Object<CeilingSpec>>,
+    project: Option<super::Object<CeilingSpec>>,
+) -> v1::SandboxAccess {
+    let is_stored = policy.status.updated_ms != 0;
+    v1::SandboxAccess {
+        policy: policy.name,
+        project: policy.project,
+        document: if is_stored { policy.spec.document } else { String::new() },
+        cluster_ceiling: cluster.map(|ceiling| ceiling.spec.document).unwrap_or_default(),
+        project_ceiling: project.map(|ceiling| ceiling.spec.document).unwrap_or_default(),
+        ..Default::default()
+    }
+}
+
 impl Client {
     /// Allows a destination for one sandbox, for `ttl` or permanently.
     pub async fn set_allowance(
@@ -80,7 +97,7 @@ impl Client {
     pub async fn policy_access(&self, project: &str, policy: &str) -> Result<v1::SandboxAccess> {
         let admin = self.admin();
         let policy = if policy.is_empty() { "public" } else { policy };
-        let mut access = v1::SandboxAccess {
+        let access = v1::SandboxAccess {
             policy: policy.to_owned(),
             project: project.to_owned(),
             ..Default::default()
@@ -115,13 +132,7 @@ impl Client {
             // Only the policy's record names the caller's project.
             None => admin.get::<CeilingSpec>(&found.project).await?,
         };
-        if found.status.updated_ms != 0 {
-            access.document = found.spec.document;
-        }
-        access.project = found.project;
-        access.cluster_ceiling = cluster.map(|it| it.spec.document).unwrap_or_default();
-        access.project_ceiling = own.map(|it| it.spec.document).unwrap_or_default();
-        Ok(access)
+        Ok(access_of(found, cluster, own))
     }
 
     /// Like [`Self::policy_access`], with a sandbox's allowances and the hosts of its secrets.

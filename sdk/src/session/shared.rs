@@ -2,7 +2,7 @@
 //! round trips of TCP and TLS.
 //!
 //! The shared connection is only a shortcut. It may have died in a suspend, so after its first failure
-//! the session dials by itself, as it always does for streaming calls.
+//! the session dials by itself.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,5 +66,9 @@ impl forward::Upstream for Members {
 
     fn failed(&self, endpoint: &str, error: &RpcError) {
         self.0.channels.failed(endpoint, error);
+    }
+
+    fn prefetched(&self, message: &[u8]) {
+        self.0.prefetched.add(message);
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::purpose::is_recorded_each_time;
-use towline_proto::v1::{IssueTicketRequest, StreamErrorCode};
+use towline_proto::v1::{IssueTicketRequest, IssueTicketResponse, StreamErrorCode};
 use towline_rpc::details::ErrorDetails;
 use towline_rpc::retry::RetryPolicy;
 use towline_system::time::unix_time;
@@ -101,6 +101,11 @@ impl Tickets {
         target: Target,
         purpose: Purpose,
     ) -> Result<Ticket, TransportError> {
+        if let Target::Sandbox(id) = target
+            && let Some(answer) = self.session.take_prefetched_ticket(id)
+        {
+            return self.keep(target, purpose, answer);
+        }
         let mut request = match target {
             Target::Sandbox(id) => {
                 IssueTicketRequest { sandbox_id: id.to_vec(), ..Default::default() }
@@ -136,6 +141,16 @@ impl Tickets {
                 return Err(TransportError::from_control_plane(endpoint, error));
             }
         };
+        self.keep(target, purpose, answer)
+    }
+
+    /// Caches the ticket of an answer, and returns it.
+    fn keep(
+        &self,
+        target: Target,
+        purpose: Purpose,
+        answer: IssueTicketResponse,
+    ) -> Result<Ticket, TransportError> {
         let node = NodeId::try_from(answer.node_id.as_slice()).map_err(|e| {
             TransportError::new(StreamErrorCode::Internal, format!("the ticket names no node: {e}"))
         })?;

@@ -177,7 +177,9 @@ impl Cluster {
     pub fn configure_node(&self, text: &str) {
         let folder = self.root().join("config/towline");
         std::fs::create_dir_all(&folder).expect("a folder");
-        std::fs::write(folder.join("node-agent.toml"), format!("{DISK_CAPACITY}{text}"))
+        // Tests count VMMs, and expect a certain kind of start.
+        let pool = if text.contains("ready_guests") { "" } else { "ready_guests = 0\n" };
+        std::fs::write(folder.join("node-agent.toml"), format!("{DISK_CAPACITY}{pool}{text}"))
             .expect("a file");
     }
 

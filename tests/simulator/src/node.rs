@@ -161,7 +161,8 @@ impl Node {
 
     /// Starts the node agent and returns its first input, the state that its predecessor left.
     pub(crate) fn start(&mut self) -> Input {
-        self.agent = Some(NodeAgent::new(CAPACITY).with_ping_interval(PING_INTERVAL));
+        self.agent =
+            Some(NodeAgent::new(CAPACITY).with_quiet_starts().with_ping_interval(PING_INTERVAL));
         self.watcher = InvariantChecker::new();
         let found = self.records.iter().map(|(id, record)| Found::Known {
             record: Box::new(record.clone()),

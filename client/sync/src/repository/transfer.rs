@@ -318,7 +318,8 @@ fn send_edits(
         let streamed = bytes.len() > BLOCK;
         let inline = if streamed { Vec::new() } else { bytes.to_vec() };
         let expected = Some(entry::to_wire(path, expected));
-        let op = v1::FilesOp { expected, what: Some(what), inline, streamed, from: 0 };
+        let op =
+            v1::FilesOp { expected, what: Some(what), inline, streamed, from: 0, from_seed: false };
         page_bytes += prost::Message::encoded_len(&op);
         page.ops.push(op);
         if streamed || page_bytes >= PAGE_BYTES {

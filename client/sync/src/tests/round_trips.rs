@@ -181,7 +181,7 @@ async fn the_guest_echoes_uploads_only_if_results_may_have_been_lost() {
             what: Some(What::Put(new.to_wire(&path(name)))),
             inline: b"text".to_vec(),
             streamed: false,
-            from: 0,
+            ..v1::FilesOp::default()
         }
     };
     let mut laptop = Greeted::new(&folder).await;

@@ -354,6 +354,8 @@ impl HostileGuest {
             restored_ctime_ns: 0,
             restored_whole: false,
             knows_deletions: false,
+            keeps_seed: true,
+            seed: b"../state".to_vec(),
             live: self.random.below(2) == 0,
             parts: (0..self.random.below(3)).map(|_| self.part()).collect(),
         }

@@ -27,6 +27,13 @@ const FLUSH_BEFORE_BYTES: u64 = 1 << 20;
 /// Before a file of this size, draining all offers is worth a round trip.
 const DRAIN_BEFORE_BYTES: u64 = 64 << 20;
 
+/// A file that needs no more reading.
+pub(super) enum Preloaded {
+    /// The node's seed has this version.
+    InSeed(Entry),
+    Small(SmallFile),
+}
+
 /// A file of at most one block.
 pub(super) struct SmallFile {
     entry: Entry,
@@ -69,8 +76,20 @@ impl Job {
         }
     }
 
-    /// Prepares a file of one block. Any other, and any that fails, is read when it is sent.
-    pub(super) fn preload(&self, files: Files<'_>) -> Option<SmallFile> {
+    /// Prepares a file that is small or in the seed. Any other, and any that fails, is read when it is
+    /// sent.
+    pub(super) fn preload(&self, files: Files<'_>) -> Option<Preloaded> {
+        if let (JobKind::Put(listed, _), Some(seed)) = (&self.kind, files.seed)
+            && listed.kind == Kind::File
+            && self.group_size == 0
+            && let Some(entry) = seed.reuse(&self.path, listed)
+        {
+            return Some(Preloaded::InSeed(entry));
+        }
+        self.read_small(files).map(Preloaded::Small)
+    }
+
+    fn read_small(&self, files: Files<'_>) -> Option<SmallFile> {
         let is_small = |entry: &Entry| entry.kind == Kind::File && entry.stamp.size <= BLOCK as u64;
         if !matches!(&self.kind, JobKind::Put(listed, _) if is_small(listed)) {
             return None;
@@ -140,7 +159,7 @@ impl<'a> Uploader<'a> {
     pub(super) fn send_all(
         mut self,
         jobs: &[Job],
-        preloaded: impl Iterator<Item = Option<SmallFile>>,
+        preloaded: impl Iterator<Item = Option<Preloaded>>,
         is_atomic: bool,
     ) -> Result<(), SyncError> {
         let mut unreported = Vec::new();
@@ -193,7 +212,7 @@ impl<'a> Uploader<'a> {
         self.out.drain(|bytes| self.progress_meter.waiting(bytes))
     }
 
-    fn send(&mut self, job: Job, preloaded: Option<SmallFile>) -> Result<Sent, SyncError> {
+    fn send(&mut self, job: Job, preloaded: Option<Preloaded>) -> Result<Sent, SyncError> {
         match job.kind.clone() {
             JobKind::Remove => {
                 self.add(&job, What::Remove(wire::path(&job.path)), Vec::new())?;
@@ -210,7 +229,12 @@ impl<'a> Uploader<'a> {
                 Ok(Sent::Job(Box::new((job, Some(now)))))
             }
             JobKind::Put(_, mode) => match preloaded {
-                Some(file) => self.send_inline(job, mode, file),
+                Some(Preloaded::InSeed(entry)) => {
+                    let wanted = Entry { mode, holds: None, ..entry }.to_wire(&job.path);
+                    self.push(v1::FilesOp { from_seed: true, ..job.op(What::Put(wanted)) })?;
+                    Ok(Sent::Job(Box::new((job, Some(entry)))))
+                }
+                Some(Preloaded::Small(file)) => self.send_inline(job, mode, file),
                 None => self.send_file(job, mode),
             },
         }
@@ -349,7 +373,10 @@ impl<'a> Uploader<'a> {
     }
 
     fn add(&mut self, job: &Job, what: What, inline: Vec<u8>) -> Result<(), SyncError> {
-        let op = v1::FilesOp { inline, ..job.op(what) };
+        self.push(v1::FilesOp { inline, ..job.op(what) })
+    }
+
+    fn push(&mut self, op: v1::FilesOp) -> Result<(), SyncError> {
         self.bytes += op.encoded_len();
         self.page.ops.push(op);
         if self.bytes < PAGE_BYTES && self.page.ops.len() < OPS_PER_FRAME {

@@ -141,7 +141,7 @@ impl Server {
         Ok((index, self.entry(index).ok_or(Errno::NOENT)?))
     }
 
-    fn entry(&self, index: u32) -> Option<Entry> {
+    pub(super) fn entry(&self, index: u32) -> Option<Entry> {
         let entry = self.manifest.entry(index)?;
         match (&self.files, self.cutoff_ns) {
             (Some(files), Some(cutoff_ns)) if entry.kind == Kind::File => {
@@ -204,6 +204,15 @@ impl Server {
         // The size matched the manifest, so a short read means that the file was truncated
         // meanwhile.
         if read == buffer.len() { Ok(()) } else { Err(ReadError::Changed) }
+    }
+
+    /// Returns the entry that a request reads, without any access to the host.
+    #[doc(hidden)] // internal
+    pub fn entry_read_by(&self, request: &[u8]) -> Option<u32> {
+        let request = Request::parse(request).filter(|request| request.opcode == op::READ)?;
+        u32::try_from(request.node.checked_sub(1)?)
+            .ok()
+            .filter(|index| *index < self.manifest.count())
     }
 
     /// Returns the range that a request reads, or `None` unless it is a valid, non-empty READ.

@@ -9,9 +9,11 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::UnixStream;
 use tonic::Status;
 use tonic::body::Body;
+use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
+use super::PREFETCH_HEADER;
 use crate::status::RpcError;
 
 /// The servers to which calls are forwarded.
@@ -21,6 +23,9 @@ pub trait Upstream: Clone + Send + Sync + 'static {
 
     /// Records that a call to a server has failed.
     fn failed(&self, endpoint: &str, error: &RpcError);
+
+    /// Takes the encoded `Prefetch` that came with a response.
+    fn prefetched(&self, message: &[u8]);
 }
 
 /// Returns a channel to the process that runs [`serve`] at the socket's other end. It never reconnects.
@@ -48,16 +53,21 @@ pub async fn serve(socket: UnixStream, upstream: impl Upstream) {
 }
 
 async fn forward(
-    request: http::Request<Incoming>,
+    mut request: http::Request<Incoming>,
     upstream: impl Upstream,
 ) -> Result<http::Response<Body>, RpcError> {
     let (endpoint, channel) = upstream.current()?;
+    request.headers_mut().insert(PREFETCH_HEADER, http::HeaderValue::from_static(""));
     let response = channel.oneshot(request.map(Body::new)).await;
     let response =
         response.unwrap_or_else(|error| Status::unavailable(error.to_string()).into_http());
     // A response has its status in the headers only if the call has failed.
     if let Some(status) = Status::from_header_map(response.headers()) {
         upstream.failed(&endpoint, &status.into());
+    }
+    let metadata = MetadataMap::from_headers(response.headers().clone());
+    if let Some(message) = metadata.get_bin(PREFETCH_HEADER).and_then(|text| text.to_bytes().ok()) {
+        upstream.prefetched(&message);
     }
     Ok(response)
 }

@@ -216,11 +216,11 @@ impl Session {
             parts: index.parts.to_wire(),
             window_log: WINDOW_LOG,
             dependencies: true,
-            initial: false,
             owner: Some(v1::FilesOwner { uid: self.uid, gid: self.gid }),
             restored_ctime_ns: index.records.restored_ctime_ns,
             restored_whole: index.records.is_restored_whole,
             knows_deletions: true,
+            ..v1::FilesReady::default()
         };
         wire.send(FilesKind::Ready, &ready)?;
         if hello.packed {

@@ -15,7 +15,7 @@ const DEPTH_MAX: u32 = 8;
 /// The folders of each kind, in the data directory and in the cache.
 const FOLDERS: &[(SpaceKind, &[&str], &[&str])] = &[
     (SpaceKind::Logs, &["events"], &[]),
-    (SpaceKind::Images, &[], &["images"]),
+    (SpaceKind::Images, &[crate::guest::hot_layers::FOLDER], &["images"]),
     (SpaceKind::Sandboxes, &["sandboxes", "ready", "forks"], &[]),
     (SpaceKind::Kernels, &[], &["kernels", "initramfs"]),
     (SpaceKind::Templates, &[crate::sandbox::start_snapshots::FOLDER], &["templates", "disks"]),

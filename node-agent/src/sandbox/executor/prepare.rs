@@ -118,10 +118,11 @@ impl EffectExecutor {
             if (assignment.ran || assignment.brings_disk()) && !dir.upper().exists() {
                 return Err(permanent(LOST_DISK.into()));
             }
+            let boots = snapshot.is_none() && !executor.has_memory_image(&assignment);
             if let Some(snapshot) = &snapshot {
                 // This replaces any disk left by a failed attempt.
                 snapshot.copy_disk_to(&dir)?;
-            } else if !executor.has_memory_image(&assignment) {
+            } else if boots {
                 executor.images.renew_local(&dir);
             }
             let mut progress = |text: String| {
@@ -130,6 +131,9 @@ impl EffectExecutor {
             };
             let part = step.child("image");
             let image = executor.images.prepare(&assignment, &dir, &mut progress)?;
+            if boots && let (Some(hot), Some(local)) = (&executor.images.hot, &image.local) {
+                hot.attach(local, &dir);
+            }
             drop(part);
             let _part = step.child("disk");
             let spec = &assignment.spec;

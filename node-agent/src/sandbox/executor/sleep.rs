@@ -163,6 +163,8 @@ impl EffectExecutor {
         let dir = self.store.sandbox(guest.sandbox);
         let lost = || io::Error::other("its record is unreadable");
         let (record, state) = blocking(|| dir.record().zip(dir.state())).ok_or_else(lost)?;
+        // The image is valid only with this state, which a first start has not flushed.
+        blocking(|| dir.set_state(&state)).map_err(io::Error::other)?;
         let assignment = Assignment { epoch: state.epoch, ..record.assignment };
         let (driver, key) = self.saver(&assignment)?;
         let (_, spec) = self.spec(&assignment, None).await.map_err(SleepError::Image)?;

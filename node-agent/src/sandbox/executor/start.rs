@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use towline_node_core::{Assignment, Failure, Input, ReadyKind, Run};
 use towline_proto::frame::FrameKind;
 use towline_proto::ids::SandboxId;
-use towline_proto::v1::{Desired, GuestCommand, SetClock, Thaw, guest_command};
+use towline_proto::v1::{Desired, GuestCommand, SetClock, Thaw, WarmUp, guest_command};
 use towline_telemetry::trace::Span;
 
 use super::gpus::GPU_START_TIMEOUT;
@@ -30,6 +30,7 @@ use crate::image::Image;
 use crate::sandbox::guest_config::{guest_configure, random, unix_ns};
 use crate::sandbox::ready::ReadyGuest;
 use crate::sandbox::upload::InitialUpload;
+use crate::sandbox::warm_up;
 use crate::store::State;
 use crate::usage::Probe;
 use crate::vm::guest_link::GuestLink;
@@ -439,7 +440,11 @@ impl EffectExecutor {
             let image = executor.images.prepare(&assignment, &dir, &mut |_| {})?;
             if let Some(secret) = starting {
                 let state = state(&assignment, secret);
-                dir.set_state(&state).map_err(|error| transient(&error))?;
+                let kept = match dir.state() {
+                    None => dir.set_first_state(&state),
+                    Some(_) => dir.set_state(&state),
+                };
+                kept.map_err(|error| transient(&error))?;
                 crate::vm::disks::list_named(&dir.vm(), &assignment.spec)
                     .map_err(|error| transient(&error))?;
             }
@@ -458,7 +463,7 @@ impl EffectExecutor {
         work.await.unwrap_or_else(|error| Err(permanent(format!("the start task failed: {error}"))))
     }
 
-    /// Persists the state that an adoption needs.
+    /// Changes the secret of a first start, which an adoption needs.
     async fn persist_state(
         &self,
         assignment: &Assignment,
@@ -466,7 +471,7 @@ impl EffectExecutor {
     ) -> Result<(), Failure> {
         let dir = self.store.sandbox(assignment.sandbox);
         let state = state(assignment, secret);
-        let kept = tokio::task::spawn_blocking(move || dir.set_state(&state)).await;
+        let kept = tokio::task::spawn_blocking(move || dir.set_first_state(&state)).await;
         let kept = kept.map_err(|error| {
             permanent(format!("could not persist the sandbox's state: {error}"))
         })?;
@@ -531,6 +536,11 @@ impl EffectExecutor {
         Setup { image, upload, require_journal }: Setup<'_>,
     ) -> Result<JoinSet<()>, StartError> {
         let image = image.ok_or_else(|| permanent("it has no image".into()))?;
+        let driver = self.driver(assignment)?.as_ref();
+        if upload.is_running() && warm_up::pays(driver) && assignment.gpus.is_empty() {
+            let mounted = warm_up::run(link, &supervisor.vm, WarmUp::Layers, image.layers.len());
+            mounted.await.map_err(|error| transient(&error))?;
+        }
         self.finish_upload(assignment, upload).await?;
         let mut configure = guest_configure(assignment, image, supervisor.secret)
             .map_err(|error| transient(&error))?;

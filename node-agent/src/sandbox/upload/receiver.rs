@@ -12,6 +12,7 @@ use towline_proto::frame::Frame;
 use towline_proto::v1;
 
 use super::IndexId;
+use super::seeding::Seeding;
 use crate::vm::ext4::{self, Attributes, Content, FileSystem};
 
 /// Limits that bound the memory of an upload to about 200 MB.
@@ -65,6 +66,8 @@ pub(super) struct Receiver {
     streaming: Option<Incoming>,
     /// Whether frames are compressed, which on one machine takes longer than sending them.
     pub(super) compresses: bool,
+    /// `None` if the node keeps no seeds.
+    pub(super) seeding: Option<Seeding>,
     decompressor: Option<Decompressor>,
     compressor: Option<Compressor>,
     has_ended: bool,
@@ -84,6 +87,7 @@ impl Receiver {
             entries: 0,
             streaming: None,
             compresses: true,
+            seeding: None,
             decompressor: None,
             compressor: None,
             has_ended: false,
@@ -123,12 +127,23 @@ impl Receiver {
         if let Some(file) = self.streaming.take() {
             self.all.discard(file.content)?;
         }
+        let end = self.all.end_of_content()?;
         let mut content = Content::default();
         self.all.write(&mut content, 0, &self.listing)?;
         let with = Attributes { mode: 0o600, uid: 0, gid: 0, mtime_ns: self.now_ns };
         let content = (content, self.listing.len() as u64);
         self.all.add_file(ext4::ROOT, initial::LISTING.as_bytes(), with, content)?;
-        self.all.finish()?;
+        std::thread::scope(|scope| {
+            // The seed is copied while the disk is flushed.
+            if let Some(seeding) = self.seeding {
+                scope.spawn(move || {
+                    if let Err(error) = seeding.finish(self.index, end) {
+                        tracing::warn!(%error, "could not keep the folder's seed");
+                    }
+                });
+            }
+            self.all.finish()
+        })?;
         drop(self.listing);
         crate::memory::trim();
         tracing::debug!(entries = self.entries, "initial upload written");
@@ -168,8 +183,9 @@ impl Receiver {
         } else if is(FilesKind::Ops) {
             let ops: v1::FilesOps = wire::expect(&frame, FilesKind::Ops, "OPS")?;
             let last = ops.last;
-            for op in wire::ops(ops)? {
-                results.results.extend(self.op(op)?);
+            let from_seed: Vec<bool> = ops.ops.iter().map(|op| op.from_seed).collect();
+            for (op, from_seed) in wire::ops(ops)?.into_iter().zip(from_seed) {
+                results.results.extend(self.op(op, from_seed)?);
             }
             (results.last, self.has_ended) = (last, last);
         } else {
@@ -185,6 +201,7 @@ impl Receiver {
     fn hello(&mut self, hello: v1::FilesHello) -> Result<Frame, Stop> {
         self.compressor =
             (hello.packed && self.compresses).then(|| Compressor::new(0)).transpose()?;
+        let seed = self.seeding.as_ref().and_then(|seeding| seeding.current.as_ref());
         let ready = v1::FilesReady {
             protocol: wire::GROUPS_VERSION,
             // As `Root::birth` will find it.
@@ -196,13 +213,15 @@ impl Receiver {
             window_log: WINDOW_LOG,
             dependencies: true,
             initial: true,
+            keeps_seed: self.seeding.is_some(),
+            seed: seed.map(|seed| seed.id.to_vec()).unwrap_or_default(),
             ..v1::FilesReady::default()
         };
         Ok(wire::frame(FilesKind::Ready, &ready))
     }
 
     /// Handles an op. Returns no result if its content follows.
-    fn op(&mut self, op: Op) -> Result<Option<v1::FilesResult>, Stop> {
+    fn op(&mut self, op: Op, from_seed: bool) -> Result<Option<v1::FilesResult>, Stop> {
         let (Op { path, expected: None, change: Change::Put(entry, payload) }, None) =
             (op, &self.streaming)
         else {
@@ -226,6 +245,11 @@ impl Receiver {
             (Kind::Symlink, Payload::Inline(_)) => {
                 self.all.add_symlink(parent, name, with, entry.target())?
             }
+            (Kind::File, _) if from_seed => {
+                let content = self.copy_from_seed(&path, entry.stamp.size)?;
+                self.streaming = Some(Incoming { path, parent, entry, content, next: 0 });
+                return self.end_file(true).map(Some);
+            }
             (Kind::File, payload @ (Payload::Inline(_) | Payload::Streamed(0))) => {
                 let content = Content::default();
                 self.streaming = Some(Incoming { path, parent, entry, content, next: 0 });
@@ -239,6 +263,19 @@ impl Receiver {
         };
         let stamp = Stamp { inode: inode.into(), ..Stamp::default() };
         Ok(Some(self.record(&path, entry, stamp)))
+    }
+
+    fn copy_from_seed(&mut self, path: &TreePath, size: u64) -> Result<Content, Stop> {
+        let missing = || Stop::HandOver("a file that the seed lacks");
+        let seeding = self.seeding.as_mut().ok_or_else(missing)?;
+        let seed = seeding.current.as_ref().ok_or_else(missing)?;
+        let (_, content) =
+            seed.files.get(path).filter(|(kept, _)| *kept == size).ok_or_else(missing)?;
+        if !self.all.has_room(content.bytes() + self.listing.len() as u64) {
+            return Err(Stop::HandOver("a disk that is nearly full"));
+        }
+        seeding.reused_bytes = seeding.reused_bytes.saturating_add(size);
+        Ok(self.all.copy(&seed.disk, content)?)
     }
 
     /// Leaves room for the next block and for the listing.
@@ -272,6 +309,9 @@ impl Receiver {
         }
         let with = self.attributes(&entry);
         let size = entry.stamp.size;
+        if let Some(seeding) = &mut self.seeding {
+            seeding.add(&path, size, &content);
+        }
         let inode = self.all.add_file(parent, path.name(), with, (content, size))?.into();
         let stamp = Stamp { inode, size, mtime_ns: with.mtime_ns, ctime_ns: self.now_ns };
         Ok(self.record(&path, entry, stamp))

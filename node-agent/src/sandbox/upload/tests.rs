@@ -33,7 +33,7 @@ fn put(path: &str, kind: Kind, size: u64, inline: Option<usize>) -> Frame {
         what: Some(What::Put(new.to_wire(&path))),
         inline: vec![7; inline.unwrap_or(0)],
         streamed: inline.is_none(),
-        from: 0,
+        ..v1::FilesOp::default()
     };
     wire::frame(FilesKind::Ops, &v1::FilesOps { ops: vec![op], last: false })
 }
@@ -107,6 +107,19 @@ fn a_file_that_does_not_fit_is_left_to_the_guest() {
     assert!(receiver.has_ended());
     receiver.finish().unwrap();
     assert_eq!(checked_names(disk.path()), ". ..");
+}
+
+#[tokio::test]
+async fn a_new_disk_that_a_power_failure_has_emptied_is_formatted() {
+    let shape = Some(v1::Shape { disk_mib: SIZE_MIB, ..v1::Shape::default() });
+    let spec = SandboxSpec { initial_upload: true, shape, ..SandboxSpec::default() };
+    for len in [0, 32, SIZE_MIB << 20] {
+        let disk = disk();
+        disk.as_file().set_len(len).unwrap();
+        disks::create_unfinished(disk.path(), SIZE_MIB).unwrap();
+        InitialUpload::default().finish(&spec, disk.path().to_owned()).await.unwrap();
+        assert_eq!(checked_names(disk.path()), "");
+    }
 }
 
 #[tokio::test]

@@ -41,7 +41,7 @@ pub(crate) fn storable_time(unix_ns: i64) -> i64 {
 }
 
 /// The blocks of a file that were written so far.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub(crate) struct Content(Vec<Extent>);
 
 #[derive(Debug, Clone, Copy)]
@@ -56,6 +56,18 @@ impl Content {
     /// Returns the number of extents, each of which takes memory.
     pub(crate) fn extents(&self) -> usize {
         self.0.len()
+    }
+
+    /// Returns the space that the blocks take.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.0.iter().map(|extent| u64::from(extent.len) * BLOCK_BYTES).sum()
+    }
+
+    /// Returns each extent's first block within the file, and its blocks on the disk.
+    pub(super) fn ranges(&self) -> impl Iterator<Item = (u32, Range<u32>)> {
+        self.0.iter().map(|extent| {
+            (extent.logical, extent.physical..extent.physical + u32::from(extent.len))
+        })
     }
 
     pub(super) fn first_block(&self) -> Option<u32> {

@@ -181,6 +181,9 @@ fn kernel_command_line(tsc_khz: Option<u64>, spec: &VmSpec, accel: Accel) -> Str
         Accel::Tcg | Accel::None => {
             // Emulation is not a security boundary, and these mitigations slow it considerably.
             line += " nokaslr mitigations=off";
+            // A rehearsal must run at the guest agent's addresses. The guest agent randomises
+            // those of the workload.
+            line += " norandmaps";
             // With several processors the kernel would distrust the emulated TSC, and keep time by
             // a periodic tick of 4 ms.
             line += " tsc=reliable";

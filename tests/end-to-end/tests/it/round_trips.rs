@@ -5,7 +5,7 @@
 
 use std::io::Read as _;
 use std::path::PathBuf;
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use towline_end_to_end::busybox::Busybox;
@@ -30,6 +30,16 @@ impl User {
         busybox.import_with(&fleet.laptop, "base:1", &[])?;
         let folder = fleet.laptop.folder("project");
         std::fs::write(folder.join("source"), "text").unwrap();
+        let script =
+            "git init -q; git add .; git -c user.name=a -c user.email=a@b commit -qm first";
+        assert!(
+            Command::new("sh")
+                .args(["-ec", script])
+                .current_dir(&folder)
+                .status()
+                .unwrap()
+                .success()
+        );
         let user = Self { fleet, folder };
         user.time_command(&[]);
         Ok(user)
@@ -82,7 +92,7 @@ fn time_to_byte(began: Instant, mut command: Child) -> Duration {
 #[test]
 fn counts_stay_within_their_limits() {
     let user = or_skip!(User::new());
-    user.assert_count("a new sandbox", 7.0, |_| user.time_command(&["--rm"]));
+    user.assert_count("a new sandbox", 4.0, |_| user.time_command(&["--rm"]));
     user.assert_count("a command after a pause", 2.0, |pause| {
         std::thread::sleep(pause);
         user.time_command(&[])

@@ -1,0 +1,63 @@
+//! Answers the calls that follow the creation of a synced sandbox together with it, which saves a
+//! distant client two round trips. Each is authorised as if the client had made it.
+
+use prost::Message as _;
+use tonic::metadata::BinaryMetadataValue;
+use tonic::{Code, Request};
+use towline_proto::v1::{self, ResourceKind};
+use towline_rpc::grpc::ControlPlane as _;
+use towline_rpc::peer::Peer;
+
+use super::Service;
+
+/// The largest message that is sent. Clients accept 16 KiB of headers.
+const PREFETCH_BYTES_MAX: usize = 9 << 10;
+/// The name of the ceiling that applies to all projects.
+const CLUSTER_CEILING: &str = "*";
+
+impl Service {
+    /// Returns the header for a new sandbox. Without one, the client makes the calls itself.
+    pub(super) async fn prefetch(
+        &self,
+        peer: &Peer,
+        sandbox: &v1::Sandbox,
+    ) -> Option<BinaryMetadataValue> {
+        let spec = sandbox.spec.as_ref().filter(|spec| spec.initial_upload)?;
+        let get = async |kind: ResourceKind, project: &str, name: &str| {
+            let id =
+                v1::ResourceId { kind: kind.into(), name: name.into(), project: project.into() };
+            match self.get_resource(from_peer(peer, id)).await {
+                Err(status) if status.code() == Code::NotFound => Ok(None),
+                found => found.map(|response| Some(response.into_inner())),
+            }
+        };
+        let ticket = v1::IssueTicketRequest {
+            sandbox_id: sandbox.id.clone(),
+            purpose: "sync".to_owned(),
+            ..Default::default()
+        };
+        let policy = if spec.policy.is_empty() { "public" } else { &spec.policy };
+        let answers = tokio::try_join!(
+            self.issue_ticket(from_peer(peer, ticket)),
+            get(ResourceKind::Policy, &sandbox.project, policy),
+            get(ResourceKind::Ceiling, "", CLUSTER_CEILING),
+            get(ResourceKind::Ceiling, "", &sandbox.project),
+        );
+        let (ticket, policy, cluster_ceiling, project_ceiling) = answers.ok()?;
+        let prefetch = v1::Prefetch {
+            sandbox: Some(sandbox.clone()),
+            ticket: Some(ticket.into_inner()),
+            policy,
+            cluster_ceiling,
+            project_ceiling,
+        };
+        let message = prefetch.encode_to_vec();
+        (message.len() <= PREFETCH_BYTES_MAX).then(|| BinaryMetadataValue::from_bytes(&message))
+    }
+}
+
+fn from_peer<T>(peer: &Peer, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.extensions_mut().insert(peer.clone());
+    request
+}
