@@ -208,7 +208,8 @@ impl FileSystem {
         Ok(self.link(parent, name, number, inode))
     }
 
-    /// Writes the metadata, flushes the disk and then removes [`UNFINISHED`].
+    /// Writes the metadata, flushes the disk and then removes [`UNFINISHED`]. The guest's first flush
+    /// makes that durable, together with its own writes.
     pub(crate) fn finish(mut self) -> io::Result<()> {
         for (number, directory) in std::mem::take(&mut self.directories) {
             let Some(mut inode) = self.inodes[number as usize - 1].take() else { continue };
@@ -221,8 +222,7 @@ impl FileSystem {
         self.blocks.flush()?;
         groups::write(&self)?;
         self.blocks.file.sync_data()?;
-        self.blocks.file.write_all_at(&[0; UNFINISHED.len()], 0)?;
-        self.blocks.file.sync_data()
+        self.blocks.file.write_all_at(&[0; UNFINISHED.len()], 0)
     }
 
     fn store(&mut self, inode: &mut Inode, bytes: &[u8]) -> io::Result<()> {

@@ -30,16 +30,6 @@ impl User {
         busybox.import_with(&fleet.laptop, "base:1", &[])?;
         let folder = fleet.laptop.folder("project");
         std::fs::write(folder.join("source"), "text").unwrap();
-        let script =
-            "git init -q; git add .; git -c user.name=a -c user.email=a@b commit -qm first";
-        assert!(
-            Command::new("sh")
-                .args(["-ec", script])
-                .current_dir(&folder)
-                .status()
-                .unwrap()
-                .success()
-        );
         let user = Self { fleet, folder };
         user.time_command(&[]);
         Ok(user)
@@ -66,13 +56,13 @@ impl User {
         time_to_byte(Instant::now(), command)
     }
 
-    /// Checks the count of an action, which gets the length of its pause. A busy machine only adds
-    /// time, so the lowest of three counts is the true one.
+    /// Checks the count of an action, which gets the length of its pause. A busy machine, or a
+    /// connection that adapts to the delay, only adds time, so the lowest of six counts is the true one.
     fn assert_count(&self, what: &str, max: f64, time: impl Fn(Duration) -> Duration) {
         self.fleet.lan().set_distance("laptop", Duration::ZERO);
         let near = time(Duration::ZERO).min(time(Duration::ZERO));
         self.fleet.lan().set_distance("laptop", ROUND_TRIP);
-        let counts = (0..3).map(|_| time(PAUSE).saturating_sub(near).div_duration_f64(ROUND_TRIP));
+        let counts = (0..6).map(|_| time(PAUSE).saturating_sub(near).div_duration_f64(ROUND_TRIP));
         let mut counts = counts.inspect(|count| eprintln!("{what}: {count:.1} round trips"));
         assert!(counts.any(|count| count.round() <= max), "{what} takes more than {max}");
     }
@@ -93,6 +83,12 @@ fn time_to_byte(began: Instant, mut command: Child) -> Duration {
 fn counts_stay_within_their_limits() {
     let user = or_skip!(User::new());
     user.assert_count("a new sandbox", 4.0, |_| user.time_command(&["--rm"]));
+    for words in [["init", "--quiet"], ["add", "."]] {
+        assert!(
+            Command::new("git").args(words).current_dir(&user.folder).status().unwrap().success()
+        );
+    }
+    user.assert_count("a new sandbox of a repository", 5.0, |_| user.time_command(&["--rm"]));
     user.assert_count("a command after a pause", 2.0, |pause| {
         std::thread::sleep(pause);
         user.time_command(&[])
