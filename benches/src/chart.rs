@@ -1,4 +1,4 @@
-//! Draws the bar charts of the page on performance from the results in its tables.
+//! Draws the bar charts of the manual from the results in its tables.
 
 use std::fmt::Write as _;
 
@@ -57,7 +57,7 @@ const START: &[Group] = &[
         title: "Copy 10,000 source files over a network",
         unit: "s",
         label: "10,000 files into a new `process` sandbox at 20 ms",
-        bars: &[("Towline, process sandbox", 1), ("rsync -az", 3), ("tar | zstd | ssh", 4)],
+        bars: &[("Towline, process sandbox", 1), ("Faster of rsync and tar", 2)],
     },
 ];
 

@@ -1,7 +1,8 @@
 //! Writes results into the tables of the manual, and redraws its charts.
 //!
 //! The pages own their wording and order. A table row ends with `| RESULT <!-- LABEL --> |`, and only
-//! its result is replaced. Results that share a label fill that label's rows in order.
+//! its result is replaced. Results that share a label fill that label's rows in order. The page for
+//! users gets them in a brief form.
 
 use std::path::{Path, PathBuf};
 
@@ -23,8 +24,8 @@ pub(crate) fn write(name: &str, machine: &str, rows: &[Row]) -> anyhow::Result<(
         results.push((row.label, row.measured.as_str()));
     }
     let mut pages = String::new();
-    for file in PAGES {
-        let text = fill(&read(file)?, &mut results);
+    for (file, show) in PAGES.into_iter().zip([brief, str::to_owned]) {
+        let text = fill(&read(file)?, &mut results, show);
         std::fs::write(path(file), &text).with_context(|| format!("writing docs/{file}"))?;
         pages += &text;
     }
@@ -59,12 +60,12 @@ fn split(line: &str) -> Option<(&str, &str, &str)> {
 }
 
 /// Moves each labelled result into its row, and leaves those that have none.
-fn fill(text: &str, results: &mut Vec<(&str, &str)>) -> String {
+fn fill(text: &str, results: &mut Vec<(&str, &str)>, show: fn(&str) -> String) -> String {
     let mut filled = String::new();
     for line in text.lines() {
         let new = split(line).and_then(|(leading, _, label)| {
             let at = results.iter().position(|result| result.0 == label)?;
-            Some(format!("{leading} | {} <!-- {label} --> |", results.remove(at).1))
+            Some(format!("{leading} | {} <!-- {label} --> |", show(results.remove(at).1)))
         });
         filled += new.as_deref().unwrap_or(line);
         filled.push('\n');
@@ -72,15 +73,34 @@ fn fill(text: &str, results: &mut Vec<(&str, &str)>) -> String {
     filled
 }
 
+/// Returns the first comparison of a result, rounded to two significant digits.
+fn brief(result: &str) -> String {
+    let first = result.split([',', ';', ')']).next().unwrap_or_default();
+    let round = |word: &str| {
+        let digits = word.trim_end_matches([' ', '(']);
+        let rounded = digits.parse::<f64>().and_then(|value| format!("{value:.1e}").parse::<f64>());
+        rounded
+            .map_or_else(|_| word.to_owned(), |value| format!("{value}{}", &word[digits.len()..]))
+    };
+    let end = if first.contains('(') { ")" } else { "" };
+    first.split_inclusive([' ', '(']).map(round).collect::<String>() + end
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
+    fn a_brief_result_has_one_rounded_comparison() {
+        let result = "0.09 × (63.4 ms against 1698.7 ms, 200 runs; p99 88.8 ms)";
+        assert_eq!(brief(result), "0.09 × (63 ms against 1700 ms)");
+    }
+
+    #[test]
     fn results_fill_the_rows_with_their_label_in_order() {
         let text = "Text\n| A | 1 \\| 2 <!-- a --> |\n| B | 3 <!-- b --> |\n| C | 4 <!-- a --> |\n";
         let mut results = vec![("a", "5"), ("c", "6"), ("a", "7")];
-        let filled = fill(text, &mut results);
+        let filled = fill(text, &mut results, str::to_owned);
         assert_eq!(
             filled,
             "Text\n| A | 5 <!-- a --> |\n| B | 3 <!-- b --> |\n| C | 7 <!-- a --> |\n"

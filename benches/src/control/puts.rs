@@ -136,10 +136,7 @@ fn rows(results: &Results, sync: Duration) -> Vec<Row> {
         Row {
             label: "durable placements through 3 members, 500 a call",
             goal: "≥ 20,000 a second, and ≥ 4 × etcd's puts in the same run",
-            measured: format!(
-                "{batched:.0} a second, {:.1} × ({etcd:.0} puts a second)",
-                batched / etcd
-            ),
+            measured: format!("{:.1} × ({batched:.0} against {etcd:.0} a second)", batched / etcd),
             met: batched >= 20_000.0 && batched >= 4.0 * etcd,
         },
         Row {

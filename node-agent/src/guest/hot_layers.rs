@@ -9,6 +9,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -35,6 +36,7 @@ pub(crate) struct HotLayers {
     dir: PathBuf,
     /// The newest comes first.
     current: Mutex<VecDeque<Arc<Layer>>>,
+    is_space_short: AtomicBool,
     /// Held during a build or a sweep.
     changing: Arc<tokio::sync::Mutex<()>>,
 }
@@ -50,7 +52,12 @@ struct Layer {
 
 impl HotLayers {
     pub(crate) fn new(data_dir: &Path) -> Self {
-        Self { dir: data_dir.join(FOLDER), current: Mutex::default(), changing: Arc::default() }
+        Self {
+            dir: data_dir.join(FOLDER),
+            current: Mutex::default(),
+            is_space_short: AtomicBool::new(false),
+            changing: Arc::default(),
+        }
     }
 
     fn of(&self, owner: &Owner) -> Option<Arc<Layer>> {
@@ -100,8 +107,9 @@ impl HotLayers {
             return Ok(());
         };
         private_dir(&self.dir)?;
-        let has_room =
-            self.remove_unused() < TOTAL_BYTES_MAX && measure(&self.dir)?.has_room(files.bytes());
+        let has_room = !self.is_space_short.load(Ordering::Relaxed)
+            && self.remove_unused() < TOTAL_BYTES_MAX
+            && measure(&self.dir)?.has_room(files.bytes());
         anyhow::ensure!(has_room, "there is no room for it");
         let new = tempfile::NamedTempFile::new_in(&self.dir)?;
         files.build(&image.server, new.path(), &|wanted| image.stored_block(wanted))?;
@@ -120,9 +128,10 @@ impl HotLayers {
         Ok(())
     }
 
-    /// Lets the next sweep delete every layer that no sandbox has.
-    pub(crate) fn clear(&self) {
-        self.current.lock().clear();
+    /// Records whether disk space is short. While it is, no layer is current or built.
+    pub(crate) fn set_space_short(&self, is_short: bool) {
+        self.is_space_short.store(is_short, Ordering::Relaxed);
+        self.current.lock().retain(|_| !is_short);
     }
 
     /// Deletes the layers that are neither current nor a sandbox's. Blocks.

@@ -110,10 +110,11 @@ impl Collector {
                 () = tokio::time::sleep(MEASURE_INTERVAL) => {}
             }
             self.measure();
-            if !demands.is_empty() || self.marks.is_short(self.file_systems[0].space) {
-                // Seeds and hot layers are the cheapest data to lose.
+            // Seeds and hot layers are the cheapest data to lose.
+            let is_short = !demands.is_empty() || self.marks.is_short(self.file_systems[0].space);
+            self.executor.images.hot.iter().for_each(|hot| hot.set_space_short(is_short));
+            if is_short {
                 self.executor.gates.seeds.clear();
-                self.executor.images.hot.iter().for_each(|hot| hot.clear());
                 self.measure();
             }
             if demands.is_empty() && !self.is_due() {
