@@ -129,8 +129,8 @@ impl ControlPlane for Service {
         let call = CoreRequest::CreateSandbox(request.into_inner());
         let answer = self.core.request(caller(&peer)?, call).await?;
         let mut response = expect!(answer, Answer::Sandbox(sandbox) => *sandbox)?;
+        // The box keeps four calls out of the future of every creation.
         if wants_prefetch
-            // The box keeps four calls out of the future of every creation.
             && let Some(header) = Box::pin(self.prefetch(&peer, response.get_ref())).await
         {
             response.metadata_mut().insert_bin(PREFETCH_HEADER, header);
