@@ -197,6 +197,9 @@ pub struct Config {
     pub warm: bool,
     /// Number of ready guests to hold for each recently used image and shape.
     pub ready_guests: usize,
+    /// Whether the node keeps the small pool of an embedded node that does not set `ready_guests`.
+    #[doc(hidden)] // internal
+    pub keeps_default_pool: bool,
     /// Registries on private addresses that images may be pulled from, as `host` or `host:port`.
     /// An embedded node pulls from any.
     pub private_registries: Vec<String>,
@@ -292,8 +295,7 @@ struct File {
     #[serde(default)]
     guest_console: bool,
     warm: Option<bool>,
-    #[serde(default)]
-    ready_guests: usize,
+    ready_guests: Option<usize>,
     #[serde(default)]
     private_registries: Vec<String>,
     #[serde(default)]
@@ -334,6 +336,7 @@ impl Config {
         let invalid = |error: ValueError| value(error.to_string());
         let file: File = toml::from_str(text).map_err(|error| unreadable(path, text, error))?;
         let ready_guests = ready_guests(&file).map_err(invalid)?;
+        let keeps_default_pool = keeps_default_pool(&file);
         let relay = RelayChoice::read(file.relay.as_ref(), file.link_advertise.as_deref());
         let missing = |key: &str| value(format!("`{key}` is missing"));
         let name = file.name.ok_or_else(|| missing("name"))?;
@@ -431,6 +434,7 @@ impl Config {
             guest_console: file.guest_console,
             warm: file.warm.unwrap_or(true),
             ready_guests,
+            keeps_default_pool,
             private_registries: file.private_registries,
             egress_proxy: ProxyRules::parse(file.egress.proxy, &file.egress.proxy_names)
                 .map_err(|error| value(error.to_string()))?
@@ -453,8 +457,12 @@ fn at_least(key: &'static str, given: Option<u32>, min: u32) -> Result<Option<u3
     }
 }
 
+fn keeps_default_pool(file: &File) -> bool {
+    file.embedded && file.ready_guests.is_none() && file.warm != Some(false) && !file.guest_console
+}
+
 fn ready_guests(file: &File) -> Result<usize, ValueError> {
-    match file.ready_guests {
+    match file.ready_guests.unwrap_or(0) {
         0 => Ok(0),
         _ if file.warm == Some(false) => Err(ValueError::ReadyGuestsWithoutTemplates),
         _ if file.guest_console => Err(ValueError::ReadyGuestsWithConsole),
@@ -555,6 +563,19 @@ mod tests {
         assert_eq!(config.accel, AccelChoice::Auto);
         assert!(!config.embedded && !config.landlock_required);
         assert!(!config.isolation_process, "process isolation is opt-in");
+    }
+
+    #[test]
+    fn only_an_embedded_node_without_the_setting_keeps_the_default_pool() {
+        let keeps = |more: &str| {
+            Config::parse(Path::new("f"), &format!("{GOOD}{more}")).unwrap().keeps_default_pool
+        };
+        assert!(keeps("embedded = true"));
+        assert!(!keeps(""));
+        for key in ["ready_guests = 0", "ready_guests = 1", "warm = false", "guest_console = true"]
+        {
+            assert!(!keeps(&format!("embedded = true\n{key}")), "{key}");
+        }
     }
 
     #[test]

@@ -82,12 +82,12 @@ class Client:
 class Embedded(Client):
     """An embedded cluster, with more keys for its node in `node`, and more variables in `env`."""
 
-    def __init__(self, name="embedded", node="", env=(), warm=False):
+    def __init__(self, name="embedded", node="", env=(), warm=False, default_pool=False):
         super().__init__(name)
         network()
         (self.root / "config/towline").mkdir()
         # Tests count VMMs, and expect a certain kind of start.
-        pool = "" if "ready_guests" in node else "ready_guests = 0\n"
+        pool = "" if default_pool or "ready_guests" in node else "ready_guests = 0\n"
         (self.root / "config/towline/node-agent.toml").write_text(CAPACITY + pool + node)
         # Emulation saves the node a trial of KVM, which can take 30 seconds.
         self.env |= {"TOWLINE_ISOLATION_PROCESS": "1", "TOWLINE_ACCEL": "tcg"} | dict(env)

@@ -2,6 +2,7 @@
 import os
 import random
 import re
+import shutil
 import subprocess
 import time
 import unittest
@@ -35,8 +36,8 @@ def start(client, folder, *flags, **shape):
     return Sandbox(client, name)
 
 
-def warm_cluster(node=""):
-    client = Embedded(unique(), node=node, env={"TOWLINE_LOG": "warn,towline_node_agent=debug"}, warm=True)
+def warm_cluster(**options):
+    client = Embedded(unique(), env={"TOWLINE_LOG": "warn,towline_node_agent=debug"}, warm=True, **options)
     harness.clients.append(client)
     return client
 
@@ -79,6 +80,22 @@ class Seeds(unittest.TestCase):
         first.remove()
         start(self.client, self.folder)
         self.assertEqual(self.reused_bytes(), 0, "a seed ends with the last sandbox of its folder")
+
+    def test_another_user_of_the_same_folder_reuses_nothing(self):
+        project = unique()
+        self.client.tow("project", "create", project)
+        first = fleet().user(project)
+        second = fleet().user(project)
+        start(first, self.folder)
+        # Even the knowledge of the other user's seed does not help.
+        for known in first.root.rglob("seeds.v1"):
+            shutil.copytree(known, second.root / known.relative_to(first.root))
+        self.assertTrue(list(second.root.rglob("seeds.v1/*")))
+        box = start(second, self.folder)
+        self.assertEqual(self.reused_bytes(), 0)
+        self.assertEqual(box.sh(f"cd {self.folder}; {DESCRIBE}"), describe(self.folder))
+        start(first, self.folder)
+        self.assertGreater(self.reused_bytes(), MIB)
 
     def test_no_block_of_a_hidden_file_returns(self):
         secret = unique() + "-confidential"
@@ -124,8 +141,7 @@ class Flushes(unittest.TestCase):
 
 
 class HotLayers(unittest.TestCase):
-    def check(self, isolation):
-        client = warm_cluster()
+    def check(self, client, isolation, node="data/towline/node"):
         tools = Path(client.env["HOME"], ".local/bin")
         for name, size in {"large": 9 * MIB, "small": 5, "linked": 5, "deep/" + "x" * 150: 70_000}.items():
             write(tools / name, os.urandom(size))
@@ -135,12 +151,12 @@ class HotLayers(unittest.TestCase):
 
         def create(has_layer):
             box = client.create(image="local", isolation=isolation, memory="512m")
-            layer = client.root / "data/towline/node/sandboxes" / box.inspect()["id"] / "local.hot.v1"
+            layer = client.root / node / "sandboxes" / box.inspect()["id"] / "local.hot.v1"
             self.assertEqual(layer.exists(), has_layer)
             return box
 
         def has_large():
-            layers = (client.root / "data/towline/node/hot").glob("[0-9]*")
+            layers = (client.root / node / "hot").glob("[0-9]*")
             return any("bin/deep" in run("unsquashfs", "-l", layer, check=False).out for layer in layers)
 
         expected = describe(tools)
@@ -163,17 +179,21 @@ class HotLayers(unittest.TestCase):
 
     @long_only
     def test_a_process_sandbox_sees_the_same_files(self):
-        self.check("process")
+        self.check(warm_cluster(), "process")
+
+    @long_only
+    def test_a_remote_node_builds_a_layer_from_what_it_has_fetched(self):
+        self.check(fleet().operator, "process", node="node")
 
     @long_only
     def test_a_microvm_keeps_its_layer_through_a_fork_and_a_sleep(self):
-        self.check("vm")
+        self.check(warm_cluster(), "vm")
 
 
 class Rehearsals(unittest.TestCase):
     @long_only
     def test_a_rehearsal_leaves_no_trace(self):
-        client = warm_cluster("ready_guests = 1\n")
+        client = warm_cluster(default_pool=True)
         folder = client.root / "work" / unique()
         for number in range(200):
             write(folder / str(number), os.urandom(5000))

@@ -199,7 +199,7 @@ fn node_config(layout: &Layout, listen: SocketAddr) -> anyhow::Result<NodeConfig
             disk_mib: user.disk_mib,
             disk_mib_s: user.disk_mib_s,
             disk_iops: user.disk_iops,
-            ready_guests: user.ready_guests.or(warm.then_some(1)),
+            ready_guests: user.ready_guests,
         },
         egress: user.egress,
         gpus: user.gpus,

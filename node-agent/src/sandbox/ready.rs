@@ -116,7 +116,7 @@ impl ReadyGuests {
     /// Creates the pool that a node's configuration asks for.
     pub(crate) fn of_node(config: &Config, store: &Store) -> Self {
         let pool = Self::new(config.ready_guests, store, &config.cache_dir);
-        if config.embedded && config.ready_guests == 1 {
+        if config.keeps_default_pool {
             pool.lock().core = Ready::for_laptop();
         }
         pool

@@ -313,7 +313,7 @@ impl Fleet {
         let text = format!(
             "name = {name:?}\ndata_dir = {dir:?}\ncache_dir = {cache:?}\ncontrol_plane = {members:?}\n\
              token_file = {token:?}\nlink_listen = {:?}\nembedded = {embedded}\n\
-             isolation_process = {}\nwarm = {}\n{DISK_CAPACITY}",
+             isolation_process = {}\nwarm = {}\nready_guests = 0\n{DISK_CAPACITY}",
             self.listen_address(name, 7430),
             self.lan.is_some() || self.laptop.without_vms,
             !self.laptop.without_vms,

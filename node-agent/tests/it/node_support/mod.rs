@@ -143,9 +143,11 @@ impl TestNode {
 
     /// Starts the node agent.
     pub(crate) fn start(&mut self) {
+        let pool =
+            if self.extra_config.contains("ready_guests") { "" } else { "ready_guests = 0\n" };
         let text = format!(
             "name = \"n1\"\ndata_dir = {:?}\ncache_dir = {:?}\ncontrol_plane = [{:?}]\n\
-             embedded = {}\ncpus = 4\nmemory_mib = 1024\ndisk_mib = 1024\n{}",
+             embedded = {}\ncpus = 4\nmemory_mib = 1024\ndisk_mib = 1024\n{pool}{}",
             self.data(),
             self.dir.path().join("cache"),
             self.control.endpoint,
