@@ -52,3 +52,5 @@ pub use scheduler::resources::Resources;
 pub use share_key::ShareKey;
 pub use state::State;
 pub use state::scoped_tokens::E2B_TOKEN_KEY;
+#[doc(hidden)] // internal
+pub use state::tenants::policies::CLUSTER as CLUSTER_CEILING;

@@ -4,6 +4,7 @@
 use prost::Message as _;
 use tonic::metadata::BinaryMetadataValue;
 use tonic::{Code, Request};
+use towline_control_core::CLUSTER_CEILING;
 use towline_proto::v1::{self, ResourceKind};
 use towline_rpc::grpc::ControlPlane as _;
 use towline_rpc::peer::Peer;
@@ -12,8 +13,6 @@ use super::Service;
 
 /// The largest message that is sent. Clients accept 16 KiB of headers.
 const PREFETCH_BYTES_MAX: usize = 9 << 10;
-/// The name of the ceiling that applies to all projects.
-const CLUSTER_CEILING: &str = "*";
 
 impl Service {
     /// Returns the header for a new sandbox. Without one, the client makes the calls itself.

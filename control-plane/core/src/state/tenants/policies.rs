@@ -14,7 +14,7 @@ use crate::state::table::Table;
 use crate::state::{Changes, State};
 
 /// The resource name of the cluster's ceiling.
-pub(crate) const CLUSTER: &str = "*";
+pub const CLUSTER: &str = "*";
 /// Maximum number of policies, and of secrets, in a project.
 const PER_PROJECT_MAX: usize = 200;
 /// Maximum total size of a project's policies.
