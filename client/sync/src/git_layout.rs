@@ -101,7 +101,8 @@ impl Layout {
             }
             all_changed.append(&mut changed);
             let mut may_differ = has_new_rules || known != self.nested;
-            if may_differ || !self.knows_dependencies {
+            self.knows_dependencies &= !may_differ;
+            if !self.knows_dependencies {
                 may_differ |= self.dependencies.update(root, listing)?;
                 may_differ |= self.hooks.find_generated(root, listing)?;
                 self.knows_dependencies = true;

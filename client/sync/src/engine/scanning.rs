@@ -28,9 +28,12 @@ impl Engine {
         self.root.continue_from(&earlier, self.state.bases.keys());
         let bases = &self.state.bases;
         let keep = |path: &TreePath| bases.contains_key(path);
+        // A scan that fails may have changed the listing, so the next round must compare all paths.
+        let dirty_paths = self.dirty_paths.take();
         let changed =
             self.withheld.with_scan(&self.root, || self.git.refresh(&self.root, local, &keep))?;
         let changed = changed.map_err(SyncError::local("list the folder"))?;
+        self.dirty_paths = dirty_paths;
         let has_changed = !changed.is_empty();
         if !local.is_from_hints() {
             self.polling.record(began, Moment::now(), has_changed);

@@ -4,6 +4,7 @@
 use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -334,6 +335,29 @@ async fn a_passing_local_error_between_barriers_does_not_end_sync() {
     fs::rename(pair.laptop(), &away).unwrap();
     write(&pair.guest().join("result"), "done");
     eventually("the download", || pair.laptop().join("result").exists()).await;
+    live.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn files_that_a_failed_scan_has_listed_are_uploaded() {
+    let pair = Pair::quick();
+    let nested = pair.laptop().with_extension("nested");
+    write(&nested.join("file"), "text");
+    assert!(Command::new("git").arg("init").arg(&nested).output().unwrap().status.success());
+    // Git's settings are read after the repository has been listed.
+    write(&nested.join(".git/config"), "[half written");
+    let config = pair.laptop().join("nested/.git/config");
+    let repaired = config.clone();
+    let opener = pair.opener();
+    let live = pair.start_session(move |open| {
+        let _ = fs::write(&repaired, "");
+        opener(open)
+    });
+    barrier(&live.handle(), Direction::Up).await;
+    fs::rename(&nested, pair.laptop().join("nested")).unwrap();
+    eventually("the next attempt", || read(&config).is_empty()).await;
+    barrier(&live.handle(), Direction::Up).await;
+    assert_eq!(read(&pair.guest().join("nested/file")), "text");
     live.end().await;
 }
 

@@ -562,11 +562,10 @@ impl Rescan<'_> {
         take_all(&mut self.walk.scan.ignored_directories, path);
         take_all(&mut self.walk.scan.clutter, path);
         let mut before = take_all(&mut self.walk.scan.entries, path);
-        if let Some(directory) = directory {
-            // The removals are reported even if the scan fails.
-            let scanned = self.walk.name(parent.as_ref(), directory, path.name());
-            scanned.inspect_err(|_| self.changed.extend(before.keys().cloned()))?;
-        }
+        // A scan that fails has changed the listing too, so its error is returned last.
+        let scanned = directory
+            .map(|directory| self.walk.name(parent.as_ref(), directory, path.name()))
+            .transpose();
         for (path, now) in subtree(&self.walk.scan.entries, path) {
             // A mark is never removed: a path that is scanned twice equals itself the second time.
             if differ(before.remove(path).as_ref(), Some(now)) {
@@ -574,7 +573,7 @@ impl Rescan<'_> {
             }
         }
         self.changed.extend(before.into_keys());
-        Ok(Extent::Subtree)
+        scanned.map(|_| Extent::Subtree)
     }
 
     /// Loads the rules of a directory and its ancestors. Loads nothing if one of them is no longer

@@ -172,6 +172,29 @@ proptest! {
     }
 
     #[test]
+    fn changes_before_a_failed_refresh_are_reported_by_the_next(
+        edits in prop::collection::vec(edit(NAMES), 0..20),
+        broken in place(NAMES),
+    ) {
+        let scratch = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let root = Root::open(scratch.path()).unwrap();
+        let mut listing = Listing::default();
+        listing.refresh(&root, OPTIONS, &|_| false).unwrap();
+        let new = scratch.path().join("new");
+        fs::create_dir(&new).unwrap();
+        edits.iter().for_each(|edit| apply(&new, edit));
+        let ignore_file = new.join(broken).join(".towignore");
+        let _ = fs::create_dir_all(ignore_file.parent().unwrap());
+        let _ = symlink("elsewhere", &ignore_file);
+        prop_assume!(listing.refresh(&root, OPTIONS, &|_| false).is_err());
+        fs::remove_file(ignore_file).unwrap();
+        let changed = listing.refresh(&root, OPTIONS, &|_| false).unwrap();
+        for path in listing.scan().entries.keys() {
+            prop_assert!(changed.contains(path), "{path}");
+        }
+    }
+
+    #[test]
     fn a_comparison_equals_a_new_scan(edits in prop::collection::vec(edit(NAMES), 1..60)) {
         let scratch = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         follow(scratch.path(), unwatched(), edits.into_iter())?;
