@@ -104,6 +104,7 @@ async fn add_nodes(fleet: &Fleet, nodes: usize) -> anyhow::Result<Hollow> {
         idempotency_key: key(),
         role: v1::TokenRole::Node.into(),
         uses_max: u32::try_from(nodes)?,
+        ttl_s: 3600,
         ..Default::default()
     };
     let token = client.create_token(request).await?.into_inner().token.parse()?;
@@ -250,4 +251,21 @@ async fn create_all(
         None => Err(anyhow::anyhow!("empty outcome in the response")),
     });
     outcomes.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "runs in the suite slow"]
+    fn hollow_nodes_join_and_get_sandboxes() {
+        let fleet = members(&towline_end_to_end::cluster::bin_dir()).unwrap();
+        runtime().unwrap().block_on(async {
+            let _hollow = add_nodes(&fleet, 2 * storage::ONE_IN).await.unwrap();
+            let (_, mut client) = leader(&fleet).await.unwrap();
+            add_protected_sandboxes(&mut client, 2).await.unwrap();
+            assert_eq!(create_many(&mut client, 10).await.unwrap().len(), 10);
+        });
+    }
 }
