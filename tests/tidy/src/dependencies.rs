@@ -1,4 +1,4 @@
-//! The dependency table of ARCHITECTURE.md as data: which of our crates may know which.
+//! The dependency rules of docs/internals/crates.md as data: which of our crates may know which.
 
 /// Each crate, its folder, and what it may depend on (ours only, dev-dependencies aside).
 /// `*` means any.

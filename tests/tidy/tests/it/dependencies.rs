@@ -1,4 +1,4 @@
-//! Checks the dependency table of ARCHITECTURE.md, and that the cores depend on no runtime.
+//! Checks the dependency rules of docs/internals/crates.md, and that the cores depend on no runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
