@@ -286,3 +286,20 @@ async fn a_local_directory_with_ignored_content_stays_and_is_reported() {
     assert_complete(&pair.pull().await);
     assert_eq!(tree(pair.laptop()), tree(pair.guest()));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replaced_path_keeps_its_spelling_while_the_kernel_remembers_the_old_file() {
+    let Some(mount) = Mount::new(FileSystem::Ntfs) else { return };
+    let pair = Pair::on(&mount);
+    write(&pair.guest().join("Notes"), "a file");
+    let live = pair.start_session(pair.opener());
+    barrier(&live.handle(), Direction::Down).await;
+    assert_eq!(read(&pair.laptop().join("notes")), "a file");
+    fs::remove_file(pair.guest().join("Notes")).unwrap();
+    write(&pair.guest().join("Notes/today"), "text");
+    for _ in 0..3 {
+        assert_complete(&barrier(&live.handle(), Direction::Down).await);
+        assert_eq!(paths(pair.guest()), ["Notes", "Notes/today"]);
+    }
+    live.end().await;
+}

@@ -423,12 +423,16 @@ pub(super) fn child(directory: Option<&TreePath>, name: &[u8]) -> Option<TreePat
 }
 
 pub(super) fn names(fd: &OwnedFd) -> io::Result<Vec<Vec<u8>>> {
+    Ok(names_with_inodes(fd)?.into_iter().map(|(name, _)| name).collect())
+}
+
+pub(super) fn names_with_inodes(fd: &OwnedFd) -> io::Result<Vec<(Vec<u8>, u64)>> {
     let mut names = Vec::new();
     for item in Dir::read_from(fd)? {
         let item = item?;
         let name = item.file_name().to_bytes();
         if name != b"." && name != b".." {
-            names.push(name.to_vec());
+            names.push((name.to_vec(), item.ino()));
         }
     }
     Ok(names)

@@ -16,7 +16,7 @@ use towline_system::Calls;
 use towline_system::files::{Purpose, changed_ns, modified_ns};
 use unicode_normalization::{UnicodeNormalization as _, is_nfc};
 
-use super::scan::{DIRECTORY, child, names};
+use super::scan::{DIRECTORY, child, names, names_with_inodes};
 use super::{Features, Root};
 use crate::names::fold;
 use crate::path::TreePath;
@@ -223,24 +223,26 @@ impl Root {
         directory: Option<&TreePath>,
         fd: &OwnedFd,
     ) -> io::Result<Vec<Vec<u8>>> {
-        let stored = names(fd)?;
         if !self.may_fold() {
-            return Ok(stored);
+            return names(fd);
         }
+        let (stored, inodes): (Vec<_>, Vec<_>) = names_with_inodes(fd)?.into_iter().unzip();
         let state = self.spelling.state();
         if !state.composes && state.created.is_empty() && state.synced.is_empty() {
             return Ok(stored);
         }
         let is_stored: BTreeSet<&Vec<u8>> = stored.iter().collect();
-        let spelled = |name: &Vec<u8>| {
+        let spelled = |(name, listed_inode): (&Vec<u8>, u64)| {
+            // The kernel may still resolve this name to a file that was replaced in another spelling.
+            // The directory's entry is current, but not every file system puts the inode there.
+            let is_its_inode = |found| found == listed_inode || inode(fd, name) == Ok(found);
             let is_same_file = |other: &Vec<u8>| {
-                !is_stored.contains(other)
-                    && inode(fd, other).is_ok_and(|found| inode(fd, name) == Ok(found))
+                !is_stored.contains(other) && inode(fd, other).is_ok_and(is_its_inode)
             };
             let preferred = child(directory, name).and_then(|path| state.preferred(&path));
             preferred.filter(is_same_file).unwrap_or_else(|| name.clone())
         };
-        Ok(stored.iter().map(spelled).collect())
+        Ok(stored.iter().zip(inodes).map(spelled).collect())
     }
 
     /// Returns the paths in a directory; none if it does not exist or cannot be read.
