@@ -76,7 +76,8 @@ impl Engine {
                 !differ_visibly(local, Some(&base.laptop()))
                     && !differ_visibly(remote, Some(&base.guest()))
             });
-            let may_differ = is_recorded || guard::waits_for_git(path) || self.way(path).is_some();
+            let is_merged = guard::waits_for_git(path) || guard::goes_up_only(path);
+            let may_differ = is_recorded || is_merged || self.way(path).is_some();
             !may_differ && differ_visibly(local, remote)
         };
         let lost = unmarked.iter().filter(is_lost).count() as u64;

@@ -105,6 +105,11 @@ impl Checkout {
         Ok(())
     }
 
+    pub(super) fn is_sparse(&self) -> bool {
+        let git = self.git(["config", "--bool", "core.sparseCheckout"]);
+        run(git, b"").is_ok_and(|value| value == b"true\n")
+    }
+
     pub(super) fn is_ancestor(&self, older: &[u8], newer: &[u8]) -> bool {
         let mut git = self.git(["merge-base", "--is-ancestor"]);
         git.args([older, newer].map(OsStr::from_bytes));

@@ -1,5 +1,6 @@
 //! Brings the sandbox's changes to the laptop's repository: all of them, or none.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
@@ -235,6 +236,7 @@ impl Engine {
     ) {
         let is_accepted =
             repository.index_path(&checkout.prefix).is_some_and(|index| self.accepts(&index));
+        let is_sparse = LazyCell::new(|| checkout.is_sparse());
         for Flagged { flag, before, after } in &mut plan.flags {
             after.retain(|name| {
                 if before.contains(name) {
@@ -245,6 +247,10 @@ impl Engine {
                     return false;
                 }
                 if *flag == Flag::AssumeUnchanged || self.state.guest.contains_key(&path) {
+                    // In a sparse checkout, git itself clears this flag from a path that exists.
+                    if *flag == Flag::SkipWorktree && *is_sparse {
+                        return false;
+                    }
                     plan.holds_flags |= !is_accepted;
                     return is_accepted;
                 }

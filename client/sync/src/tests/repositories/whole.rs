@@ -133,6 +133,14 @@ async fn a_flag_that_hides_a_file_is_held_until_it_is_accepted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_sparse_checkout_that_leaves_a_skipped_file_is_not_held_and_hides_nothing() {
+    let pair = monorepo(3).await;
+    sh(pair.guest(), "git sparse-checkout set api; mkdir -p web/d; echo edited >web/d/1");
+    assert_eq!(pair.pull().await.held, []);
+    assert_eq!(sh(pair.laptop(), "git status --porcelain"), " M web/d/1\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_file_that_was_skipped_while_it_was_missing_is_not_hidden_later() {
     let pair = synced("").await;
     sh(pair.guest(), "git update-index --skip-worktree library; rm library");
