@@ -331,10 +331,16 @@ impl Config {
     }
 
     fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
-        let value =
-            |reason: String| ConfigError::Value { path: path.into(), reason: shorten(&reason) };
-        let invalid = |error: ValueError| value(error.to_string());
         let file: File = toml::from_str(text).map_err(|error| unreadable(path, text, error))?;
+        let edited = SettingsFile::of(path, file.embedded);
+        // The configuration of an embedded node is generated from the user's file.
+        let source = match &edited {
+            SettingsFile::Embedded(users) => users.clone(),
+            SettingsFile::Operator(_) => path.to_owned(),
+        };
+        let value =
+            |reason: String| ConfigError::Value { path: source.clone(), reason: shorten(&reason) };
+        let invalid = |error: ValueError| value(error.to_string());
         let ready_guests = ready_guests(&file).map_err(invalid)?;
         let keeps_default_pool = keeps_default_pool(&file);
         let relay = RelayChoice::read(file.relay.as_ref(), file.link_advertise.as_deref());
@@ -358,7 +364,6 @@ impl Config {
         let chunk_store_mib = if file.embedded { 0 } else { CHUNK_STORE_MIB };
         let has_helper = file.helper.is_some() || helper_of_environment().is_some();
         let dir = path.with_file_name("");
-        let edited = SettingsFile::of(path, file.embedded);
         let gpus = file.gpus.map(|gpus| gpus.read(&dir, has_helper, file.isolation_process));
         Ok(Self {
             name,
@@ -623,6 +628,7 @@ mod tests {
         assert!(error(&format!("{rule}port = [1]")).contains("did you mean `ports`?"));
         assert!(error(&format!("{rule}name = 'a'")).contains("either a `name` or a `range`"));
         assert!(error(&format!("{rule}ports = ['a']")).contains("ports"));
+        assert!(error("embedded = true\ndisk_iops = 0").contains("towline/node-agent.toml"));
         assert!(error("ready_guests = 65").contains("at most 64"));
         assert!(error("ready_guests = 1\nwarm = false").contains("remove `warm = false`"));
         assert!(error("ready_guests = 1\nguest_console = true").contains("has no console"));

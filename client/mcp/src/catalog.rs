@@ -143,6 +143,12 @@ mod tests {
     }
 
     #[test]
+    fn memory_takes_a_size() {
+        let text = include_str!("../tests/golden/catalog-1.toml").replace("= 256", "= '1g'");
+        assert_eq!(parse(&text).unwrap()["issues"].memory_mib, Some(1024));
+    }
+
+    #[test]
     fn version_1_stays_readable() {
         let entries = parse(include_str!("../tests/golden/catalog-1.toml")).unwrap();
         let issues = &entries["issues"];

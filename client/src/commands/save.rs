@@ -365,8 +365,8 @@ fn report_secrets(secrets: &SaveSecrets, args: &SaveArgs, env: &Env) -> anyhow::
     }
     let more = if secrets.more { "more than " } else { "" };
     let text = format!(
-        "no image was created: it would expose {more}{} secrets of {}",
-        secrets.findings.len(),
+        "no image was created: it would expose {more}{} of {}",
+        counted(secrets.findings.len() as u64, "secret"),
         args.name
     );
     let hint = "remove them from the sandbox, or add `--allow-secret PATH --reason TEXT` for a false positive";

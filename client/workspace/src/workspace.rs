@@ -269,7 +269,7 @@ impl<'a> Workspace<'a> {
             let text = format!("this folder's sandbox {name} has {difference}");
             let hint = format!(
                 "`--new` creates another one; `tow resize {name}` changes CPUs, memory and GPUs, \
-                 and `tow rm {name}` removes this one"
+                 `tow ttl` changes the timeout, and `tow rm {name}` removes this one"
             );
             return Err(Failure::new(text).hint(hint).code(TOWLINE_FAILED));
         }

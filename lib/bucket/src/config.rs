@@ -92,11 +92,13 @@ impl BucketConfig {
 
     pub(crate) fn credentials(&self) -> Result<AwsCredential> {
         let path = self.credentials_file.display();
-        let mut text = String::new();
+        let mut bytes = Vec::new();
         let file = File::open(&self.credentials_file);
-        file.and_then(|file| file.take(CREDENTIALS_BYTES_MAX).read_to_string(&mut text)).map_err(
+        file.and_then(|file| file.take(CREDENTIALS_BYTES_MAX).read_to_end(&mut bytes)).map_err(
             |error| invalid("credentials_file", format_args!("{path} cannot be read: {error}")),
         )?;
+        let text = towline_proto::text::decode(&bytes)
+            .map_err(|error| invalid("credentials_file", format_args!("{path}: {error}")))?;
         // The parser's message would quote the secret.
         let credentials = toml::from_str(&text).ok().filter(|found: &Credentials| {
             let required = [&found.access_key_id, &found.secret_access_key];

@@ -2,6 +2,8 @@
 //!
 //! Such a rule is silently ineffective, and the files that it should exclude are uploaded.
 
+use std::path::Path;
+
 use crate::classes::{Class, Rules};
 use crate::direction;
 use crate::path::TreePath;
@@ -19,6 +21,8 @@ enum Flaw {
     Dot,
     #[error("a pattern applies only below the directory of its file")]
     Outside,
+    #[error("remove the folder's path, because a leading `/` stands for this directory")]
+    Absolute,
     #[error("remove the doubled `/`")]
     EmptyComponent,
     #[error("separate directories with `/`, because `\\` is an escape")]
@@ -38,11 +42,17 @@ enum Flaw {
 }
 
 /// Describes each ineffective rule in the `.towignore` of `directory`, which `rules` has entered.
-pub(crate) fn dead_rules(file: &[u8], directory: Option<&TreePath>, rules: &Rules) -> Vec<String> {
+/// `folder` is the folder's absolute path, with which no rule should start.
+pub(crate) fn dead_rules(
+    file: &[u8],
+    directory: Option<&TreePath>,
+    rules: &Rules,
+    folder: Option<&Path>,
+) -> Vec<String> {
     let name = directory.map_or_else(|| ".towignore".into(), |path| format!("{path}/.towignore"));
     let describe = |(number, line): (usize, Vec<u8>)| {
         let line = str::from_utf8(&line).ok()?.trim_end();
-        let flaw = flaw(line, directory, rules)?;
+        let flaw = flaw(line, directory, rules).or_else(|| absolute(line, folder?))?;
         let quoted: String = line.chars().take(QUOTED_MAX).collect();
         Some(format!("{name}:{number}: `{quoted}` can never match: {flaw}"))
     };
@@ -61,6 +71,13 @@ fn flaw(line: &str, directory: Option<&TreePath>, rules: &Rules) -> Option<Flaw>
         None => line.strip_prefix('!'),
     };
     spelling(included.unwrap_or(line)).or_else(|| ignored_parent(included?, directory, rules))
+}
+
+fn absolute(line: &str, folder: &Path) -> Option<Flaw> {
+    let pattern =
+        direction::parse(line).map_or(line.trim_start_matches('!'), |(_, pattern)| pattern);
+    let inside = Path::new(pattern).strip_prefix(folder).ok()?;
+    inside.components().next().map(|_| Flaw::Absolute)
 }
 
 fn resembles_direction(line: &str) -> bool {
@@ -147,16 +164,24 @@ mod tests {
     }
 
     #[test]
+    fn only_rules_that_start_with_the_folders_path_are_absolute() {
+        let file = "/app/keys\n!/app/dist/\nup: /app/data\n/app\n/apple/keys\napp/keys\n";
+        let found = dead_rules(file.as_bytes(), None, &rules("", ""), Some(Path::new("/app")));
+        assert_eq!(found.len(), 3, "{found:?}");
+        assert!(found[2].starts_with(".towignore:3:"), "{found:?}");
+    }
+
+    #[test]
     fn rules_that_work_are_not_reported() {
         let file = "# a\n  # b\n\n/a/**/b\n*.{key,crt}\n\\#x\n\\!x\nmy file\na#b\n.env\n...\n \n\
                     up: /data/\nout/*\n!out/keep\n!/dist/\n!dist/a\nupdate:log\n";
-        assert_eq!(dead_rules(file.as_bytes(), None, &rules("dist/", file)), [""; 0]);
+        assert_eq!(dead_rules(file.as_bytes(), None, &rules("dist/", file), None), [""; 0]);
     }
 
     #[test]
     fn rules_below_an_ignored_directory_are_reported_with_their_line() {
         let file = "# output\r\nout/\r\n!out/keep\r\ndown: /dist/app/\r\n";
-        let found = dead_rules(file.as_bytes(), None, &rules("dist/", file));
+        let found = dead_rules(file.as_bytes(), None, &rules("dist/", file), None);
         assert_eq!(found.len(), 2, "{found:?}");
         assert!(found[0].starts_with(".towignore:3: `!out/keep`"), "{found:?}");
         assert!(found[1].contains("its parent `dist`"), "{found:?}");

@@ -56,7 +56,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     ("towline-images", "lib/images", &["towline-system", "towline-proto", "towline-proxy"]),
     ("towline-attest", "lib/attest", &["towline-proto"]),
     ("towline-audit", "lib/audit", &["towline-proto"]),
-    ("towline-bucket", "lib/bucket", &["towline-settings", "towline-proxy"]),
+    ("towline-bucket", "lib/bucket", &["towline-settings", "towline-proto", "towline-proxy"]),
     (
         "towline-scanner",
         "node-agent/scanner",

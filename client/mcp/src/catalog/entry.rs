@@ -45,6 +45,7 @@ pub struct Entry {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "towline_settings::field::mebibytes")]
     pub memory_mib: Option<u64>,
     /// The destinations that the server may reach, as in a policy's `allow`.
     #[serde(skip_serializing_if = "Vec::is_empty")]

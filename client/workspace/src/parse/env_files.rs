@@ -103,6 +103,8 @@ struct Parser<'a> {
 impl<'a> Parser<'a> {
     /// Consumes one line, or several for a quoted value.
     fn entry(&mut self, syntax: Syntax) -> Result<Option<Vec<u8>>, Problem> {
+        // Files that were concatenated have further byte order marks.
+        self.rest = self.rest.strip_prefix("\u{feff}".as_bytes()).unwrap_or(self.rest);
         let start = self.rest;
         let whole = self.line();
         let line = whole.trim_ascii_start();
@@ -222,8 +224,7 @@ mod tests {
 
     #[test]
     fn both_syntaxes_accept_marks_utf16_export_and_spaces() {
-        let text =
-            "\u{feff}export TOKEN=t1\r\n\r\n# note\r\nN = 2\r\nexport=3\r\nexport HERE\r\nGONE";
+        let text = "\u{feff}export TOKEN=t1\r\n\r\n# note\r\n\u{feff}N = 2\r\nexport=3\r\nexport HERE\r\nGONE";
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for syntax in [Syntax::Docker, Syntax::Dotenv] {
             for file in [text.as_bytes(), &utf16] {

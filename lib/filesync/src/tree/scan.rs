@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::path::PathBuf;
 
 use rustix::fs::{self as sys, Dir, Mode, OFlags};
 
@@ -253,7 +254,8 @@ impl Walk<'_> {
         let entered = self.rules.try_enter(path.cloned(), &files, ignored);
         fail_closed(self.rules, entered)?;
         if self.rules.is_laptop() && !(files.tow.is_empty() && self.scan.dead_rules.is_empty()) {
-            match crate::lint::dead_rules(&files.tow, path, self.rules) {
+            let folder = if files.tow.is_empty() { None } else { self.unambiguous_path(path) };
+            match crate::lint::dead_rules(&files.tow, path, self.rules, folder.as_deref()) {
                 dead if dead.is_empty() => self.scan.dead_rules.remove(&path.cloned()),
                 dead => self.scan.dead_rules.insert(path.cloned(), dead),
             };
@@ -262,6 +264,15 @@ impl Walk<'_> {
             self.scan.ways = self.rules.directions().clone();
         }
         Ok(())
+    }
+
+    /// Returns the folder's absolute path, unless it is also a path in `directory`, as in `/app/app`.
+    fn unambiguous_path(&self, directory: Option<&TreePath>) -> Option<PathBuf> {
+        let folder = self.root.canonical_path().ok()?;
+        let mut repeated = folder.clone();
+        repeated.extend(directory.map(TreePath::as_path));
+        repeated.push(folder.strip_prefix("/").ok()?);
+        (!repeated.exists()).then_some(folder)
     }
 
     /// Scans one name in the current directory.

@@ -343,3 +343,13 @@ fn a_bad_setting_is_named_and_no_secret_is_quoted() {
         );
     }
 }
+
+#[test]
+fn credentials_may_be_utf16() {
+    let node = Node::new();
+    let config = node.bucket_config("http://127.0.0.1:1/bucket", "node", "secret");
+    let text = format!("\u{feff}{}", fs::read_to_string(&config.credentials_file).unwrap());
+    let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    fs::write(&config.credentials_file, utf16).unwrap();
+    assert!(Bucket::open(&config, "cluster").is_ok());
+}
