@@ -342,8 +342,7 @@ impl Engine {
                 Err(Stop::Stream(error)) => return Err(error),
             }
         }
-        self.adopt_new_checkouts(steps);
-        Ok(())
+        self.adopt_new_checkouts(steps)
     }
 
     /// Lists indexes as held, after their other changes have synced.
@@ -359,7 +358,7 @@ impl Engine {
 
     /// Schedules another round for repositories and worktrees whose HEAD has just synced as a file.
     /// Both sides may have them now, and their ancestor is known only until the next change.
-    fn adopt_new_checkouts(&mut self, steps: &BTreeMap<TreePath, Step>) {
+    fn adopt_new_checkouts(&mut self, steps: &BTreeMap<TreePath, Step>) -> Result<(), SyncError> {
         let is_transfer =
             |step: &Step| !matches!(step, Step::Adopt | Step::Held(_) | Step::Compare);
         // A submodule that is checked out again may still have its HEAD.
@@ -375,11 +374,14 @@ impl Engine {
             let Some(directory) = guard::git_directory(path) else { continue };
             if path.parent().as_ref() == Some(&directory) {
                 self.repositories.ancestors.remove(&directory);
+            } else {
+                self.forget_worktree(&directory, path)?;
             }
             if !self.is_initial_upload && self.state.bases.contains_key(path) {
                 self.repositories.pending.get_or_insert_default().insert(path.clone());
                 self.raced.insert(path.clone());
             }
         }
+        Ok(())
     }
 }

@@ -172,6 +172,28 @@ impl Engine {
         saved.map_err(SyncError::local("save the sync state of a repository"))
     }
 
+    /// Drops the linked worktree with this HEAD from the ancestor. A later worktree of the same name
+    /// would otherwise be merged with the index of the removed one.
+    pub(super) fn forget_worktree(
+        &mut self,
+        directory: &TreePath,
+        head: &TreePath,
+    ) -> Result<(), SyncError> {
+        let inner = head.as_bytes().get(directory.as_bytes().len() + 1..).unwrap_or_default();
+        let (prefix, name) = split_checkout(inner);
+        if prefix.is_empty() || name != b"HEAD" {
+            return Ok(());
+        }
+        let index_id = self.index_id();
+        let mut ancestor = self.repositories.ancestors.load(directory, &index_id);
+        if ancestor.staged.remove(prefix).is_none() {
+            return Ok(());
+        }
+        ancestor.snapshot.0.retain(|path, _| !path.as_bytes().starts_with(prefix));
+        let saved = self.repositories.ancestors.save(directory, &ancestor, &index_id);
+        saved.map_err(SyncError::local("save the sync state of a repository"))
+    }
+
     fn index_id(&self) -> Vec<u8> {
         self.state.head.index.as_ref().map(|index| index.id.clone()).unwrap_or_default()
     }

@@ -141,6 +141,17 @@ async fn a_sparse_checkout_that_leaves_a_skipped_file_is_not_held_and_hides_noth
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_worktree_that_is_added_again_gets_its_whole_index() {
+    let pair = synced("").await;
+    let remove = "git worktree repair tree; git worktree remove --force tree";
+    for script in [ADD_WORKTREE, remove, ADD_WORKTREE] {
+        sh(pair.guest(), script);
+        sync_whole(&pair).await;
+    }
+    assert_eq!(sh(pair.laptop(), "git -C tree status --porcelain"), "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_file_that_was_skipped_while_it_was_missing_is_not_hidden_later() {
     let pair = synced("").await;
     sh(pair.guest(), "git update-index --skip-worktree library; rm library");
