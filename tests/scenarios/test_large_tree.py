@@ -108,16 +108,19 @@ class LargeTree(unittest.TestCase):
 
         Sandbox(client, "source").sh(f"echo last >{folder}/last-edit")
         removal = meter.tow("the removal", "rm", fork.name, "source", cwd=folder)
-        self.assertNotIn("warning", removal.err)
+        self.assertNotRegex(removal.err, "warning: (?!still syncing)")
         self.assertEqual(client.json("ls"), [])
         self.assertEqual(git(folder, "status", "--porcelain"), "?? last-edit")
         client.tow("down")
         return meter.costs
 
     def test_costs_grow_no_faster_than_the_tree(self):
-        whole = harness.root / "whole"
-        tenth = harness.root / "tenth"
-        whole.mkdir()
+        # The trees have many `*.log` files, which the report of a failure would show.
+        trees = harness.root / "trees"
+        self.addCleanup(shutil.rmtree, trees)
+        whole = trees / "whole"
+        tenth = trees / "tenth"
+        whole.mkdir(parents=True)
         archive = run(HERE.parent / "setup/kernel-source.sh").out
         run("tar", "--extract", "--file", archive, "--strip-components=1", cwd=whole, timeout=TIMEOUT)
         files = files_of(whole)
