@@ -14,6 +14,7 @@ use crate::state::table::Table;
 use crate::state::{Changes, State};
 
 /// The resource name of the cluster's ceiling.
+#[doc(hidden)] // internal
 pub const CLUSTER: &str = "*";
 /// Maximum number of policies, and of secrets, in a project.
 const PER_PROJECT_MAX: usize = 200;
