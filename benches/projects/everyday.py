@@ -24,7 +24,7 @@ from harness import run
 GOAL_RATIO = 1.05
 GOAL_EXTRA_SECONDS = 0.1
 EDITS = 2
-HOT_LAYER_SECONDS = 10
+HOT_LAYER_SECONDS = 40
 CRATE = "regex-syntax", "0.8.5"
 PACKAGE = "click", "8.1.7"
 

@@ -264,7 +264,12 @@ mod tests {
         runtime().unwrap().block_on(async {
             let _hollow = add_nodes(&fleet, 2 * storage::ONE_IN).await.unwrap();
             let (_, mut client) = leader(&fleet).await.unwrap();
-            add_protected_sandboxes(&mut client, 2).await.unwrap();
+            // Checkpoints are refused until the leader has recorded each new member's version.
+            let began = Instant::now();
+            while let Err(error) = add_protected_sandboxes(&mut client, 2).await {
+                assert!(began.elapsed() < SHORT, "{error}");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
             assert_eq!(create_many(&mut client, 10).await.unwrap().len(), 10);
         });
     }

@@ -103,7 +103,7 @@ class Fleet:
     `member` and `node` are further keys of their configurations, and `node_env` further variables.
     """
 
-    def __init__(self, name="fleet", port=7420, member="", node="", node_env=()):
+    def __init__(self, name="fleet", port=7420, member="", node="", node_env=(), warm=False):
         self.node_env = dict(node_env)
         self.operator = Client(name, network().far)
         self.root, self.endpoint, self.servers = self.operator.root, f"{MEMBERS}:{port}", {}
@@ -114,7 +114,7 @@ class Fleet:
         (self.root / "node.toml").write_text(
             f'name = "n1"\ndata_dir = "{self.root}/node"\ncontrol_plane = ["{self.endpoint}"]\n'
             f'cache_dir = "{own_cache(self.root / "node-cache")}"\nlink_listen = "{NODE}:{port + 10}"\n'
-            f'token_file = "{self.root}/node.token"\nisolation_process = true\nwarm = false\n'
+            f'token_file = "{self.root}/node.token"\nisolation_process = true\nwarm = {json.dumps(warm)}\n'
             f'accel = "tcg"\n{CAPACITY}{node}')
         self.start("node")
         self.log_in(self.operator, "operator", "--role=operator")

@@ -9,7 +9,7 @@ import unittest
 from pathlib import Path
 
 import harness
-from clusters import Embedded, Sandbox, embedded, fleet
+from clusters import Embedded, Fleet, Sandbox, embedded, fleet
 from harness import long_only, processes, run, wait_for
 from network import unique
 
@@ -183,7 +183,7 @@ class HotLayers(unittest.TestCase):
 
     @long_only
     def test_a_remote_node_builds_a_layer_from_what_it_has_fetched(self):
-        self.check(fleet().operator, "process", node="node")
+        self.check(Fleet("warm", port=7520, warm=True).operator, "process", node="node")
 
     @long_only
     def test_a_microvm_keeps_its_layer_through_a_fork_and_a_sleep(self):
