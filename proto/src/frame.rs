@@ -70,7 +70,7 @@ pub enum FrameKind {
     DaemonRequest = 70,
     /// `DaemonAnswer`.
     DaemonAnswer = 71,
-    // 80..=99: files, see `towline-filesync`.
+    // 79..=99: files, see `towline-filesync`.
     /// `TcpConnected`.
     TcpConnected = 100,
     /// Offset and bytes.

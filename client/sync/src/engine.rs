@@ -266,6 +266,7 @@ impl Engine {
             packed: true,
             live: true,
             window_log: WINDOW_LOG,
+            hold_commands: false,
         }
     }
 
@@ -316,6 +317,7 @@ impl Engine {
         self.is_remote_current =
             self.state.head.index.is_some() && self.state.head.index == ready.index;
         self.is_live = ready.live;
+        self.initial.holds_commands = ready.holds_commands;
         self.repositories.begin_stream(ready.owner);
         if self.git.dependencies.is_unsupported == ready.dependencies {
             self.git.dependencies.is_unsupported = !ready.dependencies;
@@ -385,6 +387,7 @@ impl Engine {
             if self.raced.is_empty() {
                 break;
             }
+            self.release_commands(out, incoming)?;
         }
         self.finish_replacements()?;
         self.report.sandbox_dependencies = self.ownership.of_sandbox();

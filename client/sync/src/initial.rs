@@ -11,13 +11,17 @@ use super::engine::{Direction, Engine, RoundMode};
 use super::link::{Receiver, Sender, SyncError};
 use super::seed::Seed;
 
-/// The engine's state from the start of an initial upload to its handshake with the guest.
+/// The engine's state from the start of an initial upload to its first barrier with the guest.
 #[derive(Default)]
 pub(super) struct InitialUpload {
     /// Takes the HELLO with which the stream to the guest is opened early.
     pub(super) next_stream: Option<oneshot::Sender<v1::FilesHello>>,
     /// The next handshake is on that stream.
     pub(super) is_hello_sent: bool,
+    /// The guest holds commands until it gets `RELEASE_COMMANDS`.
+    pub(super) holds_commands: bool,
+    /// That frame follows the next batch of a repository's edits.
+    pub(super) releases_after_edits: bool,
     /// The files that the node already has. `None` if it keeps no seeds.
     pub(super) seed: Option<Arc<Seed>>,
 }

@@ -526,6 +526,9 @@ fn serve(
         // A guest without live sync would lock its folder until the stream ends.
         return Ok(());
     }
+    if incoming.has_no_requests() {
+        engine.release_commands(out, incoming)?;
+    }
     // Without a pending request, this stream resumes an existing session.
     let mut waits = incoming.has_no_requests() && engine.catch_up(out, incoming)?;
     let mut flushed_at = Instant::now();
@@ -552,6 +555,7 @@ fn serve(
                     }
                 }
                 *barriers += 1;
+                engine.release_commands(out, incoming)?;
                 waits = false;
                 if !engine.is_live {
                     // A guest without live sync locks its folder until the stream ends.

@@ -16,6 +16,7 @@ mod admission;
 mod ancestor;
 mod checkout;
 mod find;
+mod first_barrier;
 mod flags;
 mod index;
 mod merge;
@@ -61,6 +62,8 @@ pub(crate) struct Repositories {
     /// The owner of the sandbox's files, if the guest has named it.
     owner: Option<v1::FilesOwner>,
     has_git: Option<bool>,
+    /// The push that follows the answer to a new sandbox's first barrier.
+    late_push: Option<Claim>,
     /// The HEAD of each repository that must be synced even if no file changes. `None` until the
     /// first round on a stream.
     pending: Option<BTreeSet<TreePath>>,
@@ -78,6 +81,7 @@ impl Repositories {
             units: Vec::new(),
             owner: None,
             has_git: None,
+            late_push: None,
             pending: None,
             pruned: BTreeSet::new(),
             blocked: Vec::new(),
@@ -92,6 +96,7 @@ impl Repositories {
     pub(crate) fn begin_stream(&mut self, owner: Option<v1::FilesOwner>) {
         self.owner = owner;
         self.pending = None;
+        self.late_push = None;
         self.ancestors.distrust_unflushed();
     }
 }
@@ -307,11 +312,14 @@ impl Engine {
     /// uploaded.
     pub(crate) fn push_repositories(
         &mut self,
-        claims: Vec<Claim>,
+        mut claims: Vec<Claim>,
         steps: &BTreeMap<TreePath, Step>,
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
+        if self.initial.holds_commands {
+            self.repositories.late_push = claims.pop_if(|claim| claim.only_refreshes_indexes());
+        }
         for Claim { repository, sides, .. } in claims {
             let Some(sides) = sides else { continue };
             let head = repository.folder_path(b"HEAD");

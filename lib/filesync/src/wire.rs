@@ -66,6 +66,8 @@ pub enum FilesKind {
     /// applied and answered after the last has arrived, and none is applied if one is missing or
     /// would be refused. Since [`GROUPS_VERSION`].
     Group = 99,
+    /// Empty: the commands that `FilesHello.hold_commands` holds may start.
+    ReleaseCommands = 79,
 }
 
 /// The `protocol` in HELLO and READY of ends that sync groups. A guest answers with the lower of its own version

@@ -6,6 +6,7 @@
 
 mod burst;
 mod clean_stop;
+mod command_hold;
 mod group;
 mod index;
 mod initial;
@@ -28,6 +29,7 @@ use towline_proto::v1::{FilesOpen, StreamErrorCode};
 use towline_streams::{FrameReader, FrameWriter};
 
 use crate::refusal::Refusal;
+pub(crate) use command_hold::commands_released;
 pub(crate) use initial::adopt;
 use lock::TreeLock;
 pub use restored::open_tree;

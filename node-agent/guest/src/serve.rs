@@ -117,7 +117,10 @@ where
     let mut reader = FrameReader::new(reader);
     let mut writer = FrameWriter::new(writer);
     let refusal = match read_open(&mut reader).await {
-        Ok(Kind::Exec(open)) => return exec::serve(&services.execs, open, reader, writer).await,
+        Ok(Kind::Exec(open)) => {
+            files::commands_released().await;
+            return exec::serve(&services.execs, open, reader, writer).await;
+        }
         Ok(Kind::Files(open)) => match services.tree(&open).await {
             Ok((root, user)) => {
                 return files::serve(open, reader, writer, &root, user.uid, user.gid).await;

@@ -8572,6 +8572,9 @@ pub struct FilesHello {
     /// A GitLayout, compressed with zstd. Empty: one repository, at the root.
     #[prost(bytes = "vec", tag = "7")]
     pub git_layout: ::prost::alloc::vec::Vec<u8>,
+    /// The guest starts no command until RELEASE_COMMANDS or the end of the stream, for up to 10 seconds.
+    #[prost(bool, tag = "8")]
+    pub hold_commands: bool,
 }
 /// The folder's git working trees, as found by the client. Both ends classify paths with it.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -8664,6 +8667,9 @@ pub struct FilesReady {
     /// Initial upload only: the index id of the earlier upload that is the folder's seed, if there is one.
     #[prost(bytes = "vec", tag = "15")]
     pub seed: ::prost::alloc::vec::Vec<u8>,
+    /// The sender follows `FilesHello.hold_commands`.
+    #[prost(bool, tag = "16")]
+    pub holds_commands: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FilesOwner {

@@ -126,6 +126,10 @@ impl Engine {
         self.defer_steps(&mut steps, round_mode, incoming);
         self.deferred.extend(postponed);
         self.plan_groups(databases, &mut steps, local, &excluded, round_mode, out, incoming)?;
+        if steps.values().any(|step| *step != Step::Adopt) {
+            // Transfers may outlast the hold.
+            self.release_commands(out, incoming)?;
+        }
         let moves = |step: &Step| !matches!(step, Step::Held(_) | Step::Compare);
         let moving = steps.iter().filter(|(_, step)| moves(step)).map(|(path, _)| path);
         let changing = self.note_rule_changes(&steps, local, &withheld_paths)?;

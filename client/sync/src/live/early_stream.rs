@@ -31,7 +31,8 @@ pub(super) fn prepare<'a, O: Opener>(
     Box::pin(async move {
         let hello = receiver.await.ok()?;
         let mut stream = open(opener, ATTEMPT).await.ok()?;
-        stream.writer.send(&wire::frame(FilesKind::Hello, &hello)).await.ok()?;
+        let holding = FilesHello { hold_commands: true, ..hello.clone() };
+        stream.writer.send(&wire::frame(FilesKind::Hello, &holding)).await.ok()?;
         Some(EarlyStream { stream, hello, opened_at: Instant::now() })
     })
 }

@@ -199,6 +199,9 @@ impl Engine {
             let paths = edits.iter().map(|edit| repository.folder_path(edit.path.as_bytes()));
             let paths = paths.collect::<Option<Vec<TreePath>>>().ok_or(Stop::Raced)?;
             send_edits(edits, &paths, guest, out)?;
+            if std::mem::take(&mut self.initial.releases_after_edits) {
+                out.send(FilesKind::ReleaseCommands, &())?;
+            }
             let mut stop = None;
             let mut awaited = edits.iter().zip(&paths);
             let mut has_ended = !self.is_live;

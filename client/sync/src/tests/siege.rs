@@ -355,6 +355,7 @@ impl HostileGuest {
             restored_whole: false,
             knows_deletions: false,
             keeps_seed: true,
+            holds_commands: true,
             seed: b"../state".to_vec(),
             live: self.random.below(2) == 0,
             parts: (0..self.random.below(3)).map(|_| self.part()).collect(),

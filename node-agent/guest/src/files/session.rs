@@ -30,6 +30,7 @@ use towline_proto::v1::{self, StreamErrorCode};
 
 use self::page::Page;
 use super::burst::{self, Burst};
+use super::command_hold::CommandHold;
 use super::index::Index;
 use super::lock::TreeLock;
 use super::ops::Ops;
@@ -92,6 +93,7 @@ pub(super) struct Session {
     reported_locked: bool,
     flushed: bool,
     burst: Burst,
+    command_hold: Option<CommandHold>,
     /// The tree's entries at its latest restoration, once the client has asked for them.
     restored_entries: Option<BTreeMap<TreePath, Entry>>,
     /// The negotiated protocol version.
@@ -105,27 +107,21 @@ pub(super) struct Session {
 impl Session {
     pub(super) fn new(root: &Path, uid: u32, gid: u32, tree_lock: TreeLock) -> io::Result<Self> {
         let root = Root::open_with(root, Calls::Linux)?;
-        let git = false;
-        let excludes = Vec::new();
-        let live = false;
-        let reported = 0;
-        let hello_sequence = 0;
-        let reported_locked = false;
-        let flushed = false;
         Ok(Self {
             root,
             uid,
             gid,
             tree_lock,
-            git,
-            excludes,
+            git: false,
+            excludes: Vec::new(),
             layout: None,
-            live,
-            reported,
-            hello_sequence,
-            reported_locked,
-            flushed,
+            live: false,
+            reported: 0,
+            hello_sequence: 0,
+            reported_locked: false,
+            flushed: false,
             burst: Burst::default(),
+            command_hold: None,
             restored_entries: None,
             version: GUEST_PROTOCOL,
             mount: Vec::new(),
@@ -180,6 +176,10 @@ impl Session {
             kind if kind == FilesKind::Scan as u8 => self.scan(wire, frame),
             kind if kind == FilesKind::Lookup as u8 => self.lookup(wire, frame),
             kind if kind == FilesKind::Writers as u8 => self.writers(wire, frame),
+            kind if kind == FilesKind::ReleaseCommands as u8 => {
+                self.command_hold = None;
+                Ok(())
+            }
             kind if kind == FilesKind::Get as u8 => {
                 let wire = &*wire;
                 with_keepalive(self.live.then_some(wire), FilesKind::News, || self.get(wire, frame))
@@ -197,6 +197,7 @@ impl Session {
         self.excludes = hello.excludes;
         self.set_layout(&hello.git_layout)?;
         self.live = hello.live;
+        self.command_hold = hello.hold_commands.then(CommandHold::new);
         self.version = hello.protocol.clamp(GUEST_PROTOCOL, wire::GROUPS_VERSION);
         let birth =
             self.root.birth().map_err(|error| Refusal::io("inspecting the folder", &error))?;
@@ -220,6 +221,7 @@ impl Session {
             restored_ctime_ns: index.records.restored_ctime_ns,
             restored_whole: index.records.is_restored_whole,
             knows_deletions: true,
+            holds_commands: hello.hold_commands,
             ..v1::FilesReady::default()
         };
         wire.send(FilesKind::Ready, &ready)?;

@@ -88,7 +88,11 @@ fn counts_stay_within_their_limits() {
             Command::new("git").args(words).current_dir(&user.folder).status().unwrap().success()
         );
     }
-    user.assert_count("a new sandbox of a repository", 5.0, |_| user.time_command(&["--rm"]));
+    std::fs::copy(user.folder.join(".git/index"), user.folder.join("uploaded")).unwrap();
+    user.assert_count("a new sandbox of a repository", 4.0, |_| {
+        let is_index_adapted = "busybox cmp -s .git/index uploaded; [ $? = 1 ] && echo";
+        time_to_byte(Instant::now(), user.start(&["--rm"], is_index_adapted))
+    });
     user.assert_count("a command after a pause", 2.0, |pause| {
         std::thread::sleep(pause);
         user.time_command(&[])
