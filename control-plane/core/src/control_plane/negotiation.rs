@@ -33,7 +33,7 @@ impl ControlPlane {
     pub(crate) fn version_skew(&self) -> Refusal {
         let oldest = self.state.members.present().min_by_key(|member| member.understands);
         let name = oldest.map_or("", |member| member.name.as_str());
-        // The first release reports no version, and neither has a member that is still joining.
+        // The first release reports no version, and neither does a member that is still joining.
         let is_unknown = oldest.is_some_and(|member| member.understands == 0);
         let advice = if is_unknown { ", or try again if it has only just joined" } else { "" };
         Refusal::precondition(format!(

@@ -1,7 +1,7 @@
 //! Sandbox creation: places new sandboxes and proposes them, retrying if a concurrent request took
 //! the capacity. A gang is created atomically.
 
-use towline_proto::ids::SandboxId;
+use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, Command, command::What};
 
 use crate::admission::check_spec;
@@ -13,10 +13,13 @@ use crate::input::{Effect, RequestId};
 use crate::names;
 use crate::proposals::{Creation, Waiter};
 use crate::refusal::Refusal;
+use crate::scheduler::placement;
 use crate::state::workloads::gangs::GANG_MAX;
 
 /// Maximum number of times that a creation is placed again after losing a race.
 const PLACEMENT_RETRIES_MAX: u32 = 8;
+/// Maximum number of nodes that are scored for having a sandbox's folder.
+const FOLDER_NODES_MAX: usize = 32;
 
 impl ControlPlane {
     pub(crate) fn create_one(
@@ -135,7 +138,12 @@ impl ControlPlane {
         if !repeated {
             self.check_new(&creation.key.caller, &spec)?;
             want = self.under_policy(&project, Some(&spec), want);
-            want.near = self.near(&self.state.admit_storage(&project, &owner, &spec)?);
+            let digest = self.state.admit_storage(&project, &owner, &spec)?;
+            let with_folder = self.nodes_with_folder(&project, &owner, &spec);
+            let uses_image =
+                |node: &&NodeId| self.state.sandboxes.nodes_by_image.count(&digest, node) > 0;
+            want.near = self.near(&digest);
+            want.near.extend(with_folder.iter().filter(uses_image));
             want.near.extend(self.state.holders_of_sources(&spec));
             if spec.named_disks_mib() != 0 {
                 want.shape.disk_mib = complete(&want.shape, 1).disk_mib + spec.named_disks_mib();
@@ -148,7 +156,10 @@ impl ControlPlane {
             let placed = match &spec.service {
                 Some(service) => self.place_service(&creation.key.caller, service, &want)?,
                 None => {
-                    let placed = own.flatten().or_else(|| self.find_placement(&want));
+                    let placed = own.flatten().or_else(|| {
+                        let best = self.find_placement(&want)?;
+                        Some(placement::prefer(self.view(), &want, best, &with_folder))
+                    });
                     placed.ok_or_else(|| self.unschedulable(&want))?
                 }
             };
@@ -171,6 +182,15 @@ impl ControlPlane {
         let id = id.to_vec();
         let spec = Some(spec);
         Ok(v1::CreateSandboxCommand { id, project, owner, spec, node_id })
+    }
+
+    /// Returns the nodes that would copy a new sandbox's folder from a seed or from cached chunks.
+    fn nodes_with_folder(&self, project: &str, owner: &str, spec: &v1::SandboxSpec) -> Vec<NodeId> {
+        // A checkpoint or a named disk is usually the larger transfer.
+        if !self.state.holders_of_sources(spec).is_empty() {
+            return Vec::new();
+        }
+        self.state.sandboxes.by_folder.nodes(project, owner, spec).take(FOLDER_NODES_MAX).collect()
     }
 
     /// Retries a creation that lost a race, a bounded number of times.

@@ -98,6 +98,24 @@ pub(crate) fn try_node_after_freeing(
     Some((rank, Placement { node: id, shape, takes }))
 }
 
+/// Returns the best of the `preferred` nodes in place of `best`, unless it fragments GPUs more or only it
+/// lacks the image.
+pub(super) fn prefer(
+    view: View<'_>,
+    want: &Requirements,
+    best: Placement,
+    preferred: &[NodeId],
+) -> Placement {
+    if preferred.is_empty() {
+        return best;
+    }
+    let fitting = preferred.iter().chain([&best.node]).filter_map(|id| try_node(view, *id, want));
+    let chosen = fitting.min_by_key(|((cost, is_far, memory_left), placed)| {
+        (*cost, *is_far, !preferred.contains(&placed.node), *memory_left)
+    });
+    chosen.map_or(best, |(_, placed)| placed)
+}
+
 /// Returns the resources that the request would take on a node with these reservations, if it fits.
 pub(super) fn takes_on(
     view: View<'_>,

@@ -55,6 +55,38 @@ fn local_image_uses_a_remote_node_only_if_exported() {
 }
 
 #[test]
+fn a_sandbox_prefers_the_node_that_has_its_owners_folder() {
+    let mut world = World::new();
+    for (session, memory_mib) in [(2, 16_000), (3, 64_000)] {
+        let node = v1::RegisterNode {
+            name: format!("node-{session}"),
+            capacity: Some(v1::Capacity { cpus: 16, memory_mib, disk_mib: 1_000_000 }),
+            drivers: vec![v1::Driver { isolation: v1::Isolation::Vm.into(), ..Default::default() }],
+            ..Default::default()
+        };
+        world.input(Input::OpenSession(SessionId(session), node));
+    }
+    world.create("fills-the-local-node", 8000).unwrap();
+    let mut place = |owner: &str, path: &str, memory_mib| {
+        let local = v1::LocalImage { lent: true, ..Default::default() };
+        let spec = v1::SandboxSpec {
+            image: Some(v1::ImageRef { source: Some(v1::image_ref::Source::Local(local)) }),
+            shape: Some(v1::Shape { cpus: 1, memory_mib, ..Default::default() }),
+            folder: Some(v1::Folder { path: path.into(), ..Default::default() }),
+            ..Default::default()
+        };
+        let request = v1::CreateSandboxRequest { idempotency_key: world.key(), spec: Some(spec) };
+        sandbox(world.ask(owner, Request::CreateSandbox(request)).unwrap()).node_id
+    };
+    let large = place("ada", "/app", 20_000);
+    assert_ne!(place("ada", "/other", 1000), large, "the small node is the best fit");
+    assert_ne!(place("root", "/app", 1000), large, "caches are private");
+    assert_eq!(place("ada", "/app", 1000), large);
+    assert_eq!(place("ada", "/app", 42_500), large);
+    assert_ne!(place("ada", "/app", 1000), large, "it is full");
+}
+
+#[test]
 fn resize_is_reserved_by_the_next_start() {
     let mut world = World::new();
     let created = world.create("one", 1000).unwrap();

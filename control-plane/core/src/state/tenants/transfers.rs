@@ -96,7 +96,9 @@ impl State {
         let Some(sandbox) = record.and_then(|record| record.sandbox.as_mut()) else { return };
         self.revision += 1;
         sandbox.revision = self.revision;
+        self.sandboxes.by_folder.remove(sandbox);
         owner.clone_into(&mut sandbox.owner);
+        self.sandboxes.by_folder.insert(sandbox);
         changes.sandboxes.insert(id);
         changes.access.insert(id);
         changes.transferred = true;

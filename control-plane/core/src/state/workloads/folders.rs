@@ -37,7 +37,9 @@ impl State {
         for (id, spec) in specs {
             let record = self.sandboxes.by_id.get_mut(&id);
             if let Some(sandbox) = record.and_then(|record| record.sandbox.as_mut()) {
+                self.sandboxes.by_folder.remove(sandbox);
                 sandbox.spec = Some(spec);
+                self.sandboxes.by_folder.insert(sandbox);
                 sandbox.revision = self.revision;
                 changes.sandboxes.insert(id);
             }

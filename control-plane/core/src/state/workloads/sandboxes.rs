@@ -5,6 +5,7 @@
 //! Invariant: `Node.reserved` is the sum over the node's sandboxes.
 
 mod boot;
+mod by_folder;
 mod create;
 mod desired;
 mod observed;
@@ -16,6 +17,7 @@ use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Phase, SandboxRecord};
 
+use self::by_folder::ByFolder;
 pub(in crate::state) use self::create::NewSandbox;
 pub(in crate::state) use self::desired::{DesiredState, write_desired};
 pub(crate) use self::permission::{check_logged, refusal, tolerated_obstacle};
@@ -59,6 +61,7 @@ pub struct Sandboxes {
     pub(crate) references: References,
     pub(crate) nodes_by_image: ByImage<NodeId>,
     pub(crate) by_image: SandboxesByImage,
+    pub(crate) by_folder: ByFolder,
 }
 
 impl Sandboxes {
@@ -172,6 +175,7 @@ impl Sandboxes {
         self.by_node.entry(node).or_default().insert(id);
         self.references.insert(id, sandbox);
         self.nodes_by_image.insert(&record.image_digest, &node);
+        self.by_folder.insert(sandbox);
         self.by_image.insert(&record.image_digest, &sandbox.project, id);
         if sandbox.expires_ms != 0 {
             self.by_expiry.insert((sandbox.expires_ms, id));
@@ -216,6 +220,7 @@ impl Sandboxes {
             let Ok(node) = node_id(&sandbox.node_id) else { return Some(record) };
             self.low.remove(&(node, id));
             self.nodes_by_image.remove(&record.image_digest, &node);
+            self.by_folder.remove(sandbox);
             self.by_image.remove(&record.image_digest, &sandbox.project, id);
             if let Some(on_node) = self.by_node.get_mut(&node) {
                 on_node.remove(&id);
