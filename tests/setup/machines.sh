@@ -11,13 +11,13 @@ machines_mirror() {
     sed -n "s/^$(machines_release) main //p" | head -n 1
 }
 
-# Builds the root file system in $1, unless it exists.
+# machines_root ROOT [RELEASE]: builds a root file system, unless it exists.
 machines_root() {
   [ "$(cat "$1/etc/towline-test-packages" 2>/dev/null)" != "$machine_packages" ] || return 0
   echo "building a Debian root in $1" >&2
   rm -rf "$1"
   mkdir -p "$(dirname "$1")"
-  mmdebstrap --quiet --variant=apt --include="$machine_packages" "$(machines_release)" "$1" "$(machines_mirror)"
+  mmdebstrap --quiet --variant=apt --include="$machine_packages" "${2:-$(machines_release)}" "$1" "$(machines_mirror)"
   # The machines are offline, and cloud-init reads only its local seed.
   rm -f "$1"/etc/apt/sources.list "$1"/etc/apt/sources.list.d/* "$1"/etc/resolv.conf
   printf 'datasource_list: [NoCloud]\nnetwork: {config: disabled}\nssh_deletekeys: false\ncloud_config_modules: [runcmd]\n' \

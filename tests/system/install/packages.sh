@@ -1,14 +1,16 @@
 #!/bin/sh
-# Installs, starts, upgrades and purges the Debian packages on a fresh machine. Run it as root.
+# Installs, starts, upgrades and purges the Debian packages on a fresh machine. If DIST has the tarball,
+# an ordinary user first follows the README with that. Run it as root.
 #
-#   tests/system/install/packages.sh DIST
+#   tests/system/install/packages.sh DIST [DEBIAN_RELEASE]
 set -eu
 checkout=$(cd "$(dirname "$0")/../../.." && pwd)
 . "$checkout/tests/setup/assert.sh"
 . "$checkout/tests/setup/machines.sh"
 root=${TOWLINE_MACHINE_ROOT:-$checkout/target/install/machine}
 if [ "$1" != --offline ]; then
-  machines_root "$root"
+  export TOWLINE_MACHINE_ROOT="$root${2:+-$2}"
+  machines_root "$TOWLINE_MACHINE_ROOT" "${2:-}"
   exec "$checkout/tests/setup/offline.sh" unshare --mount "$0" --offline "$1"
 fi
 dist=$2
@@ -22,6 +24,17 @@ cp "$dist"/*.deb "$dist"/towline-kernel-*.tar.zst "$work/host/opt/dist/"
 machine_boot host 10.74.0.2
 run() { on host sh -ec "$1"; }
 main_pids() { on host systemctl show --property=MainPID --value towline-control-plane towline-node-helper towline-node-agent | xargs; }
+
+for tarball in "$dist"/towline-*-linux.tar.xz; do
+  [ -e "$tarball" ] || continue
+  step "an ordinary user follows the README with the tarball"
+  cp "$tarball" "$work/host/opt/dist/"
+  (cd "$checkout" && cp --parents tests/setup/assert.sh tests/system/hosts/readme.sh "$work/host/opt/")
+  run 'useradd --create-home dev'
+  on host su --login dev --command 'mkdir .local && tar -xf /opt/dist/*.tar.xz -C .local --strip-components=1'
+  on host su --login dev --command /opt/tests/system/hosts/readme.sh
+  run 'userdel --force --remove dev'
+done
 
 step "installing starts nothing that is not configured"
 run 'apt-get install -y -qq /opt/dist/*.deb >/dev/null'
