@@ -36,6 +36,11 @@ def checkpoint(sandbox):
     return name
 
 
+def automatic_checkpoints(sandbox):
+    listed = sandbox.client.json("checkpoint", "ls", sandbox.name)
+    return {found["id"] for found in listed if found["kind"] == "automatic" and found["state"] == "ready"}
+
+
 def create_from(client, name, **options):
     copy = Sandbox(client, unique())
     return copy, client.tow("create", "--no-sync", "--name", copy.name, "--from", name, **options)
@@ -134,8 +139,8 @@ class Captures(unittest.TestCase):
                                image="engine:1", isolation="vm")
 
     @long_only
-    def test_a_vm_is_restored_with_reflinks_and_a_hung_one_does_not_block_a_checkpoint(self):
-        sandbox = self.create(on_xfs(), isolation="vm")
+    def test_a_vm_is_restored_with_reflinks_and_a_hung_one_gets_only_automatic_checkpoints(self):
+        sandbox = self.create(on_xfs(), "--checkpoint-every=20s", isolation="vm")
         sandbox.sh("echo cached > /file")
         cached = checkpoint(sandbox)
         sandbox.sh("echo flushed | dd of=/file conv=fsync 2>/dev/null")
@@ -143,10 +148,13 @@ class Captures(unittest.TestCase):
         [vmm] = processes(folder)
         os.kill(vmm, signal.SIGSTOP)
         try:
-            hung = checkpoint(sandbox)
+            with self.assertRaisesRegex(AssertionError, "did not write its caches"):
+                checkpoint(sandbox)
+            earlier = automatic_checkpoints(sandbox)
+            hung = wait_for("a checkpoint", lambda: automatic_checkpoints(sandbox) - earlier, timeout=120).pop()
         finally:
             os.kill(vmm, signal.SIGCONT)
-        for name, content in (cached, "cached"), (hung, "flushed"):
+        for name, content in (hung, "flushed"), (cached, "cached"):
             sandbox.client.tow("restore", name)
             self.assertEqual(sandbox.sh("cat /file"), content)
 
