@@ -33,6 +33,7 @@ pub(crate) fn measure(
     goals: &Goals,
 ) -> anyhow::Result<Vec<Row>> {
     let restoring = Cluster::prepare_in(bin_dir).map_err(anyhow::Error::msg)?;
+    restoring.configure_node("ready_guests = 0\n");
     let waiting = Cluster::prepare_in(bin_dir).map_err(anyhow::Error::msg)?;
     waiting.configure_node("ready_guests = 1\n");
     let bring_up = |cluster: &Cluster| {

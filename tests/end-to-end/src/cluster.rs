@@ -139,6 +139,14 @@ impl Cluster {
         Ok(Self::prepare()?.started())
     }
 
+    /// Like [`Self::up`], for a test that expects each VMM to belong to a sandbox.
+    #[track_caller]
+    pub fn up_without_ready_guests() -> Result<Self, String> {
+        let cluster = Self::prepare()?;
+        cluster.configure_node("ready_guests = 0\n");
+        Ok(cluster.started())
+    }
+
     /// Like [`Self::up`], [`Self::without_vms`].
     #[track_caller]
     pub fn up_without_vms() -> Result<Self, String> {

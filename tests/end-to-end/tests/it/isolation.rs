@@ -107,6 +107,7 @@ fn sandbox_is_unknown_while_its_guest_agent_hangs() {
 
 fn check_lifecycle(kind: Kind) {
     let mut cluster = or_skip!(Cluster::prepare()).allowing(kind.name);
+    cluster.configure_node("ready_guests = 0\n");
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     if !is_long() {
         let tools = ["/usr/bin/bash", "/usr/bin/perl"];

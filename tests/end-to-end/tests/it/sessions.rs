@@ -12,7 +12,7 @@ use towline_end_to_end::{Cluster, or_skip, skipped};
 
 #[test]
 fn detached_command_supports_logs_and_attach() {
-    let cluster = or_skip!(Cluster::up());
+    let cluster = or_skip!(Cluster::up_without_ready_guests());
     let folder = cluster.folder("detached");
     let script = "echo started; trap 'echo got-it' USR1; while :; do sleep 1; done";
     let name =
@@ -107,7 +107,8 @@ fn detach(terminal: &Terminal, tow: &str, cluster: &Cluster, folder: &Path) {
 
 #[test]
 fn kill_of_each_component_is_survived_or_reported() {
-    let cluster = or_skip!(Cluster::up().and_then(Cluster::on_busybox_unless_long));
+    let cluster =
+        or_skip!(Cluster::up_without_ready_guests().and_then(Cluster::on_busybox_unless_long));
     let folder = cluster.folder("killed");
     let name =
         cluster.tow_in(&folder, ["run", "-d", "--", "sleep", "1000"]).finish(BOOT).ok().out();

@@ -186,7 +186,7 @@ const LINES: u32 = 60;
 
 #[test]
 fn kill_of_node_agent_and_daemon_shows_each_line_once() {
-    let cluster = or_skip!(Cluster::up().and_then(Cluster::on_busybox));
+    let cluster = or_skip!(Cluster::up_without_ready_guests().and_then(Cluster::on_busybox));
     let create = [&["create", "--no-sync", "--name", "lines"][..], SHAPE].concat();
     cluster.tow(&create).finish(BOOT).ok();
     let mut rng = Rng::default();
@@ -232,7 +232,7 @@ fn numbered(lines: u32) -> String {
 
 #[test]
 fn kill_of_a_node_agent_whose_folder_was_removed_ends_its_vms() {
-    let cluster = or_skip!(Cluster::up().and_then(Cluster::on_busybox));
+    let cluster = or_skip!(Cluster::up_without_ready_guests().and_then(Cluster::on_busybox));
     let create = [&["create", "--no-sync", "--name", "orphan"][..], SHAPE].concat();
     cluster.tow(&create).finish(BOOT).ok();
     let vm = cluster.process(QEMU);

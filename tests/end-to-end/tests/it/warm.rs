@@ -23,7 +23,8 @@ fn start(cluster: &Cluster, name: &str) -> String {
 
 #[test]
 fn later_sandbox_of_the_same_shape_starts_warm_unless_disabled() {
-    let cluster = or_skip!(Cluster::up().and_then(Cluster::on_busybox_unless_long));
+    let cluster =
+        or_skip!(Cluster::up_without_ready_guests().and_then(Cluster::on_busybox_unless_long));
     let until = Instant::now() + TEMPLATE_TIMEOUT;
     let mut number = 0;
     while start(&cluster, &format!("box{number}")) != "warm" {
