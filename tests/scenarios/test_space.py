@@ -254,7 +254,7 @@ class Safety(unittest.TestCase):
             fleet.add_node(node)
             block.mkdir()
         fleet.restart_node()
-        operator.tow("node", "drain", "n1")
+        operator.tow("node", "drain", "--detach", "n1")
         (fleet.data / "chunks").mkdir(exist_ok=True)
         with fleet.full():
             for node, block in blocks.items():
