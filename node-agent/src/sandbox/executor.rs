@@ -186,6 +186,9 @@ impl EffectExecutor {
             Some(state) if state.boot_id != boot_id() => {
                 FoundVm::Ended { reason: "host restarted".into() }
             }
+            // The start ended with the node agent, and begins again. After a restart of the host it
+            // does not, because it may have crashed the host. A wake also reports its lost memory.
+            Some(_) if !record.came_up && assignment.sleep.memory_id == 0 => FoundVm::None,
             Some(_) => {
                 let what = match assignment.spec.isolation() {
                     Isolation::Unspecified | Isolation::Vm => "the VM's process",

@@ -49,6 +49,21 @@ fn detached_command_supports_logs_and_attach() {
     wait_for("QEMU's end", SHORT, || cluster.find(&["qemu-system"]).is_none().then_some(()));
 }
 
+#[test]
+fn start_that_dies_with_the_node_agent_begins_again() {
+    let cluster = or_skip!(Cluster::prepare()).with("TOWLINE_WARM", "off");
+    cluster.tow(["up", "--detach"]).finish(BOOT).ok();
+    let cluster = or_skip!(cluster.on_busybox());
+    let folder = cluster.folder("interrupted");
+    std::fs::write(folder.join("file"), "kept").unwrap();
+    let agent = cluster.process(&["towline-node-agent", "--config"]);
+    let running = cluster.tow_in(&folder, ["run", "--", "cat", "file"]);
+    let vmm = wait_for("the VMM", BOOT, || cluster.find(&["qemu-system", "sandboxes"]));
+    agent.kill();
+    vmm.kill();
+    assert_eq!(running.finish(BOOT).ok().out(), "kept");
+}
+
 fn exec(cluster: &Cluster, name: &str, script: &str) -> String {
     cluster.tow(["exec", name, "--", "sh", "-c", script]).finish(SHORT).ok().out()
 }
