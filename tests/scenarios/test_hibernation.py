@@ -102,9 +102,10 @@ class Hibernation(unittest.TestCase):
 
     def test_a_command_a_connection_and_a_computation_each_keep_it_awake(self):
         box = Sleeper(self, f"--idle={IDLE_S}s")
-        daemon = lambda script: f"setsid sh -c '{script}' </dev/null >/dev/null 2>&1 &"
+        # Only a server's processes do not count as a command.
         for script, program in [("exec sleep 1000", "sleep"),
-                                (daemon(f"sleep 1000 | nc {INSIDE} {ECHO}"), "nc"), (daemon("yes"), "yes")]:
+                                (f"sleep 1000 | nc {INSIDE} {ECHO} & exec httpd -f -p 8001", "nc"),
+                                ("yes >/dev/null & exec httpd -f -p 8002", "yes")]:
             with self.subTest(program):
                 box.background(script)
                 box.assert_stays_awake()
