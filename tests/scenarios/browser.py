@@ -26,6 +26,9 @@ TRACK_FOCUS = """() => {
     const {top, bottom} = control.getBoundingClientRect();
     if (bottom > 0 && top < innerHeight && getComputedStyle(control).outlineStyle !== "none") unvisited.delete(control);
   };
+  // Start before the first control. Focus that wraps around through the browser may return after the key is up.
+  document.body.prepend(Object.assign(document.createElement("span"), {tabIndex: -1}));
+  document.body.firstChild.focus();
   return unvisited.size;
 }"""
 

@@ -291,6 +291,7 @@ class LongContent(PagesTest):
                  *user.flags(image=longest("image")), cwd=folder)
         user.tow("fan", box.name, "--name=fanned", "--each", longest("each"), "--cmd", f"true {host}", cwd=folder)
         user.tow("checkpoint", box.name, "--name", longest("checkpoint"))
+        user.tow("disk", "create", longest("disk"), "--size=32m")
         box.reaches(f"https://{longest('blocked')}.example/")
         box.background(f"while :; do curl -s https://{host}/; sleep 1; done")
         user.tow("node", "cordon", longest("missing"), check=False)
@@ -305,6 +306,7 @@ class LongContent(PagesTest):
             "/projects": ["project"], "/members": ["backups"], "/nodes": ["node"],
             "/nodes/:name": ["zone=", longest("node")], "/pools": ["pool"], "/gpus": ["node"], "/disk-space": ["full"],
             "/approvals": ["host"], "/policies": ["host"], "/secrets": ["host"], "/audit": ["missing"],
+            "/disks": ["disk"], "/users": ["user"],
         }
         routes = re.findall('<Route path="(.*?)"', (HERE.parents[1] / "control-plane/console/web/App.tsx").read_text())
         self.assertEqual(set(pages), set(routes))
