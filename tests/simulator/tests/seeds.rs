@@ -230,10 +230,10 @@ fn planted_bugs_of_storage_and_raft_are_caught() {
         (Bug::SyncIgnored, one, 1, LOST),
         (Bug::TailDropped, one, 1, LOST),
         (Bug::QuorumOfOne, three, 1, LOST),
-        (Bug::GroupForgotten, Setup::changing, 6, &forgotten),
+        (Bug::GroupForgotten, Setup::changing, 9, &forgotten),
         (Bug::Core(SnapshotKept), Setup::changing, 14, grouped),
-        (Bug::Core(ReadUnconfirmed), three, 112, &["a stale read", "was deposed"]),
-        (Bug::Core(LeaderUnasked), Setup::reading, 8, &["a stale read", "is lost"]),
+        (Bug::Core(ReadUnconfirmed), three, 25, &["a stale read", "was deposed"]),
+        (Bug::Core(LeaderUnasked), Setup::reading, 24, &["a stale read", "is lost"]),
     ]);
 }
 
@@ -300,7 +300,7 @@ fn planted_bugs_of_recoveries_and_removals_are_caught() {
     caught(&[
         (Bug::Core(OfferedEpochIgnored), Setup::rolling_back, 1, &["adopted"]),
         (Bug::Core(NewerContentIgnored), Setup::rolling_back, 1, &["was not adopted"]),
-        (Bug::Core(LastCopyIgnored), Setup::rolling_back, 1, &["with the last copy"]),
+        (Bug::Core(LastCopyIgnored), Setup::rolling_back, 132, &["with the last copy"]),
     ]);
 }
 
