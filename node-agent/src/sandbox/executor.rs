@@ -186,8 +186,9 @@ impl EffectExecutor {
             Some(state) if state.boot_id != boot_id() => {
                 FoundVm::Ended { reason: "host restarted".into() }
             }
-            // The start ended with the node agent, and begins again. After a restart of the host it
-            // does not, because it may have crashed the host. A wake also reports its lost memory.
+            // Retry a start that the node agent's exit interrupted. A start before a host restart is not
+            // retried, because it may have crashed the host. An interrupted wake counts as `Ended`,
+            // so that its lost memory is reported.
             Some(_) if !record.came_up && assignment.sleep.memory_id == 0 => FoundVm::None,
             Some(_) => {
                 let what = match assignment.spec.isolation() {

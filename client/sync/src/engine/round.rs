@@ -127,7 +127,7 @@ impl Engine {
         self.deferred.extend(postponed);
         self.plan_groups(databases, &mut steps, local, &excluded, round_mode, out, incoming)?;
         if steps.values().any(|step| *step != Step::Adopt) {
-            // Transfers may outlast the hold.
+            // The guest holds commands for only a few seconds, and transfers may take longer.
             self.release_commands(out, incoming)?;
         }
         let moves = |step: &Step| !matches!(step, Step::Held(_) | Step::Compare);
