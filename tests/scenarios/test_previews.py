@@ -407,6 +407,7 @@ class Browser(Case, BrowserTest):
         window.screenshot("previews")
         window.role("button", "Revoke", window.row("Previews", "8000")).click()
         expect(window.role("table", "Previews")).to_have_count(0)
-        window.visit("/sandboxes?state=asleep")
-        expect(window.row("Sandboxes", box.name)).to_contain_text("Asleep")
+        for key in ("state", "phase"):
+            window.visit(f"/sandboxes?{key}=asleep")
+            expect(window.row("Sandboxes", box.name)).to_contain_text("Asleep")
         self.assertEqual(preview.status(), 403)

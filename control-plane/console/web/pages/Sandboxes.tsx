@@ -44,7 +44,9 @@ interface ListProps {
 
 export function SandboxList({ filters, isFiltered }: ListProps) {
   const cursor = useCursor(filters);
-  const params = { query: { ...filters, after: cursor.after } };
+  // Bookmarks may have `phase=asleep`, which the API knows only as a state.
+  const asleep = filters.phase === "asleep" && { phase: undefined, state: "asleep" };
+  const params = { query: { ...filters, ...asleep, after: cursor.after } };
   const query = useLive(["sandboxes", params], (signal) =>
     api.GET("/api/v1/sandboxes", { params, signal }),
   );
