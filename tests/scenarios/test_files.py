@@ -42,6 +42,12 @@ class Files(unittest.TestCase):
         for flags in [[], ["--new", "--rm"], ["--new", "--rm", "--private"]]:
             self.assertEqual(self.sh("true", *flags).err.count("tracked by git: list.csv"), 1, flags)
 
+    def test_a_rule_with_the_folder_s_absolute_path_gets_a_warning(self):
+        self.folder("", {"keys/private": "private"})
+        policy = embedded().policy(f'[files]\nhide = ["{self.root}/keys/"]')
+        (self.root / "towline.toml").write_text(f'policy = "{policy}"\n')
+        self.assertEqual(self.sh("true").err.count(f"`{self.root}/keys/` can never match"), 1)
+
     def test_a_sandbox_cannot_choose_the_next_one_s_policy(self):
         self.folder('[egress]\nallow = ["*.corp.example"]', {"sub/file": ""})
         mark, before = unique(), (self.root / "towline.toml").read_text()

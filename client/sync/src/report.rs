@@ -55,7 +55,7 @@ pub struct Report {
     pub ignored_dotenv: Vec<TreePath>,
     /// Paths not uploaded because only a sandbox's change to the ignore rules included them.
     pub kept_back: Vec<TreePath>,
-    /// Before a command: descriptions of the `.towignore` rules that can never match.
+    /// Before a command: descriptions of the `.towignore` and policy rules that can never match.
     pub dead_rules: Vec<String>,
     /// Before a command: paths that the policy hides, but that git tracks and so uploads anyway.
     pub exposed: Vec<TreePath>,

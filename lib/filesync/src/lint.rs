@@ -1,4 +1,5 @@
-//! Finds the rules of a `.towignore` that cannot match the paths that their author meant. Pure.
+//! Finds the rules of a `.towignore` or a policy that cannot match the paths that their author meant.
+//! Pure.
 //!
 //! Such a rule is silently ineffective, and the files that it should exclude are uploaded.
 
@@ -8,6 +9,7 @@ use crate::classes::{Class, Rules};
 use crate::direction;
 use crate::path::TreePath;
 use crate::patterns::{Grammar, numbered_lines};
+use crate::restrictions::Restrictions;
 
 /// Maximum number of rules reported per file.
 const REPORTED_MAX: usize = 10;
@@ -58,6 +60,13 @@ pub(crate) fn dead_rules(
     };
     let lines = numbered_lines(file, Grammar::Towignore).unwrap_or_default();
     lines.into_iter().filter_map(describe).take(REPORTED_MAX).collect()
+}
+
+/// Describes each file rule of a policy that starts with `folder`, the folder's absolute path.
+pub(crate) fn dead_restrictions(restrictions: &Restrictions, folder: &Path) -> Vec<String> {
+    let describe =
+        |pattern| format!("the policy's file rule `{pattern}` can never match: {}", Flaw::Absolute);
+    restrictions.absolute_patterns(folder).into_iter().map(describe).take(REPORTED_MAX).collect()
 }
 
 fn flaw(line: &str, directory: Option<&TreePath>, rules: &Rules) -> Option<Flaw> {
@@ -169,6 +178,21 @@ mod tests {
         let found = dead_rules(file.as_bytes(), None, &rules("", ""), Some(Path::new("/app")));
         assert_eq!(found.len(), 3, "{found:?}");
         assert!(found[2].starts_with(".towignore:3:"), "{found:?}");
+    }
+
+    #[test]
+    fn a_policys_rule_is_reported_if_it_misses_the_absolute_path_that_it_names() {
+        let hide = ["/app/keys/", "/app/*.csv", "/app", "/apple/keys", "/app/logs", "logs"];
+        let read_only = ["/app/ci", "/app/logs/today"];
+        let restrictions =
+            Restrictions::new(&hide.map(String::from), &read_only.map(String::from)).unwrap();
+        let folder = Path::new("/app");
+        assert_eq!(restrictions.absolute_patterns(folder), ["/app/keys/", "/app/*.csv", "/app/ci"]);
+        assert!(dead_restrictions(&restrictions, folder)[0].contains("`/app/keys/`"));
+
+        // A volume's patterns are also relative to its parent.
+        let volume = restrictions.relative_to(vec!["/".into()]).for_tree(folder.to_owned());
+        assert_eq!(dead_restrictions(&volume, folder), [""; 0]);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder, Glob};
+use unicode_normalization::UnicodeNormalization as _;
 
 use crate::names::fold_text;
 
@@ -65,7 +66,8 @@ impl From<IgnoreFileError> for io::Error {
 pub(crate) enum Grammar {
     /// Exactly git's.
     Git { ignore_case: bool },
-    /// Git's, with `{a,b}` alternatives. Any line ending and trailing white space are accepted.
+    /// Git's, with `{a,b}` alternatives. Any line ending and trailing white space are accepted, and
+    /// an accent matches both its composed and its decomposed form.
     Towignore,
 }
 
@@ -102,8 +104,8 @@ impl Patterns {
         if ignore_case {
             builder.case_insensitive(true).map_err(|_| Problem::TooComplex)?;
         }
-        for line in lines(file, grammar)? {
-            // The crate keeps a source path with each pattern, which here holds the line as it was written.
+        for line in lines(file, grammar)?.into_iter().flat_map(|line| spellings(line, grammar)) {
+            // The crate keeps a source path with each pattern, which here holds the line's text.
             let source = Some(PathBuf::from(OsStr::from_bytes(line.trim_ascii_end())));
             let is_added = grammar == Grammar::Towignore
                 && str::from_utf8(&line).is_ok_and(|line| {
@@ -187,6 +189,23 @@ pub(crate) fn numbered_lines(
         }
     }
     Ok(lines)
+}
+
+/// Returns a line, and for a `.towignore` also its other Unicode normalisation forms. They look the
+/// same on a screen, so the author cannot tell which one a file name has.
+fn spellings(line: Vec<u8>, grammar: Grammar) -> Vec<Vec<u8>> {
+    let mut spellings = Vec::new();
+    // In a bracket expression, a decomposed accent would add its base letter to the set.
+    if grammar == Grammar::Towignore
+        && let Ok(text) = str::from_utf8(&line)
+        && !text.is_ascii()
+        && !text.contains('[')
+    {
+        let forms: [String; 2] = [text.nfc().collect(), text.nfd().collect()];
+        spellings.extend(forms.into_iter().filter(|form| form != text).map(String::into_bytes));
+    }
+    spellings.push(line);
+    spellings
 }
 
 /// Translates a line of git's grammar to the crate's; `None` if it matches nothing.
@@ -349,6 +368,23 @@ mod tests {
             let problem = Patterns::compile(file, Grammar::Towignore).unwrap_err();
             assert!(matches!(problem, Problem::Encoding(at) if at == line), "{problem}");
         }
+    }
+
+    #[test]
+    fn normalisation_forms_are_equal_only_in_towignore() {
+        for name in ["caf\u{e9}", "\u{d55c}\u{ae00}", "\u{30ac}\u{30a4}\u{30c9}", "Vi\u{1ec7}t"] {
+            let forms: [String; 2] = [name.nfc().collect(), name.nfd().collect()];
+            for rule in &forms {
+                for path in &forms {
+                    let matches =
+                        |file: &str, grammar| ignores(file.as_bytes(), grammar, path.as_bytes());
+                    assert!(matches(rule, Grammar::Towignore), "{rule:?} {path:?}");
+                    assert!(!matches(&format!("*\n!{rule}"), Grammar::Towignore));
+                    assert_eq!(matches(rule, Grammar::Git { ignore_case: false }), rule == path);
+                }
+            }
+        }
+        assert!(!ignores("caf\u{e9}\ncaf[\u{e9}]".as_bytes(), Grammar::Towignore, b"cafe"));
     }
 
     #[test]

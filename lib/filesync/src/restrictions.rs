@@ -124,6 +124,24 @@ impl Restrictions {
             || is_symlink && self.matches(path, |it| &it.parents, 1)
     }
 
+    /// Returns the patterns that name a path by starting with `folder`, the tree's absolute path, and
+    /// therefore do not restrict it.
+    pub(crate) fn absolute_patterns(&self, folder: &Path) -> Vec<&str> {
+        let Some(compiled) = &self.compiled else { return Vec::new() };
+        let meant_path = |pattern: &str| {
+            let inside = Path::new(pattern).strip_prefix(folder).ok()?;
+            TreePath::from_bytes(inside.as_os_str().as_bytes()).ok()
+        };
+        let [hide, read_only] = &compiled.source;
+        let not_hidden = hide
+            .iter()
+            .filter(|pattern| meant_path(pattern).is_some_and(|path| !self.hides(&path)));
+        let not_protected = read_only
+            .iter()
+            .filter(|pattern| meant_path(pattern).is_some_and(|path| !self.protects(&path, false)));
+        not_hidden.chain(not_protected).map(String::as_str).collect()
+    }
+
     /// Returns whether a pattern matches one of the first `levels` of a path and its ancestors.
     fn matches(&self, path: &TreePath, of: fn(&Compiled) -> &Patterns, levels: usize) -> bool {
         let Some(patterns) = self.compiled.as_deref().map(of).filter(|it| !it.is_empty()) else {

@@ -122,7 +122,7 @@ impl Scan {
         self.lost_metadata.iter().filter(move |(_, lost)| **lost == metadata).map(|(path, _)| path)
     }
 
-    /// Describes the `.towignore` rules that can never match, each with its file and line.
+    /// Describes the rules of `.towignore` files and of the policy that can never match.
     pub fn dead_rules(&self) -> impl Iterator<Item = &String> {
         let exists = |at: &Option<TreePath>| at.iter().all(|at| self.entries.contains_key(at));
         self.dead_rules.iter().filter(move |(at, _)| exists(at)).flat_map(|(_, rules)| rules)
@@ -253,17 +253,33 @@ impl Walk<'_> {
         let files = RuleFiles { git, tow: read(b".towignore")? };
         let entered = self.rules.try_enter(path.cloned(), &files, ignored);
         fail_closed(self.rules, entered)?;
-        if self.rules.is_laptop() && !(files.tow.is_empty() && self.scan.dead_rules.is_empty()) {
-            let folder = if files.tow.is_empty() { None } else { self.unambiguous_path(path) };
-            match crate::lint::dead_rules(&files.tow, path, self.rules, folder.as_deref()) {
-                dead if dead.is_empty() => self.scan.dead_rules.remove(&path.cloned()),
-                dead => self.scan.dead_rules.insert(path.cloned(), dead),
-            };
+        if self.rules.is_laptop() {
+            self.record_dead_rules(path, &files.tow);
         }
         if path.is_none() {
             self.scan.ways = self.rules.directions().clone();
         }
         Ok(())
+    }
+
+    /// Records the ineffective rules of a directory's `.towignore`, and at the root those of the policy.
+    fn record_dead_rules(&mut self, directory: Option<&TreePath>, towignore: &[u8]) {
+        let restrictions = self.rules.directions().restrictions();
+        let checks_policy = directory.is_none() && !restrictions.is_empty();
+        let has_rules = checks_policy || !towignore.is_empty();
+        if !has_rules && self.scan.dead_rules.is_empty() {
+            return;
+        }
+        let folder = if has_rules { self.unambiguous_path(directory) } else { None };
+        let mut dead = crate::lint::dead_rules(towignore, directory, self.rules, folder.as_deref());
+        if checks_policy && let Some(folder) = &folder {
+            dead.extend(crate::lint::dead_restrictions(restrictions, folder));
+        }
+        if dead.is_empty() {
+            self.scan.dead_rules.remove(&directory.cloned());
+        } else {
+            self.scan.dead_rules.insert(directory.cloned(), dead);
+        }
     }
 
     /// Returns the folder's absolute path, unless it is also a path in `directory`, as in `/app/app`.
