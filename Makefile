@@ -18,7 +18,8 @@ RUNNER := /usr/bin/python3 tests/runner
 help: ## List the main targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
 
-demo: setup ## Offload a real build and its tests into a real microVM
+demo: ## Offload a real build and its tests into a real microVM
+	@tests/setup/packages.sh demo
 	cargo build --profile demo --locked -p towline
 	@tests/demo/demo.sh $(TARGET)/demo
 
