@@ -43,7 +43,7 @@ class Files(unittest.TestCase):
             self.assertEqual(self.sh("true", *flags).err.count("tracked by git: list.csv"), 1, flags)
 
     def test_a_rule_with_the_folder_s_absolute_path_gets_a_warning(self):
-        self.folder("", {"keys/private": "private"})
+        self.folder('[files]\nhide = ["keys/"]', {"keys/private": "private"})
         policy = embedded().policy(f'[files]\nhide = ["{self.root}/keys/"]')
         (self.root / "towline.toml").write_text(f'policy = "{policy}"\n')
         self.assertEqual(self.sh("true").err.count(f"`{self.root}/keys/` can never match"), 1)
