@@ -1,6 +1,6 @@
 #!/bin/sh
-# Installs, starts, upgrades and purges the Debian packages on a fresh machine. If DIST has the tarball,
-# an ordinary user first follows the README with that. Run it as root.
+# Installs, starts, upgrades and purges the Debian packages on a fresh machine. If DIST has the install
+# script, an ordinary user first runs that and follows the README. Run it as root.
 #
 #   tests/system/install/packages.sh DIST [DEBIAN_RELEASE]
 set -eu
@@ -10,6 +10,11 @@ checkout=$(cd "$(dirname "$0")/../../.." && pwd)
 root=${TOWLINE_MACHINE_ROOT:-$checkout/target/install/machine}
 if [ "$1" != --offline ]; then
   export TOWLINE_MACHINE_ROOT="$root${2:+-$2}"
+  # The install script needs xz, which a minimal Debian lacks. Other tests share the root without it.
+  if [ -e "$1/install.sh" ]; then
+    machine_packages=$machine_packages,xz-utils
+    TOWLINE_MACHINE_ROOT=$TOWLINE_MACHINE_ROOT-xz
+  fi
   machines_root "$TOWLINE_MACHINE_ROOT" "${2:-}"
   exec "$checkout/tests/setup/offline.sh" unshare --mount "$0" --offline "$1"
 fi
@@ -25,16 +30,15 @@ machine_boot host 10.74.0.2
 run() { on host sh -ec "$1"; }
 main_pids() { on host systemctl show --property=MainPID --value towline-control-plane towline-node-helper towline-node-agent | xargs; }
 
-for tarball in "$dist"/towline-*-linux.tar.xz; do
-  [ -e "$tarball" ] || continue
-  step "an ordinary user follows the README with the tarball"
-  cp "$tarball" "$work/host/opt/dist/"
+if [ -e "$dist/install.sh" ]; then
+  step "an ordinary user runs the install script and follows the README"
+  cp "$dist/install.sh" "$dist"/towline-*-linux.tar.xz "$work/host/opt/dist/"
   (cd "$checkout" && cp --parents tests/setup/assert.sh tests/system/hosts/readme.sh "$work/host/opt/")
   run 'useradd --create-home dev'
-  on host su --login dev --command 'mkdir .local && tar -xf /opt/dist/*.tar.xz -C .local --strip-components=1'
+  on host su --login dev --command 'cd /opt/dist && sh install.sh'
   on host su --login dev --command /opt/tests/system/hosts/readme.sh
-  run 'userdel --force --remove dev'
-done
+  run 'userdel --force --remove dev; dpkg --purge xz-utils >/dev/null'
+fi
 
 step "installing starts nothing that is not configured"
 run 'apt-get install -y -qq /opt/dist/*.deb >/dev/null'
