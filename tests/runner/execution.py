@@ -19,7 +19,7 @@ from table import ROOT, Shard, Table
 
 REPORTS = ROOT / "target/test-reports"
 # The deadline of one shell command.
-COMMAND_MINUTES = 150
+COMMAND_MINUTES = 180
 
 
 def run_command(command: str, env: dict[str, str], minutes: float, skips: list[str]) -> bool:
