@@ -81,6 +81,13 @@ impl InvariantChecker {
                 let seen = self.seen.entry(*sandbox).or_default();
                 seen.persisted = seen.persisted.max(*version);
             }
+            // A late result of a finished run says nothing about the live one.
+            Input::VmStarted { sandbox, run, .. }
+            | Input::ProbeAnswered { sandbox, run }
+            | Input::VmPaused { sandbox, run }
+            | Input::VmResumed { sandbox, run }
+            | Input::PauseFailed { sandbox, run, .. }
+                if self.seen.get(sandbox).is_none_or(|seen| seen.live != Some(*run)) => {}
             Input::Prepared { sandbox, run, .. } => {
                 self.seen.entry(*sandbox).or_default().prepared = Some(*run);
             }

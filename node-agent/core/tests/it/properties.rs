@@ -3,7 +3,7 @@
 
 use crate::common::{World, assignment, cloned, id, leased};
 use proptest::prelude::*;
-use towline_node_core::{Assignment, Gate, Input};
+use towline_node_core::{Assignment, Effect, Gate, Input};
 use towline_proto::v1::{Desired, Phase};
 
 const DAY: std::time::Duration = std::time::Duration::from_secs(24 * 3600);
@@ -100,6 +100,49 @@ fn act(world: &mut World, act: Action) {
             world.restart();
         }
     }
+}
+
+#[test]
+fn a_late_adoption_does_not_affect_the_next_vm() {
+    let mut world = World::new();
+    world.connect();
+    world.assign(assignment(2, 1, 1, Desired::Running));
+    while !world.alive.contains(&id(2)) {
+        world.answer(0, true);
+    }
+    world.restart();
+    act(&mut world, Action::Die(2));
+    act(&mut world, Action::Tick(1));
+    // The adoption stays first in the queue while a new VM starts.
+    while !world.alive.contains(&id(2)) {
+        world.answer(1, true);
+    }
+    assert!(matches!(world.pending[0], Effect::AdoptVm { .. }));
+    world.connect();
+    world.assign(assignment(2, 1, 2, Desired::Paused));
+    world.settle_with_time();
+    assert_eq!(world.phase(2), Some(Phase::Paused));
+}
+
+#[test]
+fn a_late_probe_does_not_affect_the_next_vm() {
+    let mut world = World::new();
+    world.connect();
+    world.assign(assignment(1, 1, 1, Desired::Paused));
+    while !world.alive.contains(&id(1)) {
+        world.answer(0, true);
+    }
+    let late = world.pending.remove(world.find(|effect| matches!(effect, Effect::Probe { .. })));
+    act(&mut world, Action::Die(1));
+    act(&mut world, Action::Tick(1));
+    let is_pause = |effect: &Effect| matches!(effect, Effect::PauseVm { .. });
+    while !world.pending.iter().any(is_pause) {
+        world.answer(0, true);
+    }
+    world.pending.insert(0, late);
+    world.answer(0, true);
+    world.answer(world.find(is_pause), false);
+    assert_eq!(world.gates[&id(1)], Gate::Open { epoch: 1 });
 }
 
 proptest! {

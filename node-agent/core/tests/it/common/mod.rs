@@ -171,6 +171,22 @@ impl World {
     /// Completes the effect at `index` with success or failure.
     pub(crate) fn answer(&mut self, index: usize, succeed: bool) {
         let effect = self.pending.remove(index);
+        if !self.belongs_to_earlier_run(&effect) {
+            return self.complete(effect, succeed);
+        }
+        // The core gets the late result, but the effect cannot reach the VM of a newer run.
+        let before = (self.alive.clone(), self.paused.clone(), self.images.clone());
+        self.complete(effect, succeed);
+        (self.alive, self.paused, self.images) = before;
+    }
+
+    fn belongs_to_earlier_run(&self, effect: &Effect) -> bool {
+        let sandbox = self.core.sandboxes().find(|&sandbox| is_about(effect, sandbox));
+        let current = sandbox.and_then(|sandbox| self.core.run(sandbox));
+        run_of(effect).zip(current).is_some_and(|(run, current)| run < current)
+    }
+
+    fn complete(&mut self, effect: Effect, succeed: bool) {
         // An exited VM cannot be adopted.
         let succeed = match &effect {
             Effect::AdoptVm { assignment, .. } => {
@@ -250,7 +266,7 @@ impl World {
             Effect::HibernateVm { sandbox, run, memory_id, .. } if succeed => {
                 self.alive.remove(&sandbox);
                 self.images.insert(sandbox, (self.started_epochs[&sandbox], memory_id));
-                self.pending.retain(|other| !begins(other, run));
+                self.pending.retain(|other| run_of(other) != Some(run));
                 self.input(Input::MemorySaved { sandbox, run });
                 self.input(Input::VmExited { sandbox, run, reason: "it ended".into() });
             }
@@ -265,7 +281,7 @@ impl World {
                 self.alive.remove(&sandbox);
                 self.paused.remove(&sandbox);
                 // Cancel the run's pending effects.
-                self.pending.retain(|other| !begins(other, run));
+                self.pending.retain(|other| run_of(other) != Some(run));
                 self.input(Input::VmExited { sandbox, run, reason: "it ended".into() });
             }
             Effect::Destroy { sandbox } => {
@@ -391,7 +407,7 @@ impl World {
     }
 }
 
-fn begins(effect: &Effect, of: u64) -> bool {
+fn run_of(effect: &Effect) -> Option<u64> {
     match effect {
         Effect::Prepare { run, .. }
         | Effect::StartVm { run, .. }
@@ -401,8 +417,8 @@ fn begins(effect: &Effect, of: u64) -> bool {
         | Effect::Probe { run, .. }
         | Effect::HibernateVm { run, .. }
         | Effect::StopVm { run, .. }
-        | Effect::KillVm { run, .. } => *run == of,
-        _ => false,
+        | Effect::KillVm { run, .. } => Some(*run),
+        _ => None,
     }
 }
 
