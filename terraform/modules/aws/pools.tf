@@ -6,6 +6,14 @@ data "aws_ami" "machine" {
   include_deprecated = true
 }
 
+locals {
+  # EC2 requires a size or a snapshot for each volume of a launch template.
+  image_disk_gib = one([
+    for mapping in data.aws_ami.machine.block_device_mappings : mapping.ebs["volume_size"]
+    if mapping.device_name == data.aws_ami.machine.root_device_name
+  ])
+}
+
 resource "aws_launch_template" "pool" {
   for_each      = var.pools
   name_prefix   = "${var.name}-${each.key}-"
@@ -27,7 +35,7 @@ resource "aws_launch_template" "pool" {
     device_name = data.aws_ami.machine.root_device_name
     ebs {
       volume_type = "gp3"
-      volume_size = each.value.boot_disk_gib
+      volume_size = coalesce(each.value.boot_disk_gib, local.image_disk_gib)
       encrypted   = true
     }
   }

@@ -111,6 +111,10 @@ resources node | grep -q '/cloud-hypervisor$'
 resources member | grep -q ':parameter/tls/key$'
 equal "$(resources node | grep -c ':parameter/')" 1
 
+step "a node's boot disk has the size of the machine image"
+image_size=$(aws ec2 describe-images --image-ids "$TF_VAR_ami" --query 'Images[0].BlockDeviceMappings[0].Ebs.VolumeSize' --output text)
+equal "$(template "BlockDeviceMappings[?DeviceName!='/dev/sdf'].Ebs.VolumeSize")" "$image_size"
+
 step "a node finds its blank data volume among the others"
 equal "$(template "BlockDeviceMappings[?DeviceName=='/dev/sdf'].Ebs.VolumeSize")" 200
 template UserData | base64 -d | sed -n "s/^    //p" | sed -n "/^'mount_node_disk'/,/^'\$/p" >"$work/call"
