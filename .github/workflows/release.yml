@@ -32,7 +32,7 @@ jobs:
 
   build:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 300
     # Debian 12's glibc is the oldest that the binaries support.
     container:
       image: rust:1.95-bookworm
