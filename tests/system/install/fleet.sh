@@ -78,7 +78,8 @@ as_user first 'mkdir temporary; cd temporary; tow run --rm --image local --cpus 
 equal "$(as_user first 'cat temporary/user; tow ls --names' | xargs)" "first kept"
 
 step "the second user cannot reach the first one's sandbox"
-equal "$(as_user second 'tow ls --names')" ""
+visible=$(as_user second 'tow ls --names')
+equal "$visible" ""
 ! as_user second 'tow exec kept -- true' || fail "the second user ran a command in the first one's sandbox"
 
 step "the sandbox sleeps, and wakes with its memory"
