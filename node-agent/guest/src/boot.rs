@@ -108,7 +108,8 @@ pub(crate) fn randomise_addresses(is_on: bool) -> io::Result<()> {
     fs::write("/proc/sys/kernel/randomize_va_space", if is_on { "2" } else { "0" })
 }
 
-/// Completes the boot after entropy has been added: devices that appear later get their drivers.
+/// Completes the boot: devices that appear later get their drivers. Call it after the root's disks
+/// are bound. Otherwise the kernel may bind a hot-plugged disk out of order, which changes its name.
 pub fn finish() -> io::Result<()> {
     fs::write(AUTOPROBE, "1")
 }

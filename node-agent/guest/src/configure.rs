@@ -42,7 +42,7 @@ pub async fn configure(
     kernel: Kernel,
 ) -> Result<Services, Refusal> {
     if kernel == Kernel::Own {
-        finish_boot(configure)?;
+        set_entropy_and_clock(configure)?;
     }
     let hostname = checked_hostname(&configure.hostname)?;
     rustix::system::sethostname(hostname.as_bytes())
@@ -66,6 +66,9 @@ pub async fn configure(
     let (mounted, spec) = blocking(move || root::mount_root(&spec).map(|mounted| (mounted, spec)))
         .await
         .map_err(|error| Refusal::io("cannot mount the root file system", &error))?;
+    if kernel == Kernel::Own {
+        boot::finish().map_err(|error| Refusal::io("cannot finish booting", &error))?;
+    }
     let files = RootFiles::beneath(mounted.descriptor);
     let mut made = vec![spec.folder.clone(), spec.cwd.clone()];
     made.extend(configure.disks.iter().map(|disk| disk.path.clone().into_bytes()));
@@ -162,16 +165,15 @@ pub async fn configure(
     Ok(services)
 }
 
-/// Sets the entropy and the clock of a guest with its own kernel, and completes its boot.
-pub(crate) fn finish_boot(configure: &GuestConfigure) -> Result<(), Refusal> {
+/// Sets the entropy and the clock of a guest with its own kernel.
+pub(crate) fn set_entropy_and_clock(configure: &GuestConfigure) -> Result<(), Refusal> {
     // Reseed first: guests restored from one snapshot share their random state.
     if configure.entropy.len() < ENTROPY_MIN {
         return Err(Refusal::invalid("the node sent too little entropy"));
     }
     boot::add_entropy(&configure.entropy)
         .map_err(|error| Refusal::io("cannot add the node's entropy", &error))?;
-    set_clock(configure.unix_ns)?;
-    boot::finish().map_err(|error| Refusal::io("cannot finish booting", &error))
+    set_clock(configure.unix_ns)
 }
 
 /// Gives the folder a new incarnation after a repair or a restore. Returns whether this is the first

@@ -110,8 +110,7 @@ impl Disks {
                 break;
             }
             let folder = devices.join(&device).join("block");
-            // The kernel may be probing a hot-plugged disk itself. A bind waits until that disk is
-            // complete, and then fails.
+            // If the disk is bound already, or is being bound, a bind fails once the disk is complete.
             if let Err(error) = bind(&device)
                 && !folder.exists()
             {
@@ -195,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_the_kernel_binds_meanwhile_is_found() {
+    fn a_disk_that_is_bound_already_is_found() {
         let busy = || Err(io::ErrorKind::ResourceBusy.into());
         for has_begun in [false, true] {
             let bus = Bus::new(&[(1, BLOCK)]);

@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use towline_proto::v1::{GuestConfigure, WarmUp};
 use towline_system::time::Poll;
 
-use crate::configure::{blocking, finish_boot};
+use crate::configure::{blocking, set_entropy_and_clock};
 use crate::disks::Disks;
 use crate::refusal::Refusal;
 use crate::{boot, containers, events, root};
@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Does the requested work. After a failure, the node ends the guest.
 pub(crate) async fn run(request: GuestConfigure) -> Result<(), Refusal> {
-    finish_boot(&request)?;
+    set_entropy_and_clock(&request)?;
     let work = move || {
         let disks = Disks::attach(request.layers)?;
         root::mount_layers(&disks, request.layers)?;
