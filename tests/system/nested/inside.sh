@@ -136,8 +136,9 @@ part_checkpoints() {
   inside() { tow exec --no-sync writer -- sh -ec "$1"; }
   tow create --quiet --no-sync --image local --name writer --cpus 1 --memory 512MiB --disk 1GiB
   pidof cloud-hypervisor
+  # Without its pauses, the writer takes so much of the one emulated CPU that the node misses heartbeats.
   tow exec --no-sync --detach writer -- perl -MIO::Handle -e \
-    'open(F, ">", "/var/tmp/numbers"); for ($n = 1; ; $n++) { syswrite(F, "$n\n"); F->sync }'
+    'open(F, ">", "/var/tmp/numbers"); for ($n = 1; ; $n++) { syswrite(F, "$n\n"); F->sync; select(undef, undef, undef, 0.5) }'
   least=$(inside 'until [ -s /var/tmp/numbers ]; do sleep 1; done; echo cached > /var/tmp/file; wc -l < /var/tmp/numbers')
   tow checkpoint --sandbox writer --name before
   tow sleep writer
@@ -251,6 +252,8 @@ part_isolation() {
   as_user /opt/nested/tow down
 }
 
+# The machine is removed after a failure, so the embedded cluster's logs are printed first.
+trap '[ $? = 0 ] || tail -n 20 "$place"/tmp/data/towline/log/*.log 2>/dev/null' EXIT
 for part; do
   echo "== $(($(date +%s) - begun)) s: $part"
   ("part_$part")
