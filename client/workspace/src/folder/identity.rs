@@ -19,7 +19,7 @@ const HEADER: &str = "towline-folders 1\n";
 /// Maximum number of folders that are recorded for one path.
 const FOLDERS_MAX: usize = 64;
 /// The file system type of overlayfs, on which the first write to a directory renews its birth.
-const OVERLAY_MAGIC: u64 = 0x794c_7630;
+const OVERLAY_MAGIC: i128 = 0x794c_7630;
 
 /// One folder at a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,9 +42,8 @@ impl Seen {
 /// Returns the device number by which the sandboxes of the folder at `path` know it.
 pub(super) fn device(path: &Path, metadata: &Metadata) -> u64 {
     let Some(now) = Seen::of(metadata) else { return metadata.dev() };
-    let has_fixed_birth = || {
-        rustix::fs::statfs(path).is_ok_and(|found| u64::try_from(found.f_type) != Ok(OVERLAY_MAGIC))
-    };
+    let has_fixed_birth =
+        || rustix::fs::statfs(path).is_ok_and(|found| i128::from(found.f_type) != OVERLAY_MAGIC);
     choose_device(&read(path), now, has_fixed_birth)
 }
 
