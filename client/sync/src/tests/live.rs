@@ -62,8 +62,8 @@ async fn edits_sync_without_a_barrier() {
     fs::remove_file(pair.laptop().join("late/x.o")).unwrap();
     let report = barrier(&live.handle(), Direction::Down).await;
     assert!(report.conflicts.is_empty() && report.unsettled.is_empty(), "{report:?}");
-    assert_eq!(tree(pair.laptop()), tree(pair.guest()));
     live.end().await;
+    assert_eq!(tree(pair.laptop()), tree(pair.guest()));
     let report = pair.pull().await;
     assert_eq!((report.came_down, report.went_up), (0, 0), "all of it was saved: {report:?}");
 }
@@ -423,8 +423,8 @@ async fn concurrent_edits_converge() {
         }
         report = barrier(&live.handle(), Direction::Down).await;
     }
-    assert_eq!(tree(pair.laptop()), tree(pair.guest()), "{report:?}");
     live.end().await;
+    assert_eq!(tree(pair.laptop()), tree(pair.guest()), "{report:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -478,8 +478,8 @@ async fn remove_and_make_again(side: fn(&Pair) -> &Path) {
     }
     let report = barrier(&live.handle(), Direction::Down).await;
     assert!(report.conflicts.is_empty(), "{:?}", report.conflicts);
-    assert_eq!(tree(pair.laptop()), tree(pair.guest()));
     live.end().await;
+    assert_eq!(tree(pair.laptop()), tree(pair.guest()));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -319,7 +319,8 @@ pub(super) fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// Describes all entries of a tree except Towline's own.
+/// Describes all entries of a tree except `.tow`. End a live session first: after a barrier, it may
+/// still fetch recently uploaded files into its staging directory to verify them.
 pub(super) fn tree(root: &Path) -> BTreeMap<PathBuf, String> {
     let mut all = BTreeMap::new();
     walk(root, Path::new(""), &mut all);
