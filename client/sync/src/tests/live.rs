@@ -16,7 +16,8 @@ use towline_proto::frame::FrameKind;
 use towline_proto::v1::{FilesOpen, StreamError, StreamErrorCode};
 
 use super::support::{
-    Ends, Pair, barrier, barrier_request, eventually, framed, read, request, serve, tree, write,
+    Ends, Pair, barrier, barrier_request, eventually, framed, live_tree, read, request, serve,
+    tree, write,
 };
 use crate::{Direction, SyncRequest};
 
@@ -62,6 +63,7 @@ async fn edits_sync_without_a_barrier() {
     fs::remove_file(pair.laptop().join("late/x.o")).unwrap();
     let report = barrier(&live.handle(), Direction::Down).await;
     assert!(report.conflicts.is_empty() && report.unsettled.is_empty(), "{report:?}");
+    assert_eq!(live_tree(pair.laptop()), tree(pair.guest()));
     live.end().await;
     assert_eq!(tree(pair.laptop()), tree(pair.guest()));
     let report = pair.pull().await;
@@ -423,6 +425,7 @@ async fn concurrent_edits_converge() {
         }
         report = barrier(&live.handle(), Direction::Down).await;
     }
+    assert_eq!(live_tree(pair.laptop()), tree(pair.guest()), "{report:?}");
     live.end().await;
     assert_eq!(tree(pair.laptop()), tree(pair.guest()), "{report:?}");
 }
@@ -478,6 +481,7 @@ async fn remove_and_make_again(side: fn(&Pair) -> &Path) {
     }
     let report = barrier(&live.handle(), Direction::Down).await;
     assert!(report.conflicts.is_empty(), "{:?}", report.conflicts);
+    assert_eq!(live_tree(pair.laptop()), tree(pair.guest()));
     live.end().await;
     assert_eq!(tree(pair.laptop()), tree(pair.guest()));
 }

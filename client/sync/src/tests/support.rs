@@ -319,24 +319,31 @@ pub(super) fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// Describes all entries of a tree except `.tow`. End a live session first: after a barrier, it may
-/// still fetch recently uploaded files into its staging directory to verify them.
+/// Describes all entries of a tree except `.tow`.
 pub(super) fn tree(root: &Path) -> BTreeMap<PathBuf, String> {
     let mut all = BTreeMap::new();
-    walk(root, Path::new(""), &mut all);
+    walk(root, Path::new(""), &[".tow"], &mut all);
     all
 }
 
-fn walk(root: &Path, at: &Path, all: &mut BTreeMap<PathBuf, String>) {
+/// Like [`tree`], but also skips the staging directory. After a barrier, a live session may still
+/// fetch recently uploaded files into it to verify them.
+pub(super) fn live_tree(root: &Path) -> BTreeMap<PathBuf, String> {
+    let mut all = BTreeMap::new();
+    walk(root, Path::new(""), &[".tow", ".tow-stage"], &mut all);
+    all
+}
+
+fn walk(root: &Path, at: &Path, skipped: &[&str], all: &mut BTreeMap<PathBuf, String>) {
     for item in fs::read_dir(root.join(at)).unwrap() {
         let item = item.unwrap();
         let path = at.join(item.file_name());
-        if path == Path::new(".tow") {
+        if skipped.iter().any(|name| path == Path::new(name)) {
             continue;
         }
         let meta = fs::symlink_metadata(root.join(&path)).unwrap();
         let what = if meta.is_dir() {
-            walk(root, &path, all);
+            walk(root, &path, skipped, all);
             format!("directory {:o}", meta.permissions().mode() & 0o777)
         } else if meta.is_symlink() {
             format!("link {:?}", fs::read_link(root.join(&path)).unwrap())
