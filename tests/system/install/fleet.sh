@@ -70,11 +70,11 @@ done
 step "a commit in a sandbox comes back to the laptop"
 as_user first 'git config --global user.name First; git config --global user.email first@corp.example
   git init --quiet project; cd project; echo one >file; git add file; git commit --quiet --message one
-  tow run --name kept --image local --cpus 1 --memory 512m -- sh -c "echo two >file && git commit --quiet --all --message two"'
+  tow run --name kept --image local --cpus 1 --memory 512m --disk 1g -- sh -c "echo two >file && git commit --quiet --all --message two"'
 equal "$(as_user first 'cd project; git fsck --no-dangling; git status --short; git log --format=%s | xargs')" "two one"
 
 step "the result of a temporary sandbox comes back"
-as_user first 'mkdir temporary; cd temporary; tow run --rm --image local --cpus 1 --memory 512m -- sh -c "id -un >user"'
+as_user first 'mkdir temporary; cd temporary; tow run --rm --image local --cpus 1 --memory 512m --disk 1g -- sh -c "id -un >user"'
 equal "$(as_user first 'cat temporary/user; tow ls --names' | xargs)" "first kept"
 
 step "the second user cannot reach the first one's sandbox"

@@ -60,7 +60,7 @@ eventually 120 run 'tow node ls | grep -q "^node1 .*ready"'
 step "a sandbox survives an upgrade"
 busybox_image "$work/host/opt/dist/busybox"
 run 'tow image import /opt/dist/busybox busybox; mkdir /srv/project; cd /srv/project
-  tow run --name kept --image busybox --memory 256m -- cat /proc/sys/kernel/random/boot_id >/tmp/boot'
+  tow run --name kept --image busybox --memory 256m --disk 1g -- cat /proc/sys/kernel/random/boot_id >/tmp/boot'
 run '! journalctl --all --output=cat --unit="towline-*" | grep "$(printf "\033")"' || fail "the journal has escape sequences"
 before=$(main_pids)
 run 'for package in /opt/dist/*.deb; do

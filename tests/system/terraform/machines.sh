@@ -60,7 +60,7 @@ use_cluster() {
   ! tow pool ls | grep -q '^cpu ' || tow pool create cpu --max 1 --default
   tow image import "$work/image" busybox
   echo "$1" >"$work/project/in"
-  (cd "$work/project" && tow run --rm --image busybox --memory 256m -- sh -c 'cat in >out')
+  (cd "$work/project" && tow run --rm --image busybox --memory 256m --disk 1g -- sh -c 'cat in >out')
   equal "$(cat "$work/project/out")" "$1"
 }
 
@@ -145,7 +145,7 @@ kill "$server"
 server=
 
 step "a node drains when it shuts down, and returns after a reboot"
-(cd "$work/project" && tow run --name kept --image busybox --memory 256m -- sh -c 'echo data >/kept')
+(cd "$work/project" && tow run --name kept --image busybox --memory 256m --disk 1g -- sh -c 'echo data >/kept')
 machine_halt node1
 tow ls | grep -q '^kept  *stopped' || fail "the sandbox was not stopped: $(tow ls)"
 eventually 60 hook_got node1/node1
@@ -183,5 +183,5 @@ before=$(pids host)
 tofu examples/one-machine apply -auto-approve -var "cloud_hypervisor={ file = \"$work/files/vmm\" }"
 has_vmm host 54.0
 for pid in $before; do ! pids host | grep -qx "$pid" || fail "process $pid was not restarted"; done
-(cd "$work/project" && eventually 180 tow run --rm --image busybox --memory 256m -- true)
+(cd "$work/project" && eventually 180 tow run --rm --image busybox --memory 256m --disk 1g -- true)
 echo "passed: clusters on machines"
