@@ -6,7 +6,7 @@ mount -t proc proc /proc
 mount -t sysfs sys /sys
 mount -t cgroup2 cgroup2 /sys/fs/cgroup
 mount -t tmpfs -o mode=755 run /run
-stty -onlcr
+stty -onlcr -echo
 ip link set lo up
 printf 'root:x:0:0::/:/bin/sh\nuser:x:1234:1234::/home/user:/bin/sh\n' > /etc/passwd
 printf 'root:x:0:\nuser:x:1234:\n' > /etc/group

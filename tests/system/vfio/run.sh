@@ -77,8 +77,13 @@ options="nvme_core.multipath=N mitigations=off nokaslr cryptomgr.notests"
 # a nested guest can spend all of its time on timer interrupts.
 khz=$(awk '/^cpu MHz/ { printf "%d", $4 * 3000; exit }' /proc/cpuinfo)
 options="$options tsc_early_khz=${khz:-8000000} tsc=reliable"
+# QEMU 10.0 can lose a timer interrupt that arrives as it enters a nested guest. The interrupt then stays
+# pending until another one arrives, so an idle machine would hang. Input on the console provides one.
+interrupt_every_second() {
+  while sleep 1; do echo || return; done
+}
 # One CPU, because nested guests can crash with two.
-timeout --foreground 3h "$qemu" -L /usr/share/seabios -L /usr/share/qemu \
+interrupt_every_second | timeout --foreground 3h "$qemu" -L /usr/share/seabios -L /usr/share/qemu \
   -M q35 -accel tcg -smp 1 -m 4096 \
   -cpu EPYC,+svm,+npt,-monitor,-fxsr-opt,-misalignsse,-osvw,-topoext,-nrip-save,-xsavec \
   -nodefaults -nic none -display none -no-reboot -serial stdio -serial file:result \
