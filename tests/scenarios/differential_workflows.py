@@ -199,6 +199,13 @@ MORE_COPIES = dataclasses.replace(
            "mv a/deep a/Deep; mv a/tool a/Tool; mkdir a/deep; cp -p a/Deep/1 a/deep/",
            "tar -cf a.tar a; tar -xf a.tar --overwrite; rm a.tar", "tar -cf /dev/null --remove-files restored"],
 )
+# Root may write to any directory, so only an ordinary user tests these steps fully.
+READ_ONLY_COPIES = dataclasses.replace(
+    COPIES,
+    steps=["cp -a a b; chmod -R a-w b", "echo new >a/deep/7; chmod a-w a/deep",
+           "chmod u+w b/deep; rm -f b/deep/2; mkdir b/deep/more; echo 8 >b/deep/8; chmod u-w b/deep",
+           "chmod -R u+w b; rm -r b"],
+)
 
 GIT_FILES = {f"{folder}/{n}": f"{folder} {n}\n" for folder in ["api", "web", "docs"] for n in range(3)}
 GIT_PROBE = "git status --short --branch; git log --all --format='%H %D'"

@@ -71,3 +71,6 @@ class OrdinaryUserInMicroVm(unittest.TestCase):
 
     def test_pnpm_workspace(self) -> None:
         play(laptop("uv", "pnpm", uid=ORDINARY_UID), workflows.PNPM, IN_SANDBOX)
+
+    def test_read_only_directories(self) -> None:
+        play(laptop("uv", "pnpm", uid=ORDINARY_UID), workflows.READ_ONLY_COPIES, IN_SANDBOX)

@@ -5,6 +5,7 @@
 //! announced size, and some disk space is always left free.
 
 mod collisions;
+mod directory_modes;
 mod groups;
 mod responses;
 
@@ -20,6 +21,7 @@ use towline_filesync::wire::{self, FilesKind};
 use towline_filesync::{ContentId, Entry, Kind, TreePath, guard};
 use towline_proto::v1;
 
+use self::directory_modes::{DirectoryModes, OWNER_ACCESS};
 use self::responses::{Fetched, LazyStage, Responses, is_full};
 use super::conflicts;
 use super::engine::{Engine, REQUEST_PATHS_MAX, ancestors};
@@ -96,9 +98,11 @@ impl Engine {
             return Ok(());
         }
         let mut stage = LazyStage(None);
+        let mut modes = DirectoryModes::default();
         let done = self
-            .apply_removals(steps, local, &mut stage)
-            .and_then(|()| self.apply_metadata(steps, local, &mut stage))
+            .unlock_directories(steps, local, &mut modes, &mut stage)
+            .and_then(|()| self.apply_removals(steps, local, &mut stage))
+            .and_then(|()| self.apply_metadata(steps, local, &mut modes, &mut stage))
             .and_then(|()| {
                 wanted.retain(|wanted| {
                     matches!(wanted.place, Destination::ConflictCopy)
@@ -115,6 +119,7 @@ impl Engine {
                 )
             })
             .and_then(|()| self.fetch_groups(steps, local, &mut stage, out, incoming));
+        let done = done.and(self.set_directory_modes(modes, &mut stage));
         let Some(mut open) = stage.0 else { return done };
         self.report_rescued(&mut open);
         done.and(open.close().map_err(SyncError::local("finish changes in the folder")))
@@ -169,6 +174,7 @@ impl Engine {
         &mut self,
         steps: &BTreeMap<TreePath, Step>,
         local: &Scan,
+        modes: &mut DirectoryModes,
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
         for (path, step) in steps {
@@ -185,13 +191,23 @@ impl Engine {
                     continue;
                 }
                 Step::ToLaptop(mode) if remote.kind == Kind::Directory => {
-                    stage.get(self)?.directory(path, *mode | 0o700, now)
+                    let outcome = stage.get(self)?.directory(path, *mode | OWNER_ACCESS, now);
+                    if let Ok(Outcome::Done(Some(created))) = &outcome
+                        && *mode & OWNER_ACCESS != OWNER_ACCESS
+                    {
+                        modes.set_last(path, created, *mode);
+                    }
+                    outcome
                 }
                 Step::ToLaptop(_) if remote.kind == Kind::Symlink => {
                     let stage = stage.get(self)?;
                     stage.symlink(remote.target()).and_then(|link| stage.put(path, link, now))
                 }
                 Step::Mode(mode) => match now {
+                    Some(now) if now.mode != *mode && now.kind == Kind::Directory => {
+                        modes.set_last(path, now, *mode);
+                        continue;
+                    }
                     Some(now) if now.mode != *mode => {
                         stage.get(self)?.set(path, *mode, now.stamp.mtime_ns, now)
                     }

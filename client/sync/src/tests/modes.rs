@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use super::support::{Pair, Random, sized, write};
+use super::support::{Pair, Random, sized, tree, write};
 use crate::Direction;
 
 const ROUNDS: usize = 400;
@@ -57,6 +57,38 @@ async fn one_barrier_syncs_modes_and_reverts_none() {
         assert_eq!(found, [wanted; 2], "{wanted:o} wanted after {last:#?}: {report:?}");
         agreed = wanted;
     }
+}
+
+/// One barrier brings any change in read-only directories, and leaves each with the sandbox's mode.
+#[tokio::test(flavor = "multi_thread")]
+async fn one_barrier_downloads_read_only_directories() {
+    let pair = Pair::quick();
+    let mut random = Random::new(1);
+    let directories = ["a", "a/b", "a/b/c", "d"].map(|name| pair.guest().join(name));
+    let existing = || directories.iter().filter(|directory| directory.exists());
+    pair.push().await;
+    for round in 0..sized(ROUNDS / 4, ROUNDS) {
+        let before: Vec<_> = existing().map(|directory| (directory, mode(directory))).collect();
+        existing().for_each(|directory| set(directory, 0o755));
+        let changed = &directories[random.below(directories.len())];
+        match random.below(4) {
+            0 if changed.exists() => fs::remove_dir_all(changed).unwrap(),
+            1 => {}
+            _ => write(&changed.join(random.one_of(&["f", "g"])), &format!("text {round}")),
+        }
+        for directory in existing() {
+            let kept = before.iter().find(|(other, _)| *other == directory).map(|(_, mode)| *mode);
+            let other = [0o755, 0o555, 0o500][random.below(3)];
+            set(directory, kept.filter(|_| random.below(2) == 0).unwrap_or(other));
+        }
+        let wanted = tree(pair.guest());
+        let report = pair.pull().await;
+        assert_eq!(tree(pair.laptop()), wanted, "round {round}: {report:?}");
+        assert_eq!(tree(pair.guest()), wanted, "round {round}: {report:?}");
+    }
+    // Without root, the scratch directory could not be removed otherwise.
+    existing().for_each(|directory| set(directory, 0o755));
+    pair.pull().await;
 }
 
 fn set(path: &Path, mode: u32) {
