@@ -5,9 +5,11 @@ import { stored } from "./stored";
 type Theme = "light" | "dark";
 
 const choice = stored("towline.theme");
-const system = matchMedia("(prefers-color-scheme: dark)");
+const DARK_QUERY = "(prefers-color-scheme: dark)";
+// Only for listeners: Chromium drops a list's change event if `matches` is read before it is sent.
+const system = matchMedia(DARK_QUERY);
 
-const systemTheme = (): Theme => (system.matches ? "dark" : "light");
+const systemTheme = (): Theme => (matchMedia(DARK_QUERY).matches ? "dark" : "light");
 
 function current(): Theme {
   const chosen = choice.get();
