@@ -142,6 +142,9 @@ pub(super) struct Engine {
     pub(super) deferred: BTreeSet<TreePath>,
     /// Number of local files that the sandbox has deleted since its last command ended.
     pub(super) files_removed: usize,
+    /// Number of files when a barrier first held the current mass deletion. Files that arrive later
+    /// must not release it, because the user was told that it waits for review.
+    pub(super) files_at_hold: Option<usize>,
     /// The files that were kept for a late writer since the last barrier.
     pub(super) rescued: Vec<Rescued>,
     /// The guest's disk must be flushed.
@@ -221,6 +224,7 @@ impl Engine {
             uncommitted: BTreeSet::new(),
             deferred: BTreeSet::new(),
             files_removed: 0,
+            files_at_hold: None,
             is_remote_unflushed,
             unflushed_local: Vec::new(),
             rescued: Vec::new(),
@@ -515,6 +519,7 @@ impl Engine {
         let report = report?;
         if !self.held.iter().any(|(_, held)| *held == Held::MassDeletion) {
             self.files_removed = 0;
+            self.files_at_hold = None;
             self.uncommitted.clear();
         }
         let why = request.why.as_ref().map(|path| self.why(path, &report, out, incoming));

@@ -136,6 +136,12 @@ impl Engine {
         self.note_arriving(&steps, local);
         self.store.write_intent(&mut self.state, moving)?;
         self.note_held(&steps);
+        if matches!(round_mode, RoundMode::Barrier(_))
+            && self.files_at_hold.is_none()
+            && self.held.iter().any(|(_, held)| *held == Held::MassDeletion)
+        {
+            self.files_at_hold = Some(self.files());
+        }
         self.note_stranded_indexes(&steps, local);
         self.settle(&steps, local);
         let lock_files = self.arriving_lock_files(&steps);
@@ -265,7 +271,7 @@ impl Engine {
         let context = PlanContext {
             git_locked: local.git_locked() || self.remote_git_locked,
             accepted: &|path| self.accepts(path) || self.admits(path),
-            files: &|| self.files(),
+            files: &|| self.files().min(self.files_at_hold.unwrap_or(usize::MAX)),
             removed: self.files_removed,
             kept_by_git: &|path| self.is_kept_by_git(path),
             ways: &local.ways,
