@@ -21,7 +21,7 @@ use towline_filesync::wire::{self, FilesKind};
 use towline_filesync::{ContentId, Entry, Kind, TreePath, guard};
 use towline_proto::v1;
 
-use self::directory_modes::{DirectoryModes, OWNER_ACCESS};
+use self::directory_modes::{DirectoryMode, OWNER_ACCESS};
 use self::responses::{Fetched, LazyStage, Responses, is_full};
 use super::conflicts;
 use super::engine::{Engine, REQUEST_PATHS_MAX, ancestors};
@@ -98,10 +98,9 @@ impl Engine {
             return Ok(());
         }
         let mut stage = LazyStage(None);
-        let mut modes = DirectoryModes::default();
+        let mut modes = Vec::new();
         let done = self
-            .unlock_directories(steps, local, &mut modes, &mut stage)
-            .and_then(|()| self.apply_removals(steps, local, &mut stage))
+            .apply_removals(steps, local, &mut stage)
             .and_then(|()| self.apply_metadata(steps, local, &mut modes, &mut stage))
             .and_then(|()| {
                 wanted.retain(|wanted| {
@@ -146,7 +145,8 @@ impl Engine {
             if self.groups.moves(path) {
                 continue;
             }
-            let outcome = stage.get(self)?.remove(path, local.entries.get(path));
+            let remove = |stage: &mut Stage| stage.remove(path, local.entries.get(path));
+            let outcome = self.change_entry(path, local, stage.get(self)?, remove);
             match self.record_outcome(path, outcome)? {
                 Some(Outcome::Done(_)) => {
                     self.state.bases.remove(path);
@@ -169,12 +169,13 @@ impl Engine {
         Ok(())
     }
 
-    /// Applies the changes that need no content: directories, symlinks, modes and times.
+    /// Applies the changes that need no content: directories, symlinks, modes and times. The modes
+    /// that directories get later are added to `modes`.
     fn apply_metadata(
         &mut self,
         steps: &BTreeMap<TreePath, Step>,
         local: &Scan,
-        modes: &mut DirectoryModes,
+        modes: &mut Vec<DirectoryMode>,
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
         for (path, step) in steps {
@@ -191,21 +192,33 @@ impl Engine {
                     continue;
                 }
                 Step::ToLaptop(mode) if remote.kind == Kind::Directory => {
-                    let outcome = stage.get(self)?.directory(path, *mode | OWNER_ACCESS, now);
+                    let create =
+                        |stage: &mut Stage| stage.directory(path, *mode | OWNER_ACCESS, now);
+                    let outcome = self.change_entry(path, local, stage.get(self)?, create);
                     if let Ok(Outcome::Done(Some(created))) = &outcome
                         && *mode & OWNER_ACCESS != OWNER_ACCESS
                     {
-                        modes.set_last(path, created, *mode);
+                        modes.push(DirectoryMode {
+                            path: path.clone(),
+                            directory: created.clone(),
+                            mode: *mode,
+                        });
                     }
                     outcome
                 }
                 Step::ToLaptop(_) if remote.kind == Kind::Symlink => {
                     let stage = stage.get(self)?;
-                    stage.symlink(remote.target()).and_then(|link| stage.put(path, link, now))
+                    stage.symlink(remote.target()).and_then(|link| {
+                        self.change_entry(path, local, stage, |stage| stage.put(path, link, now))
+                    })
                 }
                 Step::Mode(mode) => match now {
                     Some(now) if now.mode != *mode && now.kind == Kind::Directory => {
-                        modes.set_last(path, now, *mode);
+                        modes.push(DirectoryMode {
+                            path: path.clone(),
+                            directory: now.clone(),
+                            mode: *mode,
+                        });
                         continue;
                     }
                     Some(now) if now.mode != *mode => {
@@ -388,9 +401,9 @@ impl Engine {
         let was_linked = now.is_some() && self.root.is_hard_linked(path);
         let stage = stage.get(self)?;
         let mtime_ns = remote.stamp.mtime_ns;
-        let outcome = stage
-            .finish(file, modes.merged, mtime_ns)
-            .and_then(|staged| stage.put(path, staged, now));
+        let outcome = stage.finish(file, modes.merged, mtime_ns).and_then(|staged| {
+            self.change_entry(path, local, stage, |stage| stage.put(path, staged, now))
+        });
         if let Some(done) = self.record_replacement(path, outcome)? {
             self.report.came_down += 1;
             if was_linked {

@@ -118,7 +118,9 @@ impl Engine {
             return Ok(false);
         }
         for path in members.iter().filter(|path| steps.get(*path) == Some(&Step::RemoveLaptop)) {
-            let outcome = stage.get(self)?.remove(path, local.entries.get(path));
+            let outcome = self.change_entry(path, local, stage.get(self)?, |stage| {
+                stage.remove(path, local.entries.get(path))
+            });
             if !matches!(self.record_outcome(path, outcome)?, Some(Outcome::Done(_))) {
                 return Ok(false);
             }

@@ -1,7 +1,7 @@
 //! A mode change on either side propagates, regardless of changes to the content.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use super::support::{Pair, Random, sized, tree, write};
@@ -89,6 +89,23 @@ async fn one_barrier_downloads_read_only_directories() {
     // Without root, the scratch directory could not be removed otherwise.
     existing().for_each(|directory| set(directory, 0o755));
     pair.pull().await;
+}
+
+/// A fresh upload is fetched again to verify it. Unlocking its directory could undo a local `chmod`.
+#[tokio::test(flavor = "multi_thread")]
+async fn verifying_an_upload_leaves_its_read_only_directory_alone() {
+    let pair = Pair::quick();
+    let directory = pair.laptop().join("d");
+    fs::create_dir(&directory).unwrap();
+    fs::write(directory.join("f"), "fresh").unwrap();
+    pair.push().await;
+    set(&directory, 0o555);
+    let changed_at = || fs::metadata(&directory).map(|meta| (meta.ctime(), meta.ctime_nsec()));
+    let before = changed_at().unwrap();
+    write(&pair.guest().join("d/f"), "fresh");
+    pair.pull().await;
+    assert_eq!(changed_at().unwrap(), before);
+    [directory, pair.guest().join("d")].iter().for_each(|directory| set(directory, 0o755));
 }
 
 fn set(path: &Path, mode: u32) {
