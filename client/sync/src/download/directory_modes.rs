@@ -36,14 +36,23 @@ impl Engine {
         let is_listed_read_only =
             |parent: &TreePath| local.entries.get(parent).is_some_and(is_read_only_directory);
         let Some(parent) = path.parent().filter(is_listed_read_only) else { return change(stage) };
+        // An entry that changed after the scan is left alone, so its parent needs no access.
+        if let Some(listed) = local.entries.get(path)
+            && !self.root.stat(path)?.is_some_and(|now| now.survived_as(listed))
+        {
+            return change(stage);
+        }
         let Some(before) = self.root.stat(&parent)?.filter(is_read_only_directory) else {
             return change(stage);
         };
         let mtime_ns = before.stamp.mtime_ns;
+        let writable = before.mode | OWNER_ACCESS;
         // If this fails, as in another user's directory, the change itself reports the error.
-        let unlocked = stage.set(&parent, before.mode | OWNER_ACCESS, mtime_ns, &before);
+        let unlocked = stage.set(&parent, writable, mtime_ns, &before);
         let outcome = change(stage);
-        if matches!(unlocked, Ok(Outcome::Done(_))) {
+        if matches!(unlocked, Ok(Outcome::Done(_)))
+            && self.root.stat(&parent)?.is_some_and(|now| now.mode == writable)
+        {
             stage.set(&parent, before.mode, mtime_ns, &before)?;
         }
         outcome
