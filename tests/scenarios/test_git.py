@@ -54,7 +54,8 @@ class Git(Project):
         self.assertEqual(self.here(listed), "S library\nH shared\n## feature\nfalse")
         done = self.there("git init -q copy; cd copy; git remote add origin ..; echo new >new")
         self.assertIn("held: copy/.git (", done.err)
-        self.assertFalse((self.root / "copy").exists())
+        # Git creates the directory before its `.git`, so live sync may bring it while it is empty.
+        self.assertEqual(list(self.root.glob("copy/*")), [])
         self.tow("sync", "accept", "copy/.git")
         self.assertEqual(self.here("cd copy; git remote; git status -s"), "origin\n?? new")
         self.assertNotIn("held", self.there("git worktree remove tree; rm -r inner copy").err)
