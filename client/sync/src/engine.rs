@@ -30,6 +30,7 @@ use super::commits::share_withheld;
 use super::exposed::Exposed;
 use super::git_layout::Layout;
 use super::groups::Groups;
+use super::held_deletions::HeldDeletions;
 use super::history::History;
 use super::initial::InitialUpload;
 use super::link::{Receiver, Sender, SyncError};
@@ -142,9 +143,7 @@ pub(super) struct Engine {
     pub(super) deferred: BTreeSet<TreePath>,
     /// Number of local files that the sandbox has deleted since its last command ended.
     pub(super) files_removed: usize,
-    /// Number of files when a barrier first held the current mass deletion. Files that arrive later
-    /// must not release it, because the user was told that it waits for review.
-    pub(super) files_at_hold: Option<usize>,
+    pub(super) held_deletions: HeldDeletions,
     /// The files that were kept for a late writer since the last barrier.
     pub(super) rescued: Vec<Rescued>,
     /// The guest's disk must be flushed.
@@ -224,7 +223,7 @@ impl Engine {
             uncommitted: BTreeSet::new(),
             deferred: BTreeSet::new(),
             files_removed: 0,
-            files_at_hold: None,
+            held_deletions: HeldDeletions::load(&target.state),
             is_remote_unflushed,
             unflushed_local: Vec::new(),
             rescued: Vec::new(),
@@ -517,9 +516,9 @@ impl Engine {
         let report = self.barrier(request.direction, trust, out, incoming);
         self.accepted.clear();
         let report = report?;
+        self.held_deletions.replace(&self.held)?;
         if !self.held.iter().any(|(_, held)| *held == Held::MassDeletion) {
             self.files_removed = 0;
-            self.files_at_hold = None;
             self.uncommitted.clear();
         }
         let why = request.why.as_ref().map(|path| self.why(path, &report, out, incoming));

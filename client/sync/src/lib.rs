@@ -20,6 +20,7 @@ mod exposed;
 pub mod git;
 mod git_layout;
 mod groups;
+mod held_deletions;
 mod history;
 mod initial;
 mod link;
@@ -64,6 +65,8 @@ pub use compat::*;
 pub use conflicts::{CONFLICTS, ConflictCopy};
 pub use dependencies::{DEPENDENCIES_MARKER, DEPENDENCIES_RECORD, upload_dependencies};
 pub use engine::Direction;
+#[doc(hidden)] // internal
+pub use held_deletions::HELD_DELETIONS;
 pub use link::SyncError;
 pub use live::{OpenError, Opener, State, Stream, SyncHandle, SyncRequest, SyncSession};
 pub use reasons::{Wait, conflict_reason};

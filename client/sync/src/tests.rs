@@ -11,6 +11,7 @@ mod edge_cases;
 mod faults;
 mod git;
 mod hard_links;
+mod held_deletions;
 mod hints;
 mod hostile;
 mod ignored;

@@ -7,7 +7,7 @@ use std::io;
 use towline_filesync::direction::SyncDirection;
 use towline_filesync::guard::{self, Held};
 use towline_filesync::reconcile::groups::{group_of, members};
-use towline_filesync::reconcile::{PlanContext, Step, reconcile_with_owners};
+use towline_filesync::reconcile::{MASS_DELETION_FILES, PlanContext, Step, reconcile_with_owners};
 use towline_filesync::tree::{Listing, Parts, Scan, content_of};
 use towline_filesync::{Entry, Kind, TreePath};
 
@@ -136,11 +136,8 @@ impl Engine {
         self.note_arriving(&steps, local);
         self.store.write_intent(&mut self.state, moving)?;
         self.note_held(&steps);
-        if matches!(round_mode, RoundMode::Barrier(_))
-            && self.files_at_hold.is_none()
-            && self.held.iter().any(|(_, held)| *held == Held::MassDeletion)
-        {
-            self.files_at_hold = Some(self.files());
+        if matches!(round_mode, RoundMode::Barrier(_)) {
+            self.held_deletions.add(&self.held)?;
         }
         self.note_stranded_indexes(&steps, local);
         self.settle(&steps, local);
@@ -268,11 +265,13 @@ impl Engine {
                 tree.retain(|path, _| !local.ways.hides(path));
             }
         }
+        // While a mass deletion is held, plan as if the sandbox had already emptied the folder.
+        let is_holding = self.has_held_deletion(local);
         let context = PlanContext {
             git_locked: local.git_locked() || self.remote_git_locked,
             accepted: &|path| self.accepts(path) || self.admits(path),
-            files: &|| self.files().min(self.files_at_hold.unwrap_or(usize::MAX)),
-            removed: self.files_removed,
+            files: &|| if is_holding { 0 } else { self.files() },
+            removed: if is_holding { MASS_DELETION_FILES } else { self.files_removed },
             kept_by_git: &|path| self.is_kept_by_git(path),
             ways: &local.ways,
             brings_back: match round_mode {

@@ -525,28 +525,3 @@ async fn rewriting_an_ignore_file_in_place_uploads_no_ignored_file() {
         assert!(!remote.join("private").exists(), "{name}");
     }
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_reported_mass_deletion_stays_held_while_the_folder_grows() {
-    let pair = Pair::new();
-    (0..110).for_each(|number| write(&pair.laptop().join(format!("src/{number}")), "mine"));
-    let live = pair.start_session(pair.opener());
-    let handle = live.handle();
-    barrier(&handle, Direction::Up).await;
-    fs::remove_dir_all(pair.guest().join("src")).unwrap();
-    let held = request(&handle, barrier_request(Direction::Down)).await.held;
-    assert!(!held.is_empty());
-    let kept = tree(&pair.laptop().join("src"));
-
-    (0..150).for_each(|number| write(&pair.guest().join(format!("out/{number}")), "built"));
-    barrier(&handle, Direction::Down).await;
-    assert_eq!(request(&handle, barrier_request(Direction::Down)).await.held, held);
-    assert_eq!(tree(&pair.laptop().join("src")), kept);
-
-    let mut accept = barrier_request(Direction::Down);
-    accept.accept = held.into_iter().map(|(path, _)| path).collect();
-    assert_eq!(request(&handle, accept).await.held, []);
-    assert!(!pair.laptop().join("src").exists());
-    drop(handle);
-    live.end().await;
-}

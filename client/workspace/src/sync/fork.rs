@@ -19,7 +19,7 @@ use crate::guest::Guest;
 use crate::{applied_config, sandbox, state};
 
 /// Files of a sandbox's or a volume's state directory that a fork inherits.
-const INHERITED: [&str; 7] = [
+const INHERITED: [&str; 8] = [
     state::SYNC_STATE,
     applied_config::FILE,
     crate::devcontainer::RECORD,
@@ -27,6 +27,7 @@ const INHERITED: [&str; 7] = [
     settings::NO_DEPENDENCIES,
     towline_sync::DEPENDENCIES_MARKER,
     towline_sync::DEPENDENCIES_RECORD,
+    towline_sync::HELD_DELETIONS,
 ];
 
 /// Whether a sandbox has a volume whose changes would sync back.
