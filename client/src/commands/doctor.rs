@@ -23,7 +23,7 @@ use towline_sdk::{env_vars, human};
 use crate::embedded::{self, Holder, INSTALL_HINT, Layout, Unsupported};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::output::lines::drivers;
+use crate::output::lines::{counted, drivers};
 use fix::Fix;
 
 /// Arguments of `tow doctor`.
@@ -432,8 +432,11 @@ async fn daemon() -> Check {
         Ok(Some(status)) if status.version == towline_daemon::VERSION => Check::ok(
             NAME,
             format!(
-                "version {}, pid {}, {} links, {} streams",
-                status.version, status.pid, status.links, status.streams
+                "version {}, pid {}, {}, {}",
+                status.version,
+                status.pid,
+                counted(status.links.into(), "link"),
+                counted(status.streams.into(), "stream")
             ),
         ),
         Ok(Some(status)) => Check::note(
