@@ -6,6 +6,7 @@ import contextlib
 import functools
 import os
 import signal
+import subprocess
 import unittest
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -170,20 +171,27 @@ class Disks(unittest.TestCase):
         remove_journal(self.disk)
         damage(self.disk, f"clri {STATE}/broken")
         before = run("cksum", self.disk).out
-        for victim in ["qemu-system", "towline-node-agent"]:
-            with ThreadPoolExecutor() as pool:
-                started = pool.submit(self.client.tow, "start", self.name, check=False)
-                wait_for("the repair", self.repairing, timeout=180)
-                found = self.repairing() if victim == "qemu-system" else processes(self.client.root)
-                [pid] = [pid for pid, command in found.items() if victim in command.split()[0]]
-                os.kill(pid, signal.SIGKILL)
-                self.assertNotEqual(started.result().returncode, 0)
-            self.assertEqual(run("cksum", self.disk).out, before)
-            self.assertEqual(self.repairing(), {})
-        self.assertIn("has been repaired", self.start())
+        self.assertNotEqual(self.start_and_kill("qemu-system").returncode, 0)
+        self.assertEqual(run("cksum", self.disk).out, before)
+        self.assertEqual(self.repairing(), {})
+        # The next node agent begins the start again, and so the repair.
+        started = self.start_and_kill("towline-node-agent")
+        self.assertEqual(started.returncode, 0, started.err)
+        self.assertIn("has been repaired", started.err)
+        self.assertEqual(self.repairing(), {})
         self.assertEqual(self.sh("cat /state/kept"), "kept")
         self.stop()
         self.assert_sound(self.disk)
+
+    def start_and_kill(self, victim: str) -> subprocess.CompletedProcess[bytes]:
+        """Starts the sandbox, and kills a program during the repair of its disk."""
+        with ThreadPoolExecutor() as pool:
+            started = pool.submit(self.client.tow, "start", self.name, check=False)
+            wait_for("the repair", self.repairing, timeout=180)
+            found = self.repairing() if victim == "qemu-system" else processes(self.client.root)
+            [pid] = [pid for pid, command in found.items() if victim in command.split()[0]]
+            os.kill(pid, signal.SIGKILL)
+            return started.result()
 
     def repairing(self) -> dict[int, str]:
         found: dict[int, str] = processes(self.directory / ".new-repair-")
