@@ -174,8 +174,12 @@ class Disks(unittest.TestCase):
         self.assertNotEqual(self.start_and_kill("qemu-system").returncode, 0)
         self.assertEqual(run("cksum", self.disk).out, before)
         self.assertEqual(self.repairing(), {})
-        # The next node agent begins the start again, and so the repair.
+        # The restarted node agent repeats the repair and replaces the disk, so a link keeps the original.
+        original = self.client.root / unique()
+        original.hardlink_to(self.disk)
+        before = run("cksum", original).out
         started = self.start_and_kill("towline-node-agent")
+        self.assertEqual(run("cksum", original).out, before)
         self.assertEqual(started.returncode, 0, started.err)
         self.assertIn("has been repaired", started.err)
         self.assertEqual(self.repairing(), {})
