@@ -1,5 +1,6 @@
 """What only one node has: the refusal to drop it, its loss and return, and a disk that was set aside."""
 import functools
+import time
 import unittest
 
 from clusters import Fleet, Sandbox
@@ -53,6 +54,33 @@ class LastCopies(unittest.TestCase):
         self.bring_back_n2()
         wait_for("the disk", lambda: not self.operator.json("disk", "ls")[0]["lost"])
         self.assertEqual(self.operator.create("--disk-mount=data:/data").sh("cat /data/rows"), "rows")
+
+    def test_a_disk_keeps_its_copied_content_when_the_node_with_its_newest_is_removed(self):
+        self.operator.tow("disk", "create", "results", "--size=32m")
+        self.addCleanup(self.operator.tow, "disk", "rm", "results")
+        self.addCleanup(self.operator.remove_all)
+        box = self.create_on_n2("--disk-mount=results:/results")
+        self.operator.tow("node", "uncordon", "n1")
+        box.sh("echo copied >/results/rows")
+        self.operator.tow("checkpoint", box.name, "--name=copied")
+        wait_for("a copy", lambda: box.inspect()["storage"]["protected_ms"])
+
+        # A cordoned node gets no copy of the content that the writer's removal saves.
+        self.operator.tow("node", "cordon", "n1")
+        box.sh("echo only on n2 >/results/rows")
+        box.remove()
+        self.operator.tow("checkpoint", "rm", "copied")
+        self.fleet.power_off("n2")
+        self.addCleanup(self.bring_back_n2)
+        wait_for("the silence", lambda: self.fleet.nodes()["n2"]["state"] != "ready")
+        self.operator.tow("node", "lost", "n2")
+        self.operator.tow("node", "rm", "n2")
+
+        # The leader scans its checkpoints twice a second, and would prune the older content.
+        time.sleep(3)
+        self.operator.tow("node", "uncordon", "n1")
+        reader = self.operator.create("--disk-mount=results:/results:clone")
+        self.assertEqual(reader.sh("cat /results/rows"), "copied")
 
     def test_the_disk_of_a_returning_node_becomes_a_checkpoint(self):
         box = self.create_on_n2("--on-node-loss=restore", "--checkpoint-every=1h")

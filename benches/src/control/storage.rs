@@ -56,7 +56,8 @@ pub(super) fn report(
         reported.insert(checkpoint_id.clone());
         if !before.contains(&checkpoint_id) {
             let mut client = grpc::control_plane(member.clone());
-            let request = v1::ReportCheckpointRequest { checkpoint_id, outcome: Some(outcome) };
+            let request =
+                v1::ReportCheckpointRequest { checkpoint_id, outcome: Some(outcome), fetch_id: 0 };
             tokio::spawn(async move { client.report_checkpoint(request).await });
         }
     }

@@ -91,6 +91,8 @@ pub(crate) enum Feature {
     /// Template builds, network restrictions, previews that keep their host name, and the project's
     /// setting for secrets in templates.
     Evaluations,
+    /// The revised rules for lost copies and recoveries, and the session of a node's last offer.
+    RevisedRules,
 }
 
 /// One row of the version table.
@@ -104,7 +106,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::Adoption;
+    pub(crate) const LATEST: Self = Self::RevisedRules;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -137,6 +139,7 @@ impl Feature {
             Self::Fleet => (26, 25),
             Self::RenamedFolders | Self::Restarts => (27, 25),
             Self::CheckpointContents | Self::Adoption | Self::Evaluations => (27, 26),
+            Self::RevisedRules => (28, 27),
         };
         Versions { command, snapshot }
     }

@@ -67,7 +67,8 @@ async fn a_key_belongs_to_one_lineage_and_a_ticket_opens_only_its_objects() {
     };
     let outcome =
         Some(Outcome::Taken(v1::CheckpointTaken { parts: vec![part], ..Default::default() }));
-    let report = v1::ReportCheckpointRequest { checkpoint_id: orders[0].id.clone(), outcome };
+    let report =
+        v1::ReportCheckpointRequest { checkpoint_id: orders[0].id.clone(), outcome, fetch_id: 0 };
     home.report_checkpoint(report).await.unwrap();
     let opened = peer.open_checkpoint(open(0)).await.unwrap().into_inner();
     assert!(opened.keys.is_empty(), "a copy needs no key");

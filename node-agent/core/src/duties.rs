@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use towline_proto::v1::report_checkpoint_request::Outcome;
 use towline_proto::v1::{
-    CheckpointCopy, CheckpointDuties, CheckpointOrder, CheckpointPart, ReportCheckpointRequest,
+    CheckpointCopy, CheckpointDuties, CheckpointKind, CheckpointOrder, CheckpointPart,
+    ReportCheckpointRequest,
 };
 
 /// Time after a report at which a duty that is still listed is reported again, or redone if it
@@ -41,6 +42,29 @@ impl Duty {
         match self {
             Self::Take(order) => &order.checkpoint_id,
             Self::Fetch(copy) | Self::Ready(copy) => &copy.checkpoint_id,
+        }
+    }
+
+    /// Returns the parts whose presence in the store completes this duty, even if its work fails.
+    ///
+    /// Work can fail although the copy is whole, such as when a call to the control plane times out.
+    /// A report of that failure would make the node give up a copy that may be the last. Only the
+    /// target of a move needs more than the copy, namely a disk that is ready to start.
+    #[doc(hidden)] // internal
+    pub fn sufficient_parts(&self) -> Option<&[CheckpointPart]> {
+        let Self::Fetch(copy) = self else { return None };
+        let is_for_move = copy.record.as_ref().is_none_or(|record| {
+            record.kind() == CheckpointKind::Move && record.holders.is_empty()
+        });
+        let needs_ready_disk = is_for_move && !copy.ready_for.is_empty();
+        if needs_ready_disk { None } else { Some(&copy.parts) }
+    }
+
+    /// Returns the id of the request that the report answers, or 0 if there is none.
+    fn fetch_id(&self) -> u64 {
+        match self {
+            Self::Fetch(copy) => copy.fetch_id,
+            Self::Take(_) | Self::Ready(_) => 0,
         }
     }
 
@@ -182,7 +206,7 @@ impl Duties {
             let checkpoint = duty.checkpoint_id().to_vec();
             let is_covered = old.get(&checkpoint).is_some_and(|job| job.duty.covers(&duty));
             let job = match is_covered.then(|| old.remove(&checkpoint)).flatten() {
-                Some(job) => job,
+                Some(job) => job.renewed(duty.fetch_id(), now),
                 None => Job { id: 0, duty, result: None, next: Some((Step::Start, now)) },
             };
             self.jobs.entry(checkpoint).or_insert(job);
@@ -216,6 +240,20 @@ fn work_of(listed: &CheckpointDuties) -> Vec<Duty> {
 }
 
 impl Job {
+    /// Lets the job answer a newer request for the same copy, as each new session brings. Its work
+    /// still counts, because the node has had the duty, and so kept the copy, all the time.
+    fn renewed(mut self, fetch_id: u64, now: Duration) -> Self {
+        if let Duty::Fetch(copy) = &mut self.duty
+            && copy.fetch_id != fetch_id
+        {
+            copy.fetch_id = fetch_id;
+            if let Some((_, due)) = &mut self.next {
+                *due = now;
+            }
+        }
+        self
+    }
+
     fn finished(&mut self, outcome: Outcome, now: Duration) {
         self.next = match (&self.duty, &outcome) {
             (Duty::Ready(_), Outcome::Failed(_)) => Some((Step::Start, now + READY_RETRY_INTERVAL)),
@@ -240,7 +278,8 @@ impl Job {
             Some((outcome, ended)) if step == Step::Report && now < *ended + RESULT_LIFE => {
                 let checkpoint_id = self.duty.checkpoint_id().to_vec();
                 let outcome = Some(outcome.clone());
-                let request = ReportCheckpointRequest { checkpoint_id, outcome };
+                let fetch_id = self.duty.fetch_id();
+                let request = ReportCheckpointRequest { checkpoint_id, outcome, fetch_id };
                 Some(DutyEffect::Report { job: self.id, request })
             }
             _ => {

@@ -96,7 +96,12 @@ impl Checkpoints {
     ) -> Result<(), CheckpointError> {
         for inventory in NodeInventory::batches(catalog, from_bucket, INVENTORY_BATCH_MAX) {
             let outcome = Some(Outcome::Inventory(inventory));
-            self.report(ReportCheckpointRequest { checkpoint_id: Vec::new(), outcome }).await?;
+            self.report(ReportCheckpointRequest {
+                checkpoint_id: Vec::new(),
+                outcome,
+                fetch_id: 0,
+            })
+            .await?;
         }
         Ok(())
     }
@@ -138,7 +143,11 @@ impl Checkpoints {
                 let outcome =
                     Some(Outcome::SavedImages(v1::SavedImages { digests: digests.clone() }));
                 match self
-                    .report(ReportCheckpointRequest { checkpoint_id: Vec::new(), outcome })
+                    .report(ReportCheckpointRequest {
+                        checkpoint_id: Vec::new(),
+                        outcome,
+                        fetch_id: 0,
+                    })
                     .await
                 {
                     Ok(()) => reported = digests,
@@ -195,6 +204,8 @@ fn copy_of(lineage: Lineage, mut record: Checkpoint) -> Option<CheckpointCopy> {
         kind: CheckpointKind::Disk.into(),
         state: record.state,
         captured_ms: record.captured_ms,
+        writer_id: record.sandbox_id,
+        epoch: record.epoch,
         spec: Some(v1::SandboxSpec { isolation: spec.isolation, ..Default::default() }),
         in_bucket: true,
         ..Default::default()

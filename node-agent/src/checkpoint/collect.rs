@@ -120,21 +120,27 @@ impl Checkpoints {
 
     /// Fetches what the node's copies have lost, such as objects that were found to be damaged.
     pub(super) async fn mend_copies(&self) -> Infallible {
-        let is_complete = |part: &CheckpointPart| {
-            let missing = Part::try_from(part).and_then(|part| self.store.missing(part));
-            missing.is_ok_and(|missing| missing.is_empty())
-        };
         loop {
             sleep(MEND_INTERVAL).await;
             let held = self.duties.borrow().clone().unwrap_or_default().hold;
             for copy in held.iter().filter(|copy| !copy.fetch) {
-                if !blocking(|| copy.parts.iter().all(is_complete))
+                if !self.has_whole_copy(&copy.parts)
                     && let Err(error) = self.open_local(&copy.checkpoint_id).await
                 {
                     tracing::error!(reason = chain(&error), "a copy of a checkpoint is incomplete");
                 }
             }
         }
+    }
+
+    /// Returns whether the store has every object of these parts.
+    pub(super) fn has_whole_copy(&self, parts: &[CheckpointPart]) -> bool {
+        blocking(|| {
+            parts.iter().all(|part| {
+                let missing = Part::try_from(part).and_then(|part| self.store.missing(part));
+                missing.is_ok_and(|missing| missing.is_empty())
+            })
+        })
     }
 
     /// Returns whether a sandbox that is no longer listed may live on elsewhere with an older disk:

@@ -79,7 +79,8 @@ impl Checkpoints {
             }
             for (sandbox, left) in &mut requests_left {
                 let outcome = Some(Outcome::OutdatedSandbox(sandbox.to_vec()));
-                let request = ReportCheckpointRequest { checkpoint_id: Vec::new(), outcome };
+                let request =
+                    ReportCheckpointRequest { checkpoint_id: Vec::new(), outcome, fetch_id: 0 };
                 *left = if self.report(request).await.is_ok() { 0 } else { *left - 1 };
             }
             requests_left.retain(|_, left| *left > 0);

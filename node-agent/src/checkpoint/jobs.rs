@@ -101,15 +101,22 @@ impl Checkpoints {
             let checkpoint_id = duty.checkpoint_id().to_vec();
             let outcome = Some(Outcome::Progress(progress));
             // The next report replaces a lost one.
-            let _ = self.report(ReportCheckpointRequest { checkpoint_id, outcome }).await;
+            let _ =
+                self.report(ReportCheckpointRequest { checkpoint_id, outcome, fetch_id: 0 }).await;
         };
         let is_reported = !matches!(duty, Duty::Ready(_));
         let result = tokio::select! {
             result = work => result,
             never = phases.follow(PROGRESS_INTERVAL, &report_progress), if is_reported => match never {},
         };
-        let outcome = result.unwrap_or_else(|error| Outcome::Failed(chain(&error)));
+        let mut outcome = result.unwrap_or_else(|error| Outcome::Failed(chain(&error)));
         self.note(&duty, &outcome, began.elapsed());
+
+        if matches!(outcome, Outcome::Failed(_))
+            && duty.sufficient_parts().is_some_and(|parts| self.has_whole_copy(parts))
+        {
+            outcome = Outcome::Held(true);
+        }
         DutyInput::Finished { job, outcome }
     }
 

@@ -2096,6 +2096,10 @@ pub struct Checkpoint {
     /// It has a displaced disk of the sandbox, which the present disk does not descend from.
     #[prost(bool, tag = "22")]
     pub displaced: bool,
+    /// From version 28 on, for the content of a named disk: the id of the sandbox that has saved it.
+    /// `epoch` is that sandbox's at the time.
+    #[prost(bytes = "vec", tag = "23")]
+    pub writer_id: ::prost::alloc::vec::Vec<u8>,
 }
 /// One range of a sandbox's disk file: a named disk, or everything before the named disks.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2343,11 +2347,19 @@ pub struct CheckpointCopy {
     pub record: ::core::option::Option<Checkpoint>,
     #[prost(message, optional, tag = "6")]
     pub disk: ::core::option::Option<Disk>,
+    /// With `fetch`: identifies this request, and changes whenever the node may have seen a list
+    /// without it. The node repeats it in its answer. 0: the control plane is older than 0.5.0.
+    #[prost(uint64, tag = "7")]
+    pub fetch_id: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReportCheckpointRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub checkpoint_id: ::prost::alloc::vec::Vec<u8>,
+    /// In the answer to a fetch: `CheckpointCopy.fetch_id`. The leader refuses the answer to an earlier
+    /// request, because the node may have deleted that copy since. 0 is not checked. Never logged.
+    #[prost(uint64, tag = "10")]
+    pub fetch_id: u64,
     #[prost(
         oneof = "report_checkpoint_request::Outcome",
         tags = "2, 3, 4, 5, 6, 7, 8, 9"
@@ -2603,7 +2615,7 @@ pub struct StorageCommand {
     pub defers_copy: bool,
     #[prost(
         oneof = "storage_command::What",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 15, 16"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 15, 16, 18"
     )]
     pub what: ::core::option::Option<storage_command::What>,
 }
@@ -2646,6 +2658,9 @@ pub mod storage_command {
         Adopt(super::AdoptInventoryCommand),
         #[prost(message, tag = "16")]
         AdvanceRecovery(super::AdvanceRecoveryCommand),
+        /// From version 28 on. Sets `StorageSnapshot.has_revised_rules`.
+        #[prost(bool, tag = "18")]
+        ReviseRules(bool),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2671,6 +2686,10 @@ pub struct AdoptInventoryCommand {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AdvanceRecoveryCommand {
+    /// From version 28 on, with `offers_ended`: the epoch of the session in which the node made its
+    /// offers. 0 is not checked.
+    #[prost(uint64, tag = "4")]
+    pub node_epoch: u64,
     #[prost(oneof = "advance_recovery_command::Step", tags = "1, 2, 3")]
     pub step: ::core::option::Option<advance_recovery_command::Step>,
 }
@@ -2765,6 +2784,10 @@ pub struct StorageSnapshot {
     pub checkpoints: ::prost::alloc::vec::Vec<Checkpoint>,
     #[prost(message, repeated, tag = "2")]
     pub disks: ::prost::alloc::vec::Vec<Disk>,
+    /// Whether commands follow the rules of version 28 for lost copies and recoveries. Those give some
+    /// older commands another effect, so all members must change to them at the same entry.
+    #[prost(bool, tag = "3")]
+    pub has_revised_rules: bool,
 }
 /// The progress of the latest recovery of the control plane.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -8,8 +8,8 @@ use towline_proto::v1::{self, command::What};
 
 use super::ControlPlane;
 use crate::formats::command::{
-    ADOPTION, AGENTS, CHECKPOINTS, DEFAULT_PEER_VERSION, GPUS, LABELS, POLICIES, SLEEP, VERSION,
-    internal,
+    ADOPTION, AGENTS, CHECKPOINTS, DEFAULT_PEER_VERSION, GPUS, LABELS, POLICIES, REVISED_RULES,
+    SLEEP, VERSION, internal,
 };
 use crate::input::Effect;
 use crate::proposals::Waiter;
@@ -24,9 +24,13 @@ impl ControlPlane {
         let all =
             self.state.members.present().map(|member| member.understands.max(DEFAULT_PEER_VERSION));
         let agreed = all.min().unwrap_or(VERSION).min(VERSION);
+        if self.state.recovery.is_none() {
+            return agreed;
+        }
+
         // No older member can read a recovered state. One that is joining has no version yet, and the
         // recovered one has that of the backup. Neither must keep the nodes' reports from being adopted.
-        if self.state.recovery.is_some() { agreed.max(ADOPTION) } else { agreed }
+        agreed.max(if self.state.has_revised_rules() { REVISED_RULES } else { ADOPTION })
     }
 
     /// Returns the refusal for a command that some member does not support.

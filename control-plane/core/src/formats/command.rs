@@ -43,6 +43,8 @@ pub(crate) const RESTARTS: u32 = Feature::Restarts.versions().command;
 pub(crate) const CHECKPOINT_CONTENTS: u32 = Feature::CheckpointContents.versions().command;
 /// The first version in which a recovery adopts what the nodes hold.
 pub(crate) const ADOPTION: u32 = Feature::Adoption.versions().command;
+/// The first version with the revised rules for lost copies and recoveries.
+pub(crate) const REVISED_RULES: u32 = Feature::RevisedRules.versions().command;
 
 /// Maximum number of commands in one log entry.
 pub const BATCH_COMMANDS_MAX: usize = 1000;

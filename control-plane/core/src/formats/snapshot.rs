@@ -67,6 +67,7 @@ struct SmallTables {
     run_sets: Table<RunSetId, RunSetRecord>,
     checkpoints: Table<CheckpointId, Checkpoint>,
     disks: Table<DiskId, Disk>,
+    has_revised_rules: bool,
 }
 
 /// A snapshot that is not encoded yet.
@@ -116,6 +117,7 @@ impl SmallTables {
             run_sets: state.run_sets.by_id.clone(),
             checkpoints: state.checkpoints.by_id.clone(),
             disks: state.disks.by_id.clone(),
+            has_revised_rules: state.has_revised_rules(),
         }
     }
 
@@ -127,6 +129,7 @@ impl SmallTables {
         let storage = StorageSnapshot {
             checkpoints: self.checkpoints.values().cloned().collect(),
             disks: self.disks.values().cloned().collect(),
+            has_revised_rules: self.has_revised_rules,
         };
         StateSnapshot {
             projects: self.projects.by_name.values().cloned().collect(),
@@ -303,6 +306,7 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
         state.run_sets.insert(set)?;
     }
     let storage = snapshot.storage.unwrap_or_default();
+    state.checkpoints.has_revised_rules = storage.has_revised_rules;
     for checkpoint in storage.checkpoints {
         state.checkpoints.insert(checkpoint)?;
     }

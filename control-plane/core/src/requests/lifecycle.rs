@@ -14,19 +14,20 @@ use crate::state::workloads::expiry::is_spared_by_sleep;
 use crate::state::workloads::sandboxes::{check_logged, refusal, tolerated_obstacle};
 
 impl ControlPlane {
-    /// Refuses an action that the lifecycle's table refuses and the state machine does not.
+    /// Refuses an action that the lifecycle's table refuses and the state machine does not, or that
+    /// must wait for a recovery.
     pub(super) fn check_lifecycle(
         &self,
         caller: &Caller,
         request: &Request,
     ) -> Result<(), Refusal> {
         for subject in subjects(request) {
-            if let Some(action) = subject.action
-                && let Ok((_, record)) =
-                    self.state.sandboxes.owned(subject.id, &required_owner(caller))
-                && let Some(obstacle) = tolerated_obstacle(record, action)
-                && let Some(sandbox) = &record.sandbox
-            {
+            let owned = self.state.sandboxes.owned(subject.id, &required_owner(caller));
+            let (Some(action), Ok((_, record))) = (subject.action, owned) else { continue };
+            let Some(sandbox) = &record.sandbox else { continue };
+
+            self.state.check_no_offer_awaited(sandbox, action)?;
+            if let Some(obstacle) = tolerated_obstacle(record, action) {
                 return Err(refusal(sandbox, action, obstacle));
             }
         }

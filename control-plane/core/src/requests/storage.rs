@@ -174,8 +174,19 @@ impl ControlPlane {
             effects.push(Effect::Answer(id, Ok(Answer::Done)));
             return Ok(());
         }
-        let report = checked_report(report.clone())?;
-        let charges_disks = matches!(&report.outcome, Some(Outcome::Taken(taken)) if taken.parts.iter().any(|part| self.charges_disk(&part.disk_id)));
+        self.check_fetch_is_current(&node.name, report)?;
+        let report = checked_report(v1::ReportCheckpointRequest { fetch_id: 0, ..report.clone() })?;
+        let parts = match &report.outcome {
+            Some(Outcome::Taken(taken)) => taken.parts.as_slice(),
+            _ => &[],
+        };
+        let charges_disks = parts.iter().any(|part| self.charges_disk(&part.disk_id));
+
+        // Only under the revised rules does a disk's new content name its writer.
+        if parts.iter().any(|part| !part.disk_id.is_empty()) {
+            self.propose_revised_rules();
+        }
+
         let report = Some(report);
         if self.cluster_version() < CHECKPOINTS {
             // A member that is joining has no version yet. The node must not discard its work.
@@ -187,6 +198,29 @@ impl ControlPlane {
         let command =
             StorageCommand { owner: String::new(), what: Some(change), charges_disks, defers_copy };
         self.queue_proposal(id, None, What::Storage(command));
+        Ok(())
+    }
+
+    /// Refuses a node's answer to a request for a copy that has been withdrawn since.
+    ///
+    /// The node deletes its copy when it learns of the withdrawal. If the request has been renewed,
+    /// the late answer would make the node a holder, and a real copy would be given up as surplus.
+    fn check_fetch_is_current(
+        &self,
+        name: &str,
+        report: &v1::ReportCheckpointRequest,
+    ) -> Result<(), Refusal> {
+        if report.fetch_id == 0 {
+            return Ok(());
+        }
+
+        let node = self.state.nodes.id_of(name);
+        let current = node.and_then(|node| self.sessions.fetch_id(node, &report.checkpoint_id));
+        if current != Some(report.fetch_id) {
+            return Err(Refusal::precondition(format!(
+                "node `{name}` has answered a request for a copy that is no longer current"
+            )));
+        }
         Ok(())
     }
 

@@ -4,6 +4,7 @@ use towline_proto::v1::advance_recovery_command::Step;
 use towline_proto::v1::{self, storage_command::What};
 
 use crate::control_plane::ControlPlane;
+use crate::formats::command::REVISED_RULES;
 use crate::input::SessionId;
 use crate::proposals::Waiter;
 use crate::scheduler::storage::storage_command;
@@ -30,19 +31,23 @@ impl ControlPlane {
             let is_over = self.time_ms() >= recovery.since_ms + RECOVERY_LIFE_MS;
             (is_reported || is_over).then_some(Step::Complete(true))
         };
-        step.into_iter().for_each(|step| self.propose_recovery_step(step));
+        step.into_iter().for_each(|step| self.propose_recovery_step(step, 0));
     }
 
     /// Notes that a node has offered all of its sandboxes.
     pub(crate) fn offers_ended(&mut self, id: SessionId) {
-        let Some(node) = self.sessions.get(id).map(|session| session.node.to_vec()) else { return };
-        if self.state.recovery.iter().any(|recovery| recovery.awaited_offers.contains(&node)) {
-            self.propose_recovery_step(Step::OffersEnded(node));
+        let Some(session) = self.sessions.get(id) else { return };
+        let node = session.node.to_vec();
+        if !self.state.recovery.iter().any(|recovery| recovery.awaited_offers.contains(&node)) {
+            return;
         }
+
+        let node_epoch = if self.cluster_version() >= REVISED_RULES { session.epoch } else { 0 };
+        self.propose_recovery_step(Step::OffersEnded(node), node_epoch);
     }
 
-    fn propose_recovery_step(&mut self, step: Step) {
-        let what = What::AdvanceRecovery(v1::AdvanceRecoveryCommand { step: Some(step) });
-        self.pending.push((Waiter::Internal, storage_command(what)));
+    fn propose_recovery_step(&mut self, step: Step, node_epoch: u64) {
+        let command = v1::AdvanceRecoveryCommand { step: Some(step), node_epoch };
+        self.pending.push((Waiter::Internal, storage_command(What::AdvanceRecovery(command))));
     }
 }

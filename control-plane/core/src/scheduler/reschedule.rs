@@ -30,6 +30,11 @@ impl ControlPlane {
         if !self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS) || self.liveness.all_responsive() {
             return;
         }
+        // Until then, a sandbox's status may report a newer copy than it would be recovered from.
+        if self.awaits_revised_rules() {
+            return;
+        }
+
         let mut failed = 0;
         for node in self.liveness.lost(&self.state, self.now.mono_ms) {
             let on_node: Vec<SandboxId> = self.state.sandboxes.on_node(node).collect();

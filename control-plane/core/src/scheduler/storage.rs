@@ -11,7 +11,7 @@ use towline_proto::v1::storage_command::What;
 use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, RelocationStep};
 
 use crate::control_plane::ControlPlane;
-use crate::formats::command::{CHECKPOINTS, RESTARTS, internal};
+use crate::formats::command::{CHECKPOINTS, RESTARTS, REVISED_RULES, internal};
 use crate::proposals::Waiter;
 use crate::state::State;
 use crate::state::data::checkpoints::{
@@ -49,6 +49,10 @@ struct Attempts {
 }
 
 impl StorageScan {
+    fn is_in_progress(&self) -> bool {
+        self.sandbox_cursor.is_some() || self.cursor.is_some()
+    }
+
     /// Returns whether the delay after the previous attempt for a checkpoint or a sandbox is over.
     pub(crate) fn is_due(&self, id: &[u8], mono_ms: u64) -> bool {
         self.attempts.get(id).is_none_or(|attempts| attempts.next_ms <= mono_ms)
@@ -71,16 +75,33 @@ pub(crate) fn storage_command(what: What) -> v1::Command {
 }
 
 impl ControlPlane {
+    /// Returns whether decisions about copies must wait for the change to the revised rules.
+    pub(crate) fn awaits_revised_rules(&self) -> bool {
+        self.state.needs_revised_rules() && self.cluster_version() >= REVISED_RULES
+    }
+
+    /// Changes to the revised rules, unless that has happened or some member is too old for them.
+    pub(crate) fn propose_revised_rules(&mut self) {
+        if !self.state.has_revised_rules() && self.cluster_version() >= REVISED_RULES {
+            self.pending.push((Waiter::Internal, storage_command(What::ReviseRules(true))));
+        }
+    }
+
     pub(crate) fn scan_storage(&mut self) {
-        if self.cluster_version() < CHECKPOINTS {
+        let begins = self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS);
+        let is_due = begins || self.storage_scan.is_in_progress();
+        if !is_due || self.cluster_version() < CHECKPOINTS {
             return;
         }
+        if self.awaits_revised_rules() {
+            return self.propose_revised_rules();
+        }
+
         let now_ms = self.time_ms();
         let mono_ms = self.now.mono_ms;
         let can_release = self.cluster_version() >= RESTARTS;
         let state = &self.state;
         let scan = &mut self.storage_scan;
-        let begins = self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS);
         if begins {
             scan.attempts.retain(|_, attempts| mono_ms < attempts.next_ms + BACKOFF_MS.end());
         }
@@ -202,7 +223,7 @@ fn repair(
         let outcome = Some(Outcome::Failed("it stopped responding".to_owned()));
         return Some(What::Report(v1::ReportCheckpointCommand {
             node: state.node_name(&checkpoint.node_id).to_owned(),
-            report: Some(v1::ReportCheckpointRequest { checkpoint_id, outcome }),
+            report: Some(v1::ReportCheckpointRequest { checkpoint_id, outcome, fetch_id: 0 }),
         }));
     }
     let mut copy = v1::CopyCheckpointCommand { checkpoint_id, ..Default::default() };

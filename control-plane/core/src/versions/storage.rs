@@ -47,7 +47,10 @@ pub(super) fn of_command(command: &v1::StorageCommand) -> Feature {
             let copies = inventory.iter().flat_map(|inventory| &inventory.copies);
             Feature::Adoption.max(newest(copies.flat_map(|copy| &copy.record).map(of_checkpoint)))
         }
-        Some(What::AdvanceRecovery(v1::AdvanceRecoveryCommand { step: _ })) => Feature::Adoption,
+        Some(What::AdvanceRecovery(v1::AdvanceRecoveryCommand { step: _, node_epoch })) => {
+            Feature::Adoption.max(Feature::RevisedRules.when(*node_epoch != 0))
+        }
+        Some(What::ReviseRules(_)) => Feature::RevisedRules,
         Some(What::ReleaseDisks(_)) => Feature::Restarts,
         Some(What::CreateDisk(disk)) => of_disk(disk),
         Some(What::Transit(v1::SetTransitRequest {
@@ -60,7 +63,7 @@ pub(super) fn of_command(command: &v1::StorageCommand) -> Feature {
 }
 
 fn of_report(report: &v1::ReportCheckpointRequest) -> Feature {
-    let v1::ReportCheckpointRequest { checkpoint_id: _, outcome } = report;
+    let v1::ReportCheckpointRequest { checkpoint_id: _, outcome, fetch_id: _ } = report;
     match outcome {
         Some(Outcome::Taken(v1::CheckpointTaken { parts, in_bucket: _, bucket_problem: _ })) => {
             newest(parts.iter().map(of_part))
@@ -79,9 +82,10 @@ fn of_report(report: &v1::ReportCheckpointRequest) -> Feature {
 }
 
 pub(super) fn of_snapshot(
-    v1::StorageSnapshot { checkpoints, disks }: &v1::StorageSnapshot,
+    v1::StorageSnapshot { checkpoints, disks, has_revised_rules }: &v1::StorageSnapshot,
 ) -> Feature {
-    newest(checkpoints.iter().map(of_checkpoint).chain(disks.iter().map(of_disk)))
+    let records = checkpoints.iter().map(of_checkpoint).chain(disks.iter().map(of_disk));
+    newest(records).max(Feature::RevisedRules.when(*has_revised_rules))
 }
 
 pub(super) fn of_checkpoint(checkpoint: &v1::Checkpoint) -> Feature {
@@ -108,9 +112,11 @@ pub(super) fn of_checkpoint(checkpoint: &v1::Checkpoint) -> Feature {
         progress: _,
         replaced_disk_bytes,
         displaced,
+        writer_id,
     } = checkpoint;
     let own = Feature::Checkpoints.max(Feature::CheckpointContents.when(*replaced_disk_bytes != 0));
     own.max(Feature::Adoption.when(*displaced))
+        .max(Feature::RevisedRules.when(!writer_id.is_empty()))
         .max(newest(spec.iter().map(of_spec).chain(parts.iter().map(of_part))))
 }
 

@@ -180,9 +180,25 @@ impl Sessions {
             .node
             .as_ref()
             .filter(|record| keeps_checkpoints(record) && self.has_inventory(node))?;
-        let duties = state.checkpoint_duties(node);
+
+        // A request keeps its id for as long as every list has it. Each change of the state has its
+        // own revision, so a request that was withdrawn and renewed gets another id.
+        let mut duties = state.checkpoint_duties(node);
+        for copy in duties.hold.iter_mut().filter(|copy| copy.fetch) {
+            copy.fetch_id = self.fetch_id(node, &copy.checkpoint_id).unwrap_or(state.revision);
+        }
+
         let is_new = self.duties.insert(node, duties.clone()).as_ref() != Some(&duties);
         is_new.then(|| directive(Directive::CheckpointDuties(duties)))
+    }
+
+    /// Returns the id of the request for a copy that a node has been sent in its current session.
+    pub(crate) fn fetch_id(&self, node: NodeId, checkpoint_id: &[u8]) -> Option<u64> {
+        // The list is ordered by the ids of the checkpoints.
+        let copies = &self.duties.get(&node)?.hold;
+        let position = copies.binary_search_by(|copy| copy.checkpoint_id[..].cmp(checkpoint_id));
+        let copy = &copies[position.ok()?];
+        copy.fetch.then_some(copy.fetch_id)
     }
 
     fn session_of(&self, state: &State, id: SandboxId) -> Option<(NodeId, SessionId)> {

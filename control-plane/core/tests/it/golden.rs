@@ -5,7 +5,7 @@ use prost::Message as _;
 use towline_control_core::raft::snapshot;
 use towline_proto::v1::StateSnapshot;
 
-const GOLDEN: [(u32, &[u8]); 22] = [
+const GOLDEN: [(u32, &[u8]); 23] = [
     (1, include_bytes!("golden/1.bin")),
     (2, include_bytes!("golden/2.bin")),
     (8, include_bytes!("golden/8.bin")),
@@ -28,6 +28,7 @@ const GOLDEN: [(u32, &[u8]); 22] = [
     (24, include_bytes!("golden/24.bin")),
     (25, include_bytes!("golden/25.bin")),
     (26, include_bytes!("golden/26.bin")),
+    (27, include_bytes!("golden/27.bin")),
 ];
 
 #[test]

@@ -7,7 +7,8 @@ use proptest::prelude::*;
 use towline_node_core::{Duties, Duty, DutyEffect, DutyInput, JobId};
 use towline_proto::v1::report_checkpoint_request::Outcome;
 use towline_proto::v1::{
-    CheckpointCopy, CheckpointDuties, CheckpointOrder, CheckpointPart, CheckpointTaken,
+    Checkpoint, CheckpointCopy, CheckpointDuties, CheckpointKind, CheckpointOrder, CheckpointPart,
+    CheckpointTaken,
 };
 
 fn part(manifest: u8) -> CheckpointPart {
@@ -163,4 +164,44 @@ proptest! {
             prop_assert!(!has_idle || duties.next_deadline().is_some_and(|due| due > now));
         }
     }
+}
+
+/// Returns the ids of the requests that the effects answer.
+fn answered_requests(effects: &[DutyEffect]) -> Vec<u64> {
+    let reports = effects.iter().filter_map(|effect| match effect {
+        DutyEffect::Report { request, .. } => Some(request.fetch_id),
+        DutyEffect::Start { .. } | DutyEffect::Cancel { .. } => None,
+    });
+    reports.collect()
+}
+
+#[test]
+fn a_renewed_request_for_a_copy_is_answered_at_once_without_new_work() {
+    let mut duties = Duties::default();
+    duties.step(at(0), list(vec![], vec![CheckpointCopy { fetch_id: 7, ..copy(1, true, false) }]));
+    let first = duties.step(at(1), DutyInput::Finished { job: 1, outcome: Outcome::Held(true) });
+    assert_eq!(answered_requests(&first), [7]);
+    duties.step(at(1), DutyInput::Reported { job: 1, is_answered: true });
+
+    let renewed = CheckpointCopy { fetch_id: 9, ..copy(1, true, false) };
+    let second = duties.step(at(2), list(vec![], vec![renewed]));
+    assert_eq!((answered_requests(&second), second.len()), (vec![9], 1));
+}
+
+#[test]
+fn a_whole_copy_completes_every_fetch_but_that_of_a_move() {
+    let cases = [
+        (CheckpointKind::Manual, false, false, true),
+        (CheckpointKind::Automatic, true, false, true),
+        (CheckpointKind::Move, false, false, true),
+        (CheckpointKind::Move, true, true, true),
+        (CheckpointKind::Move, true, false, false),
+    ];
+    for (kind, is_ready, is_holder, suffices) in cases {
+        let holders = if is_holder { vec![vec![1]] } else { Vec::new() };
+        let record = Some(Checkpoint { kind: kind.into(), holders, ..Default::default() });
+        let duty = Duty::Fetch(CheckpointCopy { record, ..copy(1, true, is_ready) });
+        assert_eq!(duty.sufficient_parts().is_some(), suffices, "{duty:?}");
+    }
+    assert_eq!(Duty::Take(order(1)).sufficient_parts(), None);
 }

@@ -144,7 +144,8 @@ impl World {
             return;
         };
         let outcome = Some(Outcome::Inventory(first.clone()));
-        let request = v1::ReportCheckpointRequest { checkpoint_id: Vec::new(), outcome };
+        let request =
+            v1::ReportCheckpointRequest { checkpoint_id: Vec::new(), outcome, fetch_id: 0 };
         self.call(node, Purpose::Inventory(session, batches), StorageRequest::Report(request));
     }
 

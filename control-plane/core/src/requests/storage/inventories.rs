@@ -35,7 +35,14 @@ impl ControlPlane {
         let is_wanted = |copy: &&v1::CheckpointCopy| {
             (is_awaited || self.state.is_lost_without(copy)) && is_valid_copy(copy)
         };
-        let copies: Vec<_> = inventory.copies.iter().filter(is_wanted).cloned().collect();
+        let mut copies: Vec<_> = inventory.copies.iter().filter(is_wanted).cloned().collect();
+        if !self.state.has_revised_rules() {
+            // Some member may not know this field, and the report must not be refused for it.
+            for record in copies.iter_mut().flat_map(|copy| &mut copy.record) {
+                record.writer_id.clear();
+            }
+        }
+
         if !is_awaited && (copies.is_empty() || self.cluster_version() < CHECKPOINT_CONTENTS) {
             if inventory.is_last && !inventory.from_bucket {
                 self.inventory_received(node, effects);

@@ -2,16 +2,19 @@
 //! from the nodes what has happened since.
 //!
 //! All counters leap beyond any that were lost. Each sandbox is then withheld from its node until a
-//! node offers it (`sandboxes`), and nodes report the records of what they store (`inventory`). During
-//! the hold, which is the first minute at most, nothing is decided that a later offer could
-//! contradict. `problems` lists what is left over.
+//! node offers it (`sandboxes`), and nodes report the records of what they store (`inventory` and
+//! `holders`). During the hold, which is the first minute at most, nothing is decided that a later offer
+//! could contradict. `problems` lists what is left over.
 
 mod grants;
+mod holders;
 mod inventory;
 mod problems;
 mod sandboxes;
 
 use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::lifecycle::Action;
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::advance_recovery_command::Step;
 use towline_proto::v1::{
     self, Desired, Forgotten as DataLossWindow, MemberRecord, MemberRole, NodeFeature,
@@ -24,6 +27,7 @@ pub use self::problems::RecoveryProblem;
 use crate::capacity::features;
 use crate::refusal::Refusal;
 use crate::state::data::checkpoints::{created_ms, is_pending};
+use crate::state::data::storage::name_of;
 use crate::state::fleet::nodes::is_declared_lost;
 use crate::state::workloads::sandboxes::{DesiredState, node_id, write_desired};
 use crate::state::{ApplyResult, Changes, State};
@@ -47,6 +51,7 @@ impl State {
     pub fn recovered(mut self, now_ms: u64, own: MemberRecord) -> (Self, u64) {
         let now_ms = now_ms.max(self.now_ms);
         let changes = &mut Changes::default();
+        self.revise_rules(changes);
         let ids: Vec<SandboxId> = self.sandboxes.after(None).map(|(id, _)| id).collect();
         let floor = now_ms.saturating_mul(CHANGES_PER_MS_MAX);
         self.revision = floor.max(self.revision + REVISIONS_LOST);
@@ -144,6 +149,54 @@ impl State {
             && self.node_has(&sandbox.node_id, NodeFeature::Inventory)
     }
 
+    /// Returns whether a sandbox keeps its generation when its desired state changes for a cause.
+    ///
+    /// A new generation would send the backup's record to the backup's node. If the sandbox has moved
+    /// since, that node would start it without its disk. A timeout, a preemption or a deletion
+    /// therefore only changes the record. Only the loss of its node makes waiting pointless.
+    pub(in crate::state) fn stays_withheld(&self, id: SandboxId, cause: v1::Cause) -> bool {
+        self.has_revised_rules()
+            && cause != v1::Cause::NodeLost
+            && self.sandbox(id.as_bytes()).is_some_and(|sandbox| self.is_withheld(sandbox))
+    }
+
+    /// Refuses an action on a sandbox that a node may yet offer, because that offer would undo it.
+    pub(crate) fn check_no_offer_awaited(
+        &self,
+        sandbox: &v1::Sandbox,
+        action: Action,
+    ) -> Result<(), Refusal> {
+        // An adoption keeps a sandbox's settings and its deletion. A restore is how the owner of a
+        // missing sandbox goes on without its node, and supersedes every offer.
+        let may_be_undone = match action {
+            Action::Configure | Action::Delete => false,
+            Action::Restore => self.is_withheld(sandbox),
+            _ => self.is_withheld(sandbox) || self.may_yet_be_found(sandbox),
+        };
+        if !may_be_undone {
+            return Ok(());
+        }
+        self.check_not_holding()?;
+
+        let own = self.awaited_nodes().find(|node| node.id == sandbox.node_id);
+        let Some(node) = own.or_else(|| self.awaited_nodes().next()) else { return Ok(()) };
+        let refusal = Refusal::precondition(format!(
+            "the control plane was recovered, and node `{}` may have a newer state of `{}`: wait \
+             for that node, or ask an operator to declare it lost",
+            node.name,
+            name_of(sandbox)
+        ));
+        Err(refusal.with_remedy(Remedy::ListNodes))
+    }
+
+    /// Returns whether no node has offered a sandbox so far, and the recovery is still open.
+    fn may_yet_be_found(&self, sandbox: &v1::Sandbox) -> bool {
+        let open = self.recovery.iter().filter(|recovery| !recovery.is_complete);
+        let mut notes = open.flat_map(|recovery| &recovery.notes);
+        sandbox.epoch < self.lowest_new_epoch()
+            && notes.any(|note| note.kind() == RecoveryNoteKind::Missing && note.id == sandbox.id)
+    }
+
     pub(crate) fn node_has(&self, id: &[u8], feature: NodeFeature) -> bool {
         let node = self.node_record(id).and_then(|record| record.node.as_ref());
         node.is_some_and(|node| features::missing(node, &[feature]).is_none())
@@ -194,6 +247,14 @@ impl State {
         command: &v1::AdvanceRecoveryCommand,
         changes: &mut Changes,
     ) -> Result<ApplyResult, Refusal> {
+        // The offers of a session that has been replaced were refused. Their end must be refused
+        // too, or the next session's offers would look like sandboxes that were removed since.
+        if let Some(Step::OffersEnded(node)) = &command.step
+            && command.node_epoch != 0
+        {
+            self.nodes.check_epoch(node_id(node)?, command.node_epoch)?;
+        }
+
         let Some(recovery) = &mut self.recovery else { return Ok(ApplyResult::Nothing) };
         self.revision += 1;
         match &command.step {
@@ -213,6 +274,10 @@ impl State {
             }
             Some(Step::Complete(_)) if !recovery.is_complete => {
                 recovery.is_complete = true;
+                if self.has_revised_rules() {
+                    let ids = self.sandboxes.after(None).map(|(id, _)| id).collect();
+                    self.release_withheld(ids, changes);
+                }
                 self.keep_unclaimed_checkpoints(changes);
             }
             Some(Step::Complete(_)) | None => {}

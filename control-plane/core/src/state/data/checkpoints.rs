@@ -6,6 +6,7 @@
 mod charges;
 pub(crate) mod copies;
 mod duties;
+mod losses;
 mod orders;
 mod retention;
 
@@ -39,6 +40,8 @@ pub struct Checkpoints {
     pub(crate) nodes_by_image: ByImage<Vec<u8>>,
     /// The total of `charged_bytes` per project.
     charged: BTreeMap<String, u128>,
+    /// See [`State::has_revised_rules`].
+    pub(crate) has_revised_rules: bool,
 }
 
 impl Checkpoints {
@@ -188,9 +191,17 @@ impl State {
 
     /// Returns whether a checkpoint has a copy that is neither on `node` nor on a lost node.
     pub(crate) fn survives(&self, checkpoint: &Checkpoint, node: &[u8]) -> bool {
-        let others = checkpoint.holders.iter().filter(|holder| *holder != node);
-        let mut records = others.filter_map(|holder| self.node_record(holder));
-        checkpoint.in_bucket || records.any(|record| !is_declared_lost(record))
+        checkpoint.in_bucket || self.remaining_holders(checkpoint).any(|holder| holder != node)
+    }
+
+    /// Iterates over the holders of a checkpoint that were neither declared lost nor removed.
+    fn remaining_holders<'a>(
+        &'a self,
+        checkpoint: &'a Checkpoint,
+    ) -> impl Iterator<Item = &'a [u8]> {
+        let holders = checkpoint.holders.iter().map(Vec::as_slice);
+        holders
+            .filter(|holder| self.node_record(holder).is_some_and(|node| !is_declared_lost(node)))
     }
 
     /// Returns whether a sandbox is stopped, and has no disk or a current copy of it off its node.

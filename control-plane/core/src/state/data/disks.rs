@@ -308,6 +308,7 @@ impl State {
     ) {
         let Some(checkpoint) = self.checkpoints.find(id).cloned() else { return };
         let isolation = checkpoint.spec.as_ref().map_or(0, |spec| spec.isolation);
+        let has_revised_rules = self.has_revised_rules();
         for part in &checkpoint.parts {
             let disk = self.disks.find_mut(&part.disk_id).filter(|disk| {
                 disk.writer_id == checkpoint.sandbox_id && disk.saved_ms <= checkpoint.captured_ms
@@ -321,7 +322,7 @@ impl State {
                 continue;
             }
             self.revision += 1;
-            let content = Checkpoint {
+            let mut content = Checkpoint {
                 id: id_bytes(self.now_ms, self.revision),
                 project: checkpoint.project.clone(),
                 kind: CheckpointKind::Disk.into(),
@@ -333,6 +334,11 @@ impl State {
                 in_bucket: checkpoint.in_bucket,
                 ..Checkpoint::default()
             };
+            if has_revised_rules {
+                content.writer_id.clone_from(&checkpoint.sandbox_id);
+                content.epoch = checkpoint.epoch;
+            }
+
             let content_id = content.id.clone();
             disk.checkpoint_id.clone_from(&content_id);
             self.add_checkpoint(content, changes);

@@ -51,6 +51,7 @@ impl State {
             Some(What::ReleaseDisks(id)) => self.begin_release(id, changes),
             Some(What::Adopt(adopt)) => self.adopt_inventory(adopt, changes),
             Some(What::AdvanceRecovery(advance)) => self.advance_recovery(advance, changes),
+            Some(What::ReviseRules(_)) => Ok(self.revise_rules(changes)),
             Some(What::Transit(request)) => self.set_transit(request, owner, changes),
             None => Err(Refusal::invalid("the command is empty")),
         }

@@ -1,11 +1,13 @@
 //! Tests of the rules for checkpoints and named disks. The simulator covers faults and races.
 
+use prost::Message as _;
 use towline_proto::ids::NodeId;
 use towline_proto::v1::Phase;
 use towline_proto::v1::report_checkpoint_request::Outcome;
 use towline_proto::v1::{CheckpointPart, Command, CommandBatch, SandboxSpec, command};
 
 use super::*;
+use crate::formats::snapshot;
 use crate::invariants;
 
 const NODES: [[u8; 16]; 2] = [[1; 16], [2; 16]];
@@ -91,8 +93,11 @@ impl Cluster {
     }
 
     fn report(&mut self, node: &str, id: &[u8], outcome: Outcome) -> Result<ApplyResult, Refusal> {
-        let report =
-            v1::ReportCheckpointRequest { checkpoint_id: id.to_vec(), outcome: Some(outcome) };
+        let report = v1::ReportCheckpointRequest {
+            checkpoint_id: id.to_vec(),
+            outcome: Some(outcome),
+            fetch_id: 0,
+        };
         self.storage(What::Report(v1::ReportCheckpointCommand {
             node: node.into(),
             report: Some(report),
@@ -258,4 +263,36 @@ fn a_mount_needs_a_plain_path_of_its_own() {
         assert!(cluster.create(SANDBOX, mounting(path, true)).is_err(), "{path:?}");
     }
     cluster.create(SANDBOX, mounting("/devices", true)).unwrap();
+}
+
+#[test]
+fn a_log_has_the_effects_of_its_release_until_it_revises_the_rules() {
+    let mut cluster = with_disk();
+    cluster.create(SANDBOX, mounting("/data", false)).unwrap();
+    cluster.observe(Phase::Running);
+    cluster.checkpoint(CheckpointKind::Manual, 1);
+    let silence = v1::SetNodeStateCommand {
+        node_id: NODES[1].to_vec(),
+        expect_epoch: 1,
+        state: v1::NodeState::Suspect.into(),
+        disk_pressure: None,
+    };
+    cluster.apply(command::What::SetNodeState(silence)).unwrap();
+    cluster.apply(command::What::DeclareNodeLost("n2".into())).unwrap();
+
+    // A member of release 0.4.0 has this state too, and can read its snapshot.
+    assert_ne!(cluster.sandbox().storage.as_ref().unwrap().protected_ms, 0);
+    assert!(cluster.0.checkpoints.after(None).all(|checkpoint| checkpoint.writer_id.is_empty()));
+    assert!(snapshot_version(&cluster.0) <= 26);
+    assert!(cluster.0.needs_revised_rules());
+
+    cluster.storage(What::ReviseRules(true)).unwrap();
+    assert_eq!(cluster.sandbox().storage.as_ref().unwrap().protected_ms, 0);
+    cluster.checkpoint(CheckpointKind::Manual, 2);
+    assert!(cluster.0.checkpoints.after(None).any(|checkpoint| checkpoint.writer_id == SANDBOX));
+    assert_eq!(snapshot_version(&cluster.0), 27);
+}
+
+fn snapshot_version(state: &State) -> u32 {
+    v1::StateSnapshot::decode(snapshot::encode(state).as_slice()).unwrap().version
 }

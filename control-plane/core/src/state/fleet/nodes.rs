@@ -230,6 +230,9 @@ impl State {
         if has_rebooted || known.declared_lost {
             self.recheck_copies(id, changes);
         }
+        if known.declared_lost {
+            self.distrust_copies(id, changes);
+        }
         Ok(ApplyResult::Node { id, epoch })
     }
 
@@ -272,6 +275,7 @@ impl State {
         self.nodes.remove(id, name);
         self.revision += 1;
         changes.fenced.insert(id);
+        self.note_changed_holder(id, changes);
         Ok(ApplyResult::Nothing)
     }
 

@@ -81,6 +81,7 @@ impl State {
         if let Some(node) = self.nodes.get_mut(id) {
             node.declared_lost = true;
         }
+        self.note_changed_holder(id, changes);
         let on_node: Vec<SandboxId> = self.sandboxes.on_node(id).collect();
         for sandbox in on_node {
             self.lose_if_declared(sandbox, changes);

@@ -154,7 +154,8 @@ impl State {
         let new = DesiredState { desired, cause: Cause::Sleep, reason, sleep: Some(sleep) };
         self.steer_sandbox(id, new, changes);
         if let Some(sandbox) = self.sandboxes.sandbox_mut(id) {
-            sandbox.memory_id = memory_id;
+            // A sandbox that a recovery withholds has kept its generation.
+            sandbox.memory_id = memory_id.min(sandbox.generation);
         }
     }
 

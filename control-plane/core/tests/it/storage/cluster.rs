@@ -161,8 +161,11 @@ impl World {
         id: &[u8],
         outcome: Outcome,
     ) -> Result<Answer, Refusal> {
-        let report =
-            v1::ReportCheckpointRequest { checkpoint_id: id.to_vec(), outcome: Some(outcome) };
+        let report = v1::ReportCheckpointRequest {
+            checkpoint_id: id.to_vec(),
+            outcome: Some(outcome),
+            fetch_id: 0,
+        };
         self.ask_as(Role::Node, node, Request::Storage(StorageRequest::Report(report)))
     }
 

@@ -4,8 +4,6 @@
 //! lacks was deleted. A record that exists gains the copy, which also brings back the data of a node
 //! that was removed.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use towline_proto::ids::SandboxId;
 use towline_proto::ids::{DiskId, NodeId};
 use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, RecoveryNoteKind};
@@ -41,17 +39,8 @@ impl State {
         };
         self.revision += 1;
         for copy in inventory.copies {
-            // A node also lists the checkpoints that its sandboxes start from, without having them.
-            let is_only_needed =
-                !copy.fetch && copy.record.as_ref().is_some_and(|record| record.holders.is_empty());
-            let is_from_backup = self
-                .checkpoints
-                .find(&copy.checkpoint_id)
-                .is_some_and(|known| self.awaits_adoption(known));
-            if is_awaited && is_only_needed && is_from_backup && !inventory.from_bucket {
-                self.edit_checkpoint(&copy.checkpoint_id, changes, |known| {
-                    known.holders.retain(|holder| holder != node.as_bytes());
-                });
+            if is_awaited && !inventory.from_bucket {
+                self.compare_listed_copy(&copy, node, changes);
             }
             if is_awaited || self.is_lost_without(&copy) {
                 self.adopt_copy(copy, node, changes);
@@ -64,7 +53,7 @@ impl State {
             return Ok(ApplyResult::Nothing);
         }
         if let Some(held) = inventory.held.filter(|_| is_awaited) {
-            self.forget_other_copies(node, held.ids, changes);
+            self.compare_unlisted_copies(node, held.ids, changes);
         }
         if let Some(recovery) = &mut self.recovery {
             match inventory.from_bucket {
@@ -234,58 +223,6 @@ impl State {
             build,
             ..Default::default()
         });
-    }
-
-    /// Removes a node from the holders of the checkpoints that it has given up since the backup.
-    fn forget_other_copies(&mut self, node: NodeId, mut held: Vec<Vec<u8>>, changes: &mut Changes) {
-        held.sort_unstable();
-        let recovered_ms = self.recovery.as_ref().map_or(0, |recovery| recovery.since_ms);
-        let is_held = |checkpoint: &Checkpoint| held.binary_search(&checkpoint.id).is_ok();
-        let on_node = || self.checkpoints.on_node(node);
-        // A node that took a checkpoint may not have been told of the records that share its content.
-        let kept: Vec<&Checkpoint> = on_node().filter(|checkpoint| is_held(checkpoint)).collect();
-        let is_given_up = |checkpoint: &&Checkpoint| {
-            let is_kept = |part| kept.iter().any(|other| other.parts.contains(part));
-            !is_held(checkpoint)
-                && created_ms(checkpoint) <= recovered_ms
-                && !checkpoint.parts.iter().all(is_kept)
-        };
-        let ids: Vec<_> = on_node().filter(is_given_up).map(|it| it.id.clone()).collect();
-        for id in ids {
-            self.edit_checkpoint(&id, changes, |checkpoint| {
-                checkpoint.holders.retain(|holder| holder != node.as_bytes());
-                checkpoint.fetchers.retain(|fetcher| fetcher != node.as_bytes());
-            });
-        }
-    }
-
-    /// Gives each record without holders the nodes that have reported its content under other records.
-    /// A node may not have been told of a record that a restore made just before the members were lost.
-    fn share_holders(&mut self, changes: &mut Changes) {
-        let awaited = self.recovery.iter().flat_map(|recovery| &recovery.awaited_inventories);
-        let awaited: BTreeSet<&Vec<u8>> = awaited.collect();
-        let ready =
-            || self.checkpoints.after(None).filter(|it| it.state() == CheckpointState::Ready);
-        let mut holders_of: BTreeMap<&[u8], BTreeSet<&Vec<u8>>> = BTreeMap::new();
-        for checkpoint in ready() {
-            let reported = checkpoint.holders.iter().filter(|node| !awaited.contains(node));
-            for part in &checkpoint.parts {
-                holders_of.entry(&part.manifest).or_default().extend(reported.clone());
-            }
-        }
-        let found = ready().filter(|it| it.holders.is_empty()).filter_map(|checkpoint| {
-            let of_parts =
-                checkpoint.parts.iter().map(|part| holders_of[&part.manifest[..]].clone());
-            let of_all = of_parts.reduce(|first, second| &first & &second)?;
-            let holders: Vec<Vec<u8>> = of_all.into_iter().cloned().collect();
-            (!holders.is_empty()).then(|| (checkpoint.id.clone(), holders))
-        });
-        for (id, holders) in found.collect::<Vec<_>>() {
-            self.edit_checkpoint(&id, changes, |checkpoint| {
-                checkpoint.fetchers.retain(|fetcher| !holders.contains(fetcher));
-                checkpoint.holders = holders;
-            });
-        }
     }
 
     /// Keeps the newest checkpoint of each sandbox that no node has offered, as a manual one.

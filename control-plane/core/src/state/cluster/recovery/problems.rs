@@ -7,7 +7,7 @@ use towline_proto::v1::{self, CheckpointKind, RecoveryNoteKind};
 use super::RECOVERY_LIFE_MS;
 use crate::state::State;
 use crate::state::data::checkpoints::{created_ms, is_complete};
-use crate::state::data::storage::name_of;
+use crate::state::data::storage::{mounts_of, name_of};
 
 /// Time for which a node keeps a displaced disk.
 const DISPLACED_LIFE_MS: u64 = 24 * 3600 * 1000;
@@ -86,7 +86,12 @@ impl State {
                 Some(RecoveryProblem::Displaced { sandbox, node: note.node.clone() })
             }
             RecoveryNoteKind::WithoutSecrets => Some(RecoveryProblem::WithoutSecrets(sandbox)),
-            RecoveryNoteKind::NoLongerWriter => Some(RecoveryProblem::NoLongerWriter(sandbox)),
+            // A node that reports late can make a missing sandbox the writer again.
+            RecoveryNoteKind::NoLongerWriter
+                if mounts_of(record).iter().any(|mount| mount.clone) =>
+            {
+                Some(RecoveryProblem::NoLongerWriter(sandbox))
+            }
             _ => None,
         }
     }

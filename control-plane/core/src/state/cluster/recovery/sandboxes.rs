@@ -394,6 +394,12 @@ impl State {
         let is_superseded = |disk: &&v1::Disk| {
             let Some(writer) = self.sandbox(&disk.writer_id) else { return false };
             let Some(content) = self.checkpoints.find(&disk.checkpoint_id) else { return false };
+            if content.writer_id == writer.id && content.epoch <= writer.epoch {
+                return false;
+            }
+
+            // The content of an older release does not name its writer. Times decide then, and in
+            // doubt the writer loses, because a clone keeps all of its data.
             let checkpoints = self.checkpoints.of_subject(&writer.id);
             let own = checkpoints.filter(|own| own.epoch <= writer.epoch && !own.parts.is_empty());
             let restored = writer.storage.iter().flat_map(|status| &status.restored);
@@ -438,13 +444,24 @@ impl State {
         let awaited = recovery.awaited_offers.clone();
         let mut offered = std::mem::take(&mut recovery.offered);
         offered.sort_unstable();
+        let is_open = !recovery.is_complete;
+        let expects_offers =
+            is_open && self.has_revised_rules() && self.awaited_nodes().next().is_some();
+
         for id in ids {
             let sandbox = self.sandbox(id.as_bytes()).filter(|sandbox| self.is_withheld(sandbox));
             let Some(sandbox) = sandbox.cloned() else { continue };
             let is_offered = offered.binary_search(&sandbox.id).is_ok();
             let has_reported = is_offered || !awaited.contains(&sandbox.node_id);
             let is_missing = has_reported && !is_offered;
-            // Such a sandbox was probably removed, and must not replace what a later writer has saved.
+
+            // The backup says that this sandbox has no disk yet, so its node would create an empty
+            // one. It may have run since, and have moved to a node that has not reported.
+            if is_missing && expects_offers && !has_run(&sandbox) && !sandbox.is_deleted() {
+                continue;
+            }
+
+            // A missing sandbox was probably removed, and must not replace what a later writer has saved.
             let own_ms = self.history_of(&sandbox).next().map_or(0, |newest| newest.captured_ms);
             for mount in mounts_of(&sandbox).iter().filter(|mount| !mount.clone && !is_offered) {
                 let is_behind =
@@ -453,10 +470,14 @@ impl State {
                     self.demote_writer(&sandbox.id, &mount.disk_id, changes);
                 }
             }
+
             if is_missing && has_run(&sandbox) && !sandbox.is_deleted() {
                 self.add_note(RecoveryNoteKind::Missing, &sandbox.id, "");
                 let reason = format!("no node has had `{}` since the recovery", name_of(&sandbox));
                 self.update_desired(id, Desired::Stopped, v1::Cause::Other, &reason, changes);
+                if self.stays_withheld(id, v1::Cause::Other) {
+                    self.renew_desired(id, changes);
+                }
             } else if has_reported {
                 self.renew_desired(id, changes);
                 changes.continued.insert(id);

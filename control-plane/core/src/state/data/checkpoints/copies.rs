@@ -109,18 +109,32 @@ impl State {
             && self.is_worth_copying(checkpoint)
     }
 
+    /// Returns whether a user keeps a checkpoint, or it is the newest of its sandbox or named disk.
     fn is_worth_copying(&self, checkpoint: &Checkpoint) -> bool {
-        let is_this = |other: &Checkpoint| other.id == checkpoint.id;
         match (checkpoint.kind(), self.sandbox(&checkpoint.sandbox_id)) {
             (CheckpointKind::Manual | CheckpointKind::BeforeRestore, _) => true,
             (CheckpointKind::Disk, None) => {
-                self.checkpoints.of_subject(subject_of(checkpoint)).next_back().is_some_and(is_this)
+                let newest_first = self.checkpoints.of_subject(subject_of(checkpoint)).rev();
+                self.is_newest_left(checkpoint, newest_first)
             }
             (_, Some(sandbox)) => {
-                interval_s(sandbox) != 0 && self.history_of(sandbox).next().is_some_and(is_this)
+                interval_s(sandbox) != 0
+                    && self.is_newest_left(checkpoint, self.history_of(sandbox))
             }
             (_, None) => false,
         }
+    }
+
+    /// Returns whether a checkpoint is in a history, and all newer ones there have been lost.
+    fn is_newest_left<'a>(
+        &self,
+        checkpoint: &Checkpoint,
+        mut newest_first: impl Iterator<Item = &'a Checkpoint>,
+    ) -> bool {
+        let newest = newest_first.find(|other| {
+            other.id == checkpoint.id || !self.has_revised_rules() || self.survives(other, &[])
+        });
+        newest.is_some_and(|newest| newest.id == checkpoint.id)
     }
 
     /// Returns whether a node can be expected to keep its copies.

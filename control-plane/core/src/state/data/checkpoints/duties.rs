@@ -42,6 +42,8 @@ impl State {
                 checkpoint_id: checkpoint.id.clone(),
                 parts: checkpoint.parts.clone(),
                 fetch: checkpoint.fetchers.contains(&node),
+                // The node's session numbers its requests.
+                fetch_id: 0,
                 ready_for: if is_ready { checkpoint.sandbox_id.clone() } else { Vec::new() },
                 record: keeps_catalog.then(|| for_catalog(checkpoint, &node)),
                 disk: self

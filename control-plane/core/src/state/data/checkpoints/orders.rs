@@ -11,6 +11,7 @@ use towline_proto::v1::report_checkpoint_request::Outcome;
 use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState};
 
 use super::copies::PeerChoice;
+use super::retention::uses;
 use super::{is_complete, is_pending, no_checkpoint, nodes_of, restored_ms};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::{Refusal, RefusalKind};
@@ -266,13 +267,27 @@ impl State {
                     checkpoint.holders.retain(|holder| *holder != node || !is_dispensable);
                     checkpoint.problem.clone_from(&problem);
                 });
-                self.set_problem(&checkpoint.sandbox_id, problem, changes);
+                if !self.was_only_search(&checkpoint) {
+                    self.set_problem(&checkpoint.sandbox_id, problem, changes);
+                }
             }
             // A repeated report.
             Some(Outcome::Taken(_) | Outcome::Held(_)) if checkpoint.holders.contains(&node) => {}
             _ => return Err(Refusal::precondition(format!("node `{name}` has no duty for {id}"))),
         }
         Ok(ApplyResult::Nothing)
+    }
+
+    /// Returns whether a node was asked for a checkpoint only in case that it still had a copy.
+    ///
+    /// A backup has many checkpoints that newer ones have replaced since. That no node finds them is
+    /// no problem of their sandbox, unless it is about to start from one.
+    fn was_only_search(&self, checkpoint: &Checkpoint) -> bool {
+        let sandbox = self.sandbox(&checkpoint.sandbox_id);
+        self.has_revised_rules()
+            && checkpoint.holders.is_empty()
+            && !checkpoint.in_bucket
+            && !sandbox.is_some_and(|sandbox| uses(sandbox, checkpoint))
     }
 
     /// Returns the sandbox of a pending checkpoint, unless it has been placed again since the order.

@@ -1,5 +1,7 @@
 //! The deletion of checkpoints, by their owners or because nothing needs them any more.
 
+use std::collections::BTreeSet;
+
 use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState};
 
 use super::{
@@ -120,15 +122,36 @@ impl State {
         is_unfinished_move || (is_newest && shares_named_disks)
     }
 
-    /// A named disk keeps its newest content, and the newest that has a second copy.
+    /// A named disk keeps its newest content, and the older ones that it would fall back to.
     fn is_needed_by_disk(&self, checkpoint: &Checkpoint) -> bool {
         let subject = subject_of(checkpoint);
         let Some(disk) = self.disks.find(subject) else { return false };
+        if disk.checkpoint_id == checkpoint.id || is_being_copied(checkpoint) {
+            return true;
+        }
+        if self.has_revised_rules() {
+            return self.is_fallback_content(checkpoint);
+        }
+
         let mut newest_first = self.checkpoints.of_subject(subject).rev();
         let copied = newest_first.find(|other| other.in_bucket || other.holders.len() > 1);
-        disk.checkpoint_id == checkpoint.id
-            || is_being_copied(checkpoint)
-            || copied.is_some_and(|copied| copied.id == checkpoint.id)
+        copied.is_some_and(|copied| copied.id == checkpoint.id)
+    }
+
+    /// Returns whether a content is the newest that its disk has left, or would have left after the
+    /// loss of one more node. A copy on a node that is lost already protects nothing.
+    fn is_fallback_content(&self, content: &Checkpoint) -> bool {
+        let mut nodes_with_newer = BTreeSet::new();
+        let newest_first = self.checkpoints.of_subject(subject_of(content)).rev();
+        for newer in newest_first.take_while(|other| other.id != content.id) {
+            nodes_with_newer.extend(self.remaining_holders(newer));
+            if newer.in_bucket || nodes_with_newer.len() > 1 {
+                return false;
+            }
+        }
+
+        content.in_bucket
+            || self.remaining_holders(content).any(|node| !nodes_with_newer.contains(node))
     }
 }
 

@@ -176,6 +176,7 @@ impl State {
     ) -> v1::Sandbox {
         self.revision += 1;
         self.end_move(id);
+        let stays_withheld = self.stays_withheld(id, new.cause);
         let Some(record) = self.sandboxes.by_id.get_mut(&id) else {
             return v1::Sandbox::default();
         };
@@ -192,7 +193,9 @@ impl State {
             _ => true,
         };
         write_desired(sandbox, new);
-        sandbox.generation += 1;
+        if !stays_withheld {
+            sandbox.generation += 1;
+        }
         sandbox.revision = self.revision;
         // The report on the previous run must not be taken for the outcome of this start.
         if sandbox.should_run() && !continues_run {
