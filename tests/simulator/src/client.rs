@@ -11,14 +11,49 @@ use towline_proto::v1::{
 };
 
 use self::run_sets::RunSets;
+use crate::plan::Setup;
 use crate::policies::{POLICY, SECRET, put_policy, put_secret, rotate_key};
 use crate::rng::Rng;
-use crate::world::{Bug, Setup};
 
 /// The image for sandboxes that run on remote nodes.
 pub(crate) const IMAGE: &str = "base";
 /// The mark of the operations on run sets and their sandboxes.
 const RUN_SET: &str = "run set";
+
+/// A kind of a client's operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ClientOperation {
+    Create,
+    CreateGang,
+    Fork,
+    Read,
+    SetDesired(Desired),
+    SetExpiry,
+    Allow,
+    Resize,
+    /// Changes the shared policy, secret or signing key.
+    ChangeAccess,
+    /// Any request about a run set. It needs remote nodes.
+    RunSet,
+}
+
+impl ClientOperation {
+    /// The kinds from which each plan chooses. Reads come twice, because a stale one needs luck.
+    pub(crate) const COMMON: &[Self] = &[
+        Self::CreateGang,
+        Self::Fork,
+        Self::Read,
+        Self::Read,
+        Self::SetDesired(Desired::Stopped),
+        Self::SetDesired(Desired::Running),
+        Self::SetDesired(Desired::Paused),
+        Self::SetDesired(Desired::Deleted),
+        Self::SetExpiry,
+        Self::Allow,
+        Self::Resize,
+        Self::ChangeAccess,
+    ];
+}
 
 #[derive(Debug)]
 pub(crate) struct Client {
@@ -29,8 +64,8 @@ pub(crate) struct Client {
     pub(crate) left: u64,
     /// Whether the nodes are remote, so that sandboxes need a named image.
     on_other_machines: bool,
-    /// Off with a planted bug, so that the seeds that are known to expose it stay valid.
-    rotates_keys: bool,
+    /// The kinds from which it draws its operations.
+    pub(crate) mix: Vec<ClientOperation>,
     current: Option<Operation>,
     /// Whether this client has seen the shared policy, and the shared secret, exist.
     has_policy: bool,
@@ -82,14 +117,14 @@ impl Client {
             operation: 0,
             attempt: 0,
             left: setup.operations,
-            on_other_machines: setup.losses,
-            rotates_keys: setup.bug == Bug::None,
+            on_other_machines: setup.is_remote,
+            mix: setup.client_mix.clone(),
             current: None,
             has_policy: false,
             has_secret: false,
             acknowledged: BTreeMap::new(),
             maybe: Vec::new(),
-            run_sets: setup.run_sets.then(RunSets::default),
+            run_sets: setup.client_mix.contains(&ClientOperation::RunSet).then(RunSets::default),
         }
     }
 
@@ -129,83 +164,99 @@ impl Client {
                 unsure: false,
             };
         }
+
         let live: Vec<_> = self
             .acknowledged
             .iter()
             .filter(|(_, known)| known.desired != Desired::Deleted)
             .map(|(mark, known)| (mark.clone(), known.id.clone()))
             .collect();
-        if let Some(sets) = &self.run_sets
-            && !live.is_empty()
-            && self.rng.percent(50)
-        {
-            let source = live[self.rng.index(live.len())].1.clone();
-            let name = format!("set-{}-{}", self.name, self.operation);
-            let request = sets.generate(&mut self.rng, key, name, source);
-            return Operation { request, mark: RUN_SET.to_owned(), unsure: false };
+        let kind = *self.rng.choose(&self.mix);
+        if live.is_empty() {
+            return self.generate_creation(key, kind == ClientOperation::CreateGang);
         }
-        if self.rng.percent(8) {
-            let put = match self.rng.percent(50) {
-                true => put_policy,
-                false
-                    if self.rotates_keys && self.has_secret && self.operation.is_multiple_of(2) =>
-                {
-                    rotate_key
-                }
-                false => put_secret,
-            };
-            let request = put(key, &format!("{}-{}", self.name, self.operation));
-            return Operation { request, mark: String::new(), unsure: false };
-        }
-        if live.is_empty() || self.rng.percent(40) {
-            return self.generate_creation(key);
-        }
-        let (mark, id) = live[self.rng.index(live.len())].clone();
-        if self.rng.percent(15) {
-            // Read removed sandboxes too: they must not reappear.
-            let all: Vec<_> = self.acknowledged.iter().collect();
-            let (mark, known) = all[self.rng.index(all.len())];
-            let which = Some(Which::Id(known.id.clone()));
-            let request = Request::GetSandbox(v1::GetSandboxRequest { which });
-            return Operation { request, mark: mark.clone(), unsure: false };
-        }
-        if self.rng.percent(15) {
-            // A few seconds, so that many expire during the faults. Zero disables the timeout.
-            let ttl_s = self.rng.range(0, 12);
-            let set = v1::SetExpiryRequest { idempotency_key: key, id, ttl_s };
-            return Operation { request: Request::SetExpiry(set), mark, unsure: false };
-        }
-        if self.rng.percent(5) {
-            let idempotency_key = key;
-            let pattern = format!("h{}.example", self.operation);
-            let set =
-                v1::SetAllowanceRequest { idempotency_key, id, pattern, ..Default::default() };
-            return Operation { request: Request::SetAllowance(set), mark, unsure: false };
-        }
-        if self.rng.percent(12) {
-            return self.generate_fork(key, id);
-        }
-        if self.rng.percent(10) {
-            let cpus = 0;
-            let memory_mib = 256 * self.rng.range(1, 6);
-            let resize =
-                v1::ResizeSandboxRequest { idempotency_key: key, id, cpus, memory_mib, gpus: None };
-            return Operation { request: Request::ResizeSandbox(resize), mark, unsure: false };
-        }
-        let desired = match self.rng.range(0, 12) {
-            10.. => Desired::Paused,
-            0..4 => Desired::Stopped,
-            4..6 => Desired::Running,
-            _ => Desired::Deleted,
+
+        let (mut mark, id) = self.rng.choose(&live).clone();
+        let idempotency_key = key;
+        let request = match kind {
+            ClientOperation::Create => return self.generate_creation(idempotency_key, false),
+            ClientOperation::CreateGang => return self.generate_creation(idempotency_key, true),
+            ClientOperation::Fork => return self.generate_fork(idempotency_key, id),
+            ClientOperation::Read => {
+                // Read removed sandboxes too: they must not reappear.
+                let all: Vec<_> = self.acknowledged.iter().collect();
+                let (any_mark, known) = *self.rng.choose(&all);
+                mark.clone_from(any_mark);
+                let which = Some(Which::Id(known.id.clone()));
+                Request::GetSandbox(v1::GetSandboxRequest { which })
+            }
+            ClientOperation::SetDesired(desired) => Request::SetDesired(v1::SetDesiredRequest {
+                idempotency_key,
+                id,
+                desired: desired.into(),
+                expect_generation: 0,
+                knows_sleep: true,
+            }),
+            ClientOperation::SetExpiry => {
+                // A few seconds, so that many expire during the faults. Zero disables the timeout.
+                let ttl_s = self.rng.range(0, 12);
+                Request::SetExpiry(v1::SetExpiryRequest { idempotency_key, id, ttl_s })
+            }
+            ClientOperation::Allow => {
+                let pattern = format!("h{}.example", self.operation);
+                let set =
+                    v1::SetAllowanceRequest { idempotency_key, id, pattern, ..Default::default() };
+                Request::SetAllowance(set)
+            }
+            ClientOperation::Resize => {
+                let memory_mib = 256 * self.rng.range(1, 6);
+                let resize = v1::ResizeSandboxRequest {
+                    idempotency_key,
+                    id,
+                    cpus: 0,
+                    memory_mib,
+                    gpus: None,
+                };
+                Request::ResizeSandbox(resize)
+            }
+            ClientOperation::ChangeAccess => {
+                mark.clear();
+                self.generate_access_change(idempotency_key)
+            }
+            ClientOperation::RunSet => {
+                RUN_SET.clone_into(&mut mark);
+                let name = format!("set-{}-{}", self.name, self.operation);
+                self.run_sets.get_or_insert_default().generate(
+                    &mut self.rng,
+                    idempotency_key,
+                    name,
+                    id,
+                )
+            }
         };
-        let request = Request::SetDesired(v1::SetDesiredRequest {
-            idempotency_key: key,
-            id,
-            desired: desired.into(),
-            expect_generation: 0,
-            knows_sleep: true,
-        });
         Operation { request, mark, unsure: false }
+    }
+
+    fn generate_access_change(&mut self, key: Vec<u8>) -> Request {
+        let mark = format!("{}-{}", self.name, self.operation);
+        if self.rng.percent(50) {
+            put_policy(key, &mark)
+        } else if self.has_secret && self.operation.is_multiple_of(2) {
+            rotate_key(key, &mark)
+        } else {
+            put_secret(key, &mark)
+        }
+    }
+
+    /// Describes the current operation for a history.
+    pub(crate) fn describe(&self) -> String {
+        let Some(Operation { request, mark, .. }) = &self.current else { return String::new() };
+        let verb = match request {
+            Request::SetDesired(set) => format!("{:?}", set.desired()),
+            // The name of the variant.
+            _ => format!("{request:?}").split('(').next().unwrap_or_default().to_owned(),
+        };
+        format!("{} requests {verb} {mark}", self.name)
     }
 
     fn generate_fork(&mut self, key: Vec<u8>, id: Vec<u8>) -> Operation {
@@ -219,7 +270,7 @@ impl Client {
         Operation { request, mark, unsure: false }
     }
 
-    fn generate_creation(&mut self, key: Vec<u8>) -> Operation {
+    fn generate_creation(&mut self, key: Vec<u8>, is_gang: bool) -> Operation {
         let mark = format!("{}-{}", self.name, self.operation);
         let source = match self.on_other_machines {
             true => Source::Oci(IMAGE.to_owned()),
@@ -254,7 +305,7 @@ impl Client {
             timeout_s: if self.rng.percent(25) { self.rng.range(1, 20) } else { 0 },
             ..Default::default()
         };
-        if self.rng.percent(15) {
+        if is_gang {
             let each = |number: u64| {
                 let name = if named { format!("{mark}-{number}") } else { String::new() };
                 let env = vec![format!("MARK={mark}-{number}").into_bytes()];
@@ -357,7 +408,11 @@ impl Client {
         if right {
             Ok(())
         } else {
-            Err(format!("{mark}: {known:?}, but a stale read returned: {sandbox:?}"))
+            Err(format!(
+                "{mark} is {:?}, but a stale read says {:?}",
+                known.desired,
+                sandbox.desired()
+            ))
         }
     }
 

@@ -17,9 +17,9 @@ use towline_control_core::{
 use towline_node_core::{Assignment, Effect as NodeEffect, Input as NodeInput};
 use towline_proto::v1::{self, node_directive::Directive};
 
+use crate::bugs::Bug;
 use crate::member::Member;
 use crate::rng::Rng;
-use crate::world::Bug;
 use cloud::Cloud;
 use jobs::Job;
 
@@ -56,7 +56,7 @@ pub fn run_day(seed: u64) -> Result<DayReport, crate::Failure> {
     let mut day = Day::new(seed);
     match day.play() {
         Ok(()) => Ok(day.report),
-        Err(what) => Err(crate::Failure { seed, event: day.now / ROUND_MS, what }),
+        Err(what) => Err(crate::Failure { time_ms: day.now, what, history: Vec::new() }),
     }
 }
 

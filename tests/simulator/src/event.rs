@@ -6,6 +6,8 @@ use towline_control_core::{Answer, Caller, Input, Refusal, Request};
 use towline_node_core::{Input as NodeInput, Run};
 use towline_proto::v1;
 
+use crate::plan::Action;
+
 /// A simulation event. `life` counts the restarts of a process, and an event for an earlier life is
 /// dropped.
 #[derive(Debug, Clone)]
@@ -26,13 +28,13 @@ pub(crate) enum Event {
     Ask { member: usize, client: usize, attempt: u64, request: Box<Request> },
     /// A response reaches a client.
     Reply { client: usize, attempt: u64, answer: Box<Result<Answer, Refusal>> },
-    /// The operator starts its next change or retries the current one.
+    /// The operator retries its request.
     Operate { attempt: u64 },
     /// The operator's request arrives.
     OperatorRequest { member: usize, attempt: u64, asked: Box<(Caller, Request)> },
     /// A response reaches the operator.
     OperatorReply { attempt: u64, answer: Box<Result<Answer, Refusal>> },
-    /// The keeper sends its next requests.
+    /// The keeper and the operator continue the work that takes several requests.
     Keep,
     /// A request of a node or of the keeper arrives.
     Call { member: usize, id: u64, asked: Box<(Caller, Request)> },
@@ -58,32 +60,43 @@ pub(crate) enum Event {
     Rewatch,
     /// Events reach the watcher.
     WatchBatch { watch: u64, events: Vec<v1::WatchEvent> },
-    /// Injects a crash, pause or partition.
-    Nemesis,
-    /// Injects a clock, disk or one-way network fault on a member's machine.
-    MachineFault,
+    /// A step of the plan is due.
+    Act(Action),
     /// A member starts or restarts.
     StartMember(usize),
     /// A node starts or restarts.
     StartNode(usize),
-    /// The partition between two members heals.
+    /// Messages from one member reach the other again.
     Heal(usize, usize),
 }
 
 /// Events ordered by time, then by insertion.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
-    events: BTreeMap<(u64, u64), Event>,
+    /// Events are large, and the map moves its values often.
+    events: BTreeMap<(u64, u64), Box<Event>>,
     next: u64,
 }
 
 impl Queue {
     pub(crate) fn at(&mut self, time: u64, event: Event) {
         self.next += 1;
-        self.events.insert((time, self.next), event);
+        self.events.insert((time, self.next), Box::new(event));
+    }
+
+    #[cfg(test)]
+    pub(crate) fn contains(&self, is_wanted: impl Fn(&Event) -> bool) -> bool {
+        self.events.values().any(|event| is_wanted(event))
+    }
+
+    /// Removes the next event for which a condition holds.
+    #[cfg(test)]
+    pub(crate) fn take(&mut self, is_wanted: impl Fn(&Event) -> bool) -> Option<Event> {
+        let key = *self.events.iter().find(|(_, event)| is_wanted(event))?.0;
+        self.events.remove(&key).map(|event| *event)
     }
 
     pub(crate) fn pop(&mut self) -> Option<(u64, Event)> {
-        self.events.pop_first().map(|((time, _), event)| (time, event))
+        self.events.pop_first().map(|((time, _), event)| (time, *event))
     }
 }

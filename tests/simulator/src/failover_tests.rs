@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use towline_control_core::{Caller, ControlPlane, Effect, Input, Request, RequestId, Role};
 use towline_proto::v1;
 
+use crate::bugs::Bug;
 use crate::event::{Event, Queue};
 use crate::member::Member;
 use crate::rng::Rng;
-use crate::world::Bug;
 
 /// Members whose ticks are out of phase, and whose messages and syncs take a few milliseconds.
 struct Group {
@@ -65,7 +65,8 @@ impl Group {
     }
 
     fn pass(&mut self, ms: u64) {
-        self.queue.at(self.now + ms, Event::Nemesis);
+        // Any event that the loop does not handle ends it.
+        self.queue.at(self.now + ms, Event::Keep);
         while let Some((now, event)) = self.queue.pop() {
             self.now = now;
             match event {

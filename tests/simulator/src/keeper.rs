@@ -1,28 +1,29 @@
-//! A simulated user of checkpoints, moves and named disks. It chooses each request from the committed
-//! state and ignores the response: whatever the cluster accepts, the ledger checks.
-
-mod sleep;
+//! The keeper: a simulated user of checkpoints, moves, named disks and sleep. It turns each step of
+//! the plan into a request about the committed state, and ignores the response: whatever the cluster
+//! accepts, the ledger checks.
 
 use towline_control_core::{Request, State, StorageRequest};
-use towline_proto::v1::{self, CheckpointState, Desired, OnNodeLoss, TransitAction, TransitState};
+use towline_proto::ids::SandboxId;
+use towline_proto::v1::{self, CheckpointState, Desired, TransitAction, TransitState};
 
 use crate::client::IMAGE;
+use crate::history::checkpoint_text;
 use crate::ledger::{Ledger, arrival_of, sandbox_in, sandboxes};
+use crate::node::node_name;
+use crate::plan::{Action, Content, NewSandbox, Setup, Use};
 use crate::rng::Rng;
-use crate::world::Setup;
 
 pub(crate) const KEEPER: &str = "keeper";
-/// Few enough that each sandbox is used many times.
-const SANDBOXES_MAX: usize = 6;
-const DISK_NAMES: [&str; 2] = ["data", "cache"];
+pub(crate) const DISK_NAMES: [&str; 2] = ["data", "cache"];
+/// Bound on the numbers of the keeper's sandboxes.
+const NUMBERS_MAX: usize = 6;
+const PROJECT: &str = "default";
 
 #[derive(Debug)]
 pub(crate) struct Keeper {
     rng: Rng,
     requests: u64,
     uses_sleep: bool,
-    /// One simulated cluster plays both ends of a move, and a rollback would take back both.
-    moves_between_clusters: bool,
 }
 
 /// The next step of a move between clusters.
@@ -33,14 +34,28 @@ pub(crate) struct TransitStep {
     pub(crate) request: Request,
 }
 
+fn sandbox_name(number: usize) -> String {
+    format!("s{number}")
+}
+
+/// Returns the keeper's sandbox with this number, if it exists.
+pub(crate) fn sandbox_numbered(state: &State, number: usize) -> Option<(SandboxId, &v1::Sandbox)> {
+    let (id, record) = state.sandboxes.by_name(PROJECT, &sandbox_name(number))?;
+    Some((id, record.sandbox.as_ref()?))
+}
+
+/// Returns the checkpoint of an age, where 0 is the newest. The ages wrap around.
+fn of_age<'a>(
+    oldest_first: impl Iterator<Item = &'a v1::Checkpoint>,
+    age: usize,
+) -> Option<&'a v1::Checkpoint> {
+    let all: Vec<&v1::Checkpoint> = oldest_first.collect();
+    all.iter().rev().nth(age.checked_rem(all.len())?).copied()
+}
+
 impl Keeper {
     pub(crate) fn new(setup: &Setup) -> Self {
-        Self {
-            rng: Rng::new(setup.seed ^ 0x6b65_6570),
-            requests: 0,
-            uses_sleep: setup.sleep,
-            moves_between_clusters: !setup.rollbacks,
-        }
+        Self { rng: Rng::new(setup.seed ^ 0x6b65_6570), requests: 0, uses_sleep: setup.has_sleep }
     }
 
     /// Returns 16 bytes that no other request has.
@@ -49,101 +64,64 @@ impl Keeper {
         format!("keeper-{:09}", self.requests).into_bytes()
     }
 
-    fn choose<T>(&mut self, all: impl Iterator<Item = T>) -> Option<T> {
-        let mut all: Vec<T> = all.collect();
-        (!all.is_empty()).then(|| all.swap_remove(self.rng.index(all.len())))
+    /// Returns the request for a step and its description, unless the step is impossible now.
+    pub(crate) fn request(&mut self, action: &Action, state: &State) -> Option<(Request, String)> {
+        let idempotency_key = self.key();
+        match *action {
+            Action::Sandbox(number, Use::Create(new)) => {
+                if sandbox_numbered(state, number).is_some() {
+                    return None;
+                }
+                let (spec, description) = new_spec(sandbox_name(number), new, state)?;
+                let create = v1::CreateSandboxRequest { idempotency_key, spec: Some(spec) };
+                Some((Request::CreateSandbox(create), description))
+            }
+            Action::Sandbox(number, operation) => {
+                let (id, sandbox) = sandbox_numbered(state, number)?;
+                let (request, verb) = self.use_sandbox(id, sandbox, operation, state)?;
+                Some((request, format!("{id} is to {verb}")))
+            }
+            Action::CreateDisk(number) => {
+                let name = DISK_NAMES[number];
+                if state.disks.named(PROJECT, name).is_some() {
+                    return None;
+                }
+                let disk = v1::CreateDiskRequest {
+                    idempotency_key,
+                    name: name.into(),
+                    size_mib: 64,
+                    project: String::new(),
+                };
+                Some((
+                    Request::Storage(StorageRequest::CreateDisk(disk)),
+                    format!("create disk {name}"),
+                ))
+            }
+            Action::DeleteDisk(number) => {
+                let disk = state.disks.named(PROJECT, DISK_NAMES[number])?;
+                let delete = v1::DeleteDiskRequest { idempotency_key, id: disk.id.clone() };
+                let request = Request::Storage(StorageRequest::DeleteDisk(delete));
+                Some((request, format!("remove disk {}", disk.name)))
+            }
+            Action::Member(..) | Action::Node(..) | Action::Operator(_) => None,
+        }
     }
 
-    /// Returns a random request, if the one that it has drawn is possible.
-    pub(crate) fn generate(&mut self, state: &State) -> Option<Request> {
+    /// Returns the request for an operation on an existing sandbox, and a verb that describes it.
+    fn use_sandbox(
+        &mut self,
+        sandbox_id: SandboxId,
+        sandbox: &v1::Sandbox,
+        operation: Use,
+        state: &State,
+    ) -> Option<(Request, String)> {
         let idempotency_key = self.key();
-        let own = || sandboxes(state).filter(|(_, sandbox)| sandbox.owner == KEEPER);
-        if own().count() < SANDBOXES_MAX && self.rng.percent(30) {
-            let spec = Some(self.generate_spec(state));
-            return Some(Request::CreateSandbox(v1::CreateSandboxRequest {
-                idempotency_key,
-                spec,
-            }));
-        }
-        if let Some(name) =
-            DISK_NAMES.into_iter().find(|name| state.disks.named("default", name).is_none())
-        {
-            let disk = v1::CreateDiskRequest {
-                idempotency_key,
-                name: name.into(),
-                size_mib: 64,
-                project: String::new(),
-            };
-            return Some(Request::Storage(StorageRequest::CreateDisk(disk)));
-        }
-        let (sandbox_id, sandbox) = self.choose(own())?;
         let id = sandbox.id.clone();
-        if self.uses_sleep && self.rng.percent(60) {
-            return Some(self.generate_sleep(idempotency_key, id));
-        }
-        let request = match self.rng.range(0, 99) {
-            0..14 => return Some(self.checkpoint(sandbox)),
-            14..28 => {
-                let checkpoint_id = self
-                    .choose(
-                        state
-                            .checkpoints
-                            .after(None)
-                            .filter(|checkpoint| checkpoint.sandbox_id == id),
-                    )?
-                    .id
-                    .clone();
-                let discard = self.rng.percent(50);
-                StorageRequest::Restore(v1::RestoreSandboxRequest {
-                    idempotency_key,
-                    id,
-                    checkpoint_id,
-                    discard,
-                })
-            }
-            28..46 => {
-                let cancel = sandbox.relocation().is_some();
-                StorageRequest::Move(v1::MoveSandboxRequest {
-                    idempotency_key,
-                    id,
-                    cancel,
-                    ..Default::default()
-                })
-            }
-            46..52 => {
-                let id = self.choose(state.checkpoints.after(None))?.id.clone();
-                StorageRequest::DeleteCheckpoint(v1::DeleteCheckpointRequest {
-                    idempotency_key,
-                    id,
-                })
-            }
-            52..53 => {
-                let id = self.choose(state.disks.iter())?.id.clone();
-                StorageRequest::DeleteDisk(v1::DeleteDiskRequest { idempotency_key, id })
-            }
-            53..59 if self.moves_between_clusters => {
-                let mut spec = sandbox.spec.clone().filter(|spec| spec.disk_mounts().is_empty())?;
-                spec.name.clear();
-                spec.env = vec![format!("SOURCE={sandbox_id}").into_bytes()];
-                let checkpoint_every_s = spec.checkpoint_every_s();
-                let storage = v1::StorageSpec {
-                    checkpoint_every_s,
-                    arriving_move_id: self.key(),
-                    ..Default::default()
-                };
-                spec.storage = Some(Box::new(storage));
-                return Some(Request::CreateSandbox(v1::CreateSandboxRequest {
-                    idempotency_key,
-                    spec: Some(spec),
-                }));
-            }
-            draw => {
-                let desired = match draw {
-                    ..68 => Desired::Stopped,
-                    68..70 => Desired::Paused,
-                    70..78 => Desired::Deleted,
-                    _ => Desired::Running,
-                };
+        let checkpoints = state.checkpoints.of_sandbox(sandbox_id);
+
+        Some(match operation {
+            Use::Create(_) => return None,
+            Use::SetDesired(desired) => {
                 // A late start must not look like a wake.
                 let is_exact = self.uses_sleep && desired == Desired::Running;
                 let set = v1::SetDesiredRequest {
@@ -153,10 +131,86 @@ impl Keeper {
                     expect_generation: if is_exact { sandbox.generation } else { 0 },
                     knows_sleep: true,
                 };
-                return Some(Request::SetDesired(set));
+                (Request::SetDesired(set), format!("be {desired:?}").to_lowercase())
             }
-        };
-        Some(Request::Storage(request))
+            Use::Checkpoint => (self.checkpoint(sandbox), "take a checkpoint".to_owned()),
+            Use::DeleteCheckpoint { age } => {
+                let id = of_age(checkpoints, age)?.id.clone();
+                let verb = format!("give up {}", checkpoint_text(&id));
+                let delete = v1::DeleteCheckpointRequest { idempotency_key, id };
+                (Request::Storage(StorageRequest::DeleteCheckpoint(delete)), verb)
+            }
+            Use::Restore { age, discard } => {
+                let checkpoint_id = of_age(checkpoints, age)?.id.clone();
+                let verb = format!("be restored from {}", checkpoint_text(&checkpoint_id));
+                let restore =
+                    v1::RestoreSandboxRequest { idempotency_key, id, checkpoint_id, discard };
+                (Request::Storage(StorageRequest::Restore(restore)), verb)
+            }
+            Use::Move(target) => {
+                let node = target.map(node_name).unwrap_or_default();
+                let request =
+                    v1::MoveSandboxRequest { idempotency_key, id, node, ..Default::default() };
+                (Request::Storage(StorageRequest::Move(request)), "move".to_owned())
+            }
+            Use::CancelMove => {
+                sandbox.relocation()?;
+                let request = v1::MoveSandboxRequest {
+                    idempotency_key,
+                    id,
+                    cancel: true,
+                    ..Default::default()
+                };
+                (Request::Storage(StorageRequest::Move(request)), "stay on its node".to_owned())
+            }
+            Use::Transfer => {
+                let number =
+                    (0..NUMBERS_MAX).find(|number| sandbox_numbered(state, *number).is_none())?;
+                let request = self.begin_transfer(sandbox_id, sandbox, number)?;
+                (request, format!("move to another cluster, as {}", sandbox_name(number)))
+            }
+            Use::Sleep(options) => {
+                let sleep = v1::SleepSandboxRequest { idempotency_key, id, options: Some(options) };
+                (Request::SleepSandbox(sleep), "sleep".to_owned())
+            }
+            Use::Wake => (
+                Request::WakeSandbox(v1::WakeSandboxRequest { idempotency_key, id }),
+                "wake".to_owned(),
+            ),
+            Use::SetIdleTimeout(idle_s) => {
+                let set = v1::SetIdleTimeoutRequest { idempotency_key, id, idle_s };
+                (Request::SetIdleTimeout(set), format!("sleep after {idle_s} idle seconds"))
+            }
+            Use::Resize { memory_mib } => {
+                let resize = v1::ResizeSandboxRequest {
+                    idempotency_key,
+                    id,
+                    memory_mib,
+                    ..Default::default()
+                };
+                (Request::ResizeSandbox(resize), format!("have {memory_mib} MiB"))
+            }
+        })
+    }
+
+    /// Returns the request that creates the destination of a move between clusters.
+    fn begin_transfer(
+        &mut self,
+        id: SandboxId,
+        source: &v1::Sandbox,
+        number: usize,
+    ) -> Option<Request> {
+        let mut spec = source.spec.clone().filter(|spec| spec.disk_mounts().is_empty())?;
+        spec.name = sandbox_name(number);
+        spec.env = vec![format!("SOURCE={id}").into_bytes()];
+        spec.storage = Some(Box::new(v1::StorageSpec {
+            checkpoint_every_s: spec.checkpoint_every_s(),
+            arriving_move_id: self.key(),
+            ..Default::default()
+        }));
+
+        let create = v1::CreateSandboxRequest { idempotency_key: self.key(), spec: Some(spec) };
+        Some(Request::CreateSandbox(create))
     }
 
     fn checkpoint(&mut self, sandbox: &v1::Sandbox) -> Request {
@@ -166,41 +220,6 @@ impl Keeper {
             name: format!("manual-{}", self.requests),
             displaced_node: String::new(),
         }))
-    }
-
-    fn generate_spec(&mut self, state: &State) -> v1::SandboxSpec {
-        let source = Some(v1::image_ref::Source::Oci(IMAGE.to_owned()));
-        let mut spec = v1::SandboxSpec {
-            image: Some(v1::ImageRef { source }),
-            shape: Some(v1::Shape { cpus: 1, memory_mib: 256, disk_mib: 256, processes_max: 0 }),
-            ..Default::default()
-        };
-        if self.uses_sleep {
-            self.add_sleep(&mut spec);
-        }
-        let mut storage = v1::StorageSpec::default();
-        if self.rng.percent(60) {
-            storage.checkpoint_every_s = self.rng.range(2, 8);
-            if self.rng.percent(80) {
-                spec.set_on_node_loss(OnNodeLoss::Restore);
-            }
-        }
-        let own = state.checkpoints.after(None).filter(|checkpoint| checkpoint.owner == KEEPER);
-        if let Some(checkpoint) = self.choose(own).filter(|_| self.rng.percent(25)) {
-            storage.from_checkpoint.clone_from(&checkpoint.id);
-            spec.shape.get_or_insert_default().disk_mib = 0;
-        } else if let Some(disk) = self.choose(state.disks.iter()).filter(|_| self.rng.percent(60))
-        {
-            let clone = !disk.writer_id.is_empty() || self.rng.percent(25);
-            storage.disks.push(v1::DiskMount {
-                name: disk.name.clone(),
-                path: "/data".into(),
-                clone,
-                ..Default::default()
-            });
-        }
-        spec.storage = (storage != v1::StorageSpec::default()).then(|| Box::new(storage));
-        spec
     }
 
     /// Returns the next step of each move between clusters, as a client that resumes it would. It
@@ -282,4 +301,56 @@ impl Keeper {
         };
         TransitStep { copy: None, request: Request::Storage(StorageRequest::SetTransit(request)) }
     }
+}
+
+/// Returns the spec of a new sandbox and a description, unless its named disk does not exist.
+fn new_spec(name: String, new: NewSandbox, state: &State) -> Option<(v1::SandboxSpec, String)> {
+    let mut description = format!("create {name}");
+    let mut shape = v1::Shape { cpus: 1, memory_mib: 256, disk_mib: 256, processes_max: 0 };
+    let mut storage =
+        v1::StorageSpec { checkpoint_every_s: new.checkpoint_every_s, ..Default::default() };
+
+    match new.content {
+        Content::Empty => {}
+        Content::Checkpoint(age) => {
+            let own = state.checkpoints.after(None).filter(|checkpoint| checkpoint.owner == KEEPER);
+            if let Some(checkpoint) = of_age(own, age) {
+                storage.from_checkpoint.clone_from(&checkpoint.id);
+                shape.disk_mib = 0;
+                description += &format!(" --from {}", checkpoint_text(&checkpoint.id));
+            }
+        }
+        Content::Disk(number) | Content::Clone(number) => {
+            let disk = state.disks.named(PROJECT, DISK_NAMES[number])?;
+            let clone = new.content == Content::Clone(number) || !disk.writer_id.is_empty();
+            let name = disk.name.clone();
+            description +=
+                &format!(" --disk-mount {name}:/data{}", if clone { ":clone" } else { "" });
+            storage.disks.push(v1::DiskMount {
+                name,
+                path: "/data".into(),
+                clone,
+                ..Default::default()
+            });
+        }
+    }
+    if new.checkpoint_every_s != 0 {
+        description += &format!(" --checkpoint-every {}s", new.checkpoint_every_s);
+    }
+    if new.on_node_loss == v1::OnNodeLoss::Restore {
+        description += " --on-node-loss restore";
+    }
+
+    let spec = v1::SandboxSpec {
+        name,
+        image: Some(v1::ImageRef { source: Some(v1::image_ref::Source::Oci(IMAGE.to_owned())) }),
+        shape: Some(shape),
+        on_node_loss: new.on_node_loss.into(),
+        storage: (storage != v1::StorageSpec::default()).then(|| Box::new(storage)),
+        sleep: new.sleep.map(Box::new),
+        timeout_s: new.timeout_s,
+        gpus: new.has_gpu.then(|| v1::GpuRequest { share_milli: 100, ..Default::default() }),
+        ..Default::default()
+    };
+    Some((spec, description))
 }

@@ -9,6 +9,9 @@ use towline_control_core::State;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, CheckpointKind, CheckpointState, Desired, OnNodeLoss};
 
+use crate::history::{checkpoint_text, counter_text};
+use crate::situations::Situation;
+
 /// The number of a record. 0 is an empty file system.
 pub(crate) type Record = usize;
 /// The newest record of each range, by the id of its named disk. The sandbox's own has the empty id.
@@ -42,8 +45,9 @@ pub(crate) struct Manifest {
 /// The reason why a sandbox has an epoch.
 #[derive(Debug)]
 enum Origin {
-    /// It was created, was restored by its user or has arrived from another cluster.
-    Given(&'static str, Expected),
+    /// It was created, was restored by its user or has arrived from another cluster. Its first start
+    /// reaches this situation.
+    Given(Option<Situation>, Expected),
     Moved,
     /// It was recovered with this `protected_ms`.
     Recovered(u64),
@@ -81,8 +85,6 @@ pub(crate) struct Ledger {
     pub(crate) destroyed: Option<Vec<u8>>,
     /// The sandboxes that were still placed on that node when an empty machine took its name.
     pub(crate) wiped: BTreeSet<(SandboxId, u64)>,
-    /// The number of disks that were checked at their first start, by their origin.
-    pub(crate) checked: BTreeMap<&'static str, u64>,
 }
 
 pub(crate) fn sandboxes(state: &State) -> impl Iterator<Item = (SandboxId, &v1::Sandbox)> {
@@ -105,6 +107,10 @@ pub(crate) fn arrival_of(sandbox: &v1::Sandbox) -> Option<(&Vec<u8>, SandboxId)>
 pub(crate) fn empty(spec: &v1::SandboxSpec) -> Content {
     let disks = spec.disk_mounts().iter().map(|mount| mount.disk_id.clone());
     disks.chain([Vec::new()]).map(|range| (range, 0)).collect()
+}
+
+fn has_only_clones(sandbox: &v1::Sandbox) -> bool {
+    sandbox.spec.iter().flat_map(v1::SandboxSpec::disk_mounts).all(|mount| mount.clone)
 }
 
 fn exactly(content: &Content) -> Expected {
@@ -238,29 +244,31 @@ impl Ledger {
         self.placements.get(&(id, epoch)).is_some_and(|placement| placement.written.is_some())
     }
 
-    /// Checks the disk that a VM starts with.
+    /// Checks the disk that a VM starts with, and returns the situation that this start reaches.
     pub(crate) fn check_start(
-        &mut self,
+        &self,
         id: SandboxId,
         epoch: u64,
         content: &Content,
-    ) -> Result<(), String> {
-        let Some(placement) = self.placements.get(&(id, epoch)) else { return Ok(()) };
-        let origin = match placement.origin {
-            _ if placement.written.is_some() => "restarted",
-            Origin::Given(name, _) => name,
-            Origin::Moved => "moved",
-            Origin::Recovered(_) => "recovered",
+    ) -> Result<Option<Situation>, String> {
+        let Some(placement) = self.placements.get(&(id, epoch)) else { return Ok(None) };
+        let situation = match placement.origin {
+            _ if placement.written.is_some() => None,
+            Origin::Given(situation, _) => situation,
+            Origin::Moved => Some(Situation::StartAfterMove),
+            Origin::Recovered(_) => Some(Situation::StartAfterNodeLoss),
             Origin::Arriving => return Err(format!("{id} starts before it has arrived")),
         };
-        *self.checked.entry(origin).or_default() += 1;
-        self.check(id, epoch, content).map_err(|what| format!("{what}, when it was {origin}"))
+
+        let occasion = situation.map_or("it starts", Situation::description);
+        self.check(id, epoch, content).map_err(|what| format!("{what}, when {occasion}"))?;
+        Ok(situation)
     }
 
     /// Checks that a disk has what its sandbox must have at an epoch.
     pub(crate) fn check(&self, id: SandboxId, epoch: u64, content: &Content) -> Result<(), String> {
         self.compare(content, &self.expected(id, epoch))
-            .map_err(|what| format!("{id} at epoch {epoch} {what}"))
+            .map_err(|what| format!("{id} at epoch {} {what}", counter_text(epoch)))
     }
 
     fn compare(&self, content: &Content, expected: &Expected) -> Result<(), String> {
@@ -329,7 +337,10 @@ impl Ledger {
         for (id, writer) in
             sandboxes(&before).filter(|(id, _)| writes(&before, *id) && !writes(state, *id))
         {
-            if sandbox_in(state, id).is_none_or(v1::Sandbox::is_deleted) {
+            let now = sandbox_in(state, id);
+            if now.is_some_and(has_only_clones) {
+                self.follow_demotion(writer, &before, state);
+            } else if now.is_none_or(v1::Sandbox::is_deleted) {
                 self.release_disks(id, writer);
             }
         }
@@ -381,16 +392,34 @@ impl Ledger {
         let Some(id) = id.ok().filter(|_| checkpoint.kind() != CheckpointKind::Disk) else {
             return Ok(());
         };
-        let name = &checkpoint.name;
+        let name = checkpoint_text(&checkpoint.id);
         let epoch = checkpoint.epoch;
         if sandbox_in(before, id).is_some_and(|sandbox| sandbox.epoch > epoch) {
             return Err(format!(
-                "checkpoint `{name}` of {id} was accepted from the stale epoch {epoch}"
+                "checkpoint {name} of {id} was accepted from the stale epoch {epoch}"
             ));
         }
         let expected = self.as_of(self.expected(id, epoch), checkpoint.captured_ms);
         self.compare(&content, &expected)
-            .map_err(|what| format!("checkpoint `{name}` of {id} {what}"))
+            .map_err(|what| format!("checkpoint {name} of {id} {what}"))
+    }
+
+    /// Follows a recovery that has left a writer with clones, so that it passes nothing on.
+    ///
+    /// If a node has missed the hold, the disks go on from whatever was last saved, as `tow status`
+    /// says. Otherwise the demotion must not change what the next writer gets.
+    fn follow_demotion(&mut self, writer: &v1::Sandbox, before: &State, state: &State) {
+        let is_after_hold = state.recovery.iter().any(|recovery| !recovery.is_holding);
+        let has_late_node = before.recovery.iter().any(|recovery| {
+            !recovery.awaited_offers.is_empty() || !recovery.awaited_inventories.is_empty()
+        });
+        if !(is_after_hold && has_late_node) {
+            return;
+        }
+
+        for mount in writer.spec.iter().flat_map(v1::SandboxSpec::disk_mounts) {
+            self.disks.insert(mount.disk_id.clone(), Bounds::ANY);
+        }
     }
 
     /// Passes on what a removed sandbox has written to its named disks.
@@ -412,7 +441,7 @@ impl Ledger {
             .as_ref()
             .and_then(|storage| self.checkpoints.get(&storage.from_checkpoint));
         if let Some(content) = from {
-            return Origin::Given("created from a checkpoint", exactly(content));
+            return Origin::Given(Some(Situation::StartFromCheckpoint), exactly(content));
         }
         if arrival_of(sandbox).is_some() {
             return Origin::Arriving;
@@ -426,9 +455,9 @@ impl Ledger {
             expected.values_mut().for_each(|bounds| bounds.most = None);
             // The source may start anew before it is cloned.
             expected.retain(|_, _| spec.on_node_loss() != OnNodeLoss::Replace);
-            return Origin::Given("forked", expected);
+            return Origin::Given(None, expected);
         }
-        let mut name = "created";
+        let mut situation = None;
         let mut expected = exactly(&empty(&spec));
         for mount in spec.disk_mounts() {
             let disks = if mount.clone { shared } else { &self.disks };
@@ -438,11 +467,15 @@ impl Ledger {
                 bounds.most = None;
             }
             if bounds.least != 0 {
-                name = if mount.clone { "given a clone of a disk" } else { "given a written disk" };
+                situation = Some(if mount.clone {
+                    Situation::StartWithClone
+                } else {
+                    Situation::StartWithWrittenDisk
+                });
             }
             expected.insert(mount.disk_id.clone(), bounds);
         }
-        Origin::Given(name, expected)
+        Origin::Given(situation, expected)
     }
 
     /// Returns `None` for a sandbox that starts anew from its image, as its spec permits.
@@ -461,9 +494,10 @@ impl Ledger {
             let is_requested = chosen.is_some_and(|chosen| self.requested.contains(&chosen.id))
                 && (restored.lost_node.is_empty() || self.destroyed.as_ref() == Some(&old.node_id));
             return Some(match chosen.filter(|_| is_requested) {
-                Some(chosen) => {
-                    Origin::Given("restored", exactly(self.checkpoints.get(&chosen.id)?))
-                }
+                Some(chosen) => Origin::Given(
+                    Some(Situation::StartAfterRestore),
+                    exactly(self.checkpoints.get(&chosen.id)?),
+                ),
                 None => Origin::Recovered(was.protected_ms),
             });
         }
@@ -494,7 +528,10 @@ impl Ledger {
             return Err(format!("{id} has arrived, and its source {source_id} is usable too"));
         }
         if self.arrived.insert(move_id.clone()) {
-            let origin = Origin::Given("received", self.expected(source_id, source.epoch));
+            let origin = Origin::Given(
+                Some(Situation::StartAfterTransfer),
+                self.expected(source_id, source.epoch),
+            );
             self.placements
                 .insert((id, sandbox.epoch), Placement { origin, previous: 0, written: None });
         }

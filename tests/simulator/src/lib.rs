@@ -2,26 +2,37 @@
 //! that lose writes, and a network that drops, delays and partitions. Invariants are checked after
 //! every event.
 //!
-//! [`run`] plays one seed: it injects faults for a while, lets the cluster settle, then checks that
-//! every acknowledged change exists exactly once and that every node has its desired state. The
-//! same seed gives the same `trace`. The simulation uses no async runtime, clock or threads.
-//! Planted bugs prove that the checkers work. [`run_day`] plays a day of an autoscaled pool.
+//! A seed gives one [`Plan`] of faults and operations for each [`Theme`]. [`run`] plays a plan, lets
+//! the cluster settle, then checks that every acknowledged change exists exactly once and that every
+//! node has its desired state. The same plan gives the same `trace`, because the simulation uses no
+//! async runtime, clock or threads. [`shrink`] reduces a plan that fails, and [`replay`] tells its
+//! history. Planted bugs prove that the checkers work. [`run_day`] plays a day of an autoscaled pool.
 
+mod bugs;
 mod client;
 mod day;
 mod disk;
 mod event;
 #[cfg(test)]
 mod failover_tests;
+mod history;
 mod keeper;
 mod ledger;
 mod member;
 mod node;
 mod operator;
+mod plan;
 mod policies;
 mod rng;
+mod shrink;
+mod situations;
 mod watcher;
 mod world;
 
+pub use bugs::{Bug, KNOWN_BUGS, KnownBug};
 pub use day::{DayReport, run_day};
-pub use world::{Bug, Failure, Report, Setup, run};
+pub use history::Detail;
+pub use plan::{Plan, Theme};
+pub use shrink::shrink;
+pub use situations::{Situation, Situations};
+pub use world::{Failure, Report, replay, run};

@@ -5,8 +5,8 @@ use towline_control_core::raft::wal::{Wal, stream_snapshot};
 use towline_control_core::{Config, ControlPlane, Effect, Input, Now, State};
 use towline_proto::v1::{ConfState, HardState, MemberRecord, SnapshotRecord, WalRecord};
 
+use crate::bugs::Bug;
 use crate::disk::SimDisk;
-use crate::world::Bug;
 
 /// A small segment size, so that runs span many segments.
 const SEGMENT_BYTES: u64 = 16 << 10;
@@ -53,6 +53,8 @@ pub(crate) struct Machine {
     pub(crate) waits_since: Option<u64>,
     /// Whether the next sync fails.
     pub(crate) fails: bool,
+    /// The duration of a crash that waits for a sync during which a client awaits its response.
+    pub(crate) crashes_for_ms: Option<u64>,
 }
 
 /// A write in progress: its completion input, and whether it needs a sync.
@@ -126,7 +128,7 @@ impl Member {
         };
         let mut core = ControlPlane::new(config, recovered)?;
         // Half of the clusters have an audit log, whose chain is part of the state that must agree.
-        if bug == Bug::None && seed % 2 == 1 {
+        if seed % 2 == 1 {
             core.audit_new_cluster();
         }
         self.core = Some(core);

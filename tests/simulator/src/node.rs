@@ -10,8 +10,9 @@ use towline_node_core::{
 use towline_proto::ids::{ForkId, SandboxId};
 use towline_proto::v1::{self, Capacity, Desired};
 
+use crate::bugs::Bug;
 use crate::ledger::Content;
-use crate::world::{Bug, Setup};
+use crate::plan::Setup;
 
 /// Capacity for only a few sandboxes, so that runs encounter refusals.
 pub(crate) const CAPACITY: Capacity = Capacity { cpus: 16, memory_mib: 4096, disk_mib: 64 << 10 };
@@ -71,6 +72,10 @@ pub(crate) struct Node {
     pub(crate) stalled_until: u64,
     /// The time until which the node is partitioned from all members.
     pub(crate) cut_until: u64,
+    /// The time until which the node reports that its disk is full.
+    pub(crate) full_until: u64,
+    /// Whether an old registration will arrive just after the node's next one.
+    pub(crate) registers_twice: bool,
     /// The send time of the latest acknowledged heartbeat.
     pub(crate) answered: u64,
     /// The node closes a session that is idle for longer than this.
@@ -116,24 +121,26 @@ impl Node {
             forks: BTreeSet::new(),
             exposed_early: BTreeSet::new(),
             started: BTreeSet::new(),
-            embedded: !setup.losses,
+            embedded: !setup.is_remote,
             stalled_until: 0,
             cut_until: 0,
+            full_until: 0,
+            registers_twice: false,
             answered: 0,
             session_timeout: TIMEOUT_MS[number % TIMEOUT_MS.len()],
             drift: (setup.seed ^ number as u64) % DRIFT_MAX,
             open: BTreeSet::new(),
             lease: Duration::ZERO,
             lease_checked: setup.bug != Bug::LeaseUnchecked,
-            has_checkpoints: setup.storage,
+            has_checkpoints: setup.has_storage,
             reboots: 0,
             duties: Duties::default(),
             disks: BTreeMap::new(),
             fork_disks: BTreeMap::new(),
             store: BTreeSet::new(),
-            has_inventory: setup.rollbacks,
+            has_inventory: setup.has_inventory,
             catalog: None,
-            has_sleep: setup.sleep,
+            has_sleep: setup.has_sleep,
             idle_timers: BTreeMap::new(),
             images: BTreeMap::new(),
         }
@@ -231,6 +238,10 @@ impl Node {
         Ok(effects)
     }
 
+    pub(crate) fn boot_id(&self) -> String {
+        format!("boot-{}", self.reboots)
+    }
+
     pub(crate) fn register(&self) -> v1::RegisterNode {
         let gpu = |number: u8| v1::Gpu {
             id: format!("{}-gpu-{number}", self.name),
@@ -250,7 +261,7 @@ impl Node {
         }
         v1::RegisterNode {
             name: self.name.clone(),
-            boot_id: format!("boot{}", "+".repeat(self.reboots)),
+            boot_id: self.boot_id(),
             capacity: Some(CAPACITY),
             link_endpoint: "127.0.0.1:1".to_owned(),
             drivers: vec![v1::Driver {

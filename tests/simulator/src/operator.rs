@@ -5,39 +5,33 @@ use towline_control_core::{Answer, Caller, Refusal, RefusalKind, Request, Role, 
 use towline_proto::v1::{self, MemberChange};
 
 use crate::node::node_name;
-use crate::rng::Rng;
-use crate::world::Setup;
+use crate::plan::Setup;
 
 /// The range of group sizes that the operator maintains.
 const WANTED: std::ops::RangeInclusive<usize> = 3..=5;
 
 #[derive(Debug)]
 pub(crate) struct Operator {
-    rng: Rng,
     /// The names of the current members.
     present: Vec<String>,
     /// The names of the nodes that can be drained. At least half stay in service.
     nodes: Vec<String>,
     drained: Vec<String>,
-    made: u64,
+    requests: u64,
     pub(crate) attempt: u64,
     current: Option<(Caller, Request)>,
-    /// The number of completed changes.
-    pub(crate) changes: u64,
 }
 
 impl Operator {
     pub(crate) fn new(setup: &Setup) -> Self {
-        let nodes = if setup.losses { setup.nodes } else { 0 };
+        let nodes = if setup.is_remote { setup.nodes } else { 0 };
         Self {
-            rng: Rng::new(setup.seed ^ 0x6f70_6572),
             present: (1..=setup.members).map(|id| format!("m{id}")).collect(),
             nodes: (0..nodes).map(node_name).collect(),
             drained: Vec::new(),
-            made: 0,
+            requests: 0,
             attempt: 0,
             current: None,
-            changes: 0,
         }
     }
 
@@ -52,66 +46,91 @@ impl Operator {
         self.current.is_none()
     }
 
-    /// Returns the request for the next attempt. Starts a new change only if `may_begin`.
-    pub(crate) fn next(&mut self, may_begin: bool) -> Option<(Caller, Request)> {
-        if self.current.is_none() && may_begin {
-            self.current = Some(self.generate());
-        }
+    /// Returns the request for the next attempt, unless it has been answered.
+    pub(crate) fn next(&mut self) -> Option<(Caller, Request)> {
         self.attempt += 1;
         self.current.clone()
     }
 
-    fn generate(&mut self) -> (Caller, Request) {
-        self.made += 1;
-        let idempotency_key = format!("operator-{:08}", self.made).into_bytes();
-        if !self.nodes.is_empty() {
-            let caller = Caller { role: Role::Operator, name: "operator".to_owned() };
-            return (caller, self.generate_drain(idempotency_key));
-        }
+    fn key(&mut self) -> Vec<u8> {
+        self.requests += 1;
+        format!("operator-{:08}", self.requests).into_bytes()
+    }
+
+    fn begin(&mut self, request: Request) {
+        self.current =
+            Some((Caller { role: Role::Operator, name: "operator".to_owned() }, request));
+    }
+
+    /// Begins to add a member, or to remove the one that `choice` selects. Returns a description.
+    pub(crate) fn change_members(&mut self, choice: usize) -> String {
+        let idempotency_key = self.key();
         let count = self.present.len();
-        if count < *WANTED.start() || (count < *WANTED.end() && self.rng.percent(50)) {
-            let name = format!("joiner-{}", self.made);
+        if count < *WANTED.start() || (count < *WANTED.end() && choice.is_multiple_of(2)) {
+            let name = format!("joiner-{}", self.requests);
             let address = format!("{name}:1");
             let request = v1::JoinRequest { address, idempotency_key, ..Default::default() };
             let caller = Caller { role: Role::Member, name: name.clone() };
-            return (caller, Request::AddMember { name, request });
+            let description = format!("{name} asks to join");
+            self.current = Some((caller, Request::AddMember { name, request }));
+            return description;
         }
-        let name = self.present[self.rng.index(count)].clone();
+
+        let name = self.present[choice / 2 % count].clone();
+        let description = format!("the operator removes {name}");
         let change = MemberChange::Remove.into();
-        let request = v1::ChangeMemberRequest { idempotency_key, name, change };
-        let caller = Caller { role: Role::Operator, name: "operator".to_owned() };
-        (caller, Request::ChangeMember(request))
+        self.begin(Request::ChangeMember(v1::ChangeMemberRequest {
+            idempotency_key,
+            name,
+            change,
+        }));
+        description
     }
 
-    fn generate_drain(&mut self, idempotency_key: Vec<u8>) -> Request {
-        if self.made == 1 {
-            // Less than the four nodes' 16 GiB, so that runs reach the quota.
-            let quota = v1::Amounts { memory_mib: Some(10 << 10), ..Default::default() };
-            let project = "default".to_owned();
-            let request = v1::SetQuotaRequest { idempotency_key, project, quota: Some(quota) };
-            return Request::SetQuota(request);
+    /// Begins to set a quota, and returns a description.
+    pub(crate) fn set_quota(&mut self, memory_mib: u64) -> String {
+        let quota = Some(v1::Amounts { memory_mib: Some(memory_mib), ..Default::default() });
+        let project = "default".to_owned();
+        let request = v1::SetQuotaRequest { idempotency_key: self.key(), project, quota };
+        self.begin(Request::SetQuota(request));
+        format!("the operator sets a quota of {memory_mib} MiB")
+    }
+
+    /// Begins to drain a node, unless too few would stay in service. A drain of several sandboxes at
+    /// once also takes the next node, if it is the only drain.
+    pub(crate) fn drain(&mut self, node: usize, at_once: u32, stop_after_s: u64) -> Option<String> {
+        if self.drained.len() >= self.nodes.len() / 2 || self.drained.contains(&self.nodes[node]) {
+            return None;
         }
-        if self.drained.len() >= self.nodes.len() / 2 {
-            let name = self.drained.remove(0);
-            let cordoned = false;
-            return Request::CordonNode(v1::CordonNodeRequest { idempotency_key, name, cordoned });
-        }
-        let mut names = vec![self.nodes[self.rng.index(self.nodes.len())].clone()];
-        if self.drained.is_empty() && self.rng.percent(30) {
-            names.push(self.nodes[self.rng.index(self.nodes.len())].clone());
+        let mut names = vec![self.nodes[node].clone()];
+        if self.drained.is_empty() && at_once > 1 {
+            names.push(self.nodes[(node + 1) % self.nodes.len()].clone());
         }
         self.drained.extend_from_slice(&names);
-        let at_once = u32::try_from(self.rng.range(1, 3)).unwrap_or(1);
-        let stop_after_s = if self.rng.percent(30) { self.rng.range(1, 20) } else { 0 };
-        let pool = String::new();
-        Request::DrainNodes(v1::DrainNodesRequest {
-            idempotency_key,
+
+        let description = format!("the operator drains {}", names.join(" and "));
+        let request = v1::DrainNodesRequest {
+            idempotency_key: self.key(),
             names,
             moves_disks: true,
-            pool,
+            pool: String::new(),
             at_once,
             stop_after_s,
-        })
+        };
+        self.begin(Request::DrainNodes(request));
+        Some(description)
+    }
+
+    /// Begins to return the node that was drained first to service, if there is one.
+    pub(crate) fn uncordon(&mut self) -> Option<String> {
+        if self.drained.is_empty() {
+            return None;
+        }
+        let name = self.drained.remove(0);
+        let description = format!("the operator uncordons {name}");
+        let request = v1::CordonNodeRequest { idempotency_key: self.key(), name, cordoned: false };
+        self.begin(Request::CordonNode(request));
+        Some(description)
     }
 
     /// Handles a response and returns the id of the member that joined, if any. An error is a
@@ -150,7 +169,6 @@ impl Operator {
             },
         };
         self.current = None;
-        self.changes += 1;
         Ok(joined)
     }
 }

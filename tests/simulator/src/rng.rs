@@ -29,6 +29,11 @@ impl Rng {
         self.next() % 100 < chance
     }
 
+    /// Returns one of the items.
+    pub(crate) fn choose<'a, T>(&mut self, items: &'a [T]) -> &'a T {
+        &items[self.index(items.len())]
+    }
+
     /// Returns an index below `len`.
     pub(crate) fn index(&mut self, len: usize) -> usize {
         usize::try_from(self.next() % (len as u64)).unwrap_or(0)

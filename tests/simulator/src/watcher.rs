@@ -44,11 +44,8 @@ impl Watcher {
             now.map(|sandbox| (sandbox.id.clone(), sandbox)).collect();
         let ids: BTreeSet<&Vec<u8>> = self.all.keys().chain(now.keys()).collect();
         let wrong = ids.into_iter().find(|id| self.all.get(*id) != now.get(*id))?;
-        Some(format!(
-            "at revision {} the watcher sees {:?}, but the state has {:?}",
-            self.revision,
-            self.all.get(wrong),
-            now.get(wrong)
-        ))
+        let seen = self.all.get(wrong).map(|sandbox| sandbox.revision);
+        let actual = now.get(wrong).map(|sandbox| sandbox.revision);
+        Some(format!("the watcher sees a sandbox at revision {seen:?} instead of {actual:?}"))
     }
 }

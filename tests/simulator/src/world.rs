@@ -5,12 +5,16 @@ mod duties;
 mod ending;
 mod faults;
 mod jobs;
+mod losses;
 mod machines;
 mod nodes;
+mod outcome;
 mod pressure;
 mod rollbacks;
-mod setup;
+#[cfg(test)]
+mod scenarios;
 mod sleep;
+mod steps;
 mod storage;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -22,24 +26,28 @@ use towline_control_core::{
 };
 use towline_proto::v1::{self, node_directive::Directive};
 
-pub use self::setup::{Bug, Failure, Report, Setup};
+pub use self::outcome::{Failure, Report};
+use crate::bugs::Bug;
 use crate::client::Client;
 use crate::event::{Event, Queue};
+use crate::history::{Detail, History};
 use crate::keeper::Keeper;
 use crate::ledger::Ledger;
 use crate::member::{CLOCK_SKEW_MS, Member, true_ms};
 use crate::node::Node;
 use crate::operator::Operator;
+use crate::plan::{Noise, Plan, Setup};
 use crate::rng::Rng;
+use crate::situations::{Situation, Situations};
 use crate::watcher::Watcher;
 
-/// The duration of fault injection, and the time allowed afterwards for settling.
-const FAULTS_MS: u64 = 40_000;
-const LONG_FAULTS_MS: u64 = 120_000;
-const STORAGE_FAULTS_MS: u64 = 80_000;
+/// The time that a cluster has to settle after its last fault.
 const SETTLE_MS: u64 = 600_000;
-/// With checkpoints, the members' states are compared only at multiples of this index.
-const COMPARED_INDEXES: u64 = 64;
+/// Interval between the checks of whether it has.
+const SETTLE_CHECK_MS: u64 = 500;
+/// The members' whole states are compared at multiples of this index, and their revisions at each.
+/// Encoding a state is slow, and a divergence persists.
+const COMPARED_INDEXES: u64 = 32;
 /// A client's timeout for one attempt.
 const TIMEOUT_MS: u64 = 1500;
 
@@ -60,11 +68,11 @@ struct Session {
 #[derive(Debug)]
 struct World {
     setup: Setup,
+    /// The generator of delays and of noise. See [`Self::advance`].
     rng: Rng,
-    /// A separate generator for the faults of members' machines.
-    machines_rng: Rng,
     now: u64,
-    events: u64,
+    /// The time at which the last fault so far ends.
+    faults_until: u64,
     trace: u64,
     queue: Queue,
     members: Vec<Member>,
@@ -81,13 +89,12 @@ struct World {
     /// Pending operator requests, as the attempt by request id.
     operator_requests: BTreeMap<u64, u64>,
     next_request: u64,
+    /// The time at which a leader last got a client's request.
+    last_request_ms: u64,
     /// The hash of the state after applying each index.
     agreed: BTreeMap<u64, u64>,
     /// The time at which each term first had a leader.
     led: BTreeMap<u64, u64>,
-    crashes: u64,
-    ailments: u64,
-    read_elsewhere: u64,
     /// The node of each sandbox, by epoch.
     placed: BTreeMap<(Vec<u8>, u64), usize>,
     /// The latest access that each node has received, by sandbox and node.
@@ -99,17 +106,23 @@ struct World {
     work: duties::Work,
     sleep: sleep::SleepHistory,
     rollbacks: rollbacks::Rollbacks,
-    /// A node whose machine was destroyed, until an empty one takes its name.
-    awaits_verdict: Option<usize>,
+    losses: losses::Losses,
+    situations: Situations,
+    history: History,
 }
 
-/// Runs one setup to completion.
-pub fn run(setup: Setup) -> Result<Report, Failure> {
-    planted::plant(if let Bug::Core(bug) = setup.bug { Some(bug) } else { None });
-    let mut world = World::new(setup);
-    let result = world.play();
-    planted::plant(None);
-    result.map_err(|what| Failure { seed: setup.seed, event: world.events, what })
+/// Plays a plan to its end.
+pub fn run(plan: &Plan) -> Result<Report, Failure> {
+    replay(plan, Detail::None)
+}
+
+/// Like [`run`], and gives a failure its history.
+pub fn replay(plan: &Plan, detail: Detail) -> Result<Report, Failure> {
+    let mut world = World::new(plan.setup.clone(), detail);
+    for step in &plan.steps {
+        world.queue.at(step.at_ms, Event::Act(step.action.clone()));
+    }
+    world.settle().map_err(|what| world.failure(&what))
 }
 
 pub(crate) fn hash(bytes: &[u8]) -> u64 {
@@ -119,7 +132,10 @@ pub(crate) fn hash(bytes: &[u8]) -> u64 {
 }
 
 impl World {
-    fn new(setup: Setup) -> Self {
+    /// Creates a cluster, and plants the setup's bug for this thread.
+    fn new(setup: Setup, detail: Detail) -> Self {
+        planted::plant(if let Bug::Core(bug) = setup.bug { Some(bug) } else { None });
+
         let mut queue = Queue::default();
         for member in 0..setup.members {
             queue.at(0, Event::StartMember(member));
@@ -131,24 +147,14 @@ impl World {
             queue.at(2000, Event::Attempt { client, operation: 1, attempt: 0 });
         }
         queue.at(1500, Event::Rewatch);
-        if setup.faults {
-            queue.at(3000, Event::Nemesis);
-        }
-        if setup.ailing {
-            queue.at(10_000, Event::MachineFault);
-        }
-        if setup.storage {
+        if setup.has_storage {
             queue.at(3000, Event::Keep);
         }
-        if setup.changes || setup.losses {
-            queue.at(2000, Event::Operate { attempt: 0 });
-        }
+
         Self {
-            setup,
             rng: Rng::new(setup.seed),
-            machines_rng: Rng::new(setup.seed ^ 0x6169_6c73),
             now: 0,
-            events: 0,
+            faults_until: 0,
             trace: 0,
             queue,
             members: (1..=setup.members as u64).map(Member::new).collect(),
@@ -162,11 +168,9 @@ impl World {
             asked: BTreeMap::new(),
             operator_requests: BTreeMap::new(),
             next_request: 0,
+            last_request_ms: 0,
             agreed: BTreeMap::new(),
             led: BTreeMap::new(),
-            crashes: 0,
-            ailments: 0,
-            read_elsewhere: 0,
             placed: BTreeMap::new(),
             access: BTreeMap::new(),
             jobs: BTreeMap::new(),
@@ -175,43 +179,74 @@ impl World {
             work: duties::Work::default(),
             sleep: sleep::SleepHistory::default(),
             rollbacks: rollbacks::Rollbacks::default(),
-            awaits_verdict: None,
+            losses: losses::Losses::default(),
+            situations: Situations::default(),
+            history: History::new(detail),
+            setup,
         }
     }
 
-    fn play(&mut self) -> Result<Report, String> {
-        let end = self.setup.faults_end();
-        while let Some((time, event)) = self.queue.pop() {
-            self.now = time;
-            self.events += 1;
-            self.trace = self.trace.rotate_left(7) ^ hash(&time.to_le_bytes());
-            self.handle(event)?;
-            if self.now > end && self.events.is_multiple_of(256) && self.settled()? {
-                return Ok(self.report());
-            }
-            if self.now > end + SETTLE_MS {
+    /// Handles the next event.
+    fn advance(&mut self) -> Result<(), String> {
+        let (time, event) = self.queue.pop().ok_or("the event queue is empty")?;
+
+        // Each millisecond has its own random numbers. With one sequence for the whole run, a step
+        // that a shrink leaves out would change every later delay, and lose the failure.
+        if time != self.now {
+            self.rng = Rng::new(Rng::new(time).next() ^ self.setup.seed);
+        }
+        self.now = time;
+        self.trace = self.trace.rotate_left(7) ^ hash(&time.to_le_bytes());
+        self.handle(event)
+    }
+
+    fn run_until(&mut self, time: u64) -> Result<(), String> {
+        while self.now < time {
+            self.advance()?;
+        }
+        Ok(())
+    }
+
+    /// Runs until the faults have ended and the cluster has settled, and checks the result.
+    fn settle(&mut self) -> Result<Report, String> {
+        // Faults begin until shortly after the noise has ended.
+        self.run_until(self.setup.end_ms + 2000)?;
+        self.run_until(self.faults_until)?;
+
+        let deadline = self.now + SETTLE_MS;
+        while !self.settled()? {
+            if self.now > deadline {
                 return Err(format!("the cluster does not settle: {}", self.unsettled()));
             }
+            self.run_until(self.now + SETTLE_CHECK_MS)?;
         }
-        Err("the event queue is empty".to_owned())
-    }
 
-    fn report(&self) -> Report {
-        Report {
+        self.count_attempts();
+        Ok(Report {
             trace: self.trace,
-            events: self.events,
             time_ms: self.now,
             acknowledged: self.clients.iter().map(|client| client.acknowledged.len()).sum(),
-            crashes: self.crashes,
-            changes: self.operator.changes,
-            replaced: self.placed.keys().filter(|(_, epoch)| *epoch > 1).count(),
-            ailments: self.ailments,
-            read_elsewhere: self.read_elsewhere,
-            attempts: self.attempts(),
-            disks: self.ledger.checked.clone(),
-            sleeps: self.sleep.outcomes.clone(),
-            rollbacks: self.rollbacks.counts.clone(),
+            situations: self.situations.clone(),
+        })
+    }
+
+    fn failure(&self, what: &str) -> Failure {
+        Failure {
+            time_ms: self.now,
+            what: self.history.with_names(what),
+            history: self.history.lines(),
         }
+    }
+
+    /// Returns the noise that applies now.
+    fn noise(&self) -> Noise {
+        if self.now < self.setup.end_ms { self.setup.noise } else { Noise::default() }
+    }
+
+    /// Returns a random member, as a caller chooses one who does not know the leader.
+    fn any_member(&mut self) -> usize {
+        let present = self.present_members();
+        *self.rng.choose(&present)
     }
 
     fn handle(&mut self, event: Event) -> Result<(), String> {
@@ -267,7 +302,7 @@ impl World {
                 if client_state.attempt == attempt {
                     let done = client_state.answered(&answer)?;
                     let operation = client_state.operation + u64::from(done);
-                    let most = if self.setup.is_long() { 6000 } else { 400 };
+                    let most = if done { self.setup.client_pause_ms } else { 200 };
                     let pause = self.rng.range(1, most);
                     self.queue.at(self.now + pause, Event::Attempt { client, operation, attempt });
                 }
@@ -285,6 +320,7 @@ impl World {
             Event::Call { member, id, asked } => {
                 let (caller, request) = *asked;
                 self.sleep.asked(id, &request);
+                self.note_late_answer(member, &caller, &request);
                 self.member_input(member, Input::Request(RequestId(id), caller, request))?;
             }
             Event::Called { id, answer, .. } => self.called(id, *answer)?,
@@ -314,8 +350,9 @@ impl World {
                     self.watcher.see(events);
                 }
             }
-            Event::Nemesis => self.nemesis(),
-            Event::MachineFault => self.inject_machine_fault(),
+            Event::Act(action) => {
+                self.act(&action)?;
+            }
             Event::StartMember(member) if self.members[member].is_lost => {}
             Event::StartMember(member) => self.start_member(member)?,
             Event::StartNode(node) => {
@@ -325,9 +362,8 @@ impl World {
                 self.queue.at(self.now + 5, Event::Connect { node, life });
                 self.queue.at(self.now + 500, Event::Beat { node, life });
             }
-            Event::Heal(a, b) => {
-                self.cut.remove(&(a, b));
-                self.cut.remove(&(b, a));
+            Event::Heal(from, to) => {
+                self.cut.remove(&(from, to));
             }
         }
         Ok(())
@@ -350,10 +386,13 @@ impl World {
     fn member_input(&mut self, member: usize, input: Input) -> Result<(), String> {
         let full = self.known_full(member);
         let effects = self.members[member].step(self.now, input);
+        self.situations.reach_if(!full.is_empty(), Situation::NodeFull);
         self.check_targets(member, &full, &effects)?;
         let core = self.members[member].core.as_ref();
         if let Some(core) = core.filter(|core| core.leads()) {
             self.led.entry(core.term()).or_insert(self.now);
+            let is_deposed = self.led.range(core.term() + 1..).next().is_some();
+            self.situations.reach_if(is_deposed, Situation::TwoLeaders);
         }
         for effect in effects {
             self.member_effect(member, effect)?;
@@ -367,28 +406,35 @@ impl World {
         // The state changes only when an entry is applied.
         let Some(index) = state.new_index() else { return Ok(()) };
         let Some(core) = &state.core else { return Ok(()) };
+
+        // Members agree, so only the first to reach an index needs the other checks.
+        let fingerprint = if index.is_multiple_of(COMPARED_INDEXES) {
+            hash(&snapshot::encode(core.state()))
+        } else {
+            core.state().revision ^ core.state().now_ms.rotate_left(24)
+        };
+        self.trace = self.trace.rotate_left(7) ^ fingerprint;
+        match self.agreed.insert(index, fingerprint) {
+            Some(other) if other == fingerprint => return Ok(()),
+            Some(_) => return Err(format!("members do not agree on the state at index {index}")),
+            None => {}
+        }
+
         invariants::check(core.state())
             .map_err(|violation| format!("member {}: {violation}", state.id))?;
         let ahead_ms = core.state().now_ms.saturating_sub(true_ms(self.now));
         if ahead_ms > apart_ms {
             return Err(format!("replicated time is {ahead_ms} ms ahead of the true one"));
         }
-        if self.setup.storage {
+
+        if self.agreed.last_key_value().is_some_and(|(newest, _)| *newest == index) {
+            self.history.follow(self.now, core.state());
+        }
+        if self.setup.has_storage {
             self.ledger.follow(index, core.state())?;
-            self.rollbacks.follow(&self.ledger.state)?;
-            // Checkpoints make the log long and the state large, and a divergence persists.
-            if !index.is_multiple_of(COMPARED_INDEXES) {
-                return Ok(());
-            }
+            self.rollbacks.follow(&self.ledger.state, &mut self.situations)?;
         }
-        let digest = hash(&snapshot::encode(core.state()));
-        self.trace = self.trace.rotate_left(7) ^ digest;
-        match self.agreed.insert(index, digest) {
-            Some(other) if other != digest => {
-                Err(format!("members do not agree on the state at index {index}"))
-            }
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
     fn member_effect(&mut self, member: usize, effect: Effect) -> Result<(), String> {
@@ -412,9 +458,13 @@ impl World {
                     let at = self.now + self.rng.range(1, 20);
                     self.queue.at(at, Event::OperatorReply { attempt, answer: Box::new(answer) });
                 } else if let Some((client, attempt)) = self.asked.remove(&id) {
-                    self.read_elsewhere += u64::from(answer.is_ok() && self.follows(member));
+                    let is_follower_read = answer.is_ok() && self.follows(member);
+                    self.situations.reach_if(is_follower_read, Situation::FollowerRead);
                     let at = self.now + self.rng.range(1, 20);
-                    self.queue.at(at, Event::Reply { client, attempt, answer: Box::new(answer) });
+                    if !self.rng.percent(self.noise().lost_messages) {
+                        self.queue
+                            .at(at, Event::Reply { client, attempt, answer: Box::new(answer) });
+                    }
                 } else {
                     self.sleep.answered(id, &answer);
                     self.respond(id, answer);
@@ -465,6 +515,9 @@ impl World {
     }
 
     fn write(&mut self, member: usize, effect: Effect) -> Result<(), String> {
+        let is_snapshot = matches!(effect, Effect::InstallSnapshot { .. });
+        self.situations.reach_if(is_snapshot, Situation::SnapshotInstalled);
+
         let Some(writing) = self.members[member].write(effect)? else { return Ok(()) };
         let takes = if writing.sync { self.rng.range(1, 25) } else { 0 };
         let at = self.members[member].written_at(self.now + takes);
@@ -483,10 +536,10 @@ impl World {
     fn send(&mut self, from: usize, message: v1::RaftMessage) {
         let to = usize::try_from(message.to).unwrap_or(1) - 1;
         let cut = self.cut.contains(&(from, to));
-        let lost = cut || (self.now < self.setup.faults_end() && self.rng.percent(2));
-        // Delay about a third of the messages, so that they are reordered.
-        let delay =
-            if self.rng.percent(30) { self.rng.range(1, 150) } else { self.rng.range(1, 5) };
+        let lost = cut || self.rng.percent(self.noise().lost_messages);
+        let longest_ms = if self.rng.percent(self.noise().slow_messages) { 150 } else { 5 };
+        let delay = self.rng.range(1, longest_ms);
+
         if message.snapshot.is_some() {
             let sent = Event::SnapshotSent { member: from, to: message.to, arrived: !lost };
             self.queue.at(self.now + delay + 1, sent);
@@ -505,50 +558,11 @@ impl World {
         self.member_input(to, Input::Received(message))
     }
 
-    // The operator.
-
-    fn operate(&mut self, attempt: u64) {
-        if self.operator.attempt != attempt {
-            return;
-        }
-        let may_begin = !self.setup.faults || self.now < self.setup.faults_end();
-        let Some(asked) = self.operator.next(may_begin) else { return };
-        let attempt = self.operator.attempt;
-        let member = self.rng.index(self.members.len());
-        if !self.rng.percent(5) {
-            let at = self.now + self.rng.range(1, 20);
-            self.queue.at(at, Event::OperatorRequest { member, attempt, asked: Box::new(asked) });
-        }
-        self.queue.at(self.now + TIMEOUT_MS, Event::Operate { attempt });
-    }
-
-    fn operator_answered(
-        &mut self,
-        attempt: u64,
-        answer: &Result<Answer, Refusal>,
-    ) -> Result<(), String> {
-        if self.operator.attempt != attempt {
-            return Ok(());
-        }
-        if let Some(id) = self.operator.answered(answer)? {
-            for id in self.members.len() as u64 + 1..=id {
-                self.members.push(Member::new(id));
-            }
-            let member = usize::try_from(id).unwrap_or(1) - 1;
-            self.queue.at(self.now + self.rng.range(1, 500), Event::StartMember(member));
-        }
-        let pause = if self.operator.is_done() { self.rng.range(200, 6000) } else { 100 };
-        self.operator.attempt += 1;
-        let attempt = self.operator.attempt;
-        self.queue.at(self.now + pause, Event::Operate { attempt });
-        Ok(())
-    }
-
     /// Starts the watcher's next watch, on a random member.
     fn rewatch(&mut self) -> Result<(), String> {
         self.queue.at(self.now + self.rng.range(500, 4000), Event::Rewatch);
         self.watcher.watch += 1;
-        let member = self.rng.index(self.members.len());
+        let member = self.any_member();
         if self.members[member].paused_until > self.now {
             return Ok(());
         }
@@ -568,12 +582,17 @@ impl World {
         if operation == state.operation {
             state.missed();
         }
+        let is_new = operation > state.operation;
         let Some(request) = state.next() else { return };
+        if is_new && self.history.wants(Detail::Brief) {
+            self.history.step(self.now, &state.describe());
+        }
+
         let operation = state.operation;
         let attempt = state.attempt;
-        let member = self.rng.index(self.members.len());
+        let member = self.any_member();
         let at = self.now + self.rng.range(1, 20);
-        let lost = self.now < self.setup.faults_end() && self.rng.percent(5);
+        let lost = self.rng.percent(self.noise().lost_messages);
         if !lost {
             self.queue.at(at, Event::Ask { member, client, attempt, request: Box::new(request) });
         }
@@ -588,6 +607,10 @@ impl World {
             let refusal = Refusal::new(kind, "another member is the leader");
             return self.member_effect(member, Effect::Answer(id, Err(refusal)));
         }
+        if !is_read && !self.follows(member) {
+            self.last_request_ms = self.now;
+        }
+
         let caller = self.clients[client].caller(&request);
         self.member_input(member, Input::Request(id, caller, request))
     }

@@ -2,7 +2,7 @@
 
 use super::{Day, IDLE_TIMEOUT_MS, MAX_SIZE, MINUTE_MS};
 use crate::node::Node;
-use crate::world::Setup;
+use crate::plan::Setup;
 
 /// The range of a machine's boot time.
 const BOOT_MS: (u64, u64) = (MINUTE_MS, 4 * MINUTE_MS);
@@ -120,7 +120,10 @@ impl Day {
             session.into_iter().for_each(|session| self.close(session));
         }
         for _ in self.cloud.alive().count()..desired as usize {
-            let node = Node::new(self.cloud.machines.len(), &Setup::losing(self.seed));
+            let node = Node::new(
+                self.cloud.machines.len(),
+                &Setup { seed: self.seed, ..Setup::remote(1) },
+            );
             let boots_at = self.now + self.rng.range(BOOT_MS.0, BOOT_MS.1);
             self.cloud.machines.push(Machine {
                 node,

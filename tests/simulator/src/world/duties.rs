@@ -13,8 +13,10 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, report_checkpoint_request::Outcome};
 
 use super::{Event, World, wrong};
+use crate::history::{Detail, checkpoint_text};
 use crate::ledger::{Manifest, empty, sandbox_in};
 use crate::node::Disk;
+use crate::situations::Situation;
 
 /// A node's timeout for one call.
 const CALL_TIMEOUT_MS: u64 = 3000;
@@ -53,6 +55,8 @@ struct Job {
     /// The ids of the checkpoints that the task needs, and the responses for the first of them.
     needs: Vec<Vec<u8>>,
     opened: Vec<Opened>,
+    /// Whether it has asked during a recovery, which gives no keys for a sandbox before its adoption.
+    may_lack_keys: bool,
 }
 
 #[derive(Debug)]
@@ -98,14 +102,43 @@ impl World {
         let Some(roots) = self.nodes[node].duties.roots() else { return };
         self.nodes[node].store.retain(|digest| {
             let captured_for = &self.ledger.manifest(digest).order;
-            roots.iter().any(|part| part.manifest == *digest)
-                || orders.iter().any(|order| order.checkpoint_id == *captured_for)
+            let is_needed = roots.iter().any(|part| part.manifest == *digest)
+                || orders.iter().any(|order| order.checkpoint_id == *captured_for);
+            if !is_needed {
+                self.history.consequence(self.now, Detail::Full, || {
+                    format!("node-{node} deletes a part of {}", checkpoint_text(captured_for))
+                });
+            }
+            is_needed
         });
+    }
+
+    /// Counts a report of a copy that reaches the leader when the node has deleted that copy.
+    pub(super) fn note_late_answer(&mut self, member: usize, caller: &Caller, request: &Request) {
+        let Request::Storage(StorageRequest::Report(report)) = request else { return };
+        if !matches!(report.outcome, Some(Outcome::Held(_))) || self.follows(member) {
+            return;
+        }
+
+        let mut checkpoints = self.ledger.state.checkpoints.after(None);
+        let checkpoint = checkpoints.find(|checkpoint| checkpoint.id == report.checkpoint_id);
+        let node = self.nodes.iter().find(|node| node.name == caller.name);
+        let is_late = checkpoint.zip(node).is_some_and(|(checkpoint, node)| {
+            checkpoint.parts.iter().any(|part| !node.store.contains(&part.manifest))
+        });
+        self.situations.reach_if(is_late, Situation::LateFetchAnswer);
     }
 
     pub(super) fn start_job(&mut self, node: usize, task: Task, needs: Vec<Vec<u8>>) {
         self.work.next_job += 1;
-        let job = Job { node, life: self.nodes[node].life, task, needs, opened: Vec::new() };
+        let job = Job {
+            node,
+            life: self.nodes[node].life,
+            task,
+            needs,
+            opened: Vec::new(),
+            may_lack_keys: false,
+        };
         self.work.jobs.insert(self.work.next_job, job);
         self.queue.at(self.now + 1, Event::Work { node, job: self.work.next_job });
     }
@@ -119,12 +152,14 @@ impl World {
     fn call(&mut self, node: usize, purpose: Purpose, request: StorageRequest) {
         self.next_request += 1;
         let id = self.next_request;
+        let any_member = self.any_member();
+        let is_slow =
+            matches!(purpose, Purpose::Report(_)) && self.rng.percent(self.noise().late_requests);
         let state = &self.nodes[node];
         let session = state.session.and_then(|session| self.sessions.get(&session));
-        let member = session.map_or_else(|| self.rng.index(self.members.len()), |open| open.member);
+        let member = session.map_or(any_member, |open| open.member);
         let caller = Caller { role: Role::Node, name: state.name.clone() };
         let asked = Box::new((caller, Request::Storage(request)));
-        let is_slow = matches!(purpose, Purpose::Report(_)) && self.rng.percent(20);
         let at = state.cut_until.max(self.now + self.rng.range(1, if is_slow { 2500 } else { 20 }));
         self.work.calls.insert(id, Call { node, life: state.life, purpose });
         self.queue.at(at, Event::Call { member, id, asked });
@@ -151,7 +186,12 @@ impl World {
 
     /// Sends a member's response to the node that waits for it, if one does.
     pub(super) fn respond(&mut self, id: u64, answer: Result<Answer, Refusal>) {
-        let Some(&Call { node, .. }) = self.work.calls.get(&id) else { return };
+        let Some(&Call { node, .. }) = self.work.calls.get(&id) else {
+            if let Err(refusal) = answer {
+                self.history.consequence(self.now, Detail::Full, || format!("refused: {refusal}"));
+            }
+            return;
+        };
         let at = self.nodes[node].cut_until.max(self.now + self.rng.range(1, 20));
         self.queue.at(at, Event::Called { node, id, answer: Box::new(answer) });
     }
@@ -202,7 +242,8 @@ impl World {
     pub(super) fn work_on(&mut self, number: u64) -> Result<(), String> {
         let job =
             self.work.jobs.remove(&number).filter(|job| self.nodes[job.node].life == job.life);
-        let Some(job) = job else { return Ok(()) };
+        let Some(mut job) = job else { return Ok(()) };
+        job.may_lack_keys |= self.rollbacks.is_owing();
         let node = job.node;
         if let Some(checkpoint_id) = job.needs.get(job.opened.len()).cloned() {
             self.work.jobs.insert(number, job);
@@ -213,6 +254,11 @@ impl World {
         if self.is_unlucky() {
             return self.fail_job(job, "the store is full");
         }
+        let is_copy = matches!(&job.task, Task::Duty(_, duty) if matches!(**duty, Duty::Fetch(_)));
+        if is_copy && self.rng.percent(self.noise().failed_copies) {
+            return self.fail_job(job, "the connection broke");
+        }
+
         let is_order = matches!(&job.task, Task::Duty(_, duty) if matches!(**duty, Duty::Take(_)));
         if !is_order && !job.opened.iter().all(|opened| self.fetch(node, opened)) {
             return self.fail_job(job, "no copy can be reached");
@@ -226,22 +272,44 @@ impl World {
                 self.duty_input(node, DutyInput::Finished { job: id, outcome });
                 Ok(())
             }
+            Task::Build(_, ref assignment) if !has_keys(assignment, &job.opened) => {
+                let id = assignment.sandbox;
+                let sandbox = sandbox_in(&self.ledger.state, id);
+                if sandbox.is_some_and(|it| it.epoch == assignment.epoch) && !job.may_lack_keys {
+                    return Err(format!("a node must build the disk of {id} without its keys"));
+                }
+                self.fail_job(job, "the checkpoint cannot be decrypted")
+            }
             Task::Build(run, assignment) => self.build(node, run, &assignment, &job.opened),
         }
     }
 
     fn is_unlucky(&mut self) -> bool {
-        self.now < self.setup.faults_end() && self.rng.percent(5)
+        self.rng.percent(self.noise().failed_jobs)
+    }
+
+    /// Returns whether the store has all that a duty needs, although its work has failed.
+    fn is_done_anyway(&self, node: usize, duty: &Duty) -> bool {
+        let parts = match duty {
+            // A node without an inventory stands for release 0.3.0, which lacks this rule. What it
+            // can lose by that is no fault of this release.
+            Duty::Fetch(copy) if !self.setup.has_inventory => Some(copy.parts.as_slice()),
+            _ => duty.sufficient_parts(),
+        };
+        let store = &self.nodes[node].store;
+        parts.is_some_and(|parts| parts.iter().all(|part| store.contains(&part.manifest)))
     }
 
     fn fail_job(&mut self, job: Job, reason: &str) -> Result<(), String> {
         let reason = reason.to_owned();
         match job.task {
-            Task::Duty(id, _) => {
-                self.duty_input(
-                    job.node,
-                    DutyInput::Finished { job: id, outcome: Outcome::Failed(reason) },
-                );
+            Task::Duty(id, duty) => {
+                let outcome = if self.is_done_anyway(job.node, &duty) {
+                    Outcome::Held(true)
+                } else {
+                    Outcome::Failed(reason)
+                };
+                self.duty_input(job.node, DutyInput::Finished { job: id, outcome });
                 Ok(())
             }
             Task::Build(run, assignment) => {
@@ -319,7 +387,7 @@ impl World {
         }
         let digests = || taken.parts.iter().map(|part| part.manifest.clone());
         self.nodes[node].store.extend(digests());
-        if order.to_bucket && self.setup.has_bucket() {
+        if order.to_bucket && self.setup.has_bucket {
             if self.is_unlucky() || self.nodes[node].cut_until > self.now {
                 "the bucket does not respond".clone_into(&mut taken.bucket_problem);
             } else {
@@ -340,19 +408,17 @@ impl World {
         let id = assignment.sandbox;
         let parts: Vec<_> =
             sources.iter().flat_map(|source| source.checkpoint.parts.clone()).collect();
-        let is_current = sandbox_in(&self.ledger.state, id)
-            .is_some_and(|sandbox| sandbox.epoch == assignment.epoch);
-        let has_key = |part: &v1::CheckpointPart| {
-            sources.iter().any(|source| source.keyed.contains(&part.lineage))
-        };
-        let content = empty(&assignment.spec);
-        if is_current
-            && !parts.iter().filter(|part| content.contains_key(&part.disk_id)).all(has_key)
-        {
-            return Err(format!("a node must build the disk of {id} without its keys"));
-        }
-        let content = self.ledger.assemble(content, &parts);
+        let content = self.ledger.assemble(empty(&assignment.spec), &parts);
         self.nodes[node].disks.insert(id, Disk { epoch: assignment.epoch, content });
         self.node_input(node, NodeInput::Prepared { sandbox: id, run, image_digest: String::new() })
     }
+}
+
+/// Returns whether a node was given the key of each part that a sandbox's disk needs.
+fn has_keys(assignment: &Assignment, sources: &[Opened]) -> bool {
+    let ranges = empty(&assignment.spec);
+    let parts = sources.iter().flat_map(|source| &source.checkpoint.parts);
+    parts
+        .filter(|part| ranges.contains_key(&part.disk_id))
+        .all(|part| sources.iter().any(|source| source.keyed.contains(&part.lineage)))
 }

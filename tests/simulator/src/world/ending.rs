@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use towline_control_core::raft::snapshot;
 use towline_control_core::scheduler::fragmentation::Demand;
 use towline_control_core::scheduler::placement::{Requirements, View, place};
 use towline_control_core::{ControlPlane, State};
@@ -38,20 +39,27 @@ fn could_leave(state: &State, with_disks: impl Fn(SandboxId) -> bool) -> Option<
     })
 }
 
-impl World {
-    pub(super) fn leader(&self) -> Option<&ControlPlane> {
-        let cores = self.members.iter().filter_map(|member| member.core.as_ref());
-        let leaders = cores.filter(|core| core.leads());
-        leaders.max_by_key(|core| core.term())
-    }
+/// Returns whether the control plane knows a node's present machine, and counts on it.
+fn is_registered(node: &Node, state: &State) -> bool {
+    let record = state.nodes.id_of(&node.name).and_then(|id| state.nodes.get(id));
+    let Some(record) = record.filter(|record| record.boot_id == node.boot_id()) else {
+        return false;
+    };
+    let is_ready = record.node.as_ref().is_some_and(|it| it.state() == v1::NodeState::Ready);
+    is_ready && node.session.is_some()
+}
 
+impl World {
     /// Returns whether the cluster has settled. If it has, checks that the state matches all
     /// acknowledged changes.
     pub(super) fn settled(&self) -> Result<bool, String> {
         if !self.unsettled().is_empty() {
             return Ok(false);
         }
-        let Some(state) = self.leader().map(ControlPlane::state) else { return Ok(false) };
+        let Some(leader) = self.leader() else { return Ok(false) };
+        self.check_agreement(leader)?;
+
+        let state = leader.state();
         let mut found: BTreeMap<String, &v1::Sandbox> = BTreeMap::new();
         for (_, record) in state.sandboxes.after(None) {
             let sandbox = record.sandbox.as_ref().filter(|sandbox| sandbox.run_set.is_empty());
@@ -76,8 +84,10 @@ impl World {
                     (None, _) => false,
                 };
                 if !right {
+                    let actual = candidate.map_or(Desired::Deleted, v1::Sandbox::desired);
                     return Err(format!(
-                        "{mark}: {known:?} was acknowledged, but the state has {candidate:?}"
+                        "{mark} was acknowledged as {:?}, but is {actual:?}",
+                        known.desired
                     ));
                 }
             }
@@ -89,6 +99,18 @@ impl World {
             Some(mark) => Err(format!("{mark} exists but was never acknowledged")),
             None => Ok(true),
         }
+    }
+
+    /// Compares the whole state of each member that has caught up with the leader's.
+    fn check_agreement(&self, leader: &ControlPlane) -> Result<(), String> {
+        let index = leader.applied_index();
+        let expected = snapshot::encode(leader.state());
+        for core in self.members.iter().filter_map(|member| member.core.as_ref()) {
+            if core.applied_index() == index && snapshot::encode(core.state()) != expected {
+                return Err(format!("members do not agree on the state at index {index}"));
+            }
+        }
+        Ok(())
     }
 
     /// Describes why the cluster has not settled. Empty if it has.
@@ -103,24 +125,31 @@ impl World {
         for member in leader.members() {
             let record = member.record.clone().unwrap_or_default();
             if member.role() != record.wanted() {
-                return format!("membership has not converged: {member:?}");
+                return format!(
+                    "membership has not converged: {} is {:?}",
+                    record.name,
+                    member.role()
+                );
             }
         }
         let state = leader.state();
+        if let Some(node) = self.nodes.iter().find(|node| !is_registered(node, state)) {
+            return format!("{} has not registered", node.name);
+        }
         if (0..self.members.len()).any(|member| !self.known_full(member).is_empty()) {
             return "a node that has space again still counts as full".to_owned();
         }
         if let Some(set) = state.run_sets.iter().find(|set| !set.state().is_final()) {
-            return format!("a run set has not ended: {set:?}");
+            return format!("a run set has not ended: it is {:?}", set.state());
         }
         if let Some((id, _)) = state.sandboxes.moving().next() {
             return format!("{id} is moving to another node");
         }
-        let has_disk = |id| self.setup.storage && !self.is_beyond_help(id);
+        let has_disk = |id| self.setup.has_storage && !self.is_beyond_help(id);
         if let Some(id) = could_leave(state, has_disk) {
             return format!("{id} is on a node that is drained, and could leave it");
         }
-        if self.setup.storage
+        if self.setup.has_storage
             && let Some(work) = self.unsettled_storage(leader)
         {
             return work;
@@ -141,7 +170,13 @@ impl World {
                 Desired::Deleted | Desired::Unspecified => false,
             };
             if !fits || observed.generation != view.generation {
-                return format!("{id} should be {:?} but is {observed:?}", view.desired());
+                return format!(
+                    "{id} should be {:?} at generation {}, but is {:?} at {}",
+                    view.desired(),
+                    view.generation,
+                    observed.phase(),
+                    observed.generation
+                );
             }
             wanted.insert(id);
         }

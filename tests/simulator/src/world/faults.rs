@@ -1,108 +1,235 @@
 //! Fault injection: crashes, pauses and partitions of members and nodes.
 
-use towline_control_core::Input;
+use towline_control_core::{ControlPlane, Input};
 
-use super::{Bug, Event, Session, World};
+use super::{Event, Session, World};
+use crate::keeper::sandbox_numbered;
+use crate::ledger::sandboxes;
+use crate::plan::{MemberFault, NodeFault, WhichMember, WhichNode};
 use crate::rng::Rng;
+use crate::situations::Situation;
 
 impl World {
-    pub(super) fn nemesis(&mut self) {
-        if self.now >= self.setup.faults_end() {
-            return;
-        }
-        // With machine faults or moves, inject these less often, so that the cluster still makes
-        // progress.
-        let most = match (self.setup.ailing, self.setup.storage) {
-            (true, _) => 20_000,
-            (false, true) => 10_000,
-            (false, false) => 2500,
-        };
-        let next = self.now + self.rng.range(100, most);
-        self.queue.at(next, Event::Nemesis);
-        let member = self.rng.index(self.members.len());
-        self.hasten_failover(member);
-        if self.setup.storage && !self.setup.rollbacks && self.rng.percent(3) {
-            return self.destroy_machine();
-        }
-        if self.setup.losses && self.rng.percent(40) {
-            return self.lose_node();
-        }
-        match self.rng.range(0, 9) {
-            0..5 => self.crash_member(member),
-            5..7 => {
-                let other = self.rng.index(self.members.len());
-                let pair = (member.min(other), member.max(other));
-                if pair.0 != pair.1 && self.cut.insert(pair) {
-                    self.cut.insert((pair.1, pair.0));
-                    let heal = self.now + self.rng.range(200, 5000);
-                    self.queue.at(heal, Event::Heal(pair.0, pair.1));
-                }
+    /// Returns the members that have not been lost for good.
+    pub(super) fn present_members(&self) -> Vec<usize> {
+        (0..self.members.len()).filter(|member| !self.members[*member].is_lost).collect()
+    }
+
+    /// Returns the leader with the highest term.
+    pub(super) fn leader_index(&self) -> Option<usize> {
+        let cores = self.members.iter().enumerate();
+        let cores = cores.filter_map(|(member, state)| Some((member, state.core.as_ref()?)));
+        let leaders = cores.filter(|(_, core)| core.leads());
+        leaders.max_by_key(|(_, core)| core.term()).map(|(member, _)| member)
+    }
+
+    pub(super) fn leader(&self) -> Option<&ControlPlane> {
+        self.members[self.leader_index()?].core.as_ref()
+    }
+
+    fn find_member(&self, which: WhichMember) -> Option<usize> {
+        match which {
+            WhichMember::Leader => self.leader_index(),
+            WhichMember::Number(number) => {
+                let present = self.present_members();
+                Some(present[number % present.len()])
             }
-            7 => {
-                let most = if self.setup.losses { 20_000 } else { 4000 };
-                self.members[member].paused_until = self.now + self.rng.range(100, most);
-            }
-            _ => self.crash_node(),
         }
     }
 
-    /// Sometimes makes a member resign, or reports it to others as down. The report is true if it
-    /// crashes next. Otherwise a leader is replaced while it still believes that it leads.
-    fn hasten_failover(&mut self, member: usize) {
-        // The known seeds of planted bugs rely on ordinary elections.
-        if self.setup.bug != Bug::None || self.machines_rng.percent(40) {
-            return;
+    /// Returns a node. If a sandbox has no node in the wanted role, its own one stands in.
+    pub(super) fn find_node(&self, which: WhichNode) -> Option<usize> {
+        let number = match which {
+            WhichNode::Number(node) => return Some(node),
+            WhichNode::LastHolder => return self.last_holder(),
+            WhichNode::Running(number) | WhichNode::Target(number) | WhichNode::Holder(number) => {
+                number
+            }
+        };
+        let state = &self.ledger.state;
+        let (id, sandbox) = sandbox_numbered(state, number)?;
+
+        let in_role = match which {
+            WhichNode::Target(_) => sandbox.relocation().map(|relocation| &relocation.node_id),
+            WhichNode::Holder(_) => {
+                let newest_first = state.checkpoints.of_sandbox(id).rev();
+                let mut holders = newest_first.flat_map(|checkpoint| &checkpoint.holders);
+                holders.find(|holder| **holder != sandbox.node_id)
+            }
+            _ => None,
+        };
+        self.node_with_id(in_role.unwrap_or(&sandbox.node_id))
+    }
+
+    /// Injects a fault of a member. Returns its description, or `None` if it is impossible now.
+    pub(super) fn fail_member(
+        &mut self,
+        which: WhichMember,
+        fault: MemberFault,
+        until: u64,
+    ) -> Option<String> {
+        let member =
+            self.find_member(which).filter(|member| self.members[*member].core.is_some())?;
+        let leads = self.leader_index() == Some(member);
+        let duration = self.duration_text(until);
+
+        let text = match fault {
+            MemberFault::Crash | MemberFault::NoticedCrash => {
+                self.situations.reach_if(leads, Situation::LeaderCrashed);
+                self.crash_member(member, until);
+                if fault == MemberFault::NoticedCrash {
+                    self.report_down(member);
+                }
+                format!("crashes {duration}")
+            }
+            MemberFault::CrashWhileWriting => {
+                self.members[member].machine.crashes_for_ms = Some(until - self.now);
+                format!("will crash during a write, {duration}")
+            }
+            MemberFault::Pause => {
+                let paused_until = &mut self.members[member].paused_until;
+                *paused_until = until.max(*paused_until);
+                format!("is paused {duration}")
+            }
+            MemberFault::Isolate => {
+                let others = self.present_members().into_iter();
+                let cut = others.filter(|other| self.cut_both_ways(member, *other, until)).count();
+                (cut > 0).then(|| format!("is cut off from the other members {duration}"))?
+            }
+            MemberFault::Partition(other) => {
+                let other = self.find_member(WhichMember::Number(other))?;
+                let is_cut = self.cut_both_ways(member, other, until);
+                is_cut.then(|| format!("is cut off from m{} {duration}", other + 1))?
+            }
+            MemberFault::OneWayPartition(other) => {
+                let other = self.find_member(WhichMember::Number(other))?;
+                let is_cut = self.cut_one_way(member, other, until);
+                is_cut.then(|| format!("cannot send to m{} {duration}", other + 1))?
+            }
+            MemberFault::Resign => {
+                self.queue.at(self.now, Event::Failover { member, input: Input::Resign });
+                "is asked to resign".to_owned()
+            }
+            MemberFault::FalseAlarm => {
+                self.report_down(member);
+                "is wrongly reported as down".to_owned()
+            }
+            MemberFault::JumpClock(ahead_ms) => {
+                let has_jumped = self.jump_clock(member, ahead_ms, until);
+                has_jumped.then(|| format!("has a clock {} s ahead {duration}", ahead_ms / 1000))?
+            }
+            MemberFault::StallDisk => {
+                let is_stalled = self.stall_disk(member, until);
+                self.situations.reach_if(is_stalled && leads, Situation::LeaderStalled);
+                is_stalled.then(|| format!("cannot write to its disk {duration}"))?
+            }
+            MemberFault::FailSync => {
+                self.members[member].machine.fails = true;
+                "will fail its next sync".to_owned()
+            }
+        };
+
+        let role = if leads { ", the leader," } else { "" };
+        Some(format!("m{}{role} {text}", member + 1))
+    }
+
+    fn duration_text(&self, until: u64) -> String {
+        format!("for {:.1} s", (until - self.now) as f64 / 1000.0)
+    }
+
+    fn cut_both_ways(&mut self, one: usize, other: usize, until: u64) -> bool {
+        self.cut_one_way(one, other, until) | self.cut_one_way(other, one, until)
+    }
+
+    fn cut_one_way(&mut self, from: usize, to: usize, until: u64) -> bool {
+        let is_new = from != to && self.cut.insert((from, to));
+        if is_new {
+            self.queue.at(until, Event::Heal(from, to));
         }
-        if self.machines_rng.percent(25) {
-            return self.queue.at(self.now, Event::Failover { member, input: Input::Resign });
-        }
+        is_new
+    }
+
+    /// Tells the other members, some of them repeatedly, that a member is down. If it runs, it is
+    /// replaced as leader while it still believes that it leads.
+    fn report_down(&mut self, member: usize) {
         for other in (0..self.members.len()).filter(|other| *other != member) {
-            for _ in 0..self.machines_rng.range(0, 4) {
-                let at = self.now + self.machines_rng.range(1, 200);
+            for _ in 0..self.rng.range(0, 4) {
+                let at = self.now + self.rng.range(1, 200);
                 let input = Input::MemberDown(self.members[member].id);
                 self.queue.at(at, Event::Failover { member: other, input });
             }
         }
     }
 
-    pub(super) fn crash_member(&mut self, member: usize) {
-        if self.members[member].core.is_none() {
-            return;
-        }
-        self.crashes += 1;
+    pub(super) fn crash_member(&mut self, member: usize, until: u64) {
         self.members[member].crash();
         let mut rng = Rng::new(self.rng.next());
         self.members[member].disk.crash(&mut rng);
-        let cut: Vec<u64> = self.sessions_where(|session| session.member == member);
-        for session in cut {
+
+        for session in self.sessions_where(|session| session.member == member) {
             let at = self.now + self.rng.range(1, 50);
             self.queue.at(at, Event::Cut { session });
         }
-        let back = self.now + self.rng.range(50, 3000);
-        self.queue.at(back, Event::StartMember(member));
+        self.queue.at(until, Event::StartMember(member));
     }
 
-    /// Partitions a node or freezes its agent, usually for longer than a lease.
-    fn lose_node(&mut self) {
-        let node = self.rng.index(self.nodes.len());
-        let until = self.now + self.rng.range(2000, 30_000);
-        let node = &mut self.nodes[node];
-        match self.rng.percent(50) {
-            true => node.cut_until = node.cut_until.max(until),
-            false => node.stalled_until = node.stalled_until.max(until),
-        }
+    /// Injects a fault of a node. Returns its description, or `None` if it is impossible now.
+    pub(super) fn fail_node(
+        &mut self,
+        which: WhichNode,
+        fault: NodeFault,
+        until: u64,
+    ) -> Option<String> {
+        let node = self.find_node(which).filter(|node| self.nodes[*node].agent.is_some())?;
+        let duration = self.duration_text(until);
+        let is_outage = !matches!(fault, NodeFault::FillDisk | NodeFault::LateRegistration);
+        let interrupts_move = is_outage && self.takes_part_in_move(node);
+
+        let state = &mut self.nodes[node];
+        let text = match fault {
+            NodeFault::Crash | NodeFault::Reboot => {
+                let is_reboot = fault == NodeFault::Reboot;
+                self.stop_node(node, is_reboot);
+                self.queue.at(until, Event::StartNode(node));
+                format!("{} {duration}", if is_reboot { "reboots" } else { "loses its node agent" })
+            }
+            NodeFault::Partition => {
+                state.cut_until = state.cut_until.max(until);
+                format!("is cut off {duration}")
+            }
+            NodeFault::Freeze => {
+                state.stalled_until = state.stalled_until.max(until);
+                format!("is frozen {duration}")
+            }
+            NodeFault::FillDisk => {
+                state.full_until = state.full_until.max(until);
+                format!("has a full disk {duration}")
+            }
+            NodeFault::LateRegistration => {
+                state.registers_twice = true;
+                "will have its next registration followed by an old one".to_owned()
+            }
+            NodeFault::Destroy { is_removed } => {
+                let is_destroyed = self.destroy_machine(node, is_removed, until);
+                is_destroyed.then(|| "is destroyed with its disk".to_owned())?
+            }
+            NodeFault::Retire => {
+                let is_retiring = self.begin_retirement(node, until);
+                is_retiring.then(|| format!("is switched off {duration}, to be removed"))?
+            }
+        };
+
+        self.situations.reach_if(interrupts_move, Situation::NodeFailsDuringMove);
+        Some(format!("{} {text}", self.nodes[node].name))
     }
 
-    fn crash_node(&mut self) {
-        let node = self.rng.index(self.nodes.len());
-        if self.nodes[node].agent.is_none() {
-            return;
-        }
-        let host = self.rng.percent(30);
-        self.stop_node(node, host);
-        let most = if self.setup.losses { 40_000 } else { 15_000 };
-        let back = self.now + self.rng.range(50, most);
-        self.queue.at(back, Event::StartNode(node));
+    fn takes_part_in_move(&self, node: usize) -> bool {
+        let Some(id) = self.ledger.state.nodes.id_of(&self.nodes[node].name) else { return false };
+        sandboxes(&self.ledger.state).any(|(_, sandbox)| {
+            sandbox.relocation().is_some_and(|relocation| {
+                relocation.node_id == id.as_bytes() || sandbox.node_id == id.as_bytes()
+            })
+        })
     }
 
     pub(super) fn stop_node(&mut self, node: usize, host: bool) {

@@ -6,6 +6,7 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, AttemptState, Desired, exit_status::How};
 
 use super::{Event, World};
+use crate::situations::Situation;
 
 /// A job that a guest has started.
 #[derive(Debug)]
@@ -78,6 +79,12 @@ impl World {
         Ok(())
     }
 
+    /// Returns the node of the job that exits last.
+    #[cfg(test)]
+    pub(super) fn node_with_longest_job(&self) -> Option<usize> {
+        self.jobs.values().max_by_key(|job| job.exits_at).map(|job| job.node)
+    }
+
     fn has_vm(&self, job: &Started) -> bool {
         job.boot.is_some() && self.nodes[job.node].boot(job.sandbox) == job.boot
     }
@@ -105,7 +112,9 @@ impl World {
         for set in sets {
             for attempt in &set.attempts {
                 let checked = self.check_attempt(state, set, attempt);
-                checked.map_err(|what| format!("{what}: {attempt:?}"))?;
+                checked.map_err(|what| {
+                    format!("{what}: number {} is {:?}", attempt.number, attempt.state())
+                })?;
             }
         }
         Ok(())
@@ -146,9 +155,26 @@ impl World {
         }
     }
 
-    pub(super) fn attempts(&self) -> Vec<v1::Attempt> {
+    /// Counts the ways in which the attempts of the remaining run sets have ended.
+    pub(super) fn count_attempts(&mut self) {
         let sets = self.leader().into_iter().flat_map(|leader| leader.state().run_sets.iter());
-        sets.flat_map(|set| set.attempts.clone()).collect()
+        let attempts: Vec<v1::Attempt> = sets.flat_map(|set| set.attempts.clone()).collect();
+
+        for attempt in attempts {
+            self.situations.reach(match attempt.state() {
+                AttemptState::Passed => Situation::AttemptPassed,
+                AttemptState::Failed => Situation::AttemptFailed,
+                AttemptState::TimedOut => Situation::AttemptTimedOut,
+                AttemptState::Cancelled => Situation::AttemptCancelled,
+                _ => Situation::AttemptBroken,
+            });
+
+            let is_checked = attempt.check_exit.is_some();
+            let is_retried = attempt.retries > 0 && attempt.command_exit.is_some();
+            self.situations.reach_if(is_checked && attempt.forked, Situation::ForkChecked);
+            self.situations.reach_if(is_checked && !attempt.forked, Situation::ImageChecked);
+            self.situations.reach_if(is_retried, Situation::AttemptRetried);
+        }
     }
 }
 

@@ -1,55 +1,40 @@
-//! Faults of members' machines: clock jumps, stalled or failing disks, and one-way partitions. Also
+//! Faults of members' machines: clock jumps, and stalled or failing disks. Also
 //! checks that a member with a stalled disk does not remain leader.
 
 use towline_control_core::{ControlPlane, Input};
 
-use super::{Bug, Event, World};
+use super::World;
+use crate::bugs::Bug;
 use crate::member::{Member, Writing};
 use crate::rng::Rng;
+use crate::situations::Situation;
 
-/// The range of a clock jump.
-const JUMP_MS: (u64, u64) = (60_000, 12 * 3600 * 1000);
 /// Time after which all members have seen that a clock is correct again.
 const CLOCK_SETTLE_MS: u64 = 10_000;
 /// Time for which a member with a stalled disk can remain leader, allowing for a few failed
 /// transfers.
 const SLOW_LEADER_MS: u64 = 15_000;
+/// Time after a client's request within which a sync is likely to be that of its entry.
+const REQUEST_WRITE_MS: u64 = 30;
 
 impl World {
-    pub(super) fn inject_machine_fault(&mut self) {
-        if self.now >= self.setup.faults_end() {
-            return;
-        }
-        let next = self.now + self.machines_rng.range(1000, 15_000);
-        self.queue.at(next, Event::MachineFault);
-        let member = self.machines_rng.index(self.members.len());
-        let until = self.now + self.machines_rng.range(2000, 60_000);
-        let injected = match self.machines_rng.range(0, 5) {
-            0..2 => self.jump_clock(member, until),
-            2..4 => self.stall_disk(member, until),
-            4 => !std::mem::replace(&mut self.members[member].machine.fails, true),
-            _ => self.cut_one_way(member, until),
-        };
-        self.ailments += u64::from(injected);
-    }
-
     /// Makes a clock jump, provided that wrong clocks stay a minority, also in the members' view.
-    fn jump_clock(&mut self, member: usize, until: u64) -> bool {
+    pub(super) fn jump_clock(&mut self, member: usize, ahead_ms: i64, until: u64) -> bool {
         let now = self.now;
         let is_wrong = |member: &&Member| member.machine.wrong_until + CLOCK_SETTLE_MS > now;
         let wrong = self.members.iter().filter(is_wrong).count();
         if (wrong + 1) * 2 >= self.members.len() || is_wrong(&&self.members[member]) {
             return false;
         }
-        let jump_ms = i64::try_from(self.machines_rng.range(JUMP_MS.0, JUMP_MS.1)).unwrap_or(0);
-        let is_ahead = self.machines_rng.percent(50);
+
+        self.situations.reach(Situation::ClockJumped);
         let machine = &mut self.members[member].machine;
-        machine.ahead_ms = if is_ahead { jump_ms } else { -jump_ms };
+        machine.ahead_ms = ahead_ms;
         machine.wrong_until = until;
         true
     }
 
-    fn stall_disk(&mut self, member: usize, until: u64) -> bool {
+    pub(super) fn stall_disk(&mut self, member: usize, until: u64) -> bool {
         let machine = &mut self.members[member].machine;
         if machine.stalled_until > self.now {
             return false;
@@ -57,15 +42,6 @@ impl World {
         machine.stalled_until = until;
         machine.waits_since = None;
         true
-    }
-
-    fn cut_one_way(&mut self, member: usize, until: u64) -> bool {
-        let other = self.machines_rng.index(self.members.len());
-        let cut = member != other && self.cut.insert((member, other));
-        if cut {
-            self.queue.at(until, Event::Heal(member, other));
-        }
-        cut
     }
 
     /// Returns the completion time of a write that would finish at `at` on a healthy disk.
@@ -81,19 +57,29 @@ impl World {
         at.max(machine.stalled_until)
     }
 
-    /// Returns whether a sync fails. The member then exits, like the real driver, without
-    /// acknowledging the write.
+    /// Returns whether a sync fails, or the machine loses power before it ends. The member then exits,
+    /// like the real driver, without acknowledging the write.
     pub(super) fn fails_to_sync(&mut self, member: usize) -> bool {
+        if self.last_request_ms + REQUEST_WRITE_MS >= self.now
+            && let Some(down_ms) = self.members[member].machine.crashes_for_ms.take()
+        {
+            self.crash_member(member, self.now + down_ms);
+            return true;
+        }
+
         if !std::mem::take(&mut self.members[member].machine.fails) {
             return false;
         }
+        self.situations.reach(Situation::SyncFailed);
+
         if self.setup.bug == Bug::FailureIgnored {
             // The unwritten data is lost, but the member treats it as durable.
-            let mut rng = Rng::new(self.machines_rng.next());
+            let mut rng = Rng::new(self.rng.next());
             self.members[member].disk.crash(&mut rng);
             return false;
         }
-        self.crash_member(member);
+        let until = self.now + self.rng.range(50, 3000);
+        self.crash_member(member, until);
         true
     }
 

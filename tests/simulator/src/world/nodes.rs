@@ -5,10 +5,13 @@ use std::time::Duration;
 
 use towline_control_core::{Input, SessionId};
 use towline_node_core::{Assignment, DutyInput, Effect as NodeEffect, Input as NodeInput};
+use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, node_directive::Directive};
 
 use super::{Session, World, wrong};
 use crate::event::Event;
+use crate::history::{Detail, counter_text};
+use crate::situations::Situation;
 
 /// Small enough that most inventories have several batches.
 const INVENTORY_BATCH: usize = 4;
@@ -19,20 +22,25 @@ impl World {
         if state.life != life || state.session.is_some() {
             return;
         }
-        let member = self.rng.index(self.members.len());
+        let member = self.any_member();
         if self.members[member].core.is_none() || self.nodes[node].cut_until > self.now {
             self.queue.at(self.now + 200, Event::Connect { node, life });
             return;
         }
+
+        self.nodes[node].session = Some(self.register(node, member));
+        self.nodes[node].answered = self.now;
+    }
+
+    /// Sends a node's registration to a member, and returns the number of the session.
+    fn register(&mut self, node: usize, member: usize) -> u64 {
         self.next_session += 1;
         let session = self.next_session;
         let register = self.nodes[node].register();
-        self.nodes[node].session = Some(session);
-        self.nodes[node].answered = self.now;
         let at = self.now + self.rng.range(1, 20);
         let open = Session {
             node,
-            node_life: life,
+            node_life: self.nodes[node].life,
             member,
             member_life: self.members[member].life,
             up_at: at,
@@ -42,6 +50,14 @@ impl World {
         };
         self.sessions.insert(session, open);
         self.queue.at(at, Event::ToMember { session });
+        session
+    }
+
+    /// Delivers a registration that the node had given up, after a later one has opened a session.
+    pub(super) fn register_late(&mut self, node: usize, member: usize) {
+        self.situations.reach(Situation::LateRegistration);
+        let session = self.register(node, member);
+        self.queue.at(self.now + 500, Event::Cut { session });
     }
 
     pub(super) fn send_to_member(&mut self, session: u64, input: Input) {
@@ -82,12 +98,16 @@ impl World {
         let directives = open.down.pop_front().unwrap_or_default();
         let node = open.node;
         let life = open.node_life;
+        let member = open.member;
         if self.nodes[node].life != life || self.nodes[node].session != Some(session) {
             return Ok(());
         }
         for directive in directives {
             let input = match directive.directive {
                 Some(Directive::Registered(registered)) => {
+                    if std::mem::take(&mut self.nodes[node].registers_twice) {
+                        self.register_late(node, member);
+                    }
                     if registered.wants_inventory {
                         let catalog = self.nodes[node].catalog.clone();
                         let batches = v1::NodeInventory::batches(catalog, false, INVENTORY_BATCH);
@@ -100,6 +120,7 @@ impl World {
                     }
                 }
                 Some(Directive::Desired(desired)) => {
+                    self.note_placement(node, &desired);
                     let placement = (desired.sandbox_id.clone(), desired.epoch);
                     if *self.placed.entry(placement).or_insert(node) != node {
                         return Err("a sandbox was placed twice in one epoch".to_owned());
@@ -142,6 +163,19 @@ impl World {
         Ok(())
     }
 
+    /// Counts the first assignment of each later placement.
+    fn note_placement(&mut self, node: usize, desired: &v1::DesiredSandbox) {
+        let Ok(id) = SandboxId::try_from(desired.sandbox_id.as_slice()) else { return };
+        if desired.epoch == 1 || self.placed.contains_key(&(id.to_vec(), desired.epoch)) {
+            return;
+        }
+
+        let mut others = self.nodes.iter().enumerate().filter(|(other, _)| *other != node);
+        let has_stale_vm = others.any(|(_, other)| other.vms.contains_key(&id));
+        self.situations.reach(Situation::Rescheduled);
+        self.situations.reach_if(has_stale_vm, Situation::StaleVm);
+    }
+
     /// Closes an idle session on the node's side. The member notices once the node is reachable.
     pub(super) fn hang_up(&mut self, node: usize, session: u64) -> Result<(), String> {
         self.nodes[node].session = None;
@@ -173,6 +207,7 @@ impl World {
         self.check_single(node)?;
         let effects = self.nodes[node].step(self.now, input)?;
         for effect in effects {
+            self.narrate(node, &effect);
             self.sleep_effect(node, &effect)?;
             if let NodeEffect::Report { session, sequence, observed } = effect {
                 let batch = v1::ObservedBatch { sequence, observed };
@@ -195,9 +230,39 @@ impl World {
         self.check_single(node)
     }
 
+    /// Adds the effects that change a node's disks and VMs to the history.
+    fn narrate(&mut self, node: usize, effect: &NodeEffect) {
+        if !self.history.wants(Detail::Full) {
+            return;
+        }
+        let text = match effect {
+            NodeEffect::StartVm { assignment, .. } => {
+                format!("starts {} at epoch {}", assignment.sandbox, counter_text(assignment.epoch))
+            }
+            NodeEffect::Offer { sandbox, .. } => {
+                let desired = sandbox.desired.clone().unwrap_or_default();
+                let Ok(id) = SandboxId::try_from(desired.sandbox_id.as_slice()) else { return };
+                let epoch = counter_text(desired.epoch);
+                format!(
+                    "offers {id} at epoch {epoch}, generation {}",
+                    counter_text(desired.generation)
+                )
+            }
+            NodeEffect::HibernateVm { sandbox, .. } => format!("hibernates {sandbox}"),
+            NodeEffect::DropMemory { sandbox } => format!("drops the memory of {sandbox}"),
+            NodeEffect::Destroy { sandbox } => format!("removes {sandbox}"),
+            _ => return,
+        };
+        self.history.consequence(self.now, Detail::Full, || format!("node-{node} {text}"));
+    }
+
     /// Checks that no sandbox has observable effects on two nodes.
     pub(super) fn check_single(&self, node: usize) -> Result<(), String> {
         let acts = self.nodes[node].acting(self.now);
+        if acts.is_empty() {
+            return Ok(());
+        }
+
         let others = self.nodes.iter().enumerate().filter(|(other, _)| *other != node);
         for (_, other) in others {
             if let Some(twice) = acts.intersection(&other.acting(self.now)).next() {

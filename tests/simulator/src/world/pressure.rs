@@ -8,23 +8,20 @@ use towline_proto::v1::step_run_set_command::Action;
 use towline_proto::v1::{self, command::What, storage_command};
 
 use super::{World, wrong};
-use crate::rng::Rng;
-
-/// The time for which a disk stays full, or has space.
-const PERIOD_MS: u64 = 7000;
 
 impl World {
     /// Returns whether a node's disk is full now.
     pub(super) fn is_full(&self, node: usize) -> bool {
-        let mut rng =
-            Rng::new((self.setup.seed << 32) ^ ((self.now / PERIOD_MS) << 8) ^ node as u64);
-        self.setup.full_disks && self.now < self.setup.faults_end() && rng.percent(30)
+        self.now < self.nodes[node].full_until
     }
 
     /// Returns the ids of the nodes that a member knows to be full, if it is the leader.
     pub(super) fn known_full(&self, member: usize) -> BTreeSet<Vec<u8>> {
-        let leader =
-            self.members[member].core.iter().filter(|core| self.setup.full_disks && core.leads());
+        if self.nodes.iter().all(|node| node.full_until == 0) {
+            return BTreeSet::new();
+        }
+
+        let leader = self.members[member].core.iter().filter(|core| core.leads());
         let records = leader.flat_map(|core| core.state().nodes.iter());
         let nodes = records.filter_map(|(_, record)| record.node.as_ref());
         nodes.filter(|node| node.disk_pressure).map(|node| node.id.clone()).collect()
@@ -43,7 +40,7 @@ impl World {
             for entry in entries.iter().filter(|entry| entry.kind == 0 && !entry.data.is_empty()) {
                 for command in command::decode(entry.index, &entry.data).map_err(wrong)?.commands {
                     if targets(&command).into_iter().any(|node| full.contains(node)) {
-                        return Err(format!("a sandbox was placed on a full node: {command:?}"));
+                        return Err("a sandbox was placed on a full node".to_owned());
                     }
                 }
             }

@@ -1,36 +1,36 @@
-//! An operator's worst day: all members are lost and restored from a backup, and nodes are replaced.
-//! Whatever a node still has must be adopted, and no removal may drop the last copy of anything.
+//! An operator's worst day: all members are lost and restored from a backup. Whatever a node still
+//! has must be adopted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_control_core::raft::command::VERSION;
-use towline_control_core::{Caller, ControlPlane, Request, Role, State};
+use towline_control_core::{ControlPlane, State};
 use towline_proto::ids::SandboxId;
-use towline_proto::v1::{self, CheckpointKind, Desired};
+use towline_proto::v1::{self, CheckpointKind, Desired, command::What};
 
+use super::losses::is_kept;
 use super::{Event, World};
 use crate::client::Client;
+use crate::history::{checkpoint_text, counter_text};
+use crate::keeper::KEEPER;
 use crate::ledger::{sandbox_in, sandboxes};
 use crate::member::{CLOCK_SKEW_MS, Member, true_ms};
-use crate::node::Node;
+use crate::situations::{Situation, Situations};
 
-/// Time for which a node is switched off while the operator tries to remove it.
-const REMOVAL_MS: u64 = 20_000;
 /// Longest time for which a recovery holds sandboxes back until their nodes have reported.
 const HOLD_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Rollbacks {
-    backups: Vec<State>,
+    /// Each backup and its time, the oldest first.
+    backups: Vec<(u64, State)>,
+    restored_backups: u64,
     /// The objects that the current recovery has to adopt.
     owed: Option<Owed>,
     /// The sandboxes that a backup has brought back after their removal.
     pub(super) revived: BTreeSet<SandboxId>,
-    /// The checkpoints of the latest restored backup that no node had any more.
-    pub(super) revived_checkpoints: BTreeSet<Vec<u8>>,
-    /// The node that is being removed, and the time at which the operator gives up.
-    removal: Option<(usize, u64)>,
-    pub(super) counts: BTreeMap<&'static str, u64>,
+    /// The manifests of the checkpoints that a backup has brought back after their removal.
+    revived_manifests: BTreeSet<Vec<u8>>,
 }
 
 #[derive(Debug)]
@@ -41,6 +41,8 @@ struct Owed {
     checkpoints: Vec<v1::Checkpoint>,
     /// The ids of the checkpoints that a node lists as not being a user's.
     listed_as_automatic: BTreeSet<Vec<u8>>,
+    /// Whether the hold has ended before all nodes had made their offers.
+    has_late_node: bool,
 }
 
 fn has_same_manifests(one: &v1::Checkpoint, other: &v1::Checkpoint) -> bool {
@@ -48,10 +50,32 @@ fn has_same_manifests(one: &v1::Checkpoint, other: &v1::Checkpoint) -> bool {
     manifests.eq(other.parts.iter().map(|part| &part.manifest))
 }
 
-/// Returns whether a checkpoint must outlive its sandbox and its node.
-fn is_kept(checkpoint: &v1::Checkpoint, state: &State) -> bool {
-    let is_content = state.disks.iter().any(|disk| disk.checkpoint_id == checkpoint.id);
-    !checkpoint.parts.is_empty() && (checkpoint.kind() == CheckpointKind::Manual || is_content)
+/// Returns whether a node's placement of a sandbox has neither been adopted, nor removed by its owner.
+fn is_owed(state: &State, id: SandboxId, epoch: u64) -> bool {
+    let Some(sandbox) = sandbox_in(state, id) else { return true };
+    let is_withheld =
+        state.recovery.iter().any(|recovery| recovery.generation == sandbox.generation);
+    !sandbox.is_deleted() && (sandbox.epoch < epoch || sandbox.epoch == epoch && is_withheld)
+}
+
+/// Adds the keeper to the default project, as the use of a join token does.
+fn enroll_keeper(state: &mut State, token_id: Vec<u8>) {
+    let token = v1::TokenRecord {
+        id: token_id.clone(),
+        role: v1::TokenRole::User.into(),
+        project: "default".to_owned(),
+        expires_ms: u64::MAX,
+        uses_left: 1,
+        ..Default::default()
+    };
+    let used =
+        v1::UseTokenCommand { id: token_id, secret_sha256: Vec::new(), name: KEEPER.to_owned() };
+
+    let commands = [What::CreateToken(token), What::UseToken(used)];
+    let commands =
+        commands.map(|what| v1::Command { idempotency: None, what: Some(what) }).to_vec();
+    let (results, _) = state.apply(&v1::CommandBatch { commands, ..Default::default() });
+    assert!(results.iter().all(Result::is_ok), "the keeper cannot enroll: {results:?}");
 }
 
 impl Rollbacks {
@@ -59,8 +83,13 @@ impl Rollbacks {
         self.owed.is_some()
     }
 
-    fn count(&mut self, what: &'static str, number: usize) {
-        *self.counts.entry(what).or_default() += number as u64;
+    pub(super) fn has_happened(&self) -> bool {
+        self.restored_backups > 0
+    }
+
+    /// Returns whether a checkpoint has content that was gone when a backup brought its record back.
+    pub(super) fn is_revived(&self, checkpoint: &v1::Checkpoint) -> bool {
+        checkpoint.parts.iter().any(|part| self.revived_manifests.contains(&part.manifest))
     }
 
     /// Checks that a node keeps the newest disk of a sandbox until that has been adopted.
@@ -72,22 +101,21 @@ impl Rollbacks {
     }
 
     /// Checks the result of a recovery, once it is complete.
-    pub(super) fn follow(&mut self, state: &State) -> Result<(), String> {
+    pub(super) fn follow(
+        &mut self,
+        state: &State,
+        situations: &mut Situations,
+    ) -> Result<(), String> {
         let Some(owed) = &mut self.owed else { return Ok(()) };
-        owed.epochs.retain(|id, epoch| {
-            sandbox_in(state, *id).is_none_or(|it| {
-                it.epoch < *epoch
-                    || it.epoch == *epoch
-                        && state
-                            .recovery
-                            .iter()
-                            .any(|recovery| recovery.generation == it.generation)
-                        && !it.is_deleted()
-            })
-        });
+        owed.epochs.retain(|id, epoch| is_owed(state, *id, *epoch));
+
         // A sandbox that must never run twice continues without a node that misses the hold. That node
         // sets its disk aside, which the recovery must say.
         if let Some(recovery) = &state.recovery {
+            let is_late = !recovery.is_holding && !recovery.awaited_offers.is_empty();
+            situations.reach_if(is_late && !owed.has_late_node, Situation::NodeMissesHold);
+            owed.has_late_node |= is_late;
+
             let late = recovery.notes.iter().filter(|note| {
                 note.kind() == v1::RecoveryNoteKind::Displaced
                     && note.since_ms >= recovery.since_ms + HOLD_MS
@@ -102,10 +130,7 @@ impl Rollbacks {
         let is_complete = state.recovery.iter().any(|recovery| recovery.is_complete);
         let Some(owed) = self.owed.take_if(|_| is_complete) else { return Ok(()) };
         if let Some((id, epoch)) = owed.epochs.first_key_value() {
-            return Err(format!(
-                "{id} was not adopted at epoch {epoch}: {:?}",
-                sandbox_in(state, *id)
-            ));
+            return Err(format!("{id} was not adopted at epoch {}", counter_text(*epoch)));
         }
         let untold = &owed.listed_as_automatic;
         let is_adopted = |owed: &&v1::Checkpoint| {
@@ -128,35 +153,44 @@ impl Rollbacks {
                 .any(|known| is_same_or_newer(known) && !known.holders.is_empty())
         };
         match owed.checkpoints.iter().find(|owed| !is_adopted(owed)) {
-            Some(lost) => {
-                Err(format!("a checkpoint or a disk's content was not adopted: {lost:?}"))
-            }
+            Some(lost) => Err(format!("{} was not adopted", checkpoint_text(&lost.id))),
             None => Ok(()),
         }
     }
 }
 
 impl World {
-    /// Sometimes takes a backup, restores one or removes a node.
-    pub(super) fn threaten_data(&mut self) -> Result<(), String> {
-        self.continue_removal()?;
-        let is_known = |node: &Node| self.ledger.state.nodes.id_of(&node.name).is_some();
-        if self.now >= self.setup.faults_end() || self.rollbacks.is_owing() {
-            return Ok(());
-        }
-        let has_all_nodes =
-            self.nodes.iter().all(is_known) && self.clients.iter().all(Client::is_done);
-        match self.rng.range(0, 99) {
-            0..8 if has_all_nodes => self.rollbacks.backups.push(self.ledger.state.clone()),
-            8..10 if !self.rollbacks.backups.is_empty() && has_all_nodes => self.roll_back()?,
-            10..40 if self.rollbacks.removal.is_none() => self.begin_removal(),
-            _ => {}
-        }
-        Ok(())
+    /// Returns whether the cluster is in a state that the check of a recovery can start from.
+    fn may_roll_back(&self) -> bool {
+        let nodes = &self.ledger.state.nodes;
+        !self.rollbacks.is_owing()
+            && self.nodes.iter().all(|node| nodes.id_of(&node.name).is_some())
+            && self.clients.iter().all(Client::is_done)
     }
 
-    /// Loses all members, and starts a new one from any backup.
-    fn roll_back(&mut self) -> Result<(), String> {
+    pub(super) fn take_backup(&mut self) -> Option<String> {
+        if !self.may_roll_back() {
+            return None;
+        }
+
+        // A user who enrolled only after the backup is refused until a node offers one of their
+        // sandboxes. Some runs cover that, and the others let the keeper act during the whole recovery.
+        let mut backup = self.ledger.state.clone();
+        if !self.setup.seed.is_multiple_of(4) {
+            enroll_keeper(&mut backup, self.keeper.key());
+        }
+        self.rollbacks.backups.push((self.now, backup));
+        Some("a backup is taken".to_owned())
+    }
+
+    /// Loses all members, and starts a new one from the backup of an age, where 0 is the newest.
+    pub(super) fn roll_back(&mut self, age: usize, down_ms: u64) -> Result<Option<String>, String> {
+        let backups = &self.rollbacks.backups;
+        if backups.is_empty() || !self.may_roll_back() {
+            return Ok(None);
+        }
+        let (backup_ms, backup) = backups[backups.len() - 1 - age % backups.len()].clone();
+
         let cores = self.members.iter().filter_map(|member| member.core.as_ref());
         let newest_term = cores.map(ControlPlane::term).chain(self.led.keys().copied()).max();
         for member in &mut self.members {
@@ -166,11 +200,8 @@ impl World {
         for session in self.sessions_where(|_| true) {
             self.cut_session(session)?;
         }
-        if let Some((node, _)) = self.rollbacks.removal.take() {
-            self.queue.at(self.now, Event::StartNode(node));
-        }
+        self.abandon_retirement();
 
-        let backup = self.rollbacks.backups[self.rng.index(self.rollbacks.backups.len())].clone();
         let id = self.members.len() as u64;
         let own = v1::MemberRecord {
             id,
@@ -180,33 +211,63 @@ impl World {
         };
         let (state, id) = backup.recovered(true_ms(self.now) + id * CLOCK_SKEW_MS, own);
         let owed = self.owed(&state);
-        // A node that was cut off may still have an earlier placement of a removed sandbox.
-        let is_revived = |(id, sandbox): &(SandboxId, &v1::Sandbox)| {
-            let is_removed = sandbox_in(&self.ledger.state, *id).is_none();
-            owed.epochs.get(id).is_none_or(|epoch| is_removed && *epoch < sandbox.epoch)
-        };
-        let revived = sandboxes(&state).filter(is_revived).map(|(id, _)| id);
-        self.rollbacks.revived.extend(revived);
-        let is_behind = |(id, epoch): &(&SandboxId, &u64)| {
-            sandbox_in(&state, **id).is_none_or(|it| it.epoch < **epoch)
-        };
-        let is_new = |checkpoint: &&v1::Checkpoint| {
-            state.checkpoints.after(None).all(|it| it.id != checkpoint.id)
-        };
-        self.rollbacks.count("rollbacks", 1);
-        self.rollbacks.count("placements", owed.epochs.iter().filter(is_behind).count());
-        self.rollbacks.count("checkpoints", owed.checkpoints.iter().filter(is_new).count());
-        let deleted = state.checkpoints.after(None).filter(|checkpoint| !self.has_copy(checkpoint));
-        self.rollbacks.revived_checkpoints =
-            deleted.map(|checkpoint| checkpoint.id.clone()).collect();
+        self.count_rollback(&state, &owed);
+        self.note_revived(&state, &owed);
+
+        self.forget_undelivered_stops();
         self.operator.follow_rollback(&state);
         let index = self.ledger.roll_back(state.clone(), &owed.epochs);
         self.rollbacks.owed = Some(owed);
+        self.rollbacks.restored_backups += 1;
+
         let term = newest_term.unwrap_or(0) + 1000;
         self.members.push(Member::recovered(id, &state, index, term)?);
-        self.queue
-            .at(self.now + self.rng.range(1, 5000), Event::StartMember(self.members.len() - 1));
-        Ok(())
+        self.queue.at(self.now + down_ms, Event::StartMember(self.members.len() - 1));
+        let backup_s = backup_ms as f64 / 1000.0;
+        Ok(Some(format!("all members are lost, and the backup from {backup_s:.3} s is restored")))
+    }
+
+    /// Notes the records that the `recovered` state brings back without their data.
+    fn note_revived(&mut self, recovered: &State, owed: &Owed) {
+        for (id, sandbox) in sandboxes(recovered) {
+            // A node that was cut off may still have an earlier placement of a removed sandbox. The
+            // record of that sandbox lasts until its own node has reported the removal.
+            let is_removed = sandbox_in(&self.ledger.state, id).is_none_or(v1::Sandbox::is_deleted);
+            if owed.epochs.get(&id).is_none_or(|epoch| is_removed && *epoch < sandbox.epoch) {
+                self.rollbacks.revived.insert(id);
+                self.situations.reach_if(is_removed, Situation::RollbackPastRemoval);
+            }
+        }
+
+        let deleted =
+            recovered.checkpoints.after(None).filter(|checkpoint| !self.has_copy(checkpoint));
+        let manifests: Vec<_> =
+            deleted.flat_map(|it| &it.parts).map(|part| part.manifest.clone()).collect();
+        self.rollbacks.revived_manifests.extend(manifests);
+    }
+
+    fn count_rollback(&mut self, recovered: &State, owed: &Owed) {
+        let lacks_placement = owed.epochs.iter().any(|(id, epoch)| {
+            sandbox_in(recovered, *id).is_none_or(|sandbox| sandbox.epoch < *epoch)
+        });
+        let lacks_checkpoint = owed.checkpoints.iter().any(|checkpoint| {
+            recovered.checkpoints.after(None).all(|known| known.id != checkpoint.id)
+        });
+        let is_moving = sandboxes(&self.ledger.state).any(|(_, it)| it.relocation().is_some());
+        let is_node_away = self
+            .nodes
+            .iter()
+            .any(|node| node.agent.is_none() || node.cut_until.max(node.stalled_until) > self.now);
+        let has_sleeper = self.nodes.iter().any(|node| !node.images.is_empty());
+
+        let situations = &mut self.situations;
+        situations.reach(Situation::Rollback);
+        situations.reach_if(self.rollbacks.has_happened(), Situation::RepeatedRollback);
+        situations.reach_if(lacks_placement, Situation::RollbackPastPlacement);
+        situations.reach_if(lacks_checkpoint, Situation::RollbackPastCheckpoint);
+        situations.reach_if(is_moving, Situation::RollbackDuringMove);
+        situations.reach_if(is_node_away, Situation::RollbackWithNodeAway);
+        situations.reach_if(has_sleeper, Situation::RollbackOfSleeper);
     }
 
     /// Returns what the nodes have, and no user has deleted. An earlier rollback may have brought back
@@ -261,46 +322,11 @@ impl World {
             .filter(|copy| copy.record.iter().any(|record| record.kind() != CheckpointKind::Manual))
             .map(|copy| copy.checkpoint_id.clone())
             .collect();
-        Owed { epochs, checkpoints: kept.cloned().collect(), listed_as_automatic }
-    }
-
-    /// Switches a node without sandboxes off.
-    fn begin_removal(&mut self) {
-        let node = self.rng.index(self.nodes.len());
-        let state = &self.ledger.state;
-        let id = state.nodes.id_of(&self.nodes[node].name);
-        let is_empty = id.is_some_and(|id| state.sandboxes.on_node(id).next().is_none());
-        if is_empty && self.nodes[node].agent.is_some() && !self.nodes[node].store.is_empty() {
-            self.stop_node(node, true);
-            self.rollbacks.removal = Some((node, self.now + REMOVAL_MS));
-        }
-    }
-
-    /// Asks for the removal of the node. Once it is gone, an empty machine takes its name.
-    fn continue_removal(&mut self) -> Result<(), String> {
-        let Some((node, until)) = self.rollbacks.removal else { return Ok(()) };
-        let name = self.nodes[node].name.clone();
-        let is_removed = self.ledger.state.nodes.id_of(&name).is_none();
-        if !is_removed && self.now < until {
-            let request = v1::RemoveNodeRequest { idempotency_key: self.keeper.key(), name };
-            let caller = Caller { role: Role::Operator, name: "operator".to_owned() };
-            self.tell_leader(caller, &Request::RemoveNode(request));
-            return Ok(());
-        }
-        self.rollbacks.removal = None;
-        self.queue.at(self.now, Event::StartNode(node));
-        if !is_removed {
-            return Ok(());
-        }
-        self.rollbacks.count("removed nodes", 1);
-        let state = &self.ledger.state;
-        let kept =
-            state.checkpoints.after(None).filter(|it| is_kept(it, state) && self.has_copy(it));
-        let kept: Vec<v1::Checkpoint> = kept.cloned().collect();
-        self.nodes[node].wipe();
-        match kept.iter().find(|checkpoint| !self.has_copy(checkpoint)) {
-            Some(lost) => Err(format!("`{name}` was removed with the last copy of {lost:?}")),
-            None => Ok(()),
+        Owed {
+            epochs,
+            checkpoints: kept.cloned().collect(),
+            listed_as_automatic,
+            has_late_node: false,
         }
     }
 }

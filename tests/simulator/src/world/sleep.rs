@@ -13,6 +13,7 @@ use towline_proto::v1::Desired;
 use super::{Event, World};
 use crate::ledger::sandboxes;
 use crate::node::MemoryImage;
+use crate::situations::Situation;
 
 /// The history that the checks need. Sandboxes are keyed by the bytes of their id.
 #[derive(Debug, Default)]
@@ -25,8 +26,6 @@ pub(super) struct SleepHistory {
     stopped_at: BTreeMap<Vec<u8>, u64>,
     /// The latest generation that a start of each sandbox has expected.
     started_at: BTreeMap<Vec<u8>, u64>,
-    /// The number of hibernations and wakes, by their outcome.
-    pub(super) outcomes: BTreeMap<&'static str, u64>,
 }
 
 impl SleepHistory {
@@ -46,10 +45,6 @@ impl SleepHistory {
             let latest = self.stopped_at.entry(sandbox.id.clone()).or_default();
             *latest = sandbox.generation.max(*latest);
         }
-    }
-
-    fn count(&mut self, outcome: &'static str) {
-        *self.outcomes.entry(outcome).or_default() += 1;
     }
 }
 
@@ -78,10 +73,10 @@ impl World {
         let state = &mut self.nodes[node];
         let exited = NodeInput::VmExited { sandbox, run, reason: "it has ended".to_owned() };
         let (outcome, inputs) = if if_idle && self.rng.percent(25) {
-            ("refused", vec![NodeInput::SleepRefused { sandbox, run }])
+            (Situation::HibernationRefused, vec![NodeInput::SleepRefused { sandbox, run }])
         } else if self.rng.percent(10) {
             let reason = "the disk is full".to_owned();
-            ("not saved", vec![NodeInput::MemoryNotSaved { sandbox, run, reason }])
+            (Situation::MemoryNotSaved, vec![NodeInput::MemoryNotSaved { sandbox, run, reason }])
         } else {
             let memory_mib = state.vms.get(&sandbox).copied().filter(|_| self.rng.percent(95));
             let disk = state.disks.get(&sandbox).map(|disk| disk.content.clone());
@@ -89,12 +84,12 @@ impl World {
             match memory_mib {
                 Some(memory_mib) => {
                     state.images.insert(sandbox, MemoryImage { id, memory_mib, disk });
-                    ("saved", vec![NodeInput::MemorySaved { sandbox, run }, exited])
+                    (Situation::MemorySaved, vec![NodeInput::MemorySaved { sandbox, run }, exited])
                 }
-                None => ("crashed", vec![exited]),
+                None => (Situation::CrashWhileHibernating, vec![exited]),
             }
         };
-        self.sleep.count(outcome);
+        self.situations.reach(outcome);
         // Long enough that wakes and crashes often come first.
         let mut at = self.now;
         for input in inputs {
@@ -119,7 +114,7 @@ impl World {
         } else if image.memory_mib != assignment.spec.shape.unwrap_or_default().memory_mib {
             "with another size"
         } else {
-            self.sleep.count("resumed");
+            self.situations.reach(Situation::MemoryResumed);
             return Ok(());
         };
         Err(format!("{sandbox} resumes its memory {} {problem}", image.id))
@@ -138,9 +133,24 @@ impl World {
         Ok(())
     }
 
+    /// Forgets the stops that a rollback loses, because they have not reached the sandbox's node.
+    pub(super) fn forget_undelivered_stops(&mut self) {
+        self.sleep.stopped_at.retain(|id, generation| {
+            let Ok(id) = SandboxId::try_from(id.as_slice()) else { return false };
+            let mut assignments = self.nodes.iter().filter_map(|node| node.assignment(id));
+            assignments.any(|assignment| assignment.generation >= *generation)
+        });
+    }
+
     /// Checks that only a start has run a sandbox that its owner had stopped.
     pub(super) fn check_stops(&self) -> Result<(), String> {
-        for (id, sandbox) in sandboxes(&self.ledger.state) {
+        let state = &self.ledger.state;
+        for (id, sandbox) in sandboxes(state) {
+            // No node acts on a record from a backup before that has been compared with its own.
+            if state.recovery.iter().any(|recovery| recovery.generation == sandbox.generation) {
+                continue;
+            }
+
             let started_at = self.sleep.started_at.get(&sandbox.id);
             let holds = |at: &u64| *at <= sandbox.generation && started_at < Some(at);
             if sandbox.desired().is_up()
@@ -156,13 +166,18 @@ impl World {
     pub(super) fn unsettled_sleep(&self) -> Option<String> {
         let images = self.nodes.iter().flat_map(|node| &node.images);
         let kept: BTreeSet<_> = images.map(|(sandbox, image)| (*sandbox, image.id)).collect();
-        let hibernated = sandboxes(&self.ledger.state).filter(|(id, sandbox)| {
+        let hibernated = sandboxes(&self.ledger.state).filter(|(_, sandbox)| {
             sandbox.observed.as_ref().is_some_and(|observed| observed.hibernated)
-                && !self.is_beyond_help(*id)
         });
         let reported: BTreeSet<_> =
             hibernated.map(|(id, sandbox)| (id, sandbox.memory_id)).collect();
-        (kept != reported)
-            .then(|| format!("nodes have the images {kept:?}, but report {reported:?}"))
+
+        if let Some((id, image)) = kept.difference(&reported).next() {
+            return Some(format!(
+                "a node keeps the memory {image} of {id}, which is not hibernated"
+            ));
+        }
+        let (id, image) = reported.difference(&kept).find(|(id, _)| !self.is_beyond_help(*id))?;
+        Some(format!("{id} is hibernated, but no node has its memory {image}"))
     }
 }

@@ -1,6 +1,6 @@
 //! The sandboxes' disks on the nodes, the keeper's requests, and the checks of both.
 
-use towline_control_core::{Caller, ControlPlane, Request, Role, StorageRequest};
+use towline_control_core::ControlPlane;
 use towline_node_core::{
     Assignment, DutyInput, Effect as NodeEffect, Failure, Input as NodeInput, Run,
 };
@@ -8,8 +8,9 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, CheckpointKind, CheckpointState, Desired};
 
 use super::duties::Task;
+use super::losses::mounted_content;
 use super::{Event, World, wrong};
-use crate::keeper::KEEPER;
+use crate::history::checkpoint_text;
 use crate::ledger::{Content, empty, sandbox_in, sandboxes};
 use crate::node::{Disk, Node};
 
@@ -24,7 +25,7 @@ impl World {
         node: usize,
         effect: NodeEffect,
     ) -> Result<Option<NodeEffect>, String> {
-        if !self.setup.storage {
+        if !self.setup.has_storage {
             return Ok(Some(effect));
         }
         match &effect {
@@ -49,7 +50,9 @@ impl World {
                     .get_mut(&id)
                     .ok_or(format!("{id} starts without a disk"))?;
                 disk.epoch = assignment.epoch;
-                self.ledger.check_start(id, disk.epoch, &disk.content)?;
+                if let Some(situation) = self.ledger.check_start(id, disk.epoch, &disk.content)? {
+                    self.situations.reach(situation);
+                }
                 self.ledger.write(id, disk.epoch, &mut disk.content)?;
             }
             NodeEffect::StopVm { sandbox, .. } => self.write_record(node, *sandbox)?,
@@ -65,7 +68,7 @@ impl World {
         Ok(Some(effect))
     }
 
-    /// Fails the start of a sandbox whose disk is gone, which only a destroyed machine excuses.
+    /// Fails the start of a sandbox whose disk is gone, which only a destroyed machine or a rollback excuses.
     fn fail_without_disk(
         &mut self,
         node: usize,
@@ -123,7 +126,7 @@ impl World {
         ids.into_iter().try_for_each(|id| self.write_record(node, id))
     }
 
-    fn node_with_id(&self, id: &[u8]) -> Option<usize> {
+    pub(super) fn node_with_id(&self, id: &[u8]) -> Option<usize> {
         let has_id = |node: &Node| {
             self.ledger.state.nodes.id_of(&node.name).is_some_and(|own| own.as_bytes() == id)
         };
@@ -155,53 +158,26 @@ impl World {
         Ok(())
     }
 
-    /// Sends the keeper's next requests.
+    /// Continues the work of the keeper and of the operator that takes several requests.
     pub(super) fn keep(&mut self) -> Result<(), String> {
-        let most = if self.setup.sleep { 350 } else { 700 };
-        self.queue.at(self.now + self.rng.range(50, most), Event::Keep);
-        if self.setup.sleep {
+        self.queue.at(self.now + self.rng.range(50, 700), Event::Keep);
+        if self.setup.has_sleep {
             self.check_stops()?;
         }
-        if self.setup.rollbacks {
-            self.threaten_data()?;
-        }
-        let has_faults = self.now < self.setup.faults_end();
-        let mut requests = Vec::new();
-        if has_faults && !self.rollbacks.is_owing() {
-            requests.extend(self.keeper.generate(&self.ledger.state));
-        }
-        for step in self.keeper.transit_steps(&self.ledger, has_faults) {
+
+        let may_commit = self.now < self.setup.end_ms;
+        for step in self.keeper.transit_steps(&self.ledger, may_commit) {
             let is_copied = match &step.copy {
                 Some((checkpoint, destination)) => self.import(checkpoint, destination)?,
                 None => true,
             };
-            requests.extend(is_copied.then_some(step.request));
-        }
-        for request in requests {
-            if let Request::Storage(StorageRequest::Restore(restore)) = &request {
-                self.ledger.requested.insert(restore.checkpoint_id.clone());
+            if is_copied {
+                self.send_as_keeper(&step.request);
             }
-            self.tell_leader(Caller { role: Role::User, name: KEEPER.to_owned() }, &request);
         }
-        self.replace_destroyed();
-        Ok(())
-    }
 
-    /// Sends a request, sometimes twice and sometimes late.
-    pub(super) fn tell_leader(&mut self, caller: Caller, request: &Request) {
-        let leads =
-            |member: &usize| self.members[*member].core.as_ref().is_some_and(ControlPlane::leads);
-        let leaders: Vec<usize> = (0..self.members.len()).filter(leads).collect();
-        let copies = if self.rng.percent(10) { 2 } else { 1 };
-        for member in leaders.into_iter().flat_map(|member| [member].repeat(copies)) {
-            self.next_request += 1;
-            let most = if self.rng.percent(10) { 3000 } else { 20 };
-            let asked = Box::new((caller.clone(), request.clone()));
-            self.queue.at(
-                self.now + self.rng.range(1, most),
-                Event::Call { member, id: self.next_request, asked },
-            );
-        }
+        self.replace_destroyed();
+        self.continue_retirement()
     }
 
     /// Gives an arriving sandbox the content of a checkpoint. Returns `false` if its node does not
@@ -223,51 +199,18 @@ impl World {
         Ok(true)
     }
 
-    /// Destroys a node's machine with its disk. It happens at most once, so that one copy survives.
-    pub(super) fn destroy_machine(&mut self) {
-        let node = self.rng.index(self.nodes.len());
-        let id = self.ledger.state.nodes.id_of(&self.nodes[node].name);
-        if let Some(id) =
-            id.filter(|_| self.ledger.destroyed.is_none() && self.nodes[node].agent.is_some())
-        {
-            self.ledger.destroy(id.to_vec());
-            self.stop_node(node, true);
-            self.nodes[node].wipe();
-            self.awaits_verdict = Some(node);
-        }
-    }
-
-    /// Declares the destroyed machine lost, and then starts an empty one with its name.
-    fn replace_destroyed(&mut self) {
-        let Some(node) = self.awaits_verdict else { return };
-        let name = self.nodes[node].name.clone();
-        let nodes = &self.ledger.state.nodes;
-        let record = nodes.id_of(&name).and_then(|id| nodes.get(id)?.node.as_ref());
-        if record.is_some_and(|node| node.declared_lost) {
-            if self.rng.percent(5) {
-                self.awaits_verdict = None;
-                self.ledger.wipe();
-                self.queue.at(self.now, Event::StartNode(node));
-            }
-        } else if self.rng.percent(10) {
-            let request = v1::DeclareNodeLostRequest { idempotency_key: self.keeper.key(), name };
-            let caller = Caller { role: Role::Operator, name: "operator".to_owned() };
-            self.tell_leader(caller, &Request::DeclareNodeLost(request));
-        }
-    }
-
     /// Describes work on storage that has not ended.
     pub(super) fn unsettled_storage(&self, leader: &ControlPlane) -> Option<String> {
         let state = leader.state();
-        if self.awaits_verdict.is_some() || self.nodes.iter().any(|node| node.agent.is_none()) {
-            return Some("a node is down".to_owned());
+        if self.losses.is_in_progress() {
+            return Some("a machine has not been replaced".to_owned());
         }
         if self.rollbacks.is_owing() {
-            return Some(format!("the recovery has not ended: {:?}", state.recovery));
+            return Some("the recovery has not ended".to_owned());
         }
         for (id, sandbox) in sandboxes(state) {
             if sandbox.relocation().is_some() || sandbox.transit().is_some() {
-                return Some(format!("{id} has not ended its move: {:?}", sandbox.storage));
+                return Some(format!("{id} has not ended its move"));
             }
         }
         let is_recent = |checkpoint: &v1::Checkpoint| {
@@ -276,14 +219,18 @@ impl World {
         };
         for checkpoint in state.checkpoints.after(None).filter(|checkpoint| !is_recent(checkpoint))
         {
-            let is_of_disk = checkpoint.sandbox_id.is_empty();
+            let mut contents = state.disks.iter().filter_map(|disk| mounted_content(state, disk));
+            let is_of_disk = contents.any(|content| content.id == checkpoint.id);
             let is_kept = checkpoint.kind() == CheckpointKind::Manual || is_of_disk;
             let is_single =
                 checkpoint.holders.len() == 1 && !checkpoint.in_bucket && self.has_copy(checkpoint);
             let is_fetched = !checkpoint.fetchers.is_empty() && self.has_copy(checkpoint);
             if is_fetched || checkpoint.state() == CheckpointState::Pending || is_kept && is_single
             {
-                return Some(format!("a checkpoint waits to be taken or copied: {checkpoint:?}"));
+                return Some(format!(
+                    "{} waits to be taken or copied",
+                    checkpoint_text(&checkpoint.id)
+                ));
             }
         }
         let is_lost = |name: &str| {
@@ -294,7 +241,7 @@ impl World {
             .into_iter()
             .find(|sandbox| sandbox.age_s * 1000 > SETTLED_AGE_MS && !is_lost(&sandbox.name))?;
         let record = state.sandboxes.by_name("default", &old.name);
-        Some(format!("{} is not protected: {old:?}", record?.0))
+        Some(format!("{} has had no copy off its node for {} s", record?.0, old.age_s))
     }
 
     pub(super) fn has_copy(&self, checkpoint: &v1::Checkpoint) -> bool {
@@ -304,33 +251,34 @@ impl World {
                 .any(|store| checkpoint.parts.iter().all(|part| store.contains(&part.manifest)))
     }
 
-    /// Returns whether the destroyed machine had a sandbox's disk, or the only copy of its source.
+    /// Returns whether a sandbox's disk or its source was lost with the destroyed machine, or had been
+    /// removed when a backup brought its record back.
     pub(super) fn is_beyond_help(&self, id: SandboxId) -> bool {
         let state = &self.ledger.state;
         if self.rollbacks.revived.contains(&id) {
             return true;
         }
-        let Some(sandbox) = sandbox_in(state, id).filter(|_| self.ledger.destroyed.is_some())
-        else {
-            return false;
-        };
-        let is_source = |checkpoint: &&v1::Checkpoint| {
-            sandbox.storage.iter().any(|status| status.source_ids.contains(&checkpoint.id))
-        };
-        self.ledger.wiped.contains(&(id, sandbox.epoch))
-            || state.checkpoints.after(None).filter(is_source).any(|source| !self.has_copy(source))
+        let Some(sandbox) = sandbox_in(state, id) else { return false };
+        if self.ledger.wiped.contains(&(id, sandbox.epoch)) {
+            return true;
+        }
+
+        let source_ids = sandbox.storage.as_ref().map_or(&[][..], |status| &status.source_ids);
+        state.checkpoints.after(None).any(|checkpoint| {
+            source_ids.contains(&checkpoint.id)
+                && !self.has_copy(checkpoint)
+                && (self.ledger.destroyed.is_some() || self.rollbacks.is_revived(checkpoint))
+        })
     }
 
     /// Checks that every copy on record exists, and that every sandbox could start with its records.
     pub(super) fn check_storage(&self) -> Result<(), String> {
         let state = &self.ledger.state;
         for checkpoint in state.checkpoints.after(None) {
-            let is_given_up = self.rollbacks.revived_checkpoints.contains(&checkpoint.id)
-                || self.setup.rollbacks && checkpoint.holders.is_empty()
-                || self.rollbacks.revived.iter().any(|id| checkpoint.sandbox_id == id.as_bytes());
+            let is_given_up = self.rollbacks.has_happened() && checkpoint.holders.is_empty();
             if checkpoint.parts.is_empty()
                 || is_given_up
-                || self.ledger.destroyed.is_some() && !self.has_copy(checkpoint)
+                || self.losses.excuses(checkpoint) && !self.has_copy(checkpoint)
             {
                 continue;
             }
@@ -341,7 +289,7 @@ impl World {
                 || !stores
                     .all(|store| checkpoint.parts.iter().all(|part| store.contains(&part.manifest)))
             {
-                return Err(format!("a copy of a checkpoint is missing: {checkpoint:?}"));
+                return Err(format!("a copy of {} is missing", checkpoint_text(&checkpoint.id)));
             }
         }
         for (id, sandbox) in sandboxes(state).filter(|(id, _)| !self.rollbacks.revived.contains(id))
@@ -350,7 +298,7 @@ impl World {
                 self.ledger.check(id, sandbox.epoch, &content)?;
             }
         }
-        Ok(())
+        self.check_disks_survive()
     }
 
     /// Returns the content that a sandbox has or would start with, or `None` for a pending fork.

@@ -1,0 +1,129 @@
+//! Scenarios in which a node with copies of checkpoints fails or is lost.
+
+use towline_control_core::{Request, StorageRequest};
+use towline_proto::v1::report_checkpoint_request::Outcome as Report;
+
+use super::{Outcome, Scenario, disk_content, passes, record};
+use crate::event::Event;
+use crate::plan::{NewSandbox, NodeFault, WhichNode};
+
+const DESTROY: NodeFault = NodeFault::Destroy { is_removed: false };
+
+#[test]
+fn a_sandbox_stops_counting_as_protected_when_the_holder_of_its_copy_is_lost() {
+    passes(protection_follows_a_lost_holder());
+}
+
+fn protection_follows_a_lost_holder() -> Outcome {
+    let mut scenario = Scenario::with_storage(|_| {})?;
+    scenario.create(0, NewSandbox::default())?;
+    scenario.copied_checkpoint(0)?;
+    assert_ne!(protected_ms(&scenario), 0);
+
+    // While its own node is away, nothing else updates the sandbox's status.
+    let holder = scenario.world.find_node(WhichNode::Holder(0)).expect("a node has the copy");
+    scenario.fail_node(scenario.node_of(0), NodeFault::Partition, 40_000)?;
+    scenario.wait(12_000)?;
+    scenario.fail_node(holder, DESTROY, 1000)?;
+    scenario.wait_until("the holder is declared lost", |world| {
+        let mut nodes = world.ledger.state.nodes.iter().flat_map(|(_, record)| &record.node);
+        nodes.any(|node| node.declared_lost)
+    })?;
+    scenario.wait(800)?;
+
+    assert_eq!(protected_ms(&scenario), 0, "the only other copy is on a lost node");
+    scenario.finish()
+}
+
+fn protected_ms(scenario: &Scenario) -> u64 {
+    scenario.sandbox(0).1.storage.as_ref().map_or(0, |status| status.protected_ms)
+}
+
+#[test]
+fn a_late_answer_to_a_withdrawn_request_makes_no_holder() {
+    passes(late_answer());
+}
+
+fn late_answer() -> Outcome {
+    let mut scenario = Scenario::with_storage(|setup| setup.nodes = 2)?;
+    scenario.create(0, NewSandbox::default())?;
+    let peer = 1 - scenario.node_of(0);
+    let id = scenario.checkpoint(0)?;
+
+    // The peer fetches its copy, and is cut off while its answer is on the way.
+    scenario.wait_until("the peer has its copy", |world| !world.nodes[peer].store.is_empty())?;
+    let answer = scenario.world.queue.take(is_report_of_copy).expect("the peer has answered");
+    scenario.fail_node(peer, NodeFault::Partition, 15_000)?;
+
+    // The request is withdrawn, so the peer deletes the copy. The answer arrives after a new request.
+    scenario.wait_until("the peer deletes its copy", |world| world.nodes[peer].store.is_empty())?;
+    scenario.fail_all_copies(true);
+    scenario
+        .wait_until("the peer is asked again", |world| !record(world, &id).fetchers.is_empty())?;
+    scenario.world.queue.at(scenario.world.now, answer);
+    scenario.wait(1000)?;
+
+    scenario.finish()
+}
+
+fn is_report_of_copy(event: &Event) -> bool {
+    let Event::Call { asked, .. } = event else { return false };
+    let Request::Storage(StorageRequest::Report(report)) = &asked.1 else { return false };
+    matches!(report.outcome, Some(Report::Held(_)))
+}
+
+#[test]
+fn a_whole_copy_survives_a_check_that_fails() {
+    passes(failed_check());
+}
+
+fn failed_check() -> Outcome {
+    let mut scenario = Scenario::with_storage(|_| {})?;
+    scenario.create(0, NewSandbox::default())?;
+    let id = scenario.copied_checkpoint(0)?;
+
+    // After its reboot, the sandbox's node checks its copy. The other one is gone, but still on record.
+    let holder = scenario.world.find_node(WhichNode::Holder(0)).expect("a node has the copy");
+    scenario.fail_all_copies(true);
+    scenario.fail_node(holder, DESTROY, 20_000)?;
+    scenario.fail_node(scenario.node_of(0), NodeFault::Reboot, 1000)?;
+    scenario.wait(5000)?;
+
+    scenario.finish()?;
+    assert_eq!(record(&scenario.world, &id).holders.len(), 2);
+    Ok(())
+}
+
+#[test]
+fn a_named_disk_keeps_its_copied_content_when_its_lost_node_is_removed() {
+    passes(disk_falls_back(NodeFault::Destroy { is_removed: true }));
+}
+
+#[test]
+fn a_named_disk_keeps_its_copied_content_when_an_empty_machine_replaces_its_node() {
+    passes(disk_falls_back(DESTROY));
+}
+
+fn disk_falls_back(destroy: NodeFault) -> Outcome {
+    let mut scenario = Scenario::with_storage(|_| {})?;
+    scenario.create_writer(0)?;
+    scenario.copied_checkpoint(0)?;
+    let copied_content = disk_content(&scenario.world);
+
+    // The newest content is only on the writer's node. No copy succeeds until that has been replaced.
+    scenario.fail_all_copies(true);
+    scenario.wait(1000)?;
+    scenario.checkpoint(0)?;
+    scenario.remove(0)?;
+    scenario.act(super::Action::Node(WhichNode::LastHolder, destroy, 1000))?;
+    scenario.wait_until("the machine is replaced", |world| !world.losses.is_in_progress())?;
+    scenario.wait(5000)?;
+
+    scenario.fail_all_copies(false);
+    scenario.wait_until("the older content has two copies again", |world| {
+        let holders = &record(world, &copied_content).holders;
+        holders.iter().filter_map(|holder| world.node_with_id(holder)).count() == 2
+    })?;
+    scenario.create_writer(1)?;
+    scenario.finish()
+}
