@@ -9,6 +9,7 @@ mod apply;
 mod compare;
 mod copy;
 mod database;
+mod delta;
 mod dependencies;
 mod directories;
 mod displaced;
@@ -22,6 +23,7 @@ mod part;
 mod read;
 mod rule_files;
 mod scan;
+mod snapshot;
 mod spelling;
 mod staged_file;
 mod subtree;
@@ -41,6 +43,8 @@ use rustix::io::Errno;
 use towline_system::files::{self, Purpose, changed_ns, modified_ns, permissions};
 
 pub use apply::{Outcome, Owner, Stage, Staged};
+#[doc(hidden)] // internal
+pub use delta::{Basis, Signature};
 pub use displaced::{REPLACED, Rescued};
 pub use features::Features;
 pub use hints::{HintSource, Running};

@@ -35,13 +35,56 @@ pub struct FileReader {
     /// The offset at which to start emitting blocks.
     from: u64,
     hasher: ContentHasher,
+    on_change: OnChange,
 }
+
+/// The reaction of a read to a change of its file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum OnChange {
+    /// It reads to the end, and then reports the change.
+    Finish,
+    /// It ends at once. A file that has only lost its name counts as unchanged.
+    Stop,
+    /// There can be none, because it reads a private copy.
+    Impossible,
+}
+
+/// Number of blocks between two checks for a change, in a read that ends at one.
+const CHECK_BLOCKS: usize = 16;
 
 impl FileReader {
     /// Opens a file.
     pub fn open(root: &Root, path: &TreePath) -> io::Result<Self> {
         let (fd, entry) = open_file(root, path)?;
-        Ok(Self { calls: root.calls, fd, entry, from: 0, hasher: ContentHasher::default() })
+        Ok(Self::new(root.calls, fd, entry, OnChange::Finish))
+    }
+
+    /// Creates a reader for a private copy of the version `entry`.
+    pub(super) fn of_copy(calls: Calls, copy: OwnedFd, entry: Entry) -> Self {
+        Self::new(calls, copy, entry, OnChange::Impossible)
+    }
+
+    fn new(calls: Calls, fd: OwnedFd, entry: Entry, on_change: OnChange) -> Self {
+        Self { calls, fd, entry, from: 0, hasher: ContentHasher::default(), on_change }
+    }
+
+    /// Makes the read end as soon as the file changes, because the rest would be discarded anyway.
+    ///
+    /// A program that saves by rename does not disturb such a read: the open file loses its name,
+    /// but keeps its content.
+    #[doc(hidden)] // internal
+    #[must_use]
+    pub fn until_changed(mut self) -> Self {
+        if self.on_change == OnChange::Finish {
+            self.on_change = OnChange::Stop;
+        }
+        self
+    }
+
+    /// Returns the file's entry from when it was opened.
+    #[doc(hidden)] // internal
+    pub fn entry(&self) -> &Entry {
+        &self.entry
     }
 
     /// Fills a buffer from an offset.
@@ -82,23 +125,51 @@ impl FileReader {
         self,
         mut sink: impl FnMut(&Entry, u64, &[u8]) -> io::Result<()>,
     ) -> io::Result<Read> {
-        let Self { calls, fd, mut entry, from, mut hasher } = self;
+        let Self { calls, fd, mut entry, from, mut hasher, on_change } = self;
         let size = entry.stamp.size;
         if from > 0 {
             sink(&entry, from, &[])?;
         }
-        each_block(calls, &fd, size, from..size, |start, block| {
+
+        let mut blocks_read = 0_usize;
+        let mut has_stopped = false;
+        let result = each_block(calls, &fd, size, from..size, |start, block| {
+            blocks_read += 1;
+            let is_check_due = blocks_read.is_multiple_of(CHECK_BLOCKS);
+            if on_change == OnChange::Stop && is_check_due && has_changed(&fd, &entry, on_change)? {
+                has_stopped = true;
+                return Err(io::ErrorKind::Interrupted.into());
+            }
             if is_zero(block) {
                 return Ok(());
             }
             hasher.block(start, block);
             sink(&entry, start, block)
-        })?;
-        let changed = entry_of(&sys::fstat(&fd)?)
-            .is_none_or(|after| (after.stamp, after.mode) != (entry.stamp, entry.mode));
+        });
+        if has_stopped {
+            return Ok(Read { entry, changed: true });
+        }
+        result?;
+
+        let changed = has_changed(&fd, &entry, on_change)?;
         entry.learn(Some(hasher.finish(size)));
         Ok(Read { entry, changed })
     }
+}
+
+/// Returns whether an open file differs from the version that it had when it was opened.
+fn has_changed(fd: &OwnedFd, opened: &Entry, on_change: OnChange) -> io::Result<bool> {
+    if on_change == OnChange::Impossible {
+        return Ok(false);
+    }
+    let stat = sys::fstat(fd)?;
+    let Some(now) = entry_of(&stat) else { return Ok(true) };
+
+    // Removing a file's last name sets its change time, although the content stays.
+    if on_change == OnChange::Stop && stat.st_nlink == 0 {
+        return Ok(!now.survived_as(opened));
+    }
+    Ok((now.stamp, now.mode) != (opened.stamp, opened.mode))
 }
 
 /// Reads a file and passes each non-zero block to `sink`.
@@ -151,7 +222,7 @@ pub(super) fn open_file(root: &Root, path: &TreePath) -> io::Result<(OwnedFd, En
 }
 
 /// Reads the blocks of a range, without holes, until the file ends.
-fn each_block(
+pub(super) fn each_block(
     calls: Calls,
     fd: &OwnedFd,
     size: u64,
@@ -186,7 +257,7 @@ fn next_data(calls: Calls, fd: &OwnedFd, offset: u64, size: u64) -> Option<u64> 
 }
 
 /// Reads a whole block. Returns false if the file ends early.
-fn fill(fd: &OwnedFd, offset: u64, block: &mut [u8]) -> io::Result<bool> {
+pub(super) fn fill(fd: &OwnedFd, offset: u64, block: &mut [u8]) -> io::Result<bool> {
     let mut done = 0;
     while done < block.len() {
         match rustix::io::pread(fd, &mut block[done..], offset + done as u64) {
