@@ -42,12 +42,6 @@ const START: &[Group] = &[
         bars: &[("Towline", 1), ("Bare QEMU restore", 2)],
     },
     Group {
-        title: "Run a command in a running sandbox",
-        unit: "ms",
-        label: "`tow exec NAME -- true` in a running sandbox, p50",
-        bars: &[("Towline", 1), ("ssh", 2)],
-    },
-    Group {
         title: "Copy 100,000 small files on one machine",
         unit: "s",
         label: "100,000 files into a new local microVM",
@@ -62,12 +56,6 @@ const START: &[Group] = &[
 ];
 
 const LINK: &[Group] = &[
-    Group {
-        title: "Run a command directly after an edit",
-        unit: "s",
-        label: "a command directly after an edit among those files",
-        bars: &[("Towline", 0), ("rsync -az, then ssh", 2)],
-    },
     Group {
         title: "Echo a keystroke during an upload, p99",
         unit: "ms",
