@@ -88,7 +88,7 @@ pub enum FrameKind {
     ForwardListening = 106,
     /// `ForwardAccepted`.
     ForwardAccepted = 107,
-    /// Raw bytes of the archive; an empty one ends it.
+    /// Raw bytes of the archive, or of an incremental copy's steps. An empty one ends an archive.
     CopyData = 108,
     /// `CopyDone`.
     CopyDone = 109,
@@ -118,6 +118,10 @@ pub enum FrameKind {
     Saved = 121,
     /// `SaveSecrets`.
     SaveSecrets = 122,
+    /// Empty: the guest serves an incremental copy. Repeated while it has nothing else to send.
+    CopyReady = 123,
+    /// `CopyReport`: ends an incremental copy into a sandbox.
+    CopyReport = 124,
     /// `ImagesCollected`.
     ImagesCollected = 130,
     /// `LocalContentWanted`.

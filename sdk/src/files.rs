@@ -1,6 +1,14 @@
-//! Copying files to and from a running sandbox as a tar archive, with the semantics of `docker cp`.
+//! Copying files to and from a running sandbox, with the semantics of `docker cp`.
+//!
+//! A copy sends only what its destination lacks, resumes an interrupted one, and does not replace a
+//! file with one that is still being written. A guest agent of release 0.4.0 or earlier does none of
+//! that, and exchanges a tar archive instead.
 //!
 //! A sandbox is untrusted: `towline_filesync::copy` validates each entry that it sends.
+
+mod incremental;
+#[cfg(test)]
+mod tests;
 
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
@@ -15,6 +23,7 @@ use towline_filesync::copy::{Base, pack_restricted, source_name, unpack_restrict
 pub use towline_filesync::restrictions::Restrictions;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{CopyDirection, CopyDone, CopyOpen, stream_open::Kind};
+pub use towline_proto::v1::{CopyPaths, CopyReport};
 pub use towline_streams::{ArchiveReader, ArchiveWriter};
 use towline_streams::{archive_reader, archive_writer};
 
@@ -46,6 +55,8 @@ pub(crate) fn rules_of(access: &towline_proto::v1::SandboxAccess) -> Result<Rest
 }
 
 /// Copies a local file or directory into a sandbox, as `user` or else as the sandbox's user.
+///
+/// Fails if an old file had to be [kept](CopyReport::kept).
 pub async fn upload(
     sandbox: &impl Transport,
     from: &Path,
@@ -65,20 +76,50 @@ pub async fn upload_restricted(
     rules: Restrictions,
     progress: &impl Progress,
 ) -> Result<Totals> {
+    totals_of(&upload_with_report(sandbox, from, to, user, rules, progress).await?)
+}
+
+/// Like [`upload_restricted`], but reports the files that were being written instead of failing.
+pub async fn upload_with_report(
+    sandbox: &impl Transport,
+    from: &Path,
+    to: &Path,
+    user: Option<UserSpec>,
+    rules: Restrictions,
+    progress: &impl Progress,
+) -> Result<CopyReport> {
     let source = working_directory()?.source(from.as_os_str().as_bytes());
     let source = source.map_err(|e| Error::io(format!("cannot read `{}`", from.display()), e))?;
     let name = source.name.clone().unwrap_or_default();
     let open = CopyOpen { name, ..request(CopyDirection::ToSandbox, to, user) };
-    send_archive(
+
+    // An older guest says nothing until it has an archive, so send an empty one. If that fails, the
+    // guest has refused the copy, and its answer tells why.
+    let kind = Kind::Copy(CopyOpen { incremental: true, ..open.clone() });
+    let mut stream = sandbox.open_stream(kind).await?;
+    let _ = stream.writer.send(&Frame::raw(FrameKind::CopyData, Vec::new())).await;
+
+    let answer = receive_within(&mut stream.reader, OPERATION, STALL_TIMEOUT).await?;
+    if answer.is(FrameKind::CopyReady) {
+        return incremental::upload(stream, source, rules, progress).await;
+    }
+    if !answer.is(FrameKind::CopyDone) {
+        return Err(unexpected(&answer, OPERATION));
+    }
+    drop(stream);
+
+    let totals = send_archive(
         sandbox,
         open,
         move |archive| Ok(pack_restricted(&source, archive, &rules)?),
         progress,
-    )
-    .await
+    );
+    Ok(report_of(totals.await?))
 }
 
 /// Copies a file or directory out of a sandbox, as `user` or else as the sandbox's user.
+///
+/// Fails if an old file had to be [kept](CopyReport::kept).
 pub async fn download(
     sandbox: &impl Transport,
     from: &Path,
@@ -98,18 +139,66 @@ pub async fn download_restricted(
     rules: Restrictions,
     progress: &impl Progress,
 ) -> Result<Totals> {
-    let open = request(CopyDirection::FromSandbox, from, user);
+    totals_of(&download_with_report(sandbox, from, to, user, rules, progress).await?)
+}
+
+/// Like [`download_restricted`], but reports the files that were being written instead of failing.
+pub async fn download_with_report(
+    sandbox: &impl Transport,
+    from: &Path,
+    to: &Path,
+    user: Option<UserSpec>,
+    rules: Restrictions,
+    progress: &impl Progress,
+) -> Result<CopyReport> {
+    let open = CopyOpen { incremental: true, ..request(CopyDirection::FromSandbox, from, user) };
+
     // Check the destination before anything is transferred.
     let place =
         working_directory()?.place(to.as_os_str().as_bytes(), source_name(&open.path), true);
     let place = place.map_err(|e| Error::io(format!("cannot write to `{}`", to.display()), e))?;
-    receive_archive(
-        sandbox,
-        open,
+
+    let mut stream = sandbox.open_stream(Kind::Copy(open)).await?;
+    let answer = receive_within(&mut stream.reader, OPERATION, STALL_TIMEOUT).await?;
+    if answer.is(FrameKind::CopyReady) {
+        return incremental::download(stream, place, rules, progress).await;
+    }
+
+    // An older guest has started to send an archive.
+    let totals = read_archive(
+        stream,
+        answer,
         move |archive| Ok(unpack_restricted(archive, &place, None, &rules)?),
         progress,
-    )
-    .await
+    );
+    Ok(report_of(totals.await?))
+}
+
+/// Returns the names of a list in a report, for a message: `` `a`, `b` and 3 more ``.
+pub fn describe_paths(paths: &CopyPaths) -> String {
+    let names: Vec<String> = paths.first.iter().map(|path| format!("`{path}`")).collect();
+    match paths.count.saturating_sub(names.len() as u64) {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names.join(", ")),
+    }
+}
+
+/// Returns the totals of a copy, or an error if it has kept old files.
+fn totals_of(report: &CopyReport) -> Result<Totals> {
+    if let Some(kept) = &report.kept {
+        let message = format!(
+            "a program is still writing {}, so the destination keeps what it had; copy again when \
+             the program has finished",
+            describe_paths(kept)
+        );
+        return Err(Error::new(ErrorKind::Io, message));
+    }
+    Ok(Totals { files: report.files, bytes: report.bytes, skipped: report.skipped })
+}
+
+fn report_of(totals: Totals) -> CopyReport {
+    let Totals { files, bytes, skipped } = totals;
+    CopyReport { files, bytes, skipped, ..CopyReport::default() }
 }
 
 /// Returns the request for a copy to or from `path` in the sandbox.
@@ -174,6 +263,17 @@ pub async fn receive_archive(
     progress: &impl Progress,
 ) -> Result<Totals> {
     let mut stream = sandbox.open_stream(Kind::Copy(open)).await?;
+    let first_frame = receive_within(&mut stream.reader, OPERATION, STALL_TIMEOUT).await?;
+    read_archive(stream, first_frame, read, progress).await
+}
+
+/// Passes the archive that starts with `first_frame` to `read` on a blocking thread.
+async fn read_archive(
+    mut stream: OpenedStream,
+    first_frame: Frame,
+    read: impl FnOnce(&mut ArchiveReader) -> Result<Totals, BoxError> + Send + 'static,
+    progress: &impl Progress,
+) -> Result<Totals> {
     let (chunks, mut archive) = archive_reader();
     let reading = spawn_blocking(move || {
         let totals = read(&mut archive)?;
@@ -181,8 +281,9 @@ pub async fn receive_archive(
         Ok(totals)
     });
     let mut received = 0;
+    let mut next_frame = Ok(first_frame);
     let is_complete = loop {
-        let frame = match receive_within(&mut stream.reader, OPERATION, STALL_TIMEOUT).await {
+        let frame = match next_frame {
             Ok(frame) if frame.is(FrameKind::CopyData) => frame,
             Ok(frame) => break Err(unexpected(&frame, OPERATION)),
             Err(error) => break Err(error),
@@ -197,6 +298,7 @@ pub async fn receive_archive(
         if is_last {
             break Ok(true);
         }
+        next_frame = receive_within(&mut stream.reader, OPERATION, STALL_TIMEOUT).await;
     };
     drop(chunks);
     let read = local_result(reading.await);
@@ -219,7 +321,7 @@ fn working_directory() -> Result<Base> {
     Ok(Base::unrestricted(directory))
 }
 
-fn local_result(joined: Result<Result<Totals, BoxError>, JoinError>) -> Result<Totals> {
+fn local_result<T>(joined: Result<Result<T, BoxError>, JoinError>) -> Result<T> {
     let result = joined.unwrap_or_else(|error| Err(error.into()));
     result.map_err(|error| Error::new(ErrorKind::Io, error.to_string()).with_source(error))
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::Context as _;
 use clap::Args;
 use towline_proto::v1::{CopyDirection, CopyOpen};
-use towline_sdk::files::{self, Restrictions, Totals};
+use towline_sdk::files::{self, CopyReport, Restrictions, Totals};
 use towline_sdk::human;
 use towline_sdk::user::UserSpec;
 use towline_workspace::cluster::{Cluster, Start};
@@ -107,7 +107,7 @@ pub(super) async fn run(args: CpArgs, env: &Env) -> Outcome {
     };
     let guest = Guest::of(env, cluster, &found)?;
     let progress = env.printer.progress("copying");
-    let totals = match (from, to) {
+    let report = match (from, to) {
         (Side::Remote { path, .. }, to) => {
             download(&guest, path, to, args.user, rules, &progress).await?
         }
@@ -117,16 +117,40 @@ pub(super) async fn run(args: CpArgs, env: &Env) -> Outcome {
         _ => unreachable!("one side is in the sandbox"),
     };
     drop(progress);
-    if totals.skipped > 0 {
-        let text = format!("{} {skipped} were skipped", totals.skipped);
-        env.printer.warning(text);
+
+    print_report(&report, skipped, env);
+    if let Some(kept) = &report.kept {
+        let text = format!(
+            "a program is still writing {}, so the destination keeps what it had",
+            files::describe_paths(kept)
+        );
+        let hint = "copy again when the program has finished, or copy to a new name";
+        return Err(Failure::new(text).hint(hint).into());
     }
-    env.printer.hint(format!(
-        "copied {}, {}",
-        counted(totals.files, "file"),
-        human::bytes(totals.bytes)
-    ));
     Ok(Exit::OK)
+}
+
+/// Prints what was copied. `skipped` names the kinds of file that the copy leaves out.
+fn print_report(report: &CopyReport, skipped: &str, env: &Env) {
+    if report.skipped > 0 {
+        env.printer.warning(format!("{} {skipped} were skipped", report.skipped));
+    }
+    if let Some(paths) = &report.vanished {
+        let paths = files::describe_paths(paths);
+        env.printer.warning(format!("{paths} disappeared from the source during the copy"));
+    }
+    if let Some(paths) = &report.incomplete {
+        let paths = files::describe_paths(paths);
+        env.printer
+            .warning(format!("a program is still writing {paths}: the copy may be incomplete"));
+    }
+
+    let copied =
+        format!("copied {}, {}", counted(report.files, "file"), human::bytes(report.bytes));
+    match report.reused_bytes {
+        0 => env.printer.hint(copied),
+        bytes => env.printer.hint(format!("{copied} ({} already there)", human::bytes(bytes))),
+    }
 }
 
 /// Copies from the sandbox.
@@ -137,15 +161,16 @@ async fn download(
     user: Option<UserSpec>,
     rules: Restrictions,
     progress: &Progress,
-) -> anyhow::Result<Totals> {
+) -> anyhow::Result<CopyReport> {
     let from = as_path(&path);
     if let Side::Local(to) = to {
         return Ok(
-            files::download_restricted(guest, from, as_path(&to), user, rules, progress).await?
+            files::download_with_report(guest, from, as_path(&to), user, rules, progress).await?
         );
     }
     let open = files::request(CopyDirection::FromSandbox, from, user);
-    Ok(files::receive_archive(guest, open, |archive| Ok(to_stdout(archive)?), progress).await?)
+    let totals = files::receive_archive(guest, open, |archive| Ok(to_stdout(archive)?), progress);
+    Ok(archive_report(totals.await?))
 }
 
 /// Copies to the sandbox.
@@ -156,11 +181,11 @@ async fn upload(
     user: Option<UserSpec>,
     rules: Restrictions,
     progress: &Progress,
-) -> anyhow::Result<Totals> {
+) -> anyhow::Result<CopyReport> {
     let to = as_path(&path);
     if let Side::Local(from) = from {
         return Ok(
-            files::upload_restricted(guest, as_path(&from), to, user, rules, progress).await?
+            files::upload_with_report(guest, as_path(&from), to, user, rules, progress).await?
         );
     }
     let open = CopyOpen { must_exist: true, ..files::request(CopyDirection::ToSandbox, to, user) };
@@ -168,7 +193,12 @@ async fn upload(
         io::copy(&mut io::stdin().lock(), archive).context("reading standard input")?;
         Ok(Totals::default())
     };
-    Ok(files::send_archive(guest, open, from_stdin, progress).await?)
+    Ok(archive_report(files::send_archive(guest, open, from_stdin, progress).await?))
+}
+
+fn archive_report(totals: Totals) -> CopyReport {
+    let Totals { files, bytes, skipped } = totals;
+    CopyReport { files, bytes, skipped, ..CopyReport::default() }
 }
 
 fn to_stdout(archive: &mut files::ArchiveReader) -> io::Result<Totals> {

@@ -1,13 +1,19 @@
-//! Tar archives for `tow cp`: packing a tree and unpacking it beneath a directory. Both ends do
-//! both, and treat incoming archives as untrusted.
+//! The transfers of `tow cp`. Both ends send and receive, and treat what they receive as untrusted.
+//!
+//! `incremental.rs` sends only what the destination lacks. Tar archives serve standard input and
+//! output, and older peers. Both read a source with `walk.rs`, and write with `target.rs`.
 //!
 //! An archive is unpacked relative to a directory descriptor without following symlinks, and each
 //! file is complete before it gets its name. Escaping paths (absolute, `..`, through symlinks),
 //! special files (devices, sockets, hard links) and unrequested entries are rejected by name.
 
+#[doc(hidden)] // internal
+pub mod incremental;
 mod pack;
 mod resolve;
+mod target;
 mod unpack;
+mod walk;
 
 use std::io;
 

@@ -13,7 +13,7 @@
 //! - [`restoration`]: the identity of a tree whose disk came from a checkpoint.
 //! - [`tree`]: file system access.
 //! - [`self_test`]: checks of the system calls, for `tow doctor`.
-//! - [`copy`]: the tar archives of `tow cp`.
+//! - [`copy`]: the transfers of `tow cp`.
 //!
 //! Streams, sessions and persistent state belong to the two ends.
 //!

@@ -1,4 +1,5 @@
-//! The guest side of `tow cp`: packs or unpacks an archive inside the workload's root.
+//! The guest side of `tow cp`: sends or receives files inside the workload's root, incrementally
+//! or as a tar archive.
 //!
 //! Each copy runs on a dedicated thread with the requesting user's credentials, so it is subject to
 //! that user's permissions and the files that it creates belong to that user.
@@ -12,7 +13,9 @@ use rustix::fs::{Gid, Mode, OFlags, ResolveFlags, Uid};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{RwLock, oneshot};
 use tokio::time::timeout;
+use towline_filesync::copy::incremental::{self, Channel};
 use towline_filesync::copy::{Base, CopyError, Totals, pack, source_name, unpack};
+use towline_filesync::restrictions::Restrictions;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{CopyDirection, CopyDone, CopyOpen, StreamErrorCode, User};
 use towline_streams::{FrameReader, FrameWriter, archive_reader, archive_writer};
@@ -21,6 +24,9 @@ use crate::refusal::Refusal;
 
 /// Maximum path length, as in Linux.
 const PATH_MAX: usize = 4095;
+
+/// The silence after which an incremental copy tells the client that it is still working.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The context of a copy.
 #[derive(Debug)]
@@ -50,24 +56,21 @@ pub async fn serve<R, W>(
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    let done = serve_or_refuse(copier, open, &mut reader, &mut writer).await;
-    let _ = match done {
-        Ok(totals) => {
-            let Totals { files, bytes, skipped } = totals;
-            let done = CopyDone { files, bytes, skipped };
-            writer.send_message(FrameKind::CopyDone, &done).await
-        }
-        Err(refusal) => writer.send_message(FrameKind::Error, &refusal.to_message()).await,
+    let last_frame = match serve_or_refuse(copier, open, &mut reader, &mut writer).await {
+        Ok(frame) => frame,
+        Err(refusal) => Frame::message(FrameKind::Error, &refusal.to_message()),
     };
+    let _ = writer.send(&last_frame).await;
     let _ = writer.finish().await;
 }
 
+/// Performs a copy, and returns the frame that ends its stream.
 async fn serve_or_refuse<R, W>(
     copier: Copier<'_>,
     open: CopyOpen,
     reader: &mut FrameReader<R>,
     writer: &mut FrameWriter<W>,
-) -> Result<Totals, Refusal>
+) -> Result<Frame, Refusal>
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
@@ -81,10 +84,111 @@ where
     };
     let job = Job { root: copier.root.to_owned(), path, user: copier.user };
     match open.direction() {
-        CopyDirection::FromSandbox => from_sandbox(job, writer).await,
-        CopyDirection::ToSandbox => to_sandbox(job, &open, reader).await,
+        CopyDirection::FromSandbox if open.incremental => send_changes(job, reader, writer).await,
+        CopyDirection::ToSandbox if open.incremental => {
+            receive_changes(job, &open, reader, writer).await
+        }
+        CopyDirection::FromSandbox => from_sandbox(job, writer).await.map(done_frame),
+        CopyDirection::ToSandbox => to_sandbox(job, &open, reader).await.map(done_frame),
         CopyDirection::Unspecified => Err(Refusal::invalid("the copy has no direction")),
     }
+}
+
+fn done_frame(totals: Totals) -> Frame {
+    let Totals { files, bytes, skipped } = totals;
+    Frame::message(FrameKind::CopyDone, &CopyDone { files, bytes, skipped })
+}
+
+/// Serves an incremental copy out of the sandbox. The client counts what it receives.
+async fn send_changes(
+    job: Job,
+    reader: &mut FrameReader<impl AsyncRead + Unpin>,
+    writer: &mut FrameWriter<impl AsyncWrite + Unpin>,
+) -> Result<Frame, Refusal> {
+    exchange(job, reader, writer, |base, path, channel| {
+        let source = base.source(path).map_err(|error| cannot("read", path, &error))?;
+        let sent = incremental::send(&source, &Restrictions::default(), channel);
+        sent.map_err(|error| refusal(&error))?;
+        Ok(done_frame(Totals::default()))
+    })
+    .await
+}
+
+/// Serves an incremental copy into the sandbox.
+async fn receive_changes(
+    job: Job,
+    open: &CopyOpen,
+    reader: &mut FrameReader<impl AsyncRead + Unpin>,
+    writer: &mut FrameWriter<impl AsyncWrite + Unpin>,
+) -> Result<Frame, Refusal> {
+    let _writing = WRITING.read().await;
+    let name = item_name(open)?;
+    let make = !open.must_exist;
+
+    exchange(job, reader, writer, move |base, path, channel| {
+        let place = base.place(path, name.as_deref(), make);
+        let place = place.map_err(|error| cannot("write to", path, &error))?;
+        let report = incremental::receive(&place, &Restrictions::default(), channel);
+        Ok(Frame::message(FrameKind::CopyReport, &report.map_err(|error| refusal(&error))?))
+    })
+    .await
+}
+
+/// Runs one end of an incremental copy on the job's thread, and connects it to the client.
+async fn exchange(
+    job: Job,
+    reader: &mut FrameReader<impl AsyncRead + Unpin>,
+    writer: &mut FrameWriter<impl AsyncWrite + Unpin>,
+    work: impl FnOnce(&Base, &[u8], Channel<'_>) -> Result<Frame, Refusal> + Send + 'static,
+) -> Result<Frame, Refusal> {
+    let (incoming, mut input) = archive_reader();
+    let (mut output, mut outgoing) = archive_writer();
+    let thread =
+        job.spawn(move |base, path| work(base, path, Channel::new(&mut input, &mut output)))?;
+
+    let receiving = async move {
+        while let Ok(Some(frame)) = reader.next().await
+            && frame.is(FrameKind::CopyData)
+        {
+            // An empty frame is the archive with which a client detects an older guest.
+            if !frame.body.is_empty() && incoming.send(frame.body).await.is_err() {
+                break;
+            }
+        }
+
+        // The thread now sees the end of its input. What it still writes must be sent.
+        drop(incoming);
+        std::future::pending::<()>().await;
+    };
+
+    let sending = async move {
+        let mut frame = Frame::raw(FrameKind::CopyReady, Vec::new());
+        while writer.send(&frame).await.is_ok() {
+            frame = match timeout(KEEPALIVE_INTERVAL, outgoing.recv()).await {
+                Ok(Some(chunk)) => Frame::raw(FrameKind::CopyData, chunk),
+                Ok(None) => break,
+                Err(_) => Frame::raw(FrameKind::CopyReady, Vec::new()),
+            };
+        }
+    };
+
+    // This drops both channels, so the thread returns even if the client has gone.
+    tokio::select! {
+        () = receiving => {}
+        () = sending => {}
+    }
+    ended(thread).await
+}
+
+/// Returns the name of the only item that a copy into the sandbox may bring.
+fn item_name(open: &CopyOpen) -> Result<Option<Vec<u8>>, Refusal> {
+    if open.name.is_empty() {
+        return Ok(None);
+    }
+    if source_name(&open.name) != Some(&open.name[..]) {
+        return Err(Refusal::invalid("the copy's name is not a valid file name"));
+    }
+    Ok(Some(open.name.clone()))
 }
 
 async fn from_sandbox<W: AsyncWrite + Unpin>(
@@ -128,15 +232,7 @@ async fn to_sandbox<R: AsyncRead + Unpin>(
 ) -> Result<Totals, Refusal> {
     let _writing = WRITING.read().await;
     let (pieces, mut archive) = archive_reader();
-    let name = match open.name.is_empty() {
-        true => None,
-        false => Some(
-            source_name(&open.name)
-                .filter(|name| *name == open.name)
-                .ok_or_else(|| Refusal::invalid("the copy's name is not a valid file name"))?
-                .to_vec(),
-        ),
-    };
+    let name = item_name(open)?;
     let make = !open.must_exist;
     let mut work = job.spawn(move |base, path| {
         let place = base.place(path, name.as_deref(), make);
@@ -168,7 +264,7 @@ async fn to_sandbox<R: AsyncRead + Unpin>(
     ended(work).await
 }
 
-async fn ended(work: oneshot::Receiver<Result<Totals, Refusal>>) -> Result<Totals, Refusal> {
+async fn ended<T>(work: oneshot::Receiver<Result<T, Refusal>>) -> Result<T, Refusal> {
     work.await.unwrap_or_else(|_| Err(died()))
 }
 
@@ -205,10 +301,10 @@ fn cannot(what: &str, path: &[u8], error: &io::Error) -> Refusal {
 
 impl Job {
     /// Runs `work` on a new thread with the user's credentials.
-    fn spawn(
+    fn spawn<T: Send + 'static>(
         self,
-        work: impl FnOnce(&Base, &[u8]) -> Result<Totals, Refusal> + Send + 'static,
-    ) -> Result<oneshot::Receiver<Result<Totals, Refusal>>, Refusal> {
+        work: impl FnOnce(&Base, &[u8]) -> Result<T, Refusal> + Send + 'static,
+    ) -> Result<oneshot::Receiver<Result<T, Refusal>>, Refusal> {
         let (sender, receiver) = oneshot::channel();
         let run = move || {
             let result = self.base().and_then(|base| {

@@ -6195,7 +6195,7 @@ pub mod stream_open {
         /// Client to guest: a listener in the guest whose connections are forwarded to the client.
         #[prost(message, tag = "14")]
         Forward(super::ForwardOpen),
-        /// Client to guest: copies files in or out as a tar archive (`tow cp`).
+        /// Client to guest: copies files in or out (`tow cp`).
         #[prost(message, tag = "15")]
         Copy(super::CopyOpen),
         /// Client to node: pulls an image from a registry.
@@ -6891,6 +6891,14 @@ pub struct CopyOpen {
     /// As in ExecStart.
     #[prost(string, tag = "6")]
     pub user_spec: ::prost::alloc::string::String,
+    /// Asks for an incremental copy, in which the COPY_DATA frames of both directions carry CopySteps
+    /// instead of an archive. A guest that agrees answers COPY_READY first.
+    ///
+    /// An older guest ignores this field. When copying out, it starts its archive. When copying in, it
+    /// waits for one, so the client sends an empty archive, which only such a guest answers with
+    /// COPY_DONE.
+    #[prost(bool, tag = "7")]
+    pub incremental: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CopyDone {
@@ -6901,6 +6909,122 @@ pub struct CopyDone {
     /// Number of skipped devices, sockets and pipes.
     #[prost(uint64, tag = "3")]
     pub skipped: u64,
+}
+/// A message of an incremental copy. Each is preceded by its length (u32, little endian).
+///
+/// The sender lists a part of the source. The receiver then makes requests about that listing, each
+/// after the answers to the one before, and ends with `listing_done`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CopyStep {
+    #[prost(oneof = "copy_step::Step", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    pub step: ::core::option::Option<copy_step::Step>,
+}
+/// Nested message and enum types in `CopyStep`.
+pub mod copy_step {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Step {
+        /// Sender: the next entries.
+        #[prost(message, tag = "1")]
+        Listing(super::CopyListing),
+        /// Receiver: asks for one `hash` for each of these files.
+        #[prost(message, tag = "2")]
+        WantHashes(super::CopyIndexes),
+        /// Sender: a file's current entry. It has no hash if the file is being written.
+        #[prost(message, tag = "3")]
+        Hash(super::Entry),
+        /// Receiver: adds the file at this index of the listing to the next `send_files`.
+        #[prost(uint32, tag = "4")]
+        WantFile(u32),
+        /// Receiver: a page of the digests of the blocks that it has for the latest `want_file`.
+        #[prost(bytes, tag = "5")]
+        Signature(::prost::alloc::vec::Vec<u8>),
+        /// Receiver: asks for the wanted files, in order.
+        #[prost(bool, tag = "6")]
+        SendFiles(bool),
+        /// Sender: starts a version of the next wanted file, and abandons any earlier version of it.
+        #[prost(message, tag = "7")]
+        FileStart(super::Entry),
+        /// Sender: a block of that version. Blocks of zeros are left out.
+        #[prost(message, tag = "8")]
+        Block(super::CopyBlock),
+        /// Sender: ends the file.
+        #[prost(message, tag = "9")]
+        FileEnd(super::CopyFileEnd),
+        /// Sender: the next wanted file no longer exists.
+        #[prost(bool, tag = "10")]
+        FileGone(bool),
+        /// Receiver: it needs nothing more from this listing.
+        #[prost(bool, tag = "11")]
+        ListingDone(bool),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CopyListing {
+    /// Ordered by path, across all listings of the copy.
+    #[prost(message, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<Entry>,
+    /// No listing follows.
+    #[prost(bool, tag = "2")]
+    pub last: bool,
+    /// In the last listing: the number of special files and restricted paths that were left out.
+    #[prost(uint64, tag = "3")]
+    pub skipped: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyIndexes {
+    #[prost(uint32, repeated, tag = "1")]
+    pub indexes: ::prost::alloc::vec::Vec<u32>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyBlock {
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    /// Empty: the block is the one in the receiver's signature.
+    #[prost(bytes = "vec", tag = "2")]
+    pub data: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyFileEnd {
+    /// The content id of the blocks.
+    #[prost(bytes = "vec", tag = "1")]
+    pub hash: ::prost::alloc::vec::Vec<u8>,
+    /// The file was being written, so this may be only a part of what its writer is saving.
+    #[prost(bool, tag = "2")]
+    pub incomplete: bool,
+}
+/// The result of an incremental copy.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyReport {
+    /// Files, links and directories that the destination now has, including unchanged ones.
+    #[prost(uint64, tag = "1")]
+    pub files: u64,
+    /// The size of those files.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// Number of skipped special files and restricted paths.
+    #[prost(uint64, tag = "3")]
+    pub skipped: u64,
+    /// The part of `bytes` that the destination already had.
+    #[prost(uint64, tag = "4")]
+    pub reused_bytes: u64,
+    /// Files that were copied while they were being written. They are new, or extend the old file.
+    #[prost(message, optional, tag = "5")]
+    pub incomplete: ::core::option::Option<CopyPaths>,
+    /// Files that were not copied, because they were being written and the destination has another
+    /// version.
+    #[prost(message, optional, tag = "6")]
+    pub kept: ::core::option::Option<CopyPaths>,
+    /// Files that were removed from the source during the copy.
+    #[prost(message, optional, tag = "7")]
+    pub vanished: ::core::option::Option<CopyPaths>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyPaths {
+    #[prost(uint64, tag = "1")]
+    pub count: u64,
+    /// The first few of them, for display.
+    #[prost(string, repeated, tag = "2")]
+    pub first: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// ---- diff (client to guest) ----
 /// Answered by DIFF_PART frames, then DIFF_DONE.

@@ -8,7 +8,9 @@ use std::process::Command;
 
 use bytes::{Bytes, BytesMut};
 use towline_attest::{Bundle, Verdict};
+use towline_filesync::copy::incremental::{self, Channel};
 use towline_filesync::copy::{Destination, unpack};
+use towline_filesync::restrictions::Restrictions;
 use towline_filesync::tree::Root;
 use towline_node_helper::policy::{Table, Vmm};
 use towline_node_helper::protocol::{Malformed, Request};
@@ -32,10 +34,10 @@ macro_rules! targets {
 
 /// Every target, with the name of its directory in `corpus`.
 pub const TARGETS: &[(&str, Target)] = targets! {
-    connection_openings copy_archives dns_questions docker_documents dockerfiles egress elf_files
-    envd_requests frames fuse_requests guest_messages helper_requests initial_uploads layer_archives
-    layer_streams log_frames oci_documents otlp_requests policy_decisions policy_documents
-    registry_answers sync_frames tcp_frames workload_packets
+    connection_openings copy_archives copy_steps dns_questions docker_documents dockerfiles egress
+    elf_files envd_requests frames fuse_requests guest_messages helper_requests initial_uploads
+    layer_archives layer_streams log_frames oci_documents otlp_requests policy_decisions
+    policy_documents registry_answers sync_frames tcp_frames workload_packets
 };
 
 /// Fuzzes the frame decoder and every message type that a frame can hold.
@@ -233,6 +235,26 @@ pub fn copy_archives(bytes: &[u8]) {
     let beside = std::fs::read_dir(outer.path()).into_iter().flatten().count();
     assert_eq!(beside, 1, "nothing is created outside the destination");
     assert!(!inner.join(".tow-stage").exists(), "the staging directory is removed");
+}
+
+/// Fuzzes the messages of an incremental `tow cp` from a sandbox. Nothing outside the destination may
+/// change.
+pub fn copy_steps(mut bytes: &[u8]) {
+    let Ok(outer) = tempfile::tempdir() else { return };
+    let inner = outer.path().join("destination");
+    let root = std::fs::create_dir(&inner).and_then(|()| {
+        std::os::unix::fs::symlink(outer.path(), inner.join("out"))?;
+        Root::open(&inner)
+    });
+    let Ok(root) = root else { return };
+
+    let place = Destination { root, only: None, directory_only: false };
+    let mut answers = std::io::sink();
+    let channel = Channel::new(&mut bytes, &mut answers);
+    drop(incremental::receive(&place, &Restrictions::default(), channel));
+
+    let beside = std::fs::read_dir(outer.path()).into_iter().flatten().count();
+    assert_eq!(beside, 1, "nothing is created outside the destination");
 }
 
 /// Fuzzes the workload's outbound packets, as the guest agent reads them from its TUN device.

@@ -6,12 +6,13 @@ use std::io::{self, Read, Write};
 use std::os::fd::AsFd as _;
 use std::os::unix::ffi::OsStrExt as _;
 
-use rustix::fs::{self as sys, AtFlags, FileType, Mode, OFlags, Stat};
+use rustix::fs::{self as sys, FileType, Mode, OFlags, Stat};
 use tar::{Builder, EntryType, Header};
 use towline_system::files::permissions;
 
 use super::resolve::Source;
-use super::{CopyError, ENTRIES_MAX, Totals, at, restricted, rules_at};
+use super::walk::{Item, Walk};
+use super::{CopyError, Totals, at, rules_at};
 use crate::path::TreePath;
 use crate::restrictions::Restrictions;
 use crate::tree::Root;
@@ -45,87 +46,44 @@ fn pack_with(
     rules: Restrictions,
     select: &dyn Fn(&TreePath) -> bool,
 ) -> Result<Totals, CopyError> {
-    let mut packer = Packer { archive: Builder::new(to), totals: Totals::default(), rules, select };
-    match &source.name {
-        Some(name) => {
-            let path = TreePath::from_components(&[name]).map_err(|error| CopyError::Refused {
-                name: super::printable(name),
-                why: format!(": {error}"),
-            })?;
-            if packer.rules.hides(&path) {
-                return Err(restricted(name, "the sandbox's policy hides it"));
-            }
-            packer.item(&source.root, &path)?;
-        }
-        None => packer.content(&source.root, None)?,
-    }
-    let Packer { archive, totals, .. } = packer;
+    let mut packer = Packer { archive: Builder::new(to), totals: Totals::default() };
+
+    let walk = Walk::new(source, rules, select);
+    let skipped = walk.run(&mut |path, stat, item| packer.item(&source.root, path, stat, item))?;
+
+    let Packer { archive, totals } = packer;
     archive.into_inner().and_then(|mut to| to.flush()).map_err(CopyError::Output)?;
-    Ok(totals)
+    Ok(Totals { skipped, ..totals })
 }
 
-struct Packer<'a, W: Write> {
-    select: &'a dyn Fn(&TreePath) -> bool,
+struct Packer<W: Write> {
     archive: Builder<W>,
-    rules: Restrictions,
     totals: Totals,
 }
 
-impl<W: Write> Packer<'_, W> {
-    fn item(&mut self, root: &Root, path: &TreePath) -> Result<(), CopyError> {
-        let name = path.as_bytes();
-        if self.totals.files >= ENTRIES_MAX {
-            let why = format!("exceeds the limit of {ENTRIES_MAX} entries");
-            return Err(CopyError::Refused { name: super::printable(name), why });
-        }
-        let parent = root.parent(path).map_err(at(name))?;
-        let stat = sys::statat(&parent, path.name(), AtFlags::SYMLINK_NOFOLLOW);
-        let stat = stat.map_err(|error| at(name)(error.into()))?;
-        match FileType::from_raw_mode(stat.st_mode) {
-            FileType::RegularFile => self.file(root, path)?,
-            FileType::Directory => {
-                let mut header = header(EntryType::Directory, &stat);
-                self.archive
-                    .append_data(&mut header, path.as_path(), io::empty())
-                    .map_err(CopyError::Output)?;
-                self.totals.files += 1;
-                self.content(root, Some(path))?;
+impl<W: Write> Packer<W> {
+    fn item(
+        &mut self,
+        root: &Root,
+        path: &TreePath,
+        stat: &Stat,
+        item: Item,
+    ) -> Result<(), CopyError> {
+        let appended = match item {
+            Item::File => return self.file(root, path),
+            Item::Directory => {
+                let mut header = header(EntryType::Directory, stat);
+                self.archive.append_data(&mut header, path.as_path(), io::empty())
             }
-            FileType::Symlink => {
-                let target = sys::readlinkat(&parent, path.name(), Vec::new());
-                let target = target.map_err(|error| at(name)(error.into()))?.into_bytes();
+            Item::Symlink(target) => {
+                let mut header = header(EntryType::Symlink, stat);
                 let target = std::ffi::OsStr::from_bytes(&target);
-                let mut header = header(EntryType::Symlink, &stat);
-                self.archive
-                    .append_link(&mut header, path.as_path(), target)
-                    .map_err(CopyError::Output)?;
-                self.totals.files += 1;
+                self.archive.append_link(&mut header, path.as_path(), target)
             }
-            _ => self.totals.skipped += 1,
-        }
-        Ok(())
-    }
+        };
 
-    fn content(&mut self, root: &Root, of: Option<&TreePath>) -> Result<(), CopyError> {
-        let printable = of.map_or(b".".as_slice(), TreePath::as_bytes);
-        let mut names = root.names(of).map_err(at(printable))?;
-        names.sort_unstable();
-        for name in names {
-            let path = match of {
-                Some(of) => of.join(&name),
-                None => TreePath::from_components(&[&name]),
-            };
-            let path = path.map_err(|error| CopyError::Refused {
-                name: super::printable(&name),
-                why: format!("cannot be copied: {error}"),
-            })?;
-            if self.rules.hides(&path) || !(self.select)(&path) {
-                self.totals.skipped += 1;
-                continue;
-            }
-            self.item(root, &path)?;
-        }
-        Ok(())
+        self.totals.files += 1;
+        appended.map_err(CopyError::Output)
     }
 
     fn file(&mut self, root: &Root, path: &TreePath) -> Result<(), CopyError> {

@@ -6,11 +6,12 @@ use std::io::{self, Read};
 use tar::{Archive, Entry, EntryType};
 
 use super::resolve::Destination;
-use super::{CopyError, ENTRIES_MAX, Totals, at, printable, restricted, rules_at};
+use super::target::Target;
+use super::{CopyError, ENTRIES_MAX, Totals, at, printable};
 use crate::content::BLOCK;
 use crate::path::{PATH_BYTES_MAX, TreePath};
 use crate::restrictions::Restrictions;
-use crate::tree::{Owner, Stage};
+use crate::tree::Owner;
 
 /// Size limit of an extension record.
 const EXTENSION_MAX: u64 = 64 << 10;
@@ -27,20 +28,9 @@ pub fn unpack_restricted(
     owner: Owner,
     rules: &Restrictions,
 ) -> Result<Totals, CopyError> {
-    let rules = rules_at(&place.root, rules)?;
-    if let Some((_, name)) = &place.only
-        && TreePath::from_components(&[name]).is_ok_and(|path| rules.protects(&path, false))
-    {
-        return Err(restricted(name, "the sandbox's policy protects it; copy to another place"));
-    }
-    let stage = Stage::open(&place.root, owner, false);
-    let stage = stage.map_err(|error| at(b".")(error))?;
     let mut unpacker = Unpacker {
-        place,
-        rules,
-        stage,
+        target: Target::open(place, owner, rules)?,
         totals: Totals::default(),
-        directories: Vec::new(),
         name: None,
         link: None,
         mtime: None,
@@ -55,17 +45,13 @@ pub fn unpack_restricted(
         }
     }
     // Set directory modes and times even after an error.
-    let finished = unpacker.finish();
-    result.and(finished)
+    let finished = unpacker.target.finish();
+    result.and(finished).map(|()| unpacker.totals)
 }
 
 struct Unpacker<'a> {
-    place: &'a Destination,
-    rules: Restrictions,
-    stage: Stage,
+    target: Target<'a>,
     totals: Totals,
-    /// Modes and times of new directories, applied after their content.
-    directories: Vec<(TreePath, u32, i64)>,
     /// Overrides from extension records, for the next entry.
     name: Option<Vec<u8>>,
     link: Option<Vec<u8>>,
@@ -116,8 +102,8 @@ impl Unpacker<'_> {
         if self.totals.files + self.totals.skipped >= ENTRIES_MAX {
             return Err(refused(&format!("exceeds the limit of {ENTRIES_MAX} entries")));
         }
-        let Some(path) = self.path(&name)? else { return Ok(()) };
-        if self.rules.protects(&path, kind == EntryType::Symlink) {
+        let Some(path) = self.target.path(&name)? else { return Ok(()) };
+        if self.target.is_protected(&path, kind == EntryType::Symlink) {
             self.totals.skipped += 1;
             return Ok(());
         }
@@ -132,21 +118,20 @@ impl Unpacker<'_> {
             EntryType::Regular if name.ends_with(b"/") => EntryType::Directory,
             kind => kind,
         };
-        let top = self.place.directory_only && path.depth() == 1;
-        if top && kind != EntryType::Directory {
-            return Err(refused("is not a directory, but the destination ends in a slash"));
+        if kind != EntryType::Directory {
+            self.target.check_non_directory(&path, &name)?;
         }
         match kind {
             EntryType::Regular | EntryType::Continuous => {
                 self.file(&path, &name, mode, mtime, &mut entry)?;
             }
-            EntryType::Directory => self.directory(&path, &name, mode, mtime)?,
+            EntryType::Directory => self.target.directory(&path, &name, mode, mtime)?,
             EntryType::Symlink => {
                 let target = match link {
                     Some(link) => link,
                     None => entry.link_name_bytes().unwrap_or_default().into_owned(),
                 };
-                self.symlink(&path, &name, &target)?;
+                self.target.symlink(&path, &name, &target)?;
             }
             EntryType::Link => return Err(refused("is a hard link, which is unsupported")),
             EntryType::Char | EntryType::Block => return Err(refused("is a device")),
@@ -160,25 +145,6 @@ impl Unpacker<'_> {
         Ok(())
     }
 
-    /// Returns an entry's destination path; `None` for the root itself.
-    fn path(&self, name: &[u8]) -> Result<Option<TreePath>, CopyError> {
-        let refused = |why: String| CopyError::Refused { name: printable(name), why };
-        if name.first() == Some(&b'/') {
-            return Err(refused("has an absolute name".into()));
-        }
-        let names = name.split(|&b| b == b'/').filter(|name| !name.is_empty() && *name != b".");
-        let mut names: Vec<&[u8]> = names.collect();
-        let Some(first) = names.first_mut() else { return Ok(None) };
-        if let Some((from, to)) = &self.place.only {
-            if *first != &from[..] {
-                return Err(refused("was not requested".into()));
-            }
-            *first = to;
-        }
-        let path = TreePath::from_components(&names);
-        path.map(Some).map_err(|error| refused(format!("has an invalid path: {error}")))
-    }
-
     fn file(
         &mut self,
         path: &TreePath,
@@ -188,13 +154,7 @@ impl Unpacker<'_> {
         entry: &mut Entry<'_, impl Read>,
     ) -> Result<(), CopyError> {
         let size = entry.size();
-        let free = self.place.root.free_bytes().map_err(at(name))?;
-        if size > free {
-            let why = format!("has {size} bytes; the destination has {free} free");
-            return Err(CopyError::Refused { name: printable(name), why });
-        }
-        self.make_parents(path, name)?;
-        let mut file = self.stage.file(size).map_err(at(name))?;
+        let mut file = self.target.start_file(path, name, size)?;
         let mut buffer = vec![0; BLOCK.min(usize::try_from(size).unwrap_or(BLOCK))];
         let mut offset = 0;
         while offset < size {
@@ -205,66 +165,14 @@ impl Unpacker<'_> {
                 Err(error) => Err(CopyError::Archive(error)),
             };
             if let Err(error) = wrote {
-                self.stage.discard(file);
+                self.target.stage.discard(file);
                 return Err(error);
             }
             offset += length as u64;
         }
-        let staged = self.stage.finish(file, mode, mtime).map_err(at(name))?;
-        self.stage.replace(path, staged).map_err(at(name))?;
+        self.target.finish_file(path, name, file, mode, mtime)?;
         self.totals.bytes += size;
         Ok(())
-    }
-
-    fn directory(
-        &mut self,
-        path: &TreePath,
-        name: &[u8],
-        mode: u32,
-        mtime: i64,
-    ) -> Result<(), CopyError> {
-        self.make_parents(path, name)?;
-        if self.stage.make_directory(path).map_err(at(name))? {
-            self.directories.push((path.clone(), mode, mtime));
-        }
-        Ok(())
-    }
-
-    fn symlink(&mut self, path: &TreePath, name: &[u8], target: &[u8]) -> Result<(), CopyError> {
-        let sane = !target.is_empty() && target.len() <= PATH_BYTES_MAX && !target.contains(&0);
-        if !sane {
-            let why = "is a symlink with an invalid target".into();
-            return Err(CopyError::Refused { name: printable(name), why });
-        }
-        self.make_parents(path, name)?;
-        let staged = self.stage.symlink(target).map_err(at(name))?;
-        self.stage.replace(path, staged).map_err(at(name))
-    }
-
-    /// Creates parent directories that the archive omits.
-    fn make_parents(&mut self, path: &TreePath, name: &[u8]) -> Result<(), CopyError> {
-        let mut missing = Vec::new();
-        let mut parent = path.parent();
-        while let Some(directory) = parent {
-            if self.place.root.exists(&directory).map_err(at(name))? {
-                break;
-            }
-            parent = directory.parent();
-            missing.push(directory);
-        }
-        for directory in missing.iter().rev() {
-            self.stage.make_directory(directory).map_err(at(name))?;
-        }
-        Ok(())
-    }
-
-    fn finish(mut self) -> Result<Totals, CopyError> {
-        // The deepest first: their parents may become read-only.
-        while let Some((path, mode, mtime)) = self.directories.pop() {
-            self.stage.finish_directory(&path, mode, mtime).map_err(at(path.as_bytes()))?;
-        }
-        self.stage.close().map_err(at(b"."))?;
-        Ok(self.totals)
     }
 }
 

@@ -94,6 +94,11 @@ impl Basis {
         Ok(())
     }
 
+    /// Returns the offset at which the last block of the basis ends.
+    pub(crate) fn covered_bytes(&self) -> u64 {
+        self.signature.0.len() as u64 * BLOCK as u64
+    }
+
     /// Returns the signature to send.
     pub fn signature(&self) -> &Signature {
         &self.signature

@@ -1,5 +1,6 @@
 //! End-to-end tests of the real binaries, with real sandboxes. One binary, because each link costs seconds.
 
+mod copy;
 mod dependencies;
 mod diff;
 mod docker;
