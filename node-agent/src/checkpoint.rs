@@ -13,6 +13,7 @@ mod fetch;
 mod jobs;
 mod metrics;
 mod overflow;
+mod removed;
 mod serve;
 mod snapshot;
 mod take;
@@ -78,7 +79,9 @@ pub(crate) enum CheckpointError {
     Unsteady,
     #[error("the sandbox did not write its caches to its disk: try again, or restart it")]
     Unflushed,
-    #[error("the node has no displaced disk of this sandbox")]
+    #[error(
+        "the node has no displaced disk of this sandbox: it keeps one for a day, and only while it has space"
+    )]
     NoDisplacedDisk,
     #[error(
         "the node's disk is full, and the sandbox's {needed_mib} MiB do not fit into its {free_mib} \

@@ -28,6 +28,10 @@ pub const TRACE_LOG: &str = "trace-log";
 /// [`WorkingTrees`](crate::v1::WorkingTrees).
 pub const REPOSITORIES: &str = "repositories";
 
+/// The environment variable that gives [`REPOSITORIES`] an encoded [`FileQuery`](crate::v1::FileQuery),
+/// in hexadecimal. It is no argument, because an older guest agent refuses further arguments.
+pub const FILE_QUERY_VARIABLE: &str = "TOWLINE_FILE_QUERY";
+
 /// Performs the file operations of the E2B API as a user of the sandbox.
 pub const ENVD_FILES: &str = "envd-files";
 

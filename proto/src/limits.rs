@@ -135,6 +135,10 @@ pub const CHECKPOINT_INTERVAL_MIN: Duration = Duration::from_secs(2);
 pub const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Checkpoints of one project that stay until a user deletes them.
 pub const CHECKPOINTS_MAX: usize = 1000;
+/// Time for which the disk of a removed sandbox can be recovered.
+pub const REMOVED_DISK_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// Disks of removed sandboxes that are kept for one user in one project. A further one replaces the oldest.
+pub const REMOVED_DISKS_MAX: usize = 256;
 /// Named disks of one project.
 pub const DISKS_MAX: usize = 256;
 /// Named disks of one sandbox.

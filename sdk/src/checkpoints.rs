@@ -89,6 +89,7 @@ impl Client {
             sandbox_id: sandbox.id.clone(),
             name: name.to_owned(),
             displaced_node: String::new(),
+            removed: false,
         };
         call_storage!(self.control_plane(), create_checkpoint, request).await
     }
@@ -106,6 +107,7 @@ impl Client {
             sandbox_id: sandbox.id.clone(),
             name: name.to_owned(),
             displaced_node: node.to_owned(),
+            removed: false,
         };
         let pending: v1::Checkpoint =
             call_storage!(self.control_plane(), create_checkpoint, request).await?;
@@ -115,6 +117,29 @@ impl Client {
         let message = "the control plane is too old to capture a displaced disk, and takes a \
                        checkpoint of the present one: upgrade it";
         Err(Error::new(ErrorKind::Refused(Reason::FailedPrecondition), message))
+    }
+
+    /// Makes a checkpoint usable if it stands for the disk of a removed sandbox, by having the node
+    /// capture that disk. Returns any other checkpoint as it is.
+    pub async fn capture_removed_disk(
+        &self,
+        checkpoint: v1::Checkpoint,
+        progress: &impl Progress,
+    ) -> Result<v1::Checkpoint> {
+        if checkpoint.kind() != CheckpointKind::Removed
+            || checkpoint.state() == CheckpointState::Ready
+        {
+            return Ok(checkpoint);
+        }
+
+        let request = v1::CreateCheckpointRequest {
+            idempotency_key: new_key(),
+            sandbox_id: checkpoint.sandbox_id,
+            removed: true,
+            ..Default::default()
+        };
+        let pending = call_storage!(self.control_plane(), create_checkpoint, request).await?;
+        self.wait_checkpoint(&pending, progress).await
     }
 
     /// Waits until a checkpoint is ready on its node. Its copy off the node may follow later.
@@ -135,7 +160,10 @@ impl Client {
         loop {
             match last.state() {
                 CheckpointState::Ready => return Ok(last),
-                CheckpointState::Failed => {
+                CheckpointState::SetAside if last.problem.is_empty() => {
+                    return Err(failure(ErrorKind::CheckpointFailed, "is not being captured"));
+                }
+                CheckpointState::Failed | CheckpointState::SetAside => {
                     let cause = format!("failed: {}", human::printable(&last.problem));
                     return Err(failure(ErrorKind::CheckpointFailed, &cause));
                 }

@@ -12,10 +12,10 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use prost::Message as _;
-use towline_proto::builtin::{REPOSITORIES, program_name};
+use towline_proto::builtin::{FILE_QUERY_VARIABLE, REPOSITORIES, program_name};
 use towline_proto::v1::{self, Desired, StreamErrorCode};
 
-pub use decision::{Decision, Facts, FolderKind, Intent, Loss, Removal, decide, describe};
+pub use decision::{Decision, Facts, FolderKind, Intent, Loss, Removal, decide, describe, insist};
 
 use crate::transport::Transport;
 use crate::{Client, Error, ErrorKind, Progress, Result, disks, exec, human, sandboxes};
@@ -26,11 +26,19 @@ pub const ATTEMPTS_MAX: u32 = 3;
 impl Client {
     /// Requests the deletion of a sandbox, and returns its new record. Unless the removal is forced, it
     /// fails with [`ErrorKind::SandboxChanged`] if the sandbox has changed since it was examined.
+    ///
+    /// [`kept_as`] tells from the new record whether the disk stays recoverable.
     pub async fn request_removal(&self, removal: &Removal<'_>) -> Result<v1::Sandbox> {
+        let sandbox = removal.sandbox();
+        let request = v1::SetDesiredRequest {
+            keep_disk: removal.keeps_disk(),
+            ..sandboxes::state_request(sandbox, Desired::Deleted)
+        };
+
         if removal.is_conditional() {
-            self.set_desired_if_unchanged(removal.sandbox(), Desired::Deleted).await
+            self.request_state_if_unchanged(sandbox, request).await
         } else {
-            self.set_desired(removal.sandbox(), Desired::Deleted).await
+            self.request_state(request).await
         }
     }
 
@@ -104,6 +112,13 @@ impl Client {
     }
 }
 
+/// Returns the name of the checkpoint from which the disk of a sandbox that is being removed can be
+/// recovered for a day. Returns `None` if the disk is destroyed, as by an older node or control plane.
+pub fn kept_as(deleting: &v1::Sandbox) -> Option<String> {
+    let name = &deleting.storage.as_ref()?.kept_as;
+    if name.is_empty() { None } else { Some(human::printable(name)) }
+}
+
 fn refusal(sandbox: &v1::Sandbox, losses: &[Loss]) -> Error {
     let name = sandboxes::name(sandbox);
     let message =
@@ -119,9 +134,23 @@ pub async fn working_trees(
     sandbox: &impl Transport,
     directory: &Path,
 ) -> Result<Option<v1::WorkingTrees>> {
+    working_trees_and_files(sandbox, directory, None).await
+}
+
+/// Like [`working_trees`], and also lists the files that a query asks for, in the same request.
+pub async fn working_trees_and_files(
+    sandbox: &impl Transport,
+    directory: &Path,
+    query: Option<&v1::FileQuery>,
+) -> Result<Option<v1::WorkingTrees>> {
     let argv = [program_name(REPOSITORIES).into_bytes(), directory.as_os_str().as_bytes().to_vec()];
     let builtin = REPOSITORIES.to_owned();
-    let command = v1::ExecStart { builtin, cwd: b"/".to_vec(), ..exec::command(argv) };
+    let mut command = v1::ExecStart { builtin, cwd: b"/".to_vec(), ..exec::command(argv) };
+    if let Some(query) = query {
+        let value = hex::encode(query.encode_to_vec());
+        command.env.push(format!("{FILE_QUERY_VARIABLE}={value}").into_bytes());
+    }
+
     let output = match exec::output(sandbox, command).await {
         Err(error) if is_unknown_program(&error) => return Ok(None),
         output => output?,

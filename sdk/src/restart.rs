@@ -29,6 +29,7 @@ impl Client {
             desired: Desired::Stopped.into(),
             expect_generation: 0,
             knows_sleep: true,
+            keep_disk: false,
         };
         self.call(move |mut rpc| {
             let request = request.clone();

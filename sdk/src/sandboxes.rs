@@ -260,7 +260,7 @@ impl Client {
         sandbox: &v1::Sandbox,
         desired: Desired,
     ) -> Result<v1::Sandbox> {
-        self.request_state(sandbox, desired, 0).await
+        self.request_state(state_request(sandbox, desired)).await
     }
 
     /// Requests that a sandbox runs. Unlike [`Self::set_desired`], this also resumes one that a
@@ -280,7 +280,16 @@ impl Client {
         sandbox: &v1::Sandbox,
         desired: Desired,
     ) -> Result<v1::Sandbox> {
-        let refusal = match self.request_state(sandbox, desired, sandbox.generation).await {
+        self.request_state_if_unchanged(sandbox, state_request(sandbox, desired)).await
+    }
+
+    pub(crate) async fn request_state_if_unchanged(
+        &self,
+        sandbox: &v1::Sandbox,
+        request: v1::SetDesiredRequest,
+    ) -> Result<v1::Sandbox> {
+        let request = v1::SetDesiredRequest { expect_generation: sandbox.generation, ..request };
+        let refusal = match self.request_state(request).await {
             Err(error) if error.kind() == ErrorKind::Refused(Reason::FailedPrecondition) => error,
             result => return result,
         };
@@ -295,20 +304,23 @@ impl Client {
         }
     }
 
-    async fn request_state(
+    pub(crate) async fn request_state(
         &self,
-        sandbox: &v1::Sandbox,
-        desired: Desired,
-        expect_generation: u64,
+        request: v1::SetDesiredRequest,
     ) -> Result<v1::Sandbox> {
-        let request = v1::SetDesiredRequest {
-            idempotency_key: new_key(),
-            id: sandbox.id.clone(),
-            desired: desired.into(),
-            expect_generation,
-            knows_sleep: true,
-        };
         call!(self.control_plane(), set_desired, request).await
+    }
+}
+
+/// Returns the request for a sandbox's desired state, without a precondition.
+pub(crate) fn state_request(sandbox: &v1::Sandbox, desired: Desired) -> v1::SetDesiredRequest {
+    v1::SetDesiredRequest {
+        idempotency_key: new_key(),
+        id: sandbox.id.clone(),
+        desired: desired.into(),
+        expect_generation: 0,
+        knows_sleep: true,
+        keep_disk: false,
     }
 }
 

@@ -107,9 +107,10 @@ class Once(Case):
 
     def test_a_temporary_sandbox_warns_of_output_but_not_of_caches(self):
         self.write({".gitignore": ".mypy_cache/\n/dist/\n"})
-        discard = lambda folders: self.tow("run", "--rm", *self.client.flags(), "--", "mkdir", *folders).err
-        self.assertEqual(discard([".mypy_cache"]), "")
-        self.assertRegex(discard([".mypy_cache", "dist"]), r"discards ignored output: 1 ignored path .*\(dist\)")
+        script = 'for folder; do mkdir "$folder"; echo 1 > "$folder/a"; done'
+        run = ["run", "--rm", *self.client.flags(), "--", "sh", "-c", script, "sh"]
+        self.assertEqual(self.tow(*run, ".mypy_cache").err, "")
+        self.assertIn("results that were never fetched (`dist/a`)", self.tow(*run, ".mypy_cache", "dist").err)
 
     @long_only
     def test_a_named_sandbox_does_not_take_over_but_a_new_one_does(self):

@@ -3,6 +3,7 @@ import functools
 import json
 import os
 import pty
+import re
 import subprocess
 
 import images
@@ -142,7 +143,66 @@ class Sync(Case):
         name = server.call("sandbox_create")["name"]
         server.call("sandbox_write", sandbox=name, path="new", content="work\n")
         removed = server.call("sandbox_stop", sandbox=name, remove=True)
-        self.assertEqual(removed["discarded"], ["changes that were not applied (1 file, +1 -0)"])
+        changes = ["changes that were not applied (1 file, +1 -0)", "files that differ from the folder (`new`)"]
+        self.assertEqual(removed["discarded"], changes)
+        checkpoint = re.search(r"tow create --from ([^`]+)`", removed["recovery"])[1]
+        self.assertIn(checkpoint, self.tow("checkpoint", "ls").out)
+
+
+class Results(Case):
+    TRAIN = "mkdir -p build/__pycache__; echo weights > build/model.pt; echo 1 > build/__pycache__/a.pyc"
+
+    def start(self, script, *flags):
+        return super().start(script, *flags, image="base:1", isolation="process")
+
+    def kept_as(self, warnings):
+        return re.search(r"kept for a day.*`tow create --from ([^`]+)`", warnings)[1]
+
+    def recover(self, warnings, path):
+        """Returns the content of a file on the disk that a removal has kept."""
+        name = unique()
+        self.tow("create", "--from", self.kept_as(warnings), "--name", name)
+        return self.tow("exec", name, "--", "cat", self.root / path).out
+
+    def test_results_are_named_and_can_be_recovered(self):
+        self.start(self.TRAIN)
+        removed = self.tow("rm", self.name)
+        self.assertIn("results that were never fetched (`build/model.pt`)", removed.err)
+        self.assertEqual((removed.out, self.names()), (f"removed {self.name}", []))
+        self.assertEqual(self.recover(removed.err, "build/model.pt"), "weights")
+
+        self.tow("checkpoint", "rm", self.kept_as(removed.err))
+        self.assertNotIn(self.name, self.tow("checkpoint", "ls").out)
+
+    def test_a_temporary_sandbox_leaves_its_results_recoverable(self):
+        warnings = self.start(self.TRAIN, "--rm").err
+        self.assertIn("`build/model.pt`", warnings)
+        self.assertEqual(self.names(), [])
+        self.assertEqual(self.recover(warnings, "build/model.pt"), "weights")
+
+    def test_work_during_a_pause_is_named_and_can_be_recovered(self):
+        self.start("true")
+        self.tow("sync", "pause")
+        self.box.sh("echo late > c")
+        warnings = self.tow("rm", self.name).err
+        self.assertIn("files that differ from the folder (`c`)", warnings)
+        self.assertEqual(self.recover(warnings, "c"), "late")
+
+    def test_the_results_of_a_private_sandbox_are_named(self):
+        self.start(self.TRAIN, "--private")
+        warnings = self.tow("rm", self.name).err
+        self.assertIn("`build/model.pt`", warnings)
+        self.assertEqual(self.recover(warnings, "build/model.pt"), "weights")
+
+    def test_nothing_is_kept_if_it_is_forced_or_nothing_is_lost(self):
+        self.start(self.TRAIN)
+        self.assertEqual(self.tow("rm", "--force", self.name).err, "")
+
+        self.write({"build/same": "1\n"})
+        self.start(f"{self.TRAIN}; echo 1 > build/same; mkdir build/cmake; touch build/cmake/CMakeCache.txt")
+        self.tow("cp", f"{self.name}:build/model.pt", self.root / "build")
+        self.assertEqual(self.tow("rm", self.name).err, "")
+        self.assertNotIn(self.name, self.tow("checkpoint", "ls").out)
 
 
 class Forks(Case):

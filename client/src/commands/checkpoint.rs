@@ -124,6 +124,7 @@ async fn list(cluster: &Cluster, sandbox_name: Option<&str>, env: &Env) -> anyho
 fn status(checkpoint: &v1::Checkpoint) -> String {
     let state = match (checkpoint.state(), checkpoint.holders.len()) {
         (v1::CheckpointState::Failed, _) => "failed".to_owned(),
+        (v1::CheckpointState::SetAside, _) => "set aside on its node".to_owned(),
         (v1::CheckpointState::Ready, _) if checkpoint.in_bucket => "in the bucket".to_owned(),
         (v1::CheckpointState::Ready, 0) => "lost with its nodes".to_owned(),
         (v1::CheckpointState::Ready, 1) => "on 1 node".to_owned(),

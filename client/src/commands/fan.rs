@@ -227,7 +227,10 @@ async fn remove(cluster: &Cluster, names: &[String], env: &Env) -> Outcome {
         let mut with_work = attempts.iter().filter(|facts| !facts.losses.is_empty());
         with_work.by_ref().take(WARNINGS_MAX).for_each(|facts| removal::warn(facts, env));
         if let more @ 1.. = with_work.count() {
-            env.printer.warning(format!("{more} more attempts are removed with their changes"));
+            env.printer.warning(format!(
+                "{more} more attempts are removed with their changes; `tow checkpoint ls` lists \
+                 the disks that are kept"
+            ));
         }
         changes::forget(set)?;
         env.printer.result(&RunSetView::from(set), format!("removed {name} and its sandboxes"))?;

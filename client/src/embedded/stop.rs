@@ -95,6 +95,7 @@ async fn stop_sandboxes(layout: &Layout) -> anyhow::Result<usize> {
                 desired: v1::Desired::Stopped.into(),
                 expect_generation: 0,
                 knows_sleep: true,
+                keep_disk: false,
             };
             admin.set_desired(request).await.map_err(RpcError::from)?;
         }

@@ -32,6 +32,10 @@ pub(crate) fn drivers(node: &v1::Node) -> String {
 
 /// Describes the removed disk, as a suffix for `removed NAME`.
 pub(crate) fn disk_note(found: &v1::Sandbox, freed: Option<u64>) -> String {
+    // The disk is kept for a day, or was lost already.
+    if freed == Some(0) {
+        return String::new();
+    }
     if let Some(freed) = freed {
         return format!(" and its disk ({} freed)", human::bytes(freed));
     }

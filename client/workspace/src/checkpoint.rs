@@ -143,7 +143,9 @@ async fn save_work(
         return Ok(vec![Loss::Unknown("it does not start".to_owned())]);
     }
     let mut losses = removal::examine_folder(cluster, found.clone(), frontend).await?.losses;
-    losses.retain(|loss| !matches!(loss, Loss::ServiceData(_) | Loss::Restorable));
+    // To discard a command's ignored output is what a restore is for.
+    losses
+        .retain(|loss| !matches!(loss, Loss::ServiceData(_) | Loss::Restorable | Loss::Results(_)));
     let now = cluster.sandbox_by_id(&found.id).await?.filter(v1::Sandbox::should_run);
     match (Target::of(found), now) {
         (Some(Target::Asleep(wakes)), Some(now)) => {

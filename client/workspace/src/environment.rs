@@ -128,6 +128,8 @@ impl Environment {
     ) -> Result<Provided> {
         let mut spec = template.clone();
         if let Some(origin) = self.flags.apply_origin(cluster, &self.config, &mut spec).await? {
+            let origin =
+                crate::sandbox::capture_removed_disk(cluster, origin, frontend.reporter()).await?;
             if spec.private_folder && !template.private_folder {
                 let name = towline_sdk::checkpoints::name(&origin);
                 frontend.reporter().note(format!(

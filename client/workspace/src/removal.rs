@@ -2,10 +2,14 @@
 //! warnings and hints.
 
 mod examine;
+mod fetched;
+mod files;
 
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Desired};
-use towline_sdk::removal::{ATTEMPTS_MAX, Decision, FolderKind, decide, describe};
+use towline_sdk::removal::{
+    ATTEMPTS_MAX, Decision, FolderKind, Removal, decide, describe, insist, kept_as,
+};
 use towline_sdk::{ErrorKind, human};
 
 use crate::cluster::Cluster;
@@ -17,13 +21,15 @@ pub use towline_sdk::removal::{Facts, Intent, Loss};
 
 pub use examine::{examine, known};
 pub(crate) use examine::{
-    examine_folder, of_barrier, of_changes, of_private_copy, of_repositories,
+    examine_folder, of_barrier, of_changes, of_private_copy, of_private_results, of_synced_trees,
 };
+#[doc(hidden)] // internal
+pub use fetched::note_fetched;
 
 /// The result of an attempt to remove a sandbox.
 #[derive(Debug)]
 pub enum Outcome {
-    /// The sandbox is gone. Holds the freed bytes, if they are known.
+    /// The sandbox is gone. Holds the freed bytes, if they are known. A disk that is kept frees none.
     Removed(Option<u64>),
     /// The sandbox stays, because it has work that exists nowhere else.
     Kept(Refusal),
@@ -128,18 +134,56 @@ pub async fn remove_examined(
     intent: Intent,
     frontend: &dyn Frontend,
 ) -> Result<Outcome> {
-    let removal = match decide(facts, intent) {
-        Decision::Remove(removal) => removal,
-        Decision::Keep(losses) => return Ok(Outcome::Kept(Refusal::new(facts, losses))),
-    };
-    let deleting = match cluster.request_removal(&removal).await {
+    match decide(facts, intent) {
+        Decision::Remove(removal) => carry_out(cluster, facts, &removal, frontend).await,
+        Decision::Keep(losses) => Ok(Outcome::Kept(Refusal::new(facts, losses))),
+    }
+}
+
+/// Like [`remove_examined`], but removes the sandbox whatever it has. Its work stays recoverable.
+#[doc(hidden)] // internal
+pub async fn remove_regardless(
+    cluster: &Cluster,
+    facts: &Facts,
+    frontend: &dyn Frontend,
+) -> Result<()> {
+    carry_out(cluster, facts, &insist(facts), frontend).await.map(drop)
+}
+
+async fn carry_out(
+    cluster: &Cluster,
+    facts: &Facts,
+    removal: &Removal<'_>,
+    frontend: &dyn Frontend,
+) -> Result<Outcome> {
+    let deleting = match cluster.request_removal(removal).await {
         Err(error) if error.kind() == ErrorKind::SandboxChanged => return Ok(Outcome::Changed),
         deleting => deleting?,
     };
-    warn(facts, frontend);
+
+    warn_of_losses(facts, frontend);
+    if removal.keeps_disk() {
+        frontend.reporter().warning(recovery(&deleting));
+    }
+
     let freed = sandbox::wait_gone(cluster, &deleting, frontend.reporter()).await?;
     state::forget(&deleting.id)?;
-    Ok(Outcome::Removed(freed))
+    Ok(Outcome::Removed(if kept_as(&deleting).is_some() { Some(0) } else { freed }))
+}
+
+/// Says how to get back the files of a sandbox that is being removed, or that nothing is kept.
+fn recovery(deleting: &v1::Sandbox) -> String {
+    let name = sandbox::name(deleting);
+    match kept_as(deleting) {
+        Some(checkpoint) => format!(
+            "the disk of {name} is kept for a day, unless its node needs the space: \
+             `tow create --from {checkpoint}` in its folder brings it back"
+        ),
+        None => format!(
+            "nothing of {name} is kept: it has not run on its node, or the node or the control \
+             plane is too old to keep a disk"
+        ),
+    }
 }
 
 /// Like [`remove_examined`], but examines the sandbox again if it has changed.
@@ -171,17 +215,26 @@ pub async fn discard(
     remove_examined(cluster, &Facts::of(found.clone()), Intent::Forced, frontend).await.map(drop)
 }
 
-/// Tells the user what is lost with a sandbox.
+/// Tells the user what is lost with a sandbox, and whether it can be recovered. `facts` has the record
+/// that the request for the removal has returned.
 pub fn warn(facts: &Facts, frontend: &dyn Frontend) {
-    if facts.losses.is_empty() {
-        return;
+    warn_of_losses(facts, frontend);
+    if facts.has_work_on_disk() {
+        frontend.reporter().warning(recovery(&facts.sandbox));
     }
+}
+
+fn warn_of_losses(facts: &Facts, frontend: &dyn Frontend) {
     let kind = if facts.folder == FolderKind::Fork { "the fork" } else { "sandbox" };
     let name = sandbox::name(&facts.sandbox);
-    // A long list is cut short, which must not hide a service.
-    let (services, work): (Vec<Loss>, Vec<Loss>) =
-        facts.losses.iter().cloned().partition(|loss| matches!(loss, Loss::ServiceData(_)));
-    for losses in services.chunks(1).chain([&work[..]]).filter(|losses| !losses.is_empty()) {
+
+    // A long list is cut short, which must hide neither a service nor results.
+    let (separate, work): (Vec<Loss>, Vec<Loss>) = facts
+        .losses
+        .iter()
+        .cloned()
+        .partition(|loss| matches!(loss, Loss::ServiceData(_) | Loss::Results(_)));
+    for losses in separate.chunks(1).chain([&work[..]]).filter(|losses| !losses.is_empty()) {
         frontend.reporter().warning(format!("{kind} {name} is removed with {}", describe(losses)));
     }
 }

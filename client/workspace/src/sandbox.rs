@@ -397,6 +397,21 @@ pub async fn checkpoint_displaced(
     inherit_privacy(sandbox, taken)
 }
 
+/// Makes a checkpoint usable if it stands for the disk of a removed sandbox.
+pub(crate) async fn capture_removed_disk(
+    cluster: &Cluster,
+    checkpoint: v1::Checkpoint,
+    reporter: &dyn Reporter,
+) -> Result<v1::Checkpoint> {
+    if checkpoint.kind() != v1::CheckpointKind::Removed {
+        return Ok(checkpoint);
+    }
+
+    let name = towline_sdk::checkpoints::sandbox_name(&checkpoint);
+    let status = Status::new(format!("recovering the disk of {name}"), reporter);
+    Ok(status.during(cluster.capture_removed_disk(checkpoint, &status)).await?)
+}
+
 fn inherit_privacy(sandbox: &v1::Sandbox, taken: v1::Checkpoint) -> Result<v1::Checkpoint> {
     if crate::state::is_fork(sandbox) {
         crate::state::mark_private_checkpoint(&taken)?;

@@ -93,6 +93,8 @@ pub(crate) enum Feature {
     Evaluations,
     /// The revised rules for lost copies and recoveries, and the session of a node's last offer.
     RevisedRules,
+    /// The disks of removed sandboxes, which their nodes set aside.
+    RemovedDisks,
 }
 
 /// One row of the version table.
@@ -106,7 +108,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::RevisedRules;
+    pub(crate) const LATEST: Self = Self::RemovedDisks;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -139,7 +141,7 @@ impl Feature {
             Self::Fleet => (26, 25),
             Self::RenamedFolders | Self::Restarts => (27, 25),
             Self::CheckpointContents | Self::Adoption | Self::Evaluations => (27, 26),
-            Self::RevisedRules => (28, 27),
+            Self::RevisedRules | Self::RemovedDisks => (28, 27),
         };
         Versions { command, snapshot }
     }

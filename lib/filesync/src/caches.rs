@@ -43,11 +43,13 @@ pub fn outputs(ignored: &[Vec<u8>]) -> Vec<&[u8]> {
     let is_tagged = |path: &[u8]| {
         tagged.iter().any(|top| path.strip_prefix(*top).is_some_and(|rest| rest.starts_with(b"/")))
     };
-    let is_installed = |path: &[u8]| {
-        components(path).any(|name| INSTALLED.contains(&name) || name.ends_with(b".egg-info"))
-    };
     let paths = ignored.iter().map(Vec::as_slice);
     paths.filter(|path| !is_cache(path) && !is_tagged(path) && !is_installed(path)).collect()
+}
+
+/// Returns whether a path is a directory of installed packages or lies in one.
+pub(crate) fn is_installed(path: &[u8]) -> bool {
+    components(path).any(|name| INSTALLED.contains(&name) || name.ends_with(b".egg-info"))
 }
 
 fn components(path: &[u8]) -> impl Iterator<Item = &[u8]> {

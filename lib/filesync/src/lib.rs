@@ -7,6 +7,7 @@
 //!   held or ignored. [`names`] compares their spellings.
 //! - [`direction`]: upload-only and download-only paths, which include [`dependencies`].
 //! - [`caches`]: the ignored paths that are not worth a message.
+//! - `results`: the ignored files that the removal of a sandbox would destroy.
 //! - [`restrictions`]: the hidden and read-only paths of a sandbox's policy.
 //! - [`wire`], [`compression`] and [`chunks`]: frames, their compression and deduplication.
 //! - [`initial`]: the listing of a folder that a node has written into a new disk.
@@ -43,6 +44,8 @@ pub mod patterns;
 pub mod reconcile;
 pub mod restoration;
 pub mod restrictions;
+#[doc(hidden)] // internal
+pub mod results;
 pub mod self_test;
 pub mod tree;
 pub mod wire;

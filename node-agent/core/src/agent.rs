@@ -188,6 +188,12 @@ impl NodeAgent {
         })
     }
 
+    /// Returns whether the sandbox's owner has asked for its disk to outlive its removal.
+    #[doc(hidden)] // internal
+    pub fn keeps_disk(&self, sandbox: SandboxId) -> bool {
+        self.sandboxes.get(&sandbox).is_some_and(|it| it.record.assignment.storage.keep_disk)
+    }
+
     /// Returns whether the sandbox's current assignment is a sleep that was meant to save its memory.
     pub fn is_asleep(&self, sandbox: SandboxId) -> bool {
         self.sandboxes.get(&sandbox).is_some_and(Sandbox::is_sleep_wanted)

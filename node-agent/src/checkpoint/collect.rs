@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -19,7 +20,7 @@ use towline_rpc::status::RpcError;
 use towline_system::space::SPARE_BYTES;
 
 use super::work::check_space;
-use super::{CheckpointError, Checkpoints};
+use super::{CheckpointError, Checkpoints, removed};
 use crate::crashes::spawn_blocking;
 use crate::error::chain;
 use crate::store::private_dir;
@@ -36,8 +37,8 @@ const BUCKET_INTERVAL: Duration = Duration::from_secs(600);
 const MEND_INTERVAL: Duration = Duration::from_secs(300);
 /// Time for which the objects from before a data loss window of the control plane stay.
 const FORGOTTEN_LIFE: Duration = Duration::from_secs(7 * 24 * 3600);
-/// The directory for the disks of sandboxes that were restored on another node, and their time there.
-const DISPLACED: &str = "displaced";
+/// The directory for the disks of sandboxes that were removed or restored elsewhere, and their time there.
+pub(super) const DISPLACED: &str = "displaced";
 const DISPLACED_LIFE: Duration = Duration::from_secs(24 * 3600);
 
 impl Checkpoints {
@@ -159,13 +160,32 @@ impl Checkpoints {
     pub(crate) fn keep_displaced(&self, sandbox: SandboxId) -> io::Result<()> {
         let dir = self.node.sandboxes.sandbox(sandbox);
         let Some(record) = dir.record().filter(|_| dir.upper().exists()) else { return Ok(()) };
-        let folder = self.data_dir.join(DISPLACED);
-        private_dir(&folder).map_err(io::Error::other)?;
-        let path = folder.join(format!("{sandbox}-{}.img", record.assignment.epoch));
-        File::open(dir.upper())?.set_modified(SystemTime::now())?;
-        fs::rename(dir.upper(), &path)?;
+        let path =
+            self.set_aside(sandbox, &format!("{sandbox}-{}.img", record.assignment.epoch))?;
         tracing::warn!(%sandbox, path = %path.display(), "keeping a displaced disk for a day");
         Ok(())
+    }
+
+    /// Like [`Self::keep_displaced`], for a sandbox that its owner has removed.
+    pub(crate) fn keep_removed(&self, sandbox: SandboxId) -> io::Result<()> {
+        // An earlier attempt to destroy the sandbox may have moved the disk already.
+        if self.node.sandboxes.sandbox(sandbox).upper().exists() {
+            let path = self.set_aside(sandbox, &removed::file_name(sandbox))?;
+            tracing::info!(%sandbox, path = %path.display(), "keeping a removed disk for a day");
+        }
+        Ok(())
+    }
+
+    /// Moves a sandbox's disk among the displaced ones, starts its time there, and returns its new path.
+    fn set_aside(&self, sandbox: SandboxId, file_name: &str) -> io::Result<PathBuf> {
+        let folder = self.data_dir.join(DISPLACED);
+        private_dir(&folder).map_err(io::Error::other)?;
+
+        let disk = self.node.sandboxes.sandbox(sandbox).upper();
+        let path = folder.join(file_name);
+        File::open(&disk)?.set_modified(SystemTime::now())?;
+        fs::rename(disk, &path)?;
+        Ok(path)
     }
 
     /// Opens the displaced disk of a sandbox that was set aside last. Blocks.
@@ -193,7 +213,7 @@ impl Checkpoints {
 
 /// Returns the time before which objects may belong to checkpoints that the control plane has
 /// forgotten, while those are kept.
-fn keep_before(forgotten: &[Forgotten], now: SystemTime) -> Option<SystemTime> {
+pub(super) fn keep_before(forgotten: &[Forgotten], now: SystemTime) -> Option<SystemTime> {
     let until_ms = forgotten.iter().map(|window| window.until_ms).max()?;
     let until = UNIX_EPOCH.checked_add(Duration::from_millis(until_ms))?;
     (now.duration_since(until).unwrap_or_default() < FORGOTTEN_LIFE).then_some(until)

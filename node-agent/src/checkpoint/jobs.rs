@@ -38,6 +38,7 @@ impl Checkpoints {
             never = self.keep_catalog() => never,
             never = self.report_inventories() => never,
             never = self.report_saved_images() => never,
+            never = self.follow_removed_disks() => never,
             never = self.mend_copies() => never,
             never = self.protect_commands() => never,
         }

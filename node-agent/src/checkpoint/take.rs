@@ -208,6 +208,7 @@ impl Checkpoints {
     async fn capture(&self, job: &Job<'_>) -> Result<Captured, CheckpointError> {
         if job.order.displaced {
             let disk = Arc::new(blocking(|| self.open_displaced(job.sandbox))?);
+            until_unmounted(&disk).await;
             return self.write(job, &disk, Vec::new()).await;
         }
         let until = Instant::now() + ATTEMPTS_TIMEOUT;
@@ -447,6 +448,14 @@ impl Job<'_> {
             });
         }
         Ok(plans)
+    }
+}
+
+/// Waits until the mounts of a process sandbox that has just ended no longer write to its disk.
+async fn until_unmounted(disk: &File) {
+    let until = Instant::now() + SANDBOX_TIMEOUT;
+    while flock(disk, FlockOperation::NonBlockingLockShared).is_err() && Instant::now() < until {
+        sleep(SANDBOX_POLL_INTERVAL).await;
     }
 }
 

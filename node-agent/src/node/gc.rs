@@ -115,7 +115,7 @@ impl Collector {
             self.executor.images.hot.iter().for_each(|hot| hot.set_space_short(is_short));
             if is_short {
                 self.executor.gates.seeds.clear();
-                self.measure();
+                self.reclaim_removed_disks(&demands).await;
             }
             if demands.is_empty() && !self.is_due() {
                 continue;
@@ -126,6 +126,33 @@ impl Collector {
             self.last_pass = Some(Instant::now());
             self.publish();
         }
+    }
+
+    /// Deletes the disks of removed sandboxes, as far as they would cause disk pressure or keep a
+    /// waiting write from fitting. They must never cost a living sandbox anything.
+    async fn reclaim_removed_disks(&mut self, demands: &[Demand]) {
+        let FileSystem { path, has_pressure, .. } = &self.file_systems[0];
+        let demanded_bytes = demands
+            .iter()
+            .filter(|demand| device(&demand.dir) == device(path))
+            .map(|demand| demand.bytes)
+            .reduce(u64::saturating_add);
+
+        let checkpoints = Arc::clone(&self.executor.checkpoints);
+        let path = path.clone();
+        let had_pressure = *has_pressure;
+        let marks = self.marks;
+        let reclaiming = spawn_blocking(move || {
+            checkpoints.reclaim_removed_disks(|| {
+                let Ok(space) = measure(&path) else { return false };
+                marks.has_pressure(space, had_pressure)
+                    || demanded_bytes.is_some_and(|bytes| !space.has_room(bytes))
+            });
+        });
+        if let Err(error) = reclaiming.await {
+            tracing::error!(%error, "the disks of removed sandboxes were not reclaimed");
+        }
+        self.measure();
     }
 
     fn measure(&mut self) {

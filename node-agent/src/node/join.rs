@@ -145,6 +145,7 @@ fn registration(
             NodeFeature::ForeignCheckpoints,
             NodeFeature::Inventory,
             NodeFeature::Restrictions,
+            NodeFeature::RemovedDisks,
         ]
         .into_iter()
         .chain(config.checkpoint_bucket.as_ref().map(|_| NodeFeature::Bucket))

@@ -258,9 +258,12 @@ impl Driver {
                 let (written, all) = oneshot::channel();
                 let _ = self.records.send(Job::Barrier(written)).await;
                 let is_unlisted = self.core.is_unlisted(sandbox);
+                let keeps_disk = self.core.keeps_disk(sandbox);
                 self.abort_then(sandbox, async move {
                     let _ = all.await;
-                    if is_unlisted {
+                    if keeps_disk {
+                        executor.keep_removed(sandbox).await;
+                    } else if is_unlisted {
                         executor.keep_displaced(sandbox).await;
                     }
                     executor.destroy(sandbox).await;

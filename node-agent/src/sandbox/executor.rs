@@ -313,14 +313,37 @@ impl EffectExecutor {
         }
     }
 
-    async fn remove(&self, sandbox: SandboxId) -> Result<u64, TeardownError> {
+    /// Ends the VM of a sandbox that is being removed, and sets its disk aside for its owner.
+    pub(crate) async fn keep_removed(&self, sandbox: SandboxId) {
+        // The VM is killed, which would lose what its commands wrote last.
+        if let Some(guest) = self.guests.get(sandbox) {
+            guest.flush().await;
+        }
+
+        let checkpoints = Arc::clone(&self.checkpoints);
+        let keep = async {
+            self.kill_for_removal(sandbox).await?;
+            tokio::task::spawn_blocking(move || checkpoints.keep_removed(sandbox)).await??;
+            Ok::<_, TeardownError>(())
+        };
+        if let Err(error) = keep.await {
+            tracing::warn!(%sandbox, reason = chain(&error), "disk of a removed sandbox not kept");
+        }
+    }
+
+    /// Ends a sandbox's VM, after its usage and its events have been recorded.
+    async fn kill_for_removal(&self, sandbox: SandboxId) -> Result<(), TeardownError> {
         if let Some(guest) = self.guests.get(sandbox) {
             // A failed or stuck measurement must not prevent the removal.
             let _ = timeout(USAGE_TIMEOUT, self.guests.usage.settle(sandbox)).await;
             guest.catch_up_on_events().await;
             guest.vm.kill()?;
         }
-        self.end_vm(sandbox).await?;
+        self.end_vm(sandbox).await.map(drop)
+    }
+
+    async fn remove(&self, sandbox: SandboxId) -> Result<u64, TeardownError> {
+        self.kill_for_removal(sandbox).await?;
         let dir = self.store.sandbox(sandbox);
         let feeds = Arc::clone(&self.feeds);
         let remove = move || {

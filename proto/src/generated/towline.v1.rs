@@ -870,6 +870,10 @@ pub struct StorageStatus {
     /// Set while the sandbox moves between clusters.
     #[prost(message, optional, tag = "7")]
     pub transit: ::core::option::Option<Transit>,
+    /// While the sandbox is being removed: the name of the checkpoint that stands for its disk, which
+    /// the node sets aside. Empty: the disk is destroyed.
+    #[prost(string, tag = "8")]
+    pub kept_as: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Restoration {
@@ -945,6 +949,9 @@ pub struct DesiredStorage {
     /// With a deletion: another placement has superseded this one, and the node sets the disk aside.
     #[prost(bool, tag = "4")]
     pub displaced: bool,
+    /// With a deletion: the owner may still want the disk, and the node sets it aside.
+    #[prost(bool, tag = "5")]
+    pub keep_disk: bool,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -1992,6 +1999,8 @@ pub enum NodeFeature {
     Bucket = 9,
     /// `SandboxSpec.restriction`.
     Restrictions = 10,
+    /// `DesiredStorage.keep_disk` and `CheckpointDuties.removed_disks`.
+    RemovedDisks = 11,
 }
 impl NodeFeature {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2013,6 +2022,7 @@ impl NodeFeature {
             Self::Inventory => "NODE_FEATURE_INVENTORY",
             Self::Bucket => "NODE_FEATURE_BUCKET",
             Self::Restrictions => "NODE_FEATURE_RESTRICTIONS",
+            Self::RemovedDisks => "NODE_FEATURE_REMOVED_DISKS",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2031,6 +2041,7 @@ impl NodeFeature {
             "NODE_FEATURE_INVENTORY" => Some(Self::Inventory),
             "NODE_FEATURE_BUCKET" => Some(Self::Bucket),
             "NODE_FEATURE_RESTRICTIONS" => Some(Self::Restrictions),
+            "NODE_FEATURE_REMOVED_DISKS" => Some(Self::RemovedDisks),
             _ => None,
         }
     }
@@ -2175,6 +2186,9 @@ pub struct CreateCheckpointRequest {
     /// The name of a node. The checkpoint is of the sandbox's displaced disk on that node.
     #[prost(string, tag = "4")]
     pub displaced_node: ::prost::alloc::string::String,
+    /// The sandbox was removed. Capture its disk into its checkpoint of `CHECKPOINT_KIND_REMOVED`.
+    #[prost(bool, tag = "5")]
+    pub removed: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetCheckpointRequest {
@@ -2304,6 +2318,9 @@ pub struct CheckpointDuties {
     pub take: ::prost::alloc::vec::Vec<CheckpointOrder>,
     #[prost(message, repeated, tag = "2")]
     pub hold: ::prost::alloc::vec::Vec<CheckpointCopy>,
+    /// The ids of the removed sandboxes whose disks the node keeps.
+    #[prost(bytes = "vec", repeated, tag = "3")]
+    pub removed_disks: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
 }
 /// The node answers with `taken`, `no_disk` or `failed`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2615,7 +2632,7 @@ pub struct StorageCommand {
     pub defers_copy: bool,
     #[prost(
         oneof = "storage_command::What",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 15, 16, 18"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 15, 16, 18, 19"
     )]
     pub what: ::core::option::Option<storage_command::What>,
 }
@@ -2661,6 +2678,9 @@ pub mod storage_command {
         /// From version 28 on. Sets `StorageSnapshot.has_revised_rules`.
         #[prost(bool, tag = "18")]
         ReviseRules(bool),
+        /// From version 28 on. The id of a removed sandbox whose disk is to be captured.
+        #[prost(bytes, tag = "19")]
+        CaptureRemoved(::prost::alloc::vec::Vec<u8>),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2845,6 +2865,8 @@ pub enum CheckpointKind {
     Move = 4,
     /// It has only the part of one named disk. It belongs to that disk, or to a sandbox that mounts it.
     Disk = 5,
+    /// From version 28 on. It stands for the disk of a removed sandbox, and expires after a day.
+    Removed = 6,
 }
 impl CheckpointKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2859,6 +2881,7 @@ impl CheckpointKind {
             Self::BeforeRestore => "CHECKPOINT_KIND_BEFORE_RESTORE",
             Self::Move => "CHECKPOINT_KIND_MOVE",
             Self::Disk => "CHECKPOINT_KIND_DISK",
+            Self::Removed => "CHECKPOINT_KIND_REMOVED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2870,6 +2893,7 @@ impl CheckpointKind {
             "CHECKPOINT_KIND_BEFORE_RESTORE" => Some(Self::BeforeRestore),
             "CHECKPOINT_KIND_MOVE" => Some(Self::Move),
             "CHECKPOINT_KIND_DISK" => Some(Self::Disk),
+            "CHECKPOINT_KIND_REMOVED" => Some(Self::Removed),
             _ => None,
         }
     }
@@ -2883,6 +2907,9 @@ pub enum CheckpointState {
     Ready = 2,
     /// See `problem`. The record stays for a few minutes.
     Failed = 3,
+    /// With `CHECKPOINT_KIND_REMOVED`: the node has the disk, and has not captured it. A failed capture
+    /// returns to this state, with a `problem`.
+    SetAside = 4,
 }
 impl CheckpointState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2895,6 +2922,7 @@ impl CheckpointState {
             Self::Pending => "CHECKPOINT_STATE_PENDING",
             Self::Ready => "CHECKPOINT_STATE_READY",
             Self::Failed => "CHECKPOINT_STATE_FAILED",
+            Self::SetAside => "CHECKPOINT_STATE_SET_ASIDE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2904,6 +2932,7 @@ impl CheckpointState {
             "CHECKPOINT_STATE_PENDING" => Some(Self::Pending),
             "CHECKPOINT_STATE_READY" => Some(Self::Ready),
             "CHECKPOINT_STATE_FAILED" => Some(Self::Failed),
+            "CHECKPOINT_STATE_SET_ASIDE" => Some(Self::SetAside),
             _ => None,
         }
     }
@@ -4649,6 +4678,10 @@ pub struct SetDesiredRequest {
     /// The client tells a sleeping sandbox from a stopped one.
     #[prost(bool, tag = "5")]
     pub knows_sleep: bool,
+    /// With a deletion: set the disk aside for a day, if that is possible. `StorageStatus.kept_as` in
+    /// the response says whether it is.
+    #[prost(bool, tag = "6")]
+    pub keep_disk: bool,
 }
 /// The size for a sandbox's next boot. Zero keeps the present value.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6133,6 +6166,590 @@ impl PortAction {
             "PORT_ACTION_LISTEN" => Some(Self::Listen),
             "PORT_ACTION_CONNECT" => Some(Self::Connect),
             "PORT_ACTION_FORWARD" => Some(Self::Forward),
+            _ => None,
+        }
+    }
+}
+/// One entry of a tree. A path is a list of components, resolved from the root's descriptor.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Entry {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub path: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    #[prost(enumeration = "FileKind", tag = "2")]
+    pub kind: i32,
+    /// Permission bits 0o777 only.
+    #[prost(uint32, tag = "3")]
+    pub mode: u32,
+    #[prost(uint64, tag = "4")]
+    pub size: u64,
+    #[prost(int64, tag = "5")]
+    pub mtime_ns: i64,
+    /// The BLAKE3 content id of a file, as defined by `towline-filesync`. Empty: not read.
+    #[prost(bytes = "vec", tag = "6")]
+    pub hash: ::prost::alloc::vec::Vec<u8>,
+    /// Symlinks only.
+    #[prost(bytes = "vec", tag = "7")]
+    pub target: ::prost::alloc::vec::Vec<u8>,
+    /// Together with size, mtime and mode, identifies this version of the file on its own side.
+    #[prost(uint64, tag = "8")]
+    pub inode: u64,
+    #[prost(int64, tag = "9")]
+    pub ctime_ns: i64,
+    /// Modified so shortly before the stat that a later change could leave the same timestamps.
+    #[prost(bool, tag = "10")]
+    pub racy: bool,
+    /// A directory that contains only ignored paths.
+    #[prost(bool, tag = "11")]
+    pub only_ignored: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilesHello {
+    #[prost(uint32, tag = "1")]
+    pub protocol: u32,
+    /// The user's global ignore rules, in gitignore's grammar, for guests that do not read `git_layout`.
+    #[prost(bytes = "vec", tag = "2")]
+    pub excludes: ::prost::alloc::vec::Vec<u8>,
+    /// Apply .gitignore files, even if the folder has no `.git`.
+    #[prost(bool, tag = "3")]
+    pub git: bool,
+    /// The sender accepts PACKED frames.
+    #[prost(bool, tag = "4")]
+    pub packed: bool,
+    /// Live session: after the first SCAN, the guest reports changes unprompted.
+    #[prost(bool, tag = "5")]
+    pub live: bool,
+    /// Base-two logarithm of the largest compression window that the sender accepts. 0: 20.
+    #[prost(uint32, tag = "6")]
+    pub window_log: u32,
+    /// A GitLayout, compressed with zstd. Empty: one repository, at the root.
+    #[prost(bytes = "vec", tag = "7")]
+    pub git_layout: ::prost::alloc::vec::Vec<u8>,
+    /// The guest starts no command until RELEASE_COMMANDS or the end of the stream, for up to 10 seconds.
+    #[prost(bool, tag = "8")]
+    pub hold_commands: bool,
+}
+/// The folder's git working trees, as found by the client. Both ends classify paths with it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GitLayout {
+    #[prost(message, repeated, tag = "1")]
+    pub worktrees: ::prost::alloc::vec::Vec<GitWorktree>,
+    /// Dependency directories, such as `node_modules`. They are upload-only, although git ignores them.
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub dependencies: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// The whole folder is upload-only.
+    #[prost(bool, tag = "3")]
+    pub upload_only: bool,
+}
+/// Paths are relative to the folder, with `/` between their components.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GitWorktree {
+    /// Its top directory. Empty: the folder, which may be a subdirectory of the working tree.
+    #[prost(bytes = "vec", tag = "1")]
+    pub top: ::prost::alloc::vec::Vec<u8>,
+    /// Its index and its `info/exclude`, which each end reads from its own copy. Empty: not in the folder.
+    #[prost(bytes = "vec", tag = "2")]
+    pub index: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "3")]
+    pub exclude: ::prost::alloc::vec::Vec<u8>,
+    /// The other ignore files that apply, highest precedence first.
+    #[prost(message, repeated, tag = "4")]
+    pub ignore_files: ::prost::alloc::vec::Vec<GitIgnoreFile>,
+    /// If the index is not in the folder: the tracked paths that are ignored or look like secrets.
+    #[prost(bytes = "vec", repeated, tag = "5")]
+    pub tracked: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// core.ignoreCase.
+    #[prost(bool, tag = "6")]
+    pub ignore_case: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GitIgnoreFile {
+    /// For messages.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The path from the directory that its patterns are relative to down to `top`; empty or ending in `/`.
+    #[prost(bytes = "vec", tag = "2")]
+    pub prefix: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "3")]
+    pub text: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FilesReady {
+    #[prost(uint32, tag = "1")]
+    pub protocol: u32,
+    /// Identifies this incarnation of the tree. A different value means a different tree, however
+    /// similar.
+    #[prost(bytes = "vec", tag = "2")]
+    pub incarnation: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "3")]
+    pub index: ::core::option::Option<FilesIndex>,
+    /// The sender accepts PACKED frames.
+    #[prost(bool, tag = "4")]
+    pub packed: bool,
+    /// The sender reports changes unprompted.
+    #[prost(bool, tag = "5")]
+    pub live: bool,
+    /// Partial files received from a client earlier.
+    #[prost(message, repeated, tag = "6")]
+    pub parts: ::prost::alloc::vec::Vec<FilesPart>,
+    /// As in `FilesHello`.
+    #[prost(uint32, tag = "7")]
+    pub window_log: u32,
+    /// The sender reads `GitLayout.dependencies`.
+    #[prost(bool, tag = "8")]
+    pub dependencies: bool,
+    /// The sender is the node, which takes the initial upload. The tree is empty.
+    #[prost(bool, tag = "9")]
+    pub initial: bool,
+    /// The owner of the files that the sender creates. Absent: unknown.
+    #[prost(message, optional, tag = "10")]
+    pub owner: ::core::option::Option<FilesOwner>,
+    /// For a tree whose disk came from a checkpoint: the time of its first boot since then, as a change
+    /// time of its own file system. 0: unknown.
+    #[prost(int64, tag = "11")]
+    pub restored_ctime_ns: i64,
+    /// That checkpoint was taken after a clean stop, so it has lost no write.
+    #[prost(bool, tag = "12")]
+    pub restored_whole: bool,
+    /// The sender reads `FilesLookup.deleted_since_restore`.
+    #[prost(bool, tag = "13")]
+    pub knows_deletions: bool,
+    /// Initial upload only: the node may keep this upload as the folder's seed.
+    #[prost(bool, tag = "14")]
+    pub keeps_seed: bool,
+    /// Initial upload only: the index id of the earlier upload that is the folder's seed, if there is one.
+    #[prost(bytes = "vec", tag = "15")]
+    pub seed: ::prost::alloc::vec::Vec<u8>,
+    /// The sender follows `FilesHello.hold_commands`.
+    #[prost(bool, tag = "16")]
+    pub holds_commands: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilesOwner {
+    #[prost(uint32, tag = "1")]
+    pub uid: u32,
+    #[prost(uint32, tag = "2")]
+    pub gid: u32,
+}
+/// A partially transferred file.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilesPart {
+    /// The entry as its sender announced it, except that `hash` is the content id of the received
+    /// prefix.
+    #[prost(message, optional, tag = "1")]
+    pub file: ::core::option::Option<Entry>,
+    /// Length of the prefix: whole blocks, or the whole file.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+}
+/// A version of the guest's index. Both ends know the same tree if id and sequence match.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilesIndex {
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    pub sequence: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilesScan {
+    /// The version known to the client. If the guest's differs, it lists everything.
+    #[prost(message, optional, tag = "1")]
+    pub known: ::core::option::Option<FilesIndex>,
+    /// Replaces the layout in `FilesHello`. Empty: unchanged.
+    #[prost(bytes = "vec", tag = "2")]
+    pub git_layout: ::prost::alloc::vec::Vec<u8>,
+    /// Look at every path instead of relying on the watcher, and answer with a `verification`.
+    #[prost(bool, tag = "3")]
+    pub verify: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FilesEntries {
+    /// Entries added or changed since the known version.
+    #[prost(message, repeated, tag = "1")]
+    pub changed: ::prost::alloc::vec::Vec<Entry>,
+    /// Paths no longer listed, because they were deleted or became ignored. LOOKUP distinguishes the
+    /// two.
+    #[prost(message, repeated, tag = "2")]
+    pub unlisted: ::prost::alloc::vec::Vec<FilesPath>,
+    /// The content of a few small changed files, which saves a GET.
+    #[prost(message, repeated, tag = "3")]
+    pub contents: ::prost::alloc::vec::Vec<FilesContent>,
+}
+/// Unprompted changes: pages of entries and a final `scanned`, as after a SCAN. An empty message is
+/// a keepalive.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FilesNews {
+    #[prost(message, optional, tag = "1")]
+    pub entries: ::core::option::Option<FilesEntries>,
+    #[prost(message, optional, tag = "2")]
+    pub scanned: ::core::option::Option<FilesScanned>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilesPath {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub path: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FilesScanned {
+    #[prost(message, optional, tag = "1")]
+    pub index: ::core::option::Option<FilesIndex>,
+    /// The pages were a full listing, not a delta.
+    #[prost(bool, tag = "2")]
+    pub complete: bool,
+    /// The number of ignored paths that stay in the sandbox (a directory counts once), and the first
+    /// few of them.
+    #[prost(uint64, tag = "3")]
+    pub ignored: u64,
+    #[prost(message, repeated, tag = "4")]
+    pub ignored_paths: ::prost::alloc::vec::Vec<FilesPath>,
+    /// Paths that cannot be synced: sockets, devices, pipes, other file systems and unreadable paths.
+    #[prost(message, repeated, tag = "5")]
+    pub skipped: ::prost::alloc::vec::Vec<FilesSkipped>,
+    /// A *.lock file exists below .git: a git command is running or was killed.
+    #[prost(bool, tag = "6")]
+    pub git_locked: bool,
+    /// The watcher is degraded and may miss changes.
+    #[prost(bool, tag = "7")]
+    pub unwatched: bool,
+    /// Answers `FilesScan.verify`. Absent from older guest agents.
+    #[prost(message, optional, tag = "8")]
+    pub verification: ::core::option::Option<FilesVerification>,
+    /// The first few synced files that have several names.
+    #[prost(message, repeated, tag = "9")]
+    pub hard_linked: ::prost::alloc::vec::Vec<FilesPath>,
+    /// The first few synced paths that have a set-id or sticky bit.
+    #[prost(message, repeated, tag = "10")]
+    pub special_modes: ::prost::alloc::vec::Vec<FilesPath>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilesVerification {
+    /// The number of changed paths that the watcher had not reported.
+    #[prost(uint64, tag = "1")]
+    pub missed: u64,
+    /// The digest of the whole listing, as defined by `towline-filesync`.
+    #[prost(bytes = "vec", tag = "2")]
+    pub digest: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilesSkipped {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub path: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FilesLookup {
+    #[prost(message, repeated, tag = "1")]
+    pub paths: ::prost::alloc::vec::Vec<FilesPath>,
+    /// Also read the files and return their content ids.
+    #[prost(bool, tag = "2")]
+    pub contents: bool,
+    /// Return only the paths that were deleted since the tree's disk came from a checkpoint, with the
+    /// entries that they had then.
+    #[prost(bool, tag = "3")]
+    pub deleted_since_restore: bool,
+}
+/// One entry per path, in request order. An entry without a kind does not exist.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FilesFound {
+    #[prost(message, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<Entry>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FilesGet {
+    #[prost(message, repeated, tag = "1")]
+    pub paths: ::prost::alloc::vec::Vec<FilesPath>,
+    /// Partial files received earlier, possibly including files other than `paths`.
+    #[prost(message, repeated, tag = "2")]
+    pub parts: ::prost::alloc::vec::Vec<FilesPart>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FilesContents {
+    #[prost(message, repeated, tag = "1")]
+    pub contents: ::prost::alloc::vec::Vec<FilesContent>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilesContent {
+    #[prost(enumeration = "FilesOutcome", tag = "1")]
+    pub outcome: i32,
+    /// The file's metadata, which was the same before and after reading.
+    #[prost(message, optional, tag = "2")]
+    pub entry: ::core::option::Option<Entry>,
+    /// The content of a file of at most one block. Longer files follow as DATA frames and a
+    /// CONTENT_END.
+    #[prost(bytes = "vec", tag = "3")]
+    pub inline: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bool, tag = "4")]
+    pub streamed: bool,
+    #[prost(string, tag = "5")]
+    pub message: ::prost::alloc::string::String,
+    /// For streamed files: the offset at which data starts. The client has the bytes before it.
+    #[prost(uint64, tag = "6")]
+    pub from: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FilesOps {
+    #[prost(message, repeated, tag = "1")]
+    pub ops: ::prost::alloc::vec::Vec<FilesOp>,
+    /// These are the last operations of their batch.
+    #[prost(bool, tag = "2")]
+    pub last: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilesOp {
+    /// The expected current state. An entry without a kind means that the path does not exist.
+    #[prost(message, optional, tag = "1")]
+    pub expected: ::core::option::Option<Entry>,
+    #[prost(bytes = "vec", tag = "5")]
+    pub inline: ::prost::alloc::vec::Vec<u8>,
+    /// DATA frames and OP_END follow, before any other operation.
+    #[prost(bool, tag = "6")]
+    pub streamed: bool,
+    /// For streamed files: the offset at which data starts. The guest has the bytes before it.
+    #[prost(uint64, tag = "7")]
+    pub from: u64,
+    /// Initial upload only: the content is that of the same path in the seed (`FilesReady.seed`).
+    #[prost(bool, tag = "8")]
+    pub from_seed: bool,
+    #[prost(oneof = "files_op::What", tags = "2, 3, 4")]
+    pub what: ::core::option::Option<files_op::What>,
+}
+/// Nested message and enum types in `FilesOp`.
+pub mod files_op {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum What {
+        /// Creates or replaces the path with this kind, mode, mtime, size and target.
+        #[prost(message, tag = "2")]
+        Put(super::Entry),
+        /// Sets only the mode and mtime.
+        #[prost(message, tag = "3")]
+        Set(super::Entry),
+        /// Removes the path. A directory is removed only if it contains nothing but ignored paths.
+        #[prost(message, tag = "4")]
+        Remove(super::FilesPath),
+    }
+}
+/// Ends the DATA frames of an operation or a download.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilesEnd {
+    /// False if the file changed while it was read. The receiver then discards it.
+    #[prost(bool, tag = "1")]
+    pub whole: bool,
+    /// Downloads only: the entry after reading.
+    #[prost(message, optional, tag = "2")]
+    pub entry: ::core::option::Option<Entry>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FilesResults {
+    #[prost(message, repeated, tag = "1")]
+    pub results: ::prost::alloc::vec::Vec<FilesResult>,
+    /// These are the results of the operations marked `last`. Nothing of them remains in the staging
+    /// directory.
+    #[prost(bool, tag = "2")]
+    pub last: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilesResult {
+    #[prost(enumeration = "FilesOutcome", tag = "1")]
+    pub outcome: i32,
+    #[prost(message, optional, tag = "2")]
+    pub entry: ::core::option::Option<Entry>,
+    #[prost(string, tag = "3")]
+    pub message: ::prost::alloc::string::String,
+}
+/// Ordered, non-overlapping ranges of a frame's body.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChunksOffer {
+    #[prost(message, repeated, tag = "1")]
+    pub chunks: ::prost::alloc::vec::Vec<Chunk>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Chunk {
+    /// Distance in bytes from the previous chunk, or from the start of the body.
+    #[prost(uint32, tag = "1")]
+    pub gap: u32,
+    #[prost(uint32, tag = "2")]
+    pub size: u32,
+    /// The digest of the chunk's bytes.
+    #[prost(bytes = "vec", tag = "3")]
+    pub blake3: ::prost::alloc::vec::Vec<u8>,
+}
+/// One flag per offered chunk.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChunksHave {
+    #[prost(bool, repeated, tag = "1")]
+    pub have: ::prost::alloc::vec::Vec<bool>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilesBarrier {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilesBarrierDone {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(message, optional, tag = "2")]
+    pub index: ::core::option::Option<FilesIndex>,
+}
+/// The client's persistent sync state for one sandbox. The file starts with a full state, split over
+/// several records, followed by delta records.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SyncState {
+    #[prost(uint32, tag = "1")]
+    pub version: u32,
+    #[prost(bytes = "vec", tag = "2")]
+    pub incarnation: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "3")]
+    pub index: ::core::option::Option<FilesIndex>,
+    /// The sandbox's tree as last seen. An entry without a kind was deleted.
+    #[prost(message, repeated, tag = "4")]
+    pub guest: ::prost::alloc::vec::Vec<Entry>,
+    #[prost(message, repeated, tag = "5")]
+    pub bases: ::prost::alloc::vec::Vec<SyncBase>,
+    /// Client paths that were ignored when the sandbox changed the ignore rules. Written by older
+    /// versions; see SyncKept.
+    #[prost(message, repeated, tag = "6")]
+    pub kept_back: ::prost::alloc::vec::Vec<FilesPath>,
+    /// Client paths that were withheld when the sandbox committed. Being tracked by git does not cause
+    /// their upload.
+    #[prost(message, repeated, tag = "7")]
+    pub committed: ::prost::alloc::vec::Vec<FilesPath>,
+}
+/// The paths that the client withholds from all sandboxes of a folder.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SyncKept {
+    #[prost(message, repeated, tag = "1")]
+    pub rules: ::prost::alloc::vec::Vec<SyncRules>,
+    /// As in SyncState, for any sandbox.
+    #[prost(message, repeated, tag = "2")]
+    pub committed: ::prost::alloc::vec::Vec<FilesPath>,
+}
+/// An ignore file that a sandbox changed.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SyncRules {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub path: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// The file's content id after the change. Empty: not a file. Absent: not yet known.
+    #[prost(bytes = "vec", optional, tag = "2")]
+    pub left: ::core::option::Option<::prost::alloc::vec::Vec<u8>>,
+    /// Client paths that were ignored before the change. They are not uploaded.
+    #[prost(message, repeated, tag = "3")]
+    pub ignored: ::prost::alloc::vec::Vec<FilesPath>,
+}
+/// The common ancestor of one path. Entries without a kind mean that it no longer has one.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SyncBase {
+    /// The entry on the client. `hash` is its content id.
+    #[prost(message, optional, tag = "1")]
+    pub laptop: ::core::option::Option<Entry>,
+    /// The entry in the sandbox.
+    #[prost(message, optional, tag = "2")]
+    pub guest: ::core::option::Option<Entry>,
+    /// Recorded before the path was changed, so both sides may have agreed on a newer version since.
+    #[prost(bool, tag = "3")]
+    pub doubtful: bool,
+}
+/// The common ancestor of one git repository: the sandbox's refs, indexes and operation state as the
+/// client last merged or wrote them.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SyncRepository {
+    #[prost(uint32, tag = "1")]
+    pub version: u32,
+    /// Entries are the sandbox's, and their paths are relative to the git directory.
+    #[prost(message, repeated, tag = "2")]
+    pub files: ::prost::alloc::vec::Vec<SyncRepositoryFile>,
+    #[prost(message, repeated, tag = "3")]
+    pub checkouts: ::prost::alloc::vec::Vec<SyncCheckout>,
+    /// Until both disks are flushed, the record is valid only for this boot of the client and this
+    /// index of the guest.
+    #[prost(bytes = "vec", tag = "4")]
+    pub boot_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "5")]
+    pub index_id: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SyncRepositoryFile {
+    #[prost(message, optional, tag = "1")]
+    pub entry: ::core::option::Option<Entry>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub content: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SyncCheckout {
+    /// `worktrees/NAME/` for a linked worktree. Empty: the main one.
+    #[prost(bytes = "vec", tag = "1")]
+    pub prefix: ::prost::alloc::vec::Vec<u8>,
+    /// The id of the content that the client's index staged when it was last synced. Empty: unknown.
+    #[prost(bytes = "vec", tag = "2")]
+    pub staged: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FileKind {
+    Unspecified = 0,
+    File = 1,
+    Directory = 2,
+    Symlink = 3,
+}
+impl FileKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FILE_KIND_UNSPECIFIED",
+            Self::File => "FILE_KIND_FILE",
+            Self::Directory => "FILE_KIND_DIRECTORY",
+            Self::Symlink => "FILE_KIND_SYMLINK",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FILE_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "FILE_KIND_FILE" => Some(Self::File),
+            "FILE_KIND_DIRECTORY" => Some(Self::Directory),
+            "FILE_KIND_SYMLINK" => Some(Self::Symlink),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FilesOutcome {
+    Unspecified = 0,
+    Done = 1,
+    /// The path is not in the expected state. `entry` is its current state, without a kind if it does
+    /// not exist.
+    Changed = 2,
+    /// The operation failed; see `message`.
+    Failed = 3,
+    /// The directory is not empty.
+    NotEmpty = 4,
+}
+impl FilesOutcome {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FILES_OUTCOME_UNSPECIFIED",
+            Self::Done => "FILES_OUTCOME_DONE",
+            Self::Changed => "FILES_OUTCOME_CHANGED",
+            Self::Failed => "FILES_OUTCOME_FAILED",
+            Self::NotEmpty => "FILES_OUTCOME_NOT_EMPTY",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FILES_OUTCOME_UNSPECIFIED" => Some(Self::Unspecified),
+            "FILES_OUTCOME_DONE" => Some(Self::Done),
+            "FILES_OUTCOME_CHANGED" => Some(Self::Changed),
+            "FILES_OUTCOME_FAILED" => Some(Self::Failed),
+            "FILES_OUTCOME_NOT_EMPTY" => Some(Self::NotEmpty),
             _ => None,
         }
     }
@@ -8665,590 +9282,6 @@ pub struct DaemonError {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DaemonLeaving {}
-/// One entry of a tree. A path is a list of components, resolved from the root's descriptor.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Entry {
-    #[prost(bytes = "vec", repeated, tag = "1")]
-    pub path: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-    #[prost(enumeration = "FileKind", tag = "2")]
-    pub kind: i32,
-    /// Permission bits 0o777 only.
-    #[prost(uint32, tag = "3")]
-    pub mode: u32,
-    #[prost(uint64, tag = "4")]
-    pub size: u64,
-    #[prost(int64, tag = "5")]
-    pub mtime_ns: i64,
-    /// The BLAKE3 content id of a file, as defined by `towline-filesync`. Empty: not read.
-    #[prost(bytes = "vec", tag = "6")]
-    pub hash: ::prost::alloc::vec::Vec<u8>,
-    /// Symlinks only.
-    #[prost(bytes = "vec", tag = "7")]
-    pub target: ::prost::alloc::vec::Vec<u8>,
-    /// Together with size, mtime and mode, identifies this version of the file on its own side.
-    #[prost(uint64, tag = "8")]
-    pub inode: u64,
-    #[prost(int64, tag = "9")]
-    pub ctime_ns: i64,
-    /// Modified so shortly before the stat that a later change could leave the same timestamps.
-    #[prost(bool, tag = "10")]
-    pub racy: bool,
-    /// A directory that contains only ignored paths.
-    #[prost(bool, tag = "11")]
-    pub only_ignored: bool,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FilesHello {
-    #[prost(uint32, tag = "1")]
-    pub protocol: u32,
-    /// The user's global ignore rules, in gitignore's grammar, for guests that do not read `git_layout`.
-    #[prost(bytes = "vec", tag = "2")]
-    pub excludes: ::prost::alloc::vec::Vec<u8>,
-    /// Apply .gitignore files, even if the folder has no `.git`.
-    #[prost(bool, tag = "3")]
-    pub git: bool,
-    /// The sender accepts PACKED frames.
-    #[prost(bool, tag = "4")]
-    pub packed: bool,
-    /// Live session: after the first SCAN, the guest reports changes unprompted.
-    #[prost(bool, tag = "5")]
-    pub live: bool,
-    /// Base-two logarithm of the largest compression window that the sender accepts. 0: 20.
-    #[prost(uint32, tag = "6")]
-    pub window_log: u32,
-    /// A GitLayout, compressed with zstd. Empty: one repository, at the root.
-    #[prost(bytes = "vec", tag = "7")]
-    pub git_layout: ::prost::alloc::vec::Vec<u8>,
-    /// The guest starts no command until RELEASE_COMMANDS or the end of the stream, for up to 10 seconds.
-    #[prost(bool, tag = "8")]
-    pub hold_commands: bool,
-}
-/// The folder's git working trees, as found by the client. Both ends classify paths with it.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct GitLayout {
-    #[prost(message, repeated, tag = "1")]
-    pub worktrees: ::prost::alloc::vec::Vec<GitWorktree>,
-    /// Dependency directories, such as `node_modules`. They are upload-only, although git ignores them.
-    #[prost(bytes = "vec", repeated, tag = "2")]
-    pub dependencies: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-    /// The whole folder is upload-only.
-    #[prost(bool, tag = "3")]
-    pub upload_only: bool,
-}
-/// Paths are relative to the folder, with `/` between their components.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct GitWorktree {
-    /// Its top directory. Empty: the folder, which may be a subdirectory of the working tree.
-    #[prost(bytes = "vec", tag = "1")]
-    pub top: ::prost::alloc::vec::Vec<u8>,
-    /// Its index and its `info/exclude`, which each end reads from its own copy. Empty: not in the folder.
-    #[prost(bytes = "vec", tag = "2")]
-    pub index: ::prost::alloc::vec::Vec<u8>,
-    #[prost(bytes = "vec", tag = "3")]
-    pub exclude: ::prost::alloc::vec::Vec<u8>,
-    /// The other ignore files that apply, highest precedence first.
-    #[prost(message, repeated, tag = "4")]
-    pub ignore_files: ::prost::alloc::vec::Vec<GitIgnoreFile>,
-    /// If the index is not in the folder: the tracked paths that are ignored or look like secrets.
-    #[prost(bytes = "vec", repeated, tag = "5")]
-    pub tracked: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-    /// core.ignoreCase.
-    #[prost(bool, tag = "6")]
-    pub ignore_case: bool,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GitIgnoreFile {
-    /// For messages.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The path from the directory that its patterns are relative to down to `top`; empty or ending in `/`.
-    #[prost(bytes = "vec", tag = "2")]
-    pub prefix: ::prost::alloc::vec::Vec<u8>,
-    #[prost(bytes = "vec", tag = "3")]
-    pub text: ::prost::alloc::vec::Vec<u8>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct FilesReady {
-    #[prost(uint32, tag = "1")]
-    pub protocol: u32,
-    /// Identifies this incarnation of the tree. A different value means a different tree, however
-    /// similar.
-    #[prost(bytes = "vec", tag = "2")]
-    pub incarnation: ::prost::alloc::vec::Vec<u8>,
-    #[prost(message, optional, tag = "3")]
-    pub index: ::core::option::Option<FilesIndex>,
-    /// The sender accepts PACKED frames.
-    #[prost(bool, tag = "4")]
-    pub packed: bool,
-    /// The sender reports changes unprompted.
-    #[prost(bool, tag = "5")]
-    pub live: bool,
-    /// Partial files received from a client earlier.
-    #[prost(message, repeated, tag = "6")]
-    pub parts: ::prost::alloc::vec::Vec<FilesPart>,
-    /// As in `FilesHello`.
-    #[prost(uint32, tag = "7")]
-    pub window_log: u32,
-    /// The sender reads `GitLayout.dependencies`.
-    #[prost(bool, tag = "8")]
-    pub dependencies: bool,
-    /// The sender is the node, which takes the initial upload. The tree is empty.
-    #[prost(bool, tag = "9")]
-    pub initial: bool,
-    /// The owner of the files that the sender creates. Absent: unknown.
-    #[prost(message, optional, tag = "10")]
-    pub owner: ::core::option::Option<FilesOwner>,
-    /// For a tree whose disk came from a checkpoint: the time of its first boot since then, as a change
-    /// time of its own file system. 0: unknown.
-    #[prost(int64, tag = "11")]
-    pub restored_ctime_ns: i64,
-    /// That checkpoint was taken after a clean stop, so it has lost no write.
-    #[prost(bool, tag = "12")]
-    pub restored_whole: bool,
-    /// The sender reads `FilesLookup.deleted_since_restore`.
-    #[prost(bool, tag = "13")]
-    pub knows_deletions: bool,
-    /// Initial upload only: the node may keep this upload as the folder's seed.
-    #[prost(bool, tag = "14")]
-    pub keeps_seed: bool,
-    /// Initial upload only: the index id of the earlier upload that is the folder's seed, if there is one.
-    #[prost(bytes = "vec", tag = "15")]
-    pub seed: ::prost::alloc::vec::Vec<u8>,
-    /// The sender follows `FilesHello.hold_commands`.
-    #[prost(bool, tag = "16")]
-    pub holds_commands: bool,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FilesOwner {
-    #[prost(uint32, tag = "1")]
-    pub uid: u32,
-    #[prost(uint32, tag = "2")]
-    pub gid: u32,
-}
-/// A partially transferred file.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FilesPart {
-    /// The entry as its sender announced it, except that `hash` is the content id of the received
-    /// prefix.
-    #[prost(message, optional, tag = "1")]
-    pub file: ::core::option::Option<Entry>,
-    /// Length of the prefix: whole blocks, or the whole file.
-    #[prost(uint64, tag = "2")]
-    pub bytes: u64,
-}
-/// A version of the guest's index. Both ends know the same tree if id and sequence match.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FilesIndex {
-    #[prost(bytes = "vec", tag = "1")]
-    pub id: ::prost::alloc::vec::Vec<u8>,
-    #[prost(uint64, tag = "2")]
-    pub sequence: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FilesScan {
-    /// The version known to the client. If the guest's differs, it lists everything.
-    #[prost(message, optional, tag = "1")]
-    pub known: ::core::option::Option<FilesIndex>,
-    /// Replaces the layout in `FilesHello`. Empty: unchanged.
-    #[prost(bytes = "vec", tag = "2")]
-    pub git_layout: ::prost::alloc::vec::Vec<u8>,
-    /// Look at every path instead of relying on the watcher, and answer with a `verification`.
-    #[prost(bool, tag = "3")]
-    pub verify: bool,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct FilesEntries {
-    /// Entries added or changed since the known version.
-    #[prost(message, repeated, tag = "1")]
-    pub changed: ::prost::alloc::vec::Vec<Entry>,
-    /// Paths no longer listed, because they were deleted or became ignored. LOOKUP distinguishes the
-    /// two.
-    #[prost(message, repeated, tag = "2")]
-    pub unlisted: ::prost::alloc::vec::Vec<FilesPath>,
-    /// The content of a few small changed files, which saves a GET.
-    #[prost(message, repeated, tag = "3")]
-    pub contents: ::prost::alloc::vec::Vec<FilesContent>,
-}
-/// Unprompted changes: pages of entries and a final `scanned`, as after a SCAN. An empty message is
-/// a keepalive.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct FilesNews {
-    #[prost(message, optional, tag = "1")]
-    pub entries: ::core::option::Option<FilesEntries>,
-    #[prost(message, optional, tag = "2")]
-    pub scanned: ::core::option::Option<FilesScanned>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FilesPath {
-    #[prost(bytes = "vec", repeated, tag = "1")]
-    pub path: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct FilesScanned {
-    #[prost(message, optional, tag = "1")]
-    pub index: ::core::option::Option<FilesIndex>,
-    /// The pages were a full listing, not a delta.
-    #[prost(bool, tag = "2")]
-    pub complete: bool,
-    /// The number of ignored paths that stay in the sandbox (a directory counts once), and the first
-    /// few of them.
-    #[prost(uint64, tag = "3")]
-    pub ignored: u64,
-    #[prost(message, repeated, tag = "4")]
-    pub ignored_paths: ::prost::alloc::vec::Vec<FilesPath>,
-    /// Paths that cannot be synced: sockets, devices, pipes, other file systems and unreadable paths.
-    #[prost(message, repeated, tag = "5")]
-    pub skipped: ::prost::alloc::vec::Vec<FilesSkipped>,
-    /// A *.lock file exists below .git: a git command is running or was killed.
-    #[prost(bool, tag = "6")]
-    pub git_locked: bool,
-    /// The watcher is degraded and may miss changes.
-    #[prost(bool, tag = "7")]
-    pub unwatched: bool,
-    /// Answers `FilesScan.verify`. Absent from older guest agents.
-    #[prost(message, optional, tag = "8")]
-    pub verification: ::core::option::Option<FilesVerification>,
-    /// The first few synced files that have several names.
-    #[prost(message, repeated, tag = "9")]
-    pub hard_linked: ::prost::alloc::vec::Vec<FilesPath>,
-    /// The first few synced paths that have a set-id or sticky bit.
-    #[prost(message, repeated, tag = "10")]
-    pub special_modes: ::prost::alloc::vec::Vec<FilesPath>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FilesVerification {
-    /// The number of changed paths that the watcher had not reported.
-    #[prost(uint64, tag = "1")]
-    pub missed: u64,
-    /// The digest of the whole listing, as defined by `towline-filesync`.
-    #[prost(bytes = "vec", tag = "2")]
-    pub digest: ::prost::alloc::vec::Vec<u8>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FilesSkipped {
-    #[prost(bytes = "vec", repeated, tag = "1")]
-    pub path: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-    #[prost(string, tag = "2")]
-    pub reason: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct FilesLookup {
-    #[prost(message, repeated, tag = "1")]
-    pub paths: ::prost::alloc::vec::Vec<FilesPath>,
-    /// Also read the files and return their content ids.
-    #[prost(bool, tag = "2")]
-    pub contents: bool,
-    /// Return only the paths that were deleted since the tree's disk came from a checkpoint, with the
-    /// entries that they had then.
-    #[prost(bool, tag = "3")]
-    pub deleted_since_restore: bool,
-}
-/// One entry per path, in request order. An entry without a kind does not exist.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct FilesFound {
-    #[prost(message, repeated, tag = "1")]
-    pub entries: ::prost::alloc::vec::Vec<Entry>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct FilesGet {
-    #[prost(message, repeated, tag = "1")]
-    pub paths: ::prost::alloc::vec::Vec<FilesPath>,
-    /// Partial files received earlier, possibly including files other than `paths`.
-    #[prost(message, repeated, tag = "2")]
-    pub parts: ::prost::alloc::vec::Vec<FilesPart>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct FilesContents {
-    #[prost(message, repeated, tag = "1")]
-    pub contents: ::prost::alloc::vec::Vec<FilesContent>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FilesContent {
-    #[prost(enumeration = "FilesOutcome", tag = "1")]
-    pub outcome: i32,
-    /// The file's metadata, which was the same before and after reading.
-    #[prost(message, optional, tag = "2")]
-    pub entry: ::core::option::Option<Entry>,
-    /// The content of a file of at most one block. Longer files follow as DATA frames and a
-    /// CONTENT_END.
-    #[prost(bytes = "vec", tag = "3")]
-    pub inline: ::prost::alloc::vec::Vec<u8>,
-    #[prost(bool, tag = "4")]
-    pub streamed: bool,
-    #[prost(string, tag = "5")]
-    pub message: ::prost::alloc::string::String,
-    /// For streamed files: the offset at which data starts. The client has the bytes before it.
-    #[prost(uint64, tag = "6")]
-    pub from: u64,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct FilesOps {
-    #[prost(message, repeated, tag = "1")]
-    pub ops: ::prost::alloc::vec::Vec<FilesOp>,
-    /// These are the last operations of their batch.
-    #[prost(bool, tag = "2")]
-    pub last: bool,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FilesOp {
-    /// The expected current state. An entry without a kind means that the path does not exist.
-    #[prost(message, optional, tag = "1")]
-    pub expected: ::core::option::Option<Entry>,
-    #[prost(bytes = "vec", tag = "5")]
-    pub inline: ::prost::alloc::vec::Vec<u8>,
-    /// DATA frames and OP_END follow, before any other operation.
-    #[prost(bool, tag = "6")]
-    pub streamed: bool,
-    /// For streamed files: the offset at which data starts. The guest has the bytes before it.
-    #[prost(uint64, tag = "7")]
-    pub from: u64,
-    /// Initial upload only: the content is that of the same path in the seed (`FilesReady.seed`).
-    #[prost(bool, tag = "8")]
-    pub from_seed: bool,
-    #[prost(oneof = "files_op::What", tags = "2, 3, 4")]
-    pub what: ::core::option::Option<files_op::What>,
-}
-/// Nested message and enum types in `FilesOp`.
-pub mod files_op {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum What {
-        /// Creates or replaces the path with this kind, mode, mtime, size and target.
-        #[prost(message, tag = "2")]
-        Put(super::Entry),
-        /// Sets only the mode and mtime.
-        #[prost(message, tag = "3")]
-        Set(super::Entry),
-        /// Removes the path. A directory is removed only if it contains nothing but ignored paths.
-        #[prost(message, tag = "4")]
-        Remove(super::FilesPath),
-    }
-}
-/// Ends the DATA frames of an operation or a download.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FilesEnd {
-    /// False if the file changed while it was read. The receiver then discards it.
-    #[prost(bool, tag = "1")]
-    pub whole: bool,
-    /// Downloads only: the entry after reading.
-    #[prost(message, optional, tag = "2")]
-    pub entry: ::core::option::Option<Entry>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct FilesResults {
-    #[prost(message, repeated, tag = "1")]
-    pub results: ::prost::alloc::vec::Vec<FilesResult>,
-    /// These are the results of the operations marked `last`. Nothing of them remains in the staging
-    /// directory.
-    #[prost(bool, tag = "2")]
-    pub last: bool,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FilesResult {
-    #[prost(enumeration = "FilesOutcome", tag = "1")]
-    pub outcome: i32,
-    #[prost(message, optional, tag = "2")]
-    pub entry: ::core::option::Option<Entry>,
-    #[prost(string, tag = "3")]
-    pub message: ::prost::alloc::string::String,
-}
-/// Ordered, non-overlapping ranges of a frame's body.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ChunksOffer {
-    #[prost(message, repeated, tag = "1")]
-    pub chunks: ::prost::alloc::vec::Vec<Chunk>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Chunk {
-    /// Distance in bytes from the previous chunk, or from the start of the body.
-    #[prost(uint32, tag = "1")]
-    pub gap: u32,
-    #[prost(uint32, tag = "2")]
-    pub size: u32,
-    /// The digest of the chunk's bytes.
-    #[prost(bytes = "vec", tag = "3")]
-    pub blake3: ::prost::alloc::vec::Vec<u8>,
-}
-/// One flag per offered chunk.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ChunksHave {
-    #[prost(bool, repeated, tag = "1")]
-    pub have: ::prost::alloc::vec::Vec<bool>,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FilesBarrier {
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FilesBarrierDone {
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    #[prost(message, optional, tag = "2")]
-    pub index: ::core::option::Option<FilesIndex>,
-}
-/// The client's persistent sync state for one sandbox. The file starts with a full state, split over
-/// several records, followed by delta records.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SyncState {
-    #[prost(uint32, tag = "1")]
-    pub version: u32,
-    #[prost(bytes = "vec", tag = "2")]
-    pub incarnation: ::prost::alloc::vec::Vec<u8>,
-    #[prost(message, optional, tag = "3")]
-    pub index: ::core::option::Option<FilesIndex>,
-    /// The sandbox's tree as last seen. An entry without a kind was deleted.
-    #[prost(message, repeated, tag = "4")]
-    pub guest: ::prost::alloc::vec::Vec<Entry>,
-    #[prost(message, repeated, tag = "5")]
-    pub bases: ::prost::alloc::vec::Vec<SyncBase>,
-    /// Client paths that were ignored when the sandbox changed the ignore rules. Written by older
-    /// versions; see SyncKept.
-    #[prost(message, repeated, tag = "6")]
-    pub kept_back: ::prost::alloc::vec::Vec<FilesPath>,
-    /// Client paths that were withheld when the sandbox committed. Being tracked by git does not cause
-    /// their upload.
-    #[prost(message, repeated, tag = "7")]
-    pub committed: ::prost::alloc::vec::Vec<FilesPath>,
-}
-/// The paths that the client withholds from all sandboxes of a folder.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SyncKept {
-    #[prost(message, repeated, tag = "1")]
-    pub rules: ::prost::alloc::vec::Vec<SyncRules>,
-    /// As in SyncState, for any sandbox.
-    #[prost(message, repeated, tag = "2")]
-    pub committed: ::prost::alloc::vec::Vec<FilesPath>,
-}
-/// An ignore file that a sandbox changed.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SyncRules {
-    #[prost(bytes = "vec", repeated, tag = "1")]
-    pub path: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-    /// The file's content id after the change. Empty: not a file. Absent: not yet known.
-    #[prost(bytes = "vec", optional, tag = "2")]
-    pub left: ::core::option::Option<::prost::alloc::vec::Vec<u8>>,
-    /// Client paths that were ignored before the change. They are not uploaded.
-    #[prost(message, repeated, tag = "3")]
-    pub ignored: ::prost::alloc::vec::Vec<FilesPath>,
-}
-/// The common ancestor of one path. Entries without a kind mean that it no longer has one.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SyncBase {
-    /// The entry on the client. `hash` is its content id.
-    #[prost(message, optional, tag = "1")]
-    pub laptop: ::core::option::Option<Entry>,
-    /// The entry in the sandbox.
-    #[prost(message, optional, tag = "2")]
-    pub guest: ::core::option::Option<Entry>,
-    /// Recorded before the path was changed, so both sides may have agreed on a newer version since.
-    #[prost(bool, tag = "3")]
-    pub doubtful: bool,
-}
-/// The common ancestor of one git repository: the sandbox's refs, indexes and operation state as the
-/// client last merged or wrote them.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SyncRepository {
-    #[prost(uint32, tag = "1")]
-    pub version: u32,
-    /// Entries are the sandbox's, and their paths are relative to the git directory.
-    #[prost(message, repeated, tag = "2")]
-    pub files: ::prost::alloc::vec::Vec<SyncRepositoryFile>,
-    #[prost(message, repeated, tag = "3")]
-    pub checkouts: ::prost::alloc::vec::Vec<SyncCheckout>,
-    /// Until both disks are flushed, the record is valid only for this boot of the client and this
-    /// index of the guest.
-    #[prost(bytes = "vec", tag = "4")]
-    pub boot_id: ::prost::alloc::vec::Vec<u8>,
-    #[prost(bytes = "vec", tag = "5")]
-    pub index_id: ::prost::alloc::vec::Vec<u8>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SyncRepositoryFile {
-    #[prost(message, optional, tag = "1")]
-    pub entry: ::core::option::Option<Entry>,
-    #[prost(bytes = "vec", tag = "2")]
-    pub content: ::prost::alloc::vec::Vec<u8>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SyncCheckout {
-    /// `worktrees/NAME/` for a linked worktree. Empty: the main one.
-    #[prost(bytes = "vec", tag = "1")]
-    pub prefix: ::prost::alloc::vec::Vec<u8>,
-    /// The id of the content that the client's index staged when it was last synced. Empty: unknown.
-    #[prost(bytes = "vec", tag = "2")]
-    pub staged: ::prost::alloc::vec::Vec<u8>,
-}
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum FileKind {
-    Unspecified = 0,
-    File = 1,
-    Directory = 2,
-    Symlink = 3,
-}
-impl FileKind {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "FILE_KIND_UNSPECIFIED",
-            Self::File => "FILE_KIND_FILE",
-            Self::Directory => "FILE_KIND_DIRECTORY",
-            Self::Symlink => "FILE_KIND_SYMLINK",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "FILE_KIND_UNSPECIFIED" => Some(Self::Unspecified),
-            "FILE_KIND_FILE" => Some(Self::File),
-            "FILE_KIND_DIRECTORY" => Some(Self::Directory),
-            "FILE_KIND_SYMLINK" => Some(Self::Symlink),
-            _ => None,
-        }
-    }
-}
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum FilesOutcome {
-    Unspecified = 0,
-    Done = 1,
-    /// The path is not in the expected state. `entry` is its current state, without a kind if it does
-    /// not exist.
-    Changed = 2,
-    /// The operation failed; see `message`.
-    Failed = 3,
-    /// The directory is not empty.
-    NotEmpty = 4,
-}
-impl FilesOutcome {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "FILES_OUTCOME_UNSPECIFIED",
-            Self::Done => "FILES_OUTCOME_DONE",
-            Self::Changed => "FILES_OUTCOME_CHANGED",
-            Self::Failed => "FILES_OUTCOME_FAILED",
-            Self::NotEmpty => "FILES_OUTCOME_NOT_EMPTY",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "FILES_OUTCOME_UNSPECIFIED" => Some(Self::Unspecified),
-            "FILES_OUTCOME_DONE" => Some(Self::Done),
-            "FILES_OUTCOME_CHANGED" => Some(Self::Changed),
-            "FILES_OUTCOME_FAILED" => Some(Self::Failed),
-            "FILES_OUTCOME_NOT_EMPTY" => Some(Self::NotEmpty),
-            _ => None,
-        }
-    }
-}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeReport {
     #[prost(oneof = "node_report::Report", tags = "1, 2, 3, 4, 5, 6, 95")]
@@ -10310,6 +10343,9 @@ pub struct SetDesiredCommand {
     /// The required owner. Empty: the caller is an operator.
     #[prost(string, tag = "4")]
     pub owner: ::prost::alloc::string::String,
+    /// From version 28 on. As in `SetDesiredRequest`.
+    #[prost(bool, tag = "5")]
+    pub keep_disk: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForkSandboxCommand {
@@ -10652,6 +10688,48 @@ pub struct WorkingTrees {
     /// There are more working trees than are listed.
     #[prost(bool, tag = "2")]
     pub truncated: bool,
+    /// The answer to a `FileQuery`. Absent: there was none, or the guest agent is too old for it.
+    #[prost(message, optional, tag = "3")]
+    pub files: ::core::option::Option<FileList>,
+}
+/// Asks `repositories` also for the files that a removal of the sandbox could destroy.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FileQuery {
+    /// Ignored paths that the client knows of, relative to the searched directory.
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub ignored: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// Find the ignored paths by the rules in the directory too.
+    #[prost(bool, tag = "2")]
+    pub scans: bool,
+    /// With `scans`: fill in `FileList.synced`.
+    #[prost(bool, tag = "3")]
+    pub lists_synced: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FileList {
+    /// The ignored files outside caches, dependency directories and build trees.
+    #[prost(message, repeated, tag = "1")]
+    pub ignored: ::prost::alloc::vec::Vec<ListedFile>,
+    /// There are more of those than are listed.
+    #[prost(bool, tag = "2")]
+    pub truncated: bool,
+    /// The files that are not ignored, and that have changed last.
+    #[prost(message, repeated, tag = "3")]
+    pub synced: ::prost::alloc::vec::Vec<ListedFile>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListedFile {
+    /// Relative to the searched directory.
+    #[prost(bytes = "vec", tag = "1")]
+    pub path: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    pub size: u64,
+    /// The modification time, in Unix seconds.
+    #[prost(int64, tag = "3")]
+    pub modified_s: i64,
+    /// The BLAKE3 digest of the content. Empty: the file is too large, or unreadable.
+    #[prost(bytes = "vec", tag = "4")]
+    pub digest: ::prost::alloc::vec::Vec<u8>,
 }
 /// A repository's main working tree, a linked worktree or a submodule.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

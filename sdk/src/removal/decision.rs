@@ -80,6 +80,38 @@ pub enum Loss {
     /// The checkpoint with this name, which has work or a named disk's content that a restore has
     /// replaced.
     Replaced(String),
+    /// Ignored files that are no caches and were never fetched, with some of their paths.
+    Results(String),
+    /// The paths of some of the changes that another loss describes.
+    ChangedFiles(String),
+}
+
+impl Loss {
+    /// Returns whether keeping the sandbox's own disk makes the loss recoverable.
+    pub fn is_on_disk(&self) -> bool {
+        match self {
+            Self::Held(_)
+            | Self::Conflicts
+            | Self::Unsynced
+            | Self::SyncPaused
+            | Self::RunningCommand
+            | Self::Unapplied(_)
+            | Self::Oversized(_)
+            | Self::Volumes
+            | Self::Uncommitted(_)
+            | Self::Commits(_)
+            | Self::Unknown(_)
+            | Self::LeftProject
+            | Self::Unavailable(_)
+            | Self::Results(_)
+            | Self::ChangedFiles(_) => true,
+            Self::ServiceData(_)
+            | Self::Relocating
+            | Self::InTransit
+            | Self::Restorable
+            | Self::Replaced(_) => false,
+        }
+    }
 }
 
 /// Formats a noun phrase that completes "the sandbox has".
@@ -116,6 +148,8 @@ impl fmt::Display for Loss {
             Self::Replaced(name) => {
                 format!("data that only its checkpoint {name} has kept since a restore")
             }
+            Self::Results(paths) => format!("results that were never fetched ({paths})"),
+            Self::ChangedFiles(paths) => format!("files that differ from the folder ({paths})"),
             Self::Restorable => "checkpoints from which it can still be restored".to_owned(),
         };
         f.write_str(&human::printable(&text))
@@ -156,6 +190,11 @@ impl Facts {
         let losses = services.map(|service| Loss::ServiceData(service.name.clone()));
         let losses = losses.chain(storage_loss(&sandbox)).collect();
         Self { sandbox: Box::new(sandbox), folder, losses }
+    }
+
+    /// Returns whether the sandbox's disk has, or may have, the only copy of something.
+    pub fn has_work_on_disk(&self) -> bool {
+        self.losses.iter().any(Loss::is_on_disk)
     }
 
     /// Returns whether the sandbox has a copy of a folder that a removal would destroy. One in transit
@@ -205,11 +244,12 @@ pub enum Decision<'a> {
     Keep(Vec<Loss>),
 }
 
-/// The permission to remove a sandbox, which only [`decide`] gives.
+/// The permission to remove a sandbox, which only [`decide`] and [`insist`] give.
 #[derive(Debug)]
 pub struct Removal<'a> {
     sandbox: &'a v1::Sandbox,
     is_conditional: bool,
+    keeps_disk: bool,
 }
 
 impl Removal<'_> {
@@ -222,6 +262,11 @@ impl Removal<'_> {
     pub fn is_conditional(&self) -> bool {
         self.is_conditional
     }
+
+    /// Returns whether the node is asked to keep the sandbox's disk for a day.
+    pub fn keeps_disk(&self) -> bool {
+        self.keeps_disk
+    }
 }
 
 /// Decides whether to remove a sandbox.
@@ -231,7 +276,19 @@ pub fn decide(facts: &Facts, intent: Intent) -> Decision<'_> {
     if !obstacles.is_empty() {
         return Decision::Keep(obstacles);
     }
-    Decision::Remove(Removal { sandbox: &facts.sandbox, is_conditional: intent != Intent::Forced })
+
+    let is_forced = intent == Intent::Forced;
+    Decision::Remove(Removal {
+        sandbox: &facts.sandbox,
+        is_conditional: !is_forced,
+        keeps_disk: !is_forced && facts.has_work_on_disk(),
+    })
+}
+
+/// Permits a removal that nothing may prevent, although the user has not forced it. Unlike
+/// [`Intent::Forced`], it leaves the sandbox's work recoverable.
+pub fn insist(facts: &Facts) -> Removal<'_> {
+    Removal { sandbox: &facts.sandbox, is_conditional: false, keeps_disk: facts.has_work_on_disk() }
 }
 
 /// Returns whether a loss prevents a removal. The less directly the user has asked for the removal, the
@@ -245,6 +302,10 @@ fn prevents(loss: &Loss, folder: FolderKind, intent: Intent) -> bool {
         (Intent::RunSet, _) => false,
         // A service exists only for its owner.
         _ if matches!(loss, Loss::ServiceData(_)) => false,
+        // Most sandboxes leave some output that nobody wants, and the disk is kept for the others.
+        _ if matches!(loss, Loss::Results(_)) => false,
+        // The loss that these paths belong to decides.
+        _ if matches!(loss, Loss::ChangedFiles(_)) => false,
         // Only the client that drives the move knows which of the two copies counts.
         _ if *loss == Loss::InTransit => true,
         // An operator's change must not make a removal lose what it would otherwise have synced.

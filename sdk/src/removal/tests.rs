@@ -183,3 +183,30 @@ fn a_record_gives_the_kind_of_folder_and_the_services() {
         }
     }
 }
+
+#[test]
+fn results_prevent_no_removal_and_only_force_destroys_them() {
+    for folder in FOLDERS {
+        let losses = vec![Loss::Results("`model.pt`".into())];
+        let facts = Facts { sandbox: Box::default(), folder, losses };
+
+        for intent in INTENTS {
+            let Decision::Remove(removal) = decide(&facts, intent) else { panic!("{intent:?}") };
+            assert_eq!(removal.keeps_disk(), intent != Intent::Forced);
+        }
+        assert!(insist(&facts).keeps_disk());
+    }
+}
+
+#[test]
+fn a_disk_is_kept_exactly_if_it_may_have_work() {
+    for facts in all_facts("a") {
+        let has_work = facts.losses.iter().any(|loss| !matches!(loss, Loss::ServiceData(_)));
+
+        for intent in &INTENTS[1..] {
+            if let Decision::Remove(removal) = decide(&facts, *intent) {
+                assert_eq!(removal.keeps_disk(), has_work, "{facts:?}");
+            }
+        }
+    }
+}

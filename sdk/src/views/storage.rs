@@ -23,9 +23,9 @@ pub struct CheckpointView {
     pub project: String,
     /// The owner of the sandbox.
     pub owner: String,
-    /// `manual`, `automatic`, `before_restore`, `move` or `disk`.
+    /// `manual`, `automatic`, `before_restore`, `move`, `disk` or `removed`.
     pub kind: String,
-    /// `pending`, `ready` or `failed`.
+    /// `pending`, `ready`, `failed` or `set_aside`.
     pub state: String,
     /// The name of the sandbox, which may have been removed since.
     pub sandbox: String,

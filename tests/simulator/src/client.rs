@@ -196,6 +196,7 @@ impl Client {
                 desired: desired.into(),
                 expect_generation: 0,
                 knows_sleep: true,
+                keep_disk: false,
             }),
             ClientOperation::SetExpiry => {
                 // A few seconds, so that many expire during the faults. Zero disables the timeout.

@@ -130,6 +130,7 @@ impl Keeper {
                     desired: desired.into(),
                     expect_generation: if is_exact { sandbox.generation } else { 0 },
                     knows_sleep: true,
+                    keep_disk: false,
                 };
                 (Request::SetDesired(set), format!("be {desired:?}").to_lowercase())
             }
@@ -219,6 +220,7 @@ impl Keeper {
             sandbox_id: sandbox.id.clone(),
             name: format!("manual-{}", self.requests),
             displaced_node: String::new(),
+            removed: false,
         }))
     }
 

@@ -16,7 +16,7 @@ use towline_workspace::frontend::Frontend;
 use towline_workspace::guest::Guest;
 use towline_workspace::images::{default, pull};
 use towline_workspace::queue::Wait;
-use towline_workspace::removal::{self, Intent, Loss};
+use towline_workspace::removal::{self, Loss};
 use towline_workspace::spec::{self, SpecOptions};
 use towline_workspace::sync::settings::{Settings, SyncOptions};
 use towline_workspace::{
@@ -389,7 +389,7 @@ impl Workspace for LocalWorkspace<'_> {
         explained(async {
             let cluster = self.host.cluster().await?;
             let facts = removal::examine(&cluster, sandbox.clone(), self.frontend).await?;
-            removal::remove_examined(&cluster, &facts, Intent::Forced, self.frontend).await?;
+            removal::remove_regardless(&cluster, &facts, self.frontend).await?;
             self.unpublish(sandbox);
             Ok(facts.losses)
         })

@@ -23,7 +23,9 @@ pub async fn discard_checkpoints(client: &Client, sandbox_id: &[u8]) {
             return Ok(());
         }
         for checkpoint in client.list_checkpoints(Some(sandbox_id)).await? {
-            if checkpoint.name.starts_with(PREFIX) {
+            // The removed disk is named after its sandbox, whose name may have the prefix too.
+            let is_removed_disk = checkpoint.kind() == v1::CheckpointKind::Removed;
+            if checkpoint.name.starts_with(PREFIX) && !is_removed_disk {
                 client.delete_checkpoint(&checkpoint).await?;
             }
         }
@@ -31,6 +33,21 @@ pub async fn discard_checkpoints(client: &Client, sandbox_id: &[u8]) {
     };
     if let Err(error) = discard.await {
         tracing::info!(%error, "could not delete the checkpoints of a removed sandbox");
+    }
+}
+
+/// Says how the user gets back the files of a removed sandbox, or that they cannot.
+pub(super) async fn recovery(client: &Client, sandbox_id: &[u8]) -> String {
+    let Ok(all) = client.list_checkpoints(Some(sandbox_id)).await else {
+        return "`tow checkpoint ls` shows whether its disk is kept".to_owned();
+    };
+
+    match all.iter().find(|checkpoint| checkpoint.kind() == v1::CheckpointKind::Removed) {
+        Some(checkpoint) => {
+            let name = towline_sdk::checkpoints::name(checkpoint);
+            format!("for a day, `tow create --from {name}` brings its disk back")
+        }
+        None => "nothing is kept".to_owned(),
     }
 }
 

@@ -188,6 +188,7 @@ impl<W: Workspace> Server<W> {
     pub(super) async fn stop(&self, request: tools::Stop) -> Result<results::Stop, Error> {
         let (entry, found) = self.find(&request.sandbox).await?;
         let mut discarded = Vec::new();
+        let mut recovery = None;
         let phase = match (request.remove, request.exec_id) {
             (true, Some(_)) => return Err(Error::Invalid("give `remove` or `exec_id`, not both")),
             (true, None) if !entry.is_own => return Err(Error::NotOwn(entry.name)),
@@ -195,7 +196,12 @@ impl<W: Workspace> Server<W> {
                 let losses = self.workspace.examine_and_remove(&found).await?;
                 discarded.extend(losses.iter().take(DISCARDED_MAX).map(ToString::to_string));
                 self.forget(&found.id);
-                discard_checkpoints(&self.workspace.client().await?, &found.id).await;
+
+                let client = self.workspace.client().await?;
+                discard_checkpoints(&client, &found.id).await;
+                if losses.iter().any(towline_sdk::removal::Loss::is_on_disk) {
+                    recovery = Some(super::checkpoints::recovery(&client, &found.id).await);
+                }
                 "removed"
             }
             // A restart must not undo a person's pause.
@@ -217,7 +223,7 @@ impl<W: Workspace> Server<W> {
                 "stopped"
             }
         };
-        Ok(results::Stop { name: entry.name, phase, discarded })
+        Ok(results::Stop { name: entry.name, phase, discarded, recovery })
     }
 }
 

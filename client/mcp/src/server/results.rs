@@ -196,6 +196,9 @@ pub(super) struct Stop {
     /// The work that was deleted with the sandbox. Tell the user about it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub discarded: Vec<String>,
+    /// How the user can get that work back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<String>,
 }
 
 #[derive(Debug, Serialize, JsonSchema)]

@@ -1,14 +1,17 @@
 //! Finds out what removing a sandbox would lose. Whatever cannot be found out is [`Loss::Unknown`].
 
+use std::path::Path;
 use std::time::Duration;
 
+use towline_filesync::TreePath;
 use towline_proto::lifecycle::Lifecycle;
 use towline_proto::v1::{self};
-use towline_sdk::removal::{Facts, FolderKind, Loss, working_trees};
+use towline_sdk::removal::{Facts, FolderKind, Loss, working_trees_and_files};
 use towline_sdk::{ErrorKind, Reason, human, processes};
-use towline_sync::Target;
 use towline_sync::review::{Changes, Review};
 
+use super::fetched::Fetches;
+use super::files::{Tree, name_paths};
 use crate::cluster::Cluster;
 use crate::error::{Context as _, Failure, Result};
 use crate::folder::ProjectFolder;
@@ -133,24 +136,27 @@ async fn of_synced_folder(
     frontend: &dyn Frontend,
 ) -> Result<Vec<Loss>> {
     let mut losses = vec![Loss::SyncPaused];
+    let mut last_sync = None;
     if !sync::is_paused(running)? {
         let request = v1::SyncFolder { after: true, verify: true, ..v1::SyncFolder::default() };
         let barrier = Box::pin(sync::sync_once(guest, running, folder, frontend, request));
         let synced = tokio::time::timeout(SYNC_TIMEOUT, barrier).await;
-        losses = match synced.context("its last sync did not finish").flatten() {
+        match synced.context("its last sync did not finish").flatten() {
             Ok(synced) => {
                 if !sync::is_complete(&synced) || sync::outcome(&synced).conflicts > 0 {
                     sync::report(&synced, frontend);
                 }
-                of_barrier(&synced)
+                losses = of_barrier(&synced);
+                last_sync = Some(synced);
             }
             Err(error) => {
                 frontend.reporter().warning(format!("{error:#}"));
-                vec![Loss::Unsynced]
+                losses = vec![Loss::Unsynced];
             }
-        };
+        }
     }
-    losses.splice(..0, of_repositories(guest, running, folder).await);
+
+    losses.splice(..0, of_synced_trees(guest, running, folder, last_sync.as_ref()).await);
     Ok(losses)
 }
 
@@ -169,38 +175,83 @@ pub(crate) fn of_barrier(synced: &v1::FolderSynced) -> Vec<Loss> {
     losses
 }
 
-/// Returns the git work in the folder and the volumes of a sandbox that has just been synced.
-pub(crate) async fn of_repositories(
+/// Returns the git work, the results and the unsynced files in a sandbox's folder and volumes.
+/// `last_sync` is the outcome of its final sync, if that has finished.
+pub(crate) async fn of_synced_trees(
     guest: &Guest<'_>,
     running: &v1::Sandbox,
     folder: &ProjectFolder,
+    last_sync: Option<&v1::FolderSynced>,
 ) -> Vec<Loss> {
     let trees = match sync::downloaded_trees(running, folder) {
         Ok(trees) => trees,
         Err(error) => return vec![unknown(&error)],
     };
+
     let mut losses = Vec::new();
     for (target, in_sandbox) in trees {
-        match git_work(guest, target, &in_sandbox, None).await {
-            Ok(found) => losses.extend(found.unwrap_or_default()),
+        let is_volume = in_sandbox != folder.path;
+        let tree = Tree { local: target.folder.clone(), in_sandbox, is_volume };
+        let query = tree.query_after(last_sync);
+
+        match of_tree(guest, running, &Review::new(target), tree, query, None).await {
+            Ok(tree_losses) => losses.extend(tree_losses.unwrap_or_default()),
             Err(error) => losses.push(unknown(&error)),
         }
     }
     losses
 }
 
-/// Returns the git work in one tree; `None` if the guest agent is too old to report it.
-async fn git_work(
+/// Returns the git work in one tree, and the losses among the files that `query` asks for. Returns
+/// `None` if the guest agent is too old to report either.
+async fn of_tree(
     guest: &Guest<'_>,
-    target: Target,
-    in_sandbox: &std::path::Path,
+    running: &v1::Sandbox,
+    review: &Review,
+    tree: Tree,
+    query: Option<v1::FileQuery>,
     changes: Option<Changes>,
 ) -> Result<Option<Vec<Loss>>> {
-    let listed = tokio::time::timeout(REPOSITORIES_TIMEOUT, working_trees(guest, in_sandbox)).await;
-    let Some(trees) = listed.context("it did not finish listing its git repositories")?? else {
+    let listing = working_trees_and_files(guest, &tree.in_sandbox, query.as_ref());
+    let listing = tokio::time::timeout(REPOSITORIES_TIMEOUT, listing).await;
+    let Some(mut trees) = listing.context("it did not finish listing its git repositories")??
+    else {
         return Ok(None);
     };
-    Ok(Some(Review::new(target).git_work(trees, changes).await?))
+
+    let files = trees.files.take();
+    let mut losses = review.git_work(trees, changes).await?;
+
+    if let Some(query) = query {
+        let fetches = Fetches::load(running);
+        let comparing =
+            tokio::task::spawn_blocking(move || tree.losses(&query, files.as_ref(), &fetches));
+        losses.extend(comparing.await.context("could not compare its files with the folder")?);
+    }
+    Ok(Some(losses))
+}
+
+/// Like [`of_tree`], for the folder of a private copy. No sync has listed its ignored paths.
+async fn of_private_tree(
+    guest: &Guest<'_>,
+    running: &v1::Sandbox,
+    review: &Review,
+    changes: Changes,
+) -> Result<Option<Vec<Loss>>> {
+    let folder = &review.target().folder;
+    let tree = Tree { local: folder.clone(), in_sandbox: folder.clone(), is_volume: false };
+    let query = v1::FileQuery { scans: true, ..v1::FileQuery::default() };
+    of_tree(guest, running, review, tree, Some(query), Some(changes)).await
+}
+
+/// Returns the results and the git work of a running private copy, which its changes do not show.
+pub(crate) async fn of_private_results(
+    guest: &Guest<'_>,
+    running: &v1::Sandbox,
+    changes: &Changes,
+) -> Result<Vec<Loss>> {
+    let review = review::of(running)?;
+    Ok(of_private_tree(guest, running, &review, changes.clone()).await?.unwrap_or_default())
 }
 
 /// Returns the work in a running fork or private sandbox.
@@ -217,10 +268,9 @@ pub(crate) async fn of_private_copy(
         losses.push(Loss::Volumes);
     }
     let guest = Guest::of(frontend, cluster.clone(), running)?;
-    let target = review.target().clone();
-    let folder = target.folder.clone();
-    match git_work(&guest, target, &folder, Some(changes)).await {
-        Ok(Some(found)) => losses.extend(found),
+    let folder = &review.target().folder;
+    match of_private_tree(&guest, running, &review, changes).await {
+        Ok(Some(tree_losses)) => losses.extend(tree_losses),
         Ok(None) if has_only_commits => losses.push(Loss::Commits(folder.display().to_string())),
         Ok(None) => {}
         Err(error) => losses.push(unknown(&error)),
@@ -233,6 +283,9 @@ pub(crate) fn of_changes(review: &Review, changes: &Changes) -> Vec<Loss> {
     let mut losses = Vec::new();
     if !changes.is_empty() && review.is_unsaved(changes) {
         losses.push(Loss::Unapplied(review::summary(changes)));
+
+        let paths: Vec<TreePath> = changes.files.iter().map(|change| change.path.clone()).collect();
+        losses.extend(name_paths(Path::new(""), &paths).map(Loss::ChangedFiles));
     }
     losses.extend(changes.oversized().map(|path| Loss::Oversized(path.to_string())));
     losses

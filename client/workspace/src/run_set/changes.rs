@@ -6,13 +6,14 @@ use std::fs;
 use towline_proto::lifecycle::Action;
 use towline_proto::v1::{self};
 use towline_sdk::config::write_private;
-use towline_sdk::removal::{Decision, decide};
-use towline_sdk::{ErrorKind, run_sets};
+use towline_sdk::removal::{Decision, decide, insist};
+use towline_sdk::{ErrorKind, human, run_sets};
 use towline_sync::review::Changes;
 
 use crate::cluster::Cluster;
 use crate::error::{Context as _, Failure, Result};
 use crate::frontend::Frontend;
+use crate::guest::Guest;
 use crate::removal::{self, Facts, Intent, Loss};
 use crate::review::base::{of_run_set, run_set_state_id};
 use crate::{review, state};
@@ -21,6 +22,9 @@ use crate::{review, state};
 /// they belong to.
 const CACHE: &str = "review-cache";
 const CACHE_GENERATION: &str = "review-cache-generation";
+/// The results and the git work that were found together with the cached changes. Each line has the
+/// kind of a loss and its text.
+const CACHE_LOSSES: &str = "review-cache-losses";
 
 /// Returns the sandbox and the changes of an attempt that has ended.
 pub async fn of(
@@ -52,10 +56,22 @@ pub async fn of(
     if let Some(changes) = cached(&found) {
         return Ok((found, changes));
     }
-    let changes = review::changes(cluster, &found, frontend).await?;
+
+    // `tow fan rm` starts no sandbox, so it can name only the results that are found now.
+    review::check_base(cluster, &found).await?;
+    let (changes, losses) =
+        review::while_running(cluster, &mut found.clone(), frontend, async |running| {
+            let changes = review::changes(cluster, running, frontend).await?;
+            let guest = Guest::of(frontend, cluster.clone(), running)?;
+            let losses = removal::of_private_results(&guest, running, &changes).await;
+            Ok((changes, losses.ok()))
+        })
+        .await?;
+
     let found = record().await?;
     if found.has_requested(Action::Stop) {
         changes.store(&cache)?;
+        state::write(&state.join(CACHE_LOSSES), encode_losses(losses.as_deref()).as_bytes())?;
         write_private(&marker, found.generation.to_string().as_bytes())
             .with_context(|| format!("could not write `{}`", marker.display()))?;
     }
@@ -72,19 +88,67 @@ fn cached(found: &v1::Sandbox) -> Option<Changes> {
     Changes::load(&state.join(CACHE)).ok()?
 }
 
-/// Removes an attempt's sandbox if it is stopped, and returns what is lost with it. The facts of a
-/// stopped sandbox hold only for its generation. Any other sandbox is removed with its set.
+/// Formats the losses beside an attempt's changes. `None` means that they could not be found out.
+fn encode_losses(losses: Option<&[Loss]>) -> String {
+    let Some(losses) = losses else { return "unknown its results were not listed".to_owned() };
+
+    let mut lines = Vec::new();
+    for loss in losses {
+        let (kind, text) = match loss {
+            Loss::Results(text) => ("results", text),
+            Loss::Commits(text) => ("commits", text),
+            Loss::Uncommitted(text) => ("uncommitted", text),
+            Loss::Unknown(text) => ("unknown", text),
+            _ => continue,
+        };
+        lines.push(format!("{kind} {}", human::printable(text)));
+    }
+    lines.join("\n")
+}
+
+/// Returns the losses that were cached with an attempt's changes.
+fn cached_losses(sandbox: &v1::Sandbox) -> Vec<Loss> {
+    let path = state::directory(&sandbox.id).map(|state| state.join(CACHE_LOSSES));
+    let text = path.ok().and_then(|path| fs::read_to_string(path).ok());
+
+    let mut losses = Vec::new();
+    for line in text.unwrap_or_else(|| encode_losses(None)).lines() {
+        let (kind, text) = line.split_once(' ').unwrap_or_default();
+        let text = text.to_owned();
+        losses.push(match kind {
+            "results" => Loss::Results(text),
+            "commits" => Loss::Commits(text),
+            "uncommitted" => Loss::Uncommitted(text),
+            _ => Loss::Unknown(text),
+        });
+    }
+    losses
+}
+
+/// Removes an attempt's sandbox if it is stopped or may have work, and returns what is lost with it.
+/// Any other sandbox is removed with its set, which keeps no disk.
 pub async fn discard(cluster: &Cluster, found: v1::Sandbox) -> Result<Facts> {
     let mut facts = facts(found);
-    if facts.sandbox.has_requested(Action::Stop)
-        && let Decision::Remove(removal) = decide(&facts, Intent::RunSet)
-    {
+    let is_stopped = facts.sandbox.has_requested(Action::Stop);
+
+    // The facts of a stopped sandbox hold only for its generation.
+    if is_stopped && let Decision::Remove(removal) = decide(&facts, Intent::RunSet) {
         match cluster.request_removal(&removal).await {
             Err(error) if error.kind() == ErrorKind::SandboxChanged => {
                 facts.losses.push(Loss::Unknown("it was started in the meantime".to_owned()));
             }
-            deleting => drop(deleting?),
+            deleting => {
+                *facts.sandbox = deleting?;
+                return Ok(facts);
+            }
         }
+    }
+
+    // A failure here must not keep the set. The caller's warning then says that nothing is kept.
+    if facts.has_work_on_disk()
+        && let Ok(deleting) = cluster.request_removal(&insist(&facts)).await
+    {
+        *facts.sandbox = deleting;
     }
     Ok(facts)
 }
@@ -96,6 +160,7 @@ fn facts(found: v1::Sandbox) -> Facts {
         match (review::of(&facts.sandbox), cached(&facts.sandbox)) {
             (Ok(review), Some(changes)) => {
                 facts.losses.extend(removal::of_changes(&review, &changes));
+                facts.losses.extend(cached_losses(&facts.sandbox));
             }
             _ => facts.losses.push(Loss::Unknown("its changes were not read".to_owned())),
         }

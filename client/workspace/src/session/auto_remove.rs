@@ -21,13 +21,11 @@ use crate::{sandbox, sync};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Findings {
     losses: Vec<Loss>,
-    /// A description of the ignored output, which is discarded with the sandbox.
-    ignored: String,
 }
 
 impl From<Loss> for Findings {
     fn from(loss: Loss) -> Self {
-        Self { losses: vec![loss], ..Self::default() }
+        Self { losses: vec![loss] }
     }
 }
 
@@ -43,11 +41,12 @@ impl Findings {
             return Ok(Loss::SyncPaused.into());
         };
         let mut losses = removal::of_barrier(&synced);
-        // A worktree or a repository that does not sync leaves held or ignored paths.
+        // Results, and a worktree or a repository that does not sync, leave held or ignored paths.
         if !losses.is_empty() || !synced.ignored.is_empty() {
-            losses.splice(..0, removal::of_repositories(guest, running, folder).await);
+            losses
+                .splice(..0, removal::of_synced_trees(guest, running, folder, Some(&synced)).await);
         }
-        Ok(Self { losses, ignored: sync::ignored_output(&synced).unwrap_or_default() })
+        Ok(Self { losses })
     }
 
     /// Looks at the changes of a private sandbox.
@@ -57,7 +56,7 @@ impl Findings {
         frontend: &dyn Frontend,
     ) -> Self {
         match removal::of_private_copy(cluster, running, frontend).await {
-            Ok(losses) => Self { losses, ..Self::default() },
+            Ok(losses) => Self { losses },
             Err(error) => Loss::Unknown(format!("{error:#}")).into(),
         }
     }
@@ -91,17 +90,12 @@ impl Findings {
             {
                 return Ok(None);
             }
-            if removal::Refusal::of(&facts, Intent::Automatic).is_none() {
-                // Services were added after the record was read.
-                if let Some(current) = current? {
-                    facts.losses = Facts::of(current).losses;
-                }
-                if !self.ignored.is_empty() {
-                    let ignored = &self.ignored;
-                    frontend
-                        .reporter()
-                        .warning(format!("`--rm` discards ignored output: {ignored}"));
-                }
+            // Services were added after the record was read.
+            if removal::Refusal::of(&facts, Intent::Automatic).is_none()
+                && let Some(current) = current?
+            {
+                facts.losses.retain(Loss::is_on_disk);
+                facts.losses.extend(Facts::of(current).losses);
             }
             removal::remove(cluster, facts, Intent::Automatic, frontend).await.map(Some)
         };

@@ -36,6 +36,7 @@ pub(crate) fn name(feature: NodeFeature) -> &'static str {
         NodeFeature::ForeignCheckpoints => "the checkpoint of another folder",
         NodeFeature::Sleep => "sleep",
         NodeFeature::Inventory => "displaced disks",
+        NodeFeature::RemovedDisks => "the disks of removed sandboxes",
         NodeFeature::Restrictions => "a restricted network",
         NodeFeature::Bucket => "a bucket",
         NodeFeature::ProjectSelection => "images of a selected project",

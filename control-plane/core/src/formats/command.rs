@@ -45,6 +45,8 @@ pub(crate) const CHECKPOINT_CONTENTS: u32 = Feature::CheckpointContents.versions
 pub(crate) const ADOPTION: u32 = Feature::Adoption.versions().command;
 /// The first version with the revised rules for lost copies and recoveries.
 pub(crate) const REVISED_RULES: u32 = Feature::RevisedRules.versions().command;
+/// The first version that keeps the disks of removed sandboxes.
+pub(crate) const REMOVED_DISKS: u32 = Feature::RemovedDisks.versions().command;
 
 /// Maximum number of commands in one log entry.
 pub const BATCH_COMMANDS_MAX: usize = 1000;

@@ -7,6 +7,7 @@ use super::subjects::subjects;
 use crate::admission::check_shape;
 use crate::caller::{Caller, idempotency_for, required_owner};
 use crate::control_plane::ControlPlane;
+use crate::formats::command::REMOVED_DISKS;
 use crate::input::{Request, RequestId};
 use crate::refusal::Refusal;
 use crate::state::data::storage::name_of;
@@ -51,6 +52,10 @@ impl ControlPlane {
             desired: set.desired,
             expect_generation: set.expect_generation,
             owner: required_owner(caller),
+            // An older member would not know the field. The removal then goes ahead without it.
+            keep_disk: set.keep_disk
+                && self.cluster_version() >= REMOVED_DISKS
+                && self.can_keep_disk(set),
         };
         // A retried request gets its stored response, even if a drain has started since.
         if self.state.dedup.stored_response(&key).is_none() {
@@ -59,6 +64,12 @@ impl ControlPlane {
         }
         self.queue_proposal(id, Some(key), self.without_countdown(command));
         Ok(())
+    }
+
+    /// Returns whether a request deletes a sandbox whose node can set the disk aside.
+    fn can_keep_disk(&self, set: &v1::SetDesiredRequest) -> bool {
+        set.desired().action() == Some(Action::Delete)
+            && self.state.sandbox(&set.id).is_some_and(|sandbox| self.state.can_keep_disk(sandbox))
     }
 
     /// Refuses the deletion that `tow prune` of a release without sleep sends for a sleeping sandbox,
@@ -137,8 +148,13 @@ impl ControlPlane {
             self.state.check_room_to_restart(record, request.size.unwrap_or_default())?;
         }
         let desired = Desired::Stopped.into();
-        let stop =
-            v1::SetDesiredCommand { id: request.id.clone(), desired, expect_generation: 0, owner };
+        let stop = v1::SetDesiredCommand {
+            id: request.id.clone(),
+            desired,
+            expect_generation: 0,
+            owner,
+            keep_disk: false,
+        };
         self.queue_proposal(id, Some(key), self.without_countdown(stop));
         Ok(())
     }

@@ -158,7 +158,13 @@ impl ControlPlane {
         if desired == sandbox.desired {
             return Ok(());
         }
-        self.check_start(&v1::SetDesiredCommand { id, desired, expect_generation: 0, owner })
+        self.check_start(&v1::SetDesiredCommand {
+            id,
+            desired,
+            expect_generation: 0,
+            owner,
+            keep_disk: false,
+        })
     }
 
     pub(super) fn delete_resource(

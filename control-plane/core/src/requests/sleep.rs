@@ -56,7 +56,13 @@ impl ControlPlane {
         {
             let desired = Desired::Running.into();
             let id = woken.id.clone();
-            self.check_start(&v1::SetDesiredCommand { id, desired, expect_generation: 0, owner })?;
+            self.check_start(&v1::SetDesiredCommand {
+                id,
+                desired,
+                expect_generation: 0,
+                owner,
+                keep_disk: false,
+            })?;
         }
         self.queue_sleep(id, caller, key, request.id, Action::Wake(true));
         Ok(())

@@ -17,7 +17,7 @@ use super::writes::check_name;
 use crate::admission::{check_new_gpus, check_pool};
 use crate::caller::{Caller, Role, idempotency_for, required_owner};
 use crate::control_plane::{ControlPlane, Read};
-use crate::formats::command::{CHECKPOINT_CONTENTS, CHECKPOINTS};
+use crate::formats::command::{CHECKPOINT_CONTENTS, CHECKPOINTS, REMOVED_DISKS};
 use crate::input::storage::StorageRequest;
 use crate::input::{Answer, Effect, Request, RequestId};
 use crate::refusal::Refusal;
@@ -48,6 +48,12 @@ impl ControlPlane {
             StorageRequest::CreateCheckpoint(create) => {
                 self.write_storage(id, &caller, (&create.idempotency_key, create), |core| {
                     core.state.check_not_holding()?;
+                    if create.removed {
+                        if core.cluster_version() < REMOVED_DISKS {
+                            return Err(core.version_skew());
+                        }
+                        return command(Change::CaptureRemoved(create.sandbox_id.clone()));
+                    }
                     if create.displaced_node.is_empty() {
                         core.check_guest_is_current(&create.sandbox_id, &owner)?;
                     } else {

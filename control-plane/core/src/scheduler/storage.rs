@@ -14,6 +14,7 @@ use crate::control_plane::ControlPlane;
 use crate::formats::command::{CHECKPOINTS, RESTARTS, REVISED_RULES, internal};
 use crate::proposals::Waiter;
 use crate::state::State;
+use crate::state::data::checkpoints::removed::has_expired;
 use crate::state::data::checkpoints::{
     checkpoint_id, created_ms, is_being_copied, is_final, is_pending,
 };
@@ -121,8 +122,11 @@ impl ControlPlane {
         let batch: Vec<_> =
             state.checkpoints.after(scan.cursor).take(count(scan.cursor.is_some())).collect();
         scan.cursor = batch.get(PER_TICK_MAX - 1).and_then(|last| checkpoint_id(&last.id).ok());
-        let (obsolete, kept): (Vec<_>, Vec<_>) =
-            batch.into_iter().partition(|checkpoint| state.is_obsolete(checkpoint));
+        let (obsolete, kept): (Vec<_>, Vec<_>) = batch.into_iter().partition(|checkpoint| {
+            // The state's own time stands still in a quiet cluster.
+            state.is_obsolete(checkpoint)
+                || (has_expired(checkpoint, now_ms) && !state.awaits_adoption(checkpoint))
+        });
         steps.extend(
             kept.into_iter().filter_map(|checkpoint| repair(state, scan, checkpoint, mono_ms)),
         );

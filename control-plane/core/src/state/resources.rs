@@ -273,7 +273,13 @@ impl State {
 fn set_desired(caller: &Caller, sandbox: &v1::Sandbox, desired: Desired) -> v1::SetDesiredCommand {
     let id = sandbox.id.clone();
     let owner = required_owner(caller);
-    v1::SetDesiredCommand { id, desired: desired.into(), expect_generation: 0, owner }
+    v1::SetDesiredCommand {
+        id,
+        desired: desired.into(),
+        expect_generation: 0,
+        owner,
+        keep_disk: false,
+    }
 }
 
 fn settings_of(sandbox: &v1::Sandbox) -> v1::SandboxSettings {

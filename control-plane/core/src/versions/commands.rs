@@ -43,8 +43,14 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
         }) => Feature::Base,
         What::CreateSandbox(create) => of_create(create),
         What::SetDesired(set) => {
-            let v1::SetDesiredCommand { id: _, desired: _, expect_generation: _, owner: _ } = set;
-            of_desired(set.desired())
+            let v1::SetDesiredCommand {
+                id: _,
+                desired: _,
+                expect_generation: _,
+                owner: _,
+                keep_disk,
+            } = set;
+            of_desired(set.desired()).max(Feature::RemovedDisks.when(*keep_disk))
         }
         What::RegisterNode(v1::RegisterNodeCommand { id: _, node }) => {
             newest(node.iter().map(of_registration))

@@ -51,6 +51,7 @@ pub(super) fn of_command(command: &v1::StorageCommand) -> Feature {
             Feature::Adoption.max(Feature::RevisedRules.when(*node_epoch != 0))
         }
         Some(What::ReviseRules(_)) => Feature::RevisedRules,
+        Some(What::CaptureRemoved(_)) => Feature::RemovedDisks,
         Some(What::ReleaseDisks(_)) => Feature::Restarts,
         Some(What::CreateDisk(disk)) => of_disk(disk),
         Some(What::Transit(v1::SetTransitRequest {
@@ -117,6 +118,7 @@ pub(super) fn of_checkpoint(checkpoint: &v1::Checkpoint) -> Feature {
     let own = Feature::Checkpoints.max(Feature::CheckpointContents.when(*replaced_disk_bytes != 0));
     own.max(Feature::Adoption.when(*displaced))
         .max(Feature::RevisedRules.when(!writer_id.is_empty()))
+        .max(Feature::RemovedDisks.when(checkpoint.kind() == v1::CheckpointKind::Removed))
         .max(newest(spec.iter().map(of_spec).chain(parts.iter().map(of_part))))
 }
 
@@ -188,8 +190,11 @@ pub(super) fn of_status(status: &v1::StorageStatus) -> Feature {
                 since_ms: _,
             }),
         transit,
+        kept_as,
     } = status;
-    Feature::Checkpoints.max(newest(transit.iter().map(of_transit)))
+    Feature::Checkpoints
+        .max(Feature::RemovedDisks.when(!kept_as.is_empty()))
+        .max(newest(transit.iter().map(of_transit)))
 }
 
 fn of_transit(transit: &v1::Transit) -> Feature {
@@ -199,8 +204,9 @@ fn of_transit(transit: &v1::Transit) -> Feature {
 }
 
 pub(super) fn of_desired_storage(storage: &v1::DesiredStorage) -> Feature {
-    let v1::DesiredStorage { source_ids: _, restored_ms: _, arriving: _, displaced: _ } = storage;
-    Feature::Checkpoints
+    let v1::DesiredStorage { source_ids: _, restored_ms: _, arriving: _, displaced: _, keep_disk } =
+        storage;
+    Feature::Checkpoints.max(Feature::RemovedDisks.when(*keep_disk))
 }
 
 pub(super) fn of_recovery(recovery: &v1::Recovery) -> Feature {

@@ -28,6 +28,7 @@ fn start(world: &mut World, sandbox: &v1::Sandbox) -> Request {
         desired: Desired::Running.into(),
         expect_generation: 0,
         knows_sleep: true,
+        keep_disk: false,
     })
 }
 

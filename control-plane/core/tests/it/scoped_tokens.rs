@@ -88,6 +88,7 @@ fn holder_touches_only_its_sandboxes_with_its_verbs() {
                 desired,
                 expect_generation: 0,
                 knows_sleep: true,
+                keep_disk: false,
             };
             world.ask(&holder, Request::SetDesired(set)).err().map(|it| it.reason)
         };

@@ -15,7 +15,7 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, Desired, Phase, image_ref::Source};
 use towline_sdk::ids::id_text;
 use towline_sdk::metadata::{Filter, matches};
-use towline_sdk::removal::Intent;
+use towline_sdk::removal::{Intent, Loss, kept_as};
 use towline_sdk::storage::StorageOptions;
 use towline_sdk::views::SandboxView;
 use towline_sdk::{ErrorKind, Reason};
@@ -315,7 +315,10 @@ async fn create_sandbox(
     Json(mut request): Json<CreateRequest>,
 ) -> Result<(StatusCode, Json<SandboxItem>), ApiError> {
     let from = match (&request.from_checkpoint, &request.image) {
-        (Some(name), None) => Some(checkpoints::find(&user, name).await?),
+        (Some(name), None) => {
+            let checkpoint = checkpoints::find(&user, name).await?;
+            Some(user.client.capture_removed_disk(checkpoint, &()).await?)
+        }
         (None, Some(_)) => None,
         _ => return Err(ApiError::invalid("give either `image` or `from_checkpoint`")),
     };
@@ -374,8 +377,14 @@ async fn delete_sandbox(
         deleted => deleted?,
     };
     let sandbox = SandboxItem::new(&deleting, &*user.inventory().await?);
-    let warnings =
+
+    let mut warnings: Vec<String> =
         losses.iter().map(|loss| format!("the sandbox is removed with {loss}")).collect();
+    if let Some(checkpoint) = kept_as(&deleting) {
+        warnings.push(format!("its disk is kept for a day as the checkpoint {checkpoint}"));
+    } else if intent != Intent::Forced && losses.iter().any(Loss::is_on_disk) {
+        warnings.push("nothing of its disk is kept".to_owned());
+    }
     Ok(Json(DeletedSandbox { sandbox, warnings }))
 }
 

@@ -159,6 +159,7 @@ pub(crate) fn set(id: &[u8], desired: Desired) -> v1::SetDesiredRequest {
         desired: desired.into(),
         expect_generation: 0,
         knows_sleep: true,
+        keep_disk: false,
     }
 }
 

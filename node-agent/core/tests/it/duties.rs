@@ -31,7 +31,7 @@ fn copy(id: u8, fetch: bool, is_ready: bool) -> CheckpointCopy {
 }
 
 fn list(take: Vec<CheckpointOrder>, hold: Vec<CheckpointCopy>) -> DutyInput {
-    DutyInput::Listed(CheckpointDuties { take, hold })
+    DutyInput::Listed(CheckpointDuties { take, hold, removed_disks: Vec::new() })
 }
 
 fn at(seconds: u64) -> Duration {

@@ -1,5 +1,7 @@
 //! The program `repositories`: reports the git work in a directory, before its sandbox is removed.
 //!
+//! On request, it also lists the files that may be results.
+//!
 //! The search needs no program of the image. Reading a repository needs the image's git.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +14,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use prost::Message as _;
-use towline_proto::v1::{WorkingTree, WorkingTrees};
+use towline_filesync::results;
+use towline_proto::builtin::FILE_QUERY_VARIABLE;
+use towline_proto::v1::{FileList, FileQuery, WorkingTree, WorkingTrees};
 
 /// Maximum number of working trees in the result.
 const TREES_MAX: usize = 1000;
@@ -26,9 +30,28 @@ pub(super) fn run(arguments: &[OsString]) -> io::Result<()> {
     let [directory] = arguments else {
         return Err(io::Error::other("usage: repositories DIRECTORY"));
     };
+    let directory = Path::new(directory);
+
+    let mut trees = examine(directory)?;
+    if let Some(query) = file_query()? {
+        // Without a list, the client names the ignored paths that it knows of. The git work is still
+        // worth reporting.
+        trees.files = match results::list(directory, &query) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Some(FileList::default()),
+            files => files.ok(),
+        };
+    }
+
     let mut stdout = io::stdout().lock();
-    stdout.write_all(&examine(Path::new(directory))?.encode_to_vec())?;
+    stdout.write_all(&trees.encode_to_vec())?;
     stdout.flush()
+}
+
+/// Returns the client's request for a list of files, if it has made one.
+fn file_query() -> io::Result<Option<FileQuery>> {
+    let Some(text) = std::env::var_os(FILE_QUERY_VARIABLE) else { return Ok(None) };
+    let bytes = hex::decode(text.as_bytes()).map_err(|_| io::Error::other("invalid file query"))?;
+    FileQuery::decode(&bytes[..]).map(Some).map_err(io::Error::other)
 }
 
 fn examine(directory: &Path) -> io::Result<WorkingTrees> {
@@ -44,7 +67,7 @@ fn examine(directory: &Path) -> io::Result<WorkingTrees> {
         let state = read(top, *top == root, top == repository).unwrap_or_else(unreadable);
         WorkingTree { path: name(top), repository: name(repository), ..state }
     });
-    Ok(WorkingTrees { trees: trees.collect(), truncated: found.len() > TREES_MAX })
+    Ok(WorkingTrees { trees: trees.collect(), truncated: found.len() > TREES_MAX, files: None })
 }
 
 /// Returns the top of each working tree, with that of the tree that holds its repository. Follows no

@@ -40,6 +40,7 @@ impl RunSets {
                     .into(),
                 expect_generation: 0,
                 knows_sleep: true,
+                keep_disk: false,
             }),
             _ => Request::GetRunSet(v1::GetRunSetRequest { name: name.clone() }),
         }

@@ -121,6 +121,7 @@ impl Day {
             desired: desired.into(),
             expect_generation: 0,
             knows_sleep: true,
+            keep_disk: false,
         };
         Ok(matches!(self.call(Role::User, Request::SetDesired(request))?, Some(Ok(_))))
     }

@@ -180,6 +180,7 @@ impl World {
                 desired: Desired::Deleted.into(),
                 expect_generation: 0,
                 knows_sleep: true,
+                keep_disk: false,
             };
             self.send_as_keeper(&Request::SetDesired(request));
         }

@@ -73,7 +73,7 @@ pub(super) fn of_command(state: &State, command: &v1::StorageCommand) -> Option<
         }
         What::ReleaseDisks(id) => ("disk.release", id, "its owner has left the project".to_owned()),
         // Periodic checkpoints, and the upkeep of copies.
-        What::Order(_) | What::Report(_) | What::Copy(_) | What::Prune(_) | What::ReviseRules(_)
+        What::Order(_) | What::CaptureRemoved(_) | What::Report(_) | What::Copy(_) | What::Prune(_) | What::ReviseRules(_)
         // The recovery itself is recorded.
         | What::Adopt(_) | What::AdvanceRecovery(_)
         // Only requests cause these.

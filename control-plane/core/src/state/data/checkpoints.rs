@@ -8,6 +8,7 @@ pub(crate) mod copies;
 mod duties;
 mod losses;
 mod orders;
+pub(crate) mod removed;
 mod retention;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -270,7 +271,8 @@ pub(crate) fn subject_of(checkpoint: &Checkpoint) -> &[u8] {
 
 /// Iterates over the nodes that have a duty for a checkpoint.
 pub(in crate::state) fn nodes_of(checkpoint: &Checkpoint) -> impl Iterator<Item = NodeId> {
-    let taker = is_pending(checkpoint).then_some(&checkpoint.node_id);
+    let needs_disk = is_pending(checkpoint) || checkpoint.state() == CheckpointState::SetAside;
+    let taker = needs_disk.then_some(&checkpoint.node_id);
     let nodes = checkpoint.holders.iter().chain(&checkpoint.fetchers).chain(taker);
     nodes.filter_map(|node| node_id(node).ok())
 }

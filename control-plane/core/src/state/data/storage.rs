@@ -29,6 +29,7 @@ impl State {
         let owner = &command.owner;
         match &command.what {
             Some(What::Order(order)) => self.order_checkpoint(order, owner, changes),
+            Some(What::CaptureRemoved(id)) => self.capture_removed_disk(id, owner, changes),
             Some(What::DeleteCheckpoint(id)) => self.delete_checkpoint(id, owner, changes),
             Some(What::Report(report)) => self.report_checkpoint(report, command, changes),
             Some(What::Copy(copy)) => self.copy_checkpoint(copy, changes),
@@ -239,6 +240,7 @@ impl State {
             restored_ms: restored_ms(sandbox),
             arriving: sandbox.transit().is_some_and(|side| side.state() == TransitState::Arriving),
             displaced: false,
+            keep_disk: sandbox.storage.as_ref().is_some_and(|status| !status.kept_as.is_empty()),
         };
         Some(v1::DesiredSandbox {
             sandbox_id: sandbox.id.clone(),

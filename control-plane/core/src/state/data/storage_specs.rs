@@ -145,6 +145,9 @@ impl State {
     pub(crate) fn check_usable(&self, checkpoint: &Checkpoint) -> Result<(), Refusal> {
         let problem = match checkpoint.state() {
             v1::CheckpointState::Pending => "is not ready yet: wait for it",
+            v1::CheckpointState::SetAside => {
+                "is a removed sandbox's disk, which a client must capture first"
+            }
             _ if !is_complete(checkpoint) => "is incomplete: choose another one",
             _ if !self.survives(checkpoint, &[]) => "was lost with its nodes: choose another one",
             _ => return Ok(()),

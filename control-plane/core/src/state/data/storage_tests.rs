@@ -25,7 +25,7 @@ impl Cluster {
             let node = v1::RegisterNode {
                 name: format!("n{}", id[0]),
                 capacity: Some(v1::Capacity { cpus: 16, memory_mib: 4096, disk_mib: 40_960 }),
-                features: vec![NodeFeature::Checkpoints.into()],
+                features: vec![NodeFeature::Checkpoints.into(), NodeFeature::RemovedDisks.into()],
                 ..Default::default()
             };
             let register = v1::RegisterNodeCommand { id: id.to_vec(), node: Some(node) };
@@ -295,4 +295,80 @@ fn a_log_has_the_effects_of_its_release_until_it_revises_the_rules() {
 
 fn snapshot_version(state: &State) -> u32 {
     v1::StateSnapshot::decode(snapshot::encode(state).as_slice()).unwrap().version
+}
+
+/// Removes a running sandbox and keeps its disk. Returns the record of that disk.
+fn remove_keeping_disk(cluster: &mut Cluster) -> v1::Checkpoint {
+    let set = v1::SetDesiredCommand {
+        id: SANDBOX.to_vec(),
+        desired: Desired::Deleted.into(),
+        keep_disk: true,
+        ..Default::default()
+    };
+    cluster.apply(command::What::SetDesired(set)).unwrap();
+    assert!(cluster.on_node().storage.unwrap().keep_disk);
+    assert!(capture_removed(cluster, "ada").is_err(), "the node has not set the disk aside yet");
+
+    let name = cluster.sandbox().storage.as_ref().unwrap().kept_as.clone();
+    cluster.observe(Phase::Gone);
+    cluster.0.checkpoints.named("default", &name).unwrap().clone()
+}
+
+fn capture_removed(cluster: &mut Cluster, owner: &str) -> Result<ApplyResult, Refusal> {
+    cluster.apply(command::What::Storage(v1::StorageCommand {
+        owner: owner.into(),
+        what: Some(What::CaptureRemoved(SANDBOX.to_vec())),
+        ..Default::default()
+    }))
+}
+
+#[test]
+fn only_its_owner_recovers_a_removed_disk_and_nobody_pays_for_it() {
+    let mut cluster = periodic();
+    let record = remove_keeping_disk(&mut cluster);
+    let node = NodeId::from_bytes(NODES[0]);
+    let duties = cluster.0.checkpoint_duties(node);
+    assert_eq!(
+        duties,
+        v1::CheckpointDuties { removed_disks: vec![SANDBOX.to_vec()], ..Default::default() }
+    );
+    assert!(capture_removed(&mut cluster, "eve").is_err());
+
+    // A failed capture can be repeated.
+    capture_removed(&mut cluster, "ada").unwrap();
+    cluster.report("n1", &record.id, Outcome::Failed("no space".into())).unwrap();
+    assert_eq!(cluster.0.checkpoint_duties(node), duties);
+    capture_removed(&mut cluster, "ada").unwrap();
+    assert!(cluster.0.checkpoint_duties(node).take[0].displaced);
+
+    let part = CheckpointPart {
+        lineage: SANDBOX.to_vec(),
+        manifest: vec![1; 32],
+        stored_bytes: MIB,
+        added_bytes: MIB,
+        ..Default::default()
+    };
+    let taken = v1::CheckpointTaken { parts: vec![part], ..Default::default() };
+    cluster.report("n1", &record.id, Outcome::Taken(taken)).unwrap();
+    assert!(cluster.0.checkpoint_duties(node).removed_disks.is_empty());
+    assert_eq!(cluster.0.checkpoints.disk_mib("default"), 0);
+
+    let storage = v1::StorageSpec { from_checkpoint: record.id, ..Default::default() };
+    cluster.create([101; 16], storage).unwrap();
+}
+
+#[test]
+fn a_removed_disk_expires_after_a_day() {
+    let mut cluster = periodic();
+    let record = remove_keeping_disk(&mut cluster);
+    let prune = What::Prune(v1::PruneCheckpointsCommand { ids: vec![record.id] });
+
+    cluster.0.now_ms += 23 * 3600 * 1000;
+    cluster.storage(prune.clone()).unwrap();
+    assert_eq!(cluster.0.checkpoints.len(), 1);
+
+    cluster.0.now_ms += 3600 * 1000;
+    assert!(capture_removed(&mut cluster, "ada").is_err());
+    cluster.storage(prune).unwrap();
+    assert!(cluster.0.checkpoints.is_empty());
 }

@@ -5,6 +5,7 @@ use towline_proto::v1::{self, ProjectRecord, RoleRecord};
 
 use super::policies::key;
 use crate::refusal::{Refusal, excerpt};
+use crate::state::data::checkpoints::removed::is_of_removed_disk;
 use crate::state::resources::{check_room, count};
 use crate::state::table::{SharedMap, Table};
 use crate::state::{Changes, State};
@@ -124,10 +125,12 @@ impl State {
         let users = users.filter(|(user, project)| *project == name && self.has_user(user));
         let tokens = self.tokens.by_id.values().filter(|token| token.project == name);
         let sandboxes = self.sandboxes.used_by(name).sandboxes();
+        let checkpoints =
+            self.checkpoints.of_project(name).filter(|record| !is_of_removed_disk(record));
         let contents = [
             (usize::try_from(sandboxes).unwrap_or(usize::MAX), "sandbox", "sandboxes"),
             (self.run_sets.count_in(name), "run set", "run sets"),
-            (self.checkpoints.of_project(name).count(), "checkpoint", "checkpoints"),
+            (checkpoints.count(), "checkpoint", "checkpoints"),
             (self.disks.of_project(name).count(), "disk", "disks"),
             (users.count(), "user", "users"),
             (self.images.owned_by(name).count(), "image name", "image names"),
@@ -146,6 +149,7 @@ impl State {
         }
         // A later project of this name inherits neither revoked users nor access to uploads.
         self.projects.users.retain(|_, project| project != name);
+        self.drop_removed_disks(|record| record.project == name, changes);
         self.images.remove_uploads(name);
         self.supply_chain.remove_project(name);
         self.policies.documents.remove(&key(name, ""));

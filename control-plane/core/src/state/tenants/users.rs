@@ -8,6 +8,7 @@ use towline_proto::v1::{self, RoleRecord, TokenRole};
 
 use crate::caller::{Caller, Role};
 use crate::refusal::Refusal;
+use crate::state::data::checkpoints::removed::is_of_removed_disk;
 use crate::state::resources::{check_room, count};
 use crate::state::{ApplyResult, Changes, State};
 
@@ -106,7 +107,11 @@ impl State {
             return Err(Refusal::in_use(message).with_remedy(Remedy::RemoveSandboxes));
         }
         // Otherwise a new user of the same name could read them.
-        let checkpoints = self.checkpoints.after(None).filter(|found| found.owner == name).count();
+        let checkpoints = self
+            .checkpoints
+            .after(None)
+            .filter(|record| record.owner == name && !is_of_removed_disk(record))
+            .count();
         if checkpoints > 0 {
             let owned = count(checkpoints, "checkpoint", "checkpoints");
             let message = format!(
@@ -116,6 +121,7 @@ impl State {
         }
         let revoke = v1::RevokeIdentityCommand { role: TokenRole::User.into(), name: name.into() };
         self.revoke_identity(&revoke, changes)?;
+        self.drop_removed_disks(|record| record.owner == name, changes);
         self.disks.disown(name);
         self.projects.users.remove(name);
         self.sign_ons.remove(name);

@@ -198,6 +198,7 @@ impl World {
             desired: desired.into(),
             expect_generation: 0,
             knows_sleep: true,
+            keep_disk: false,
         };
         self.ask("ada", Request::SetDesired(request)).map(sandbox)
     }

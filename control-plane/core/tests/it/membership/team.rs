@@ -106,6 +106,7 @@ impl World {
             desired: Desired::Deleted.into(),
             expect_generation: 0,
             knows_sleep: true,
+            keep_disk: false,
         };
         let deleted = sandbox(self.ask("root", Request::SetDesired(request)).unwrap());
         self.report(&deleted, Phase::Gone);

@@ -67,6 +67,7 @@ fn a_drain_stops_a_paused_sandbox_at_its_deadline_even_if_it_is_protected() {
         desired: Desired::Paused.into(),
         expect_generation: 0,
         knows_sleep: true,
+        keep_disk: false,
     };
     world.ask("ada", Request::SetDesired(pause)).unwrap();
     let drain = v1::DrainNodesRequest {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use towline_proto::ids::NodeId;
 use towline_proto::v1::{self, Checkpoint, CheckpointKind, NodeFeature, OnNodeLoss};
 
+use super::removed::is_of_removed_disk;
 use super::{checkpoint_id, is_complete, is_pending, no_checkpoint, nodes_of, subject_of};
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -33,6 +34,12 @@ impl State {
         let keeps_catalog = self.node_has(&node, NodeFeature::Inventory);
         let mut duties = v1::CheckpointDuties::default();
         for checkpoint in all.into_values() {
+            if is_of_removed_disk(checkpoint) && !is_complete(checkpoint) {
+                duties.removed_disks.push(checkpoint.sandbox_id.clone());
+            }
+            if checkpoint.state() == v1::CheckpointState::SetAside {
+                continue;
+            }
             if is_pending(checkpoint) {
                 duties.take.push(self.order_for(checkpoint));
                 continue;
@@ -67,8 +74,8 @@ impl State {
             sandbox_id: checkpoint.sandbox_id.clone(),
             epoch: checkpoint.epoch,
             stopped: checkpoint.stopped_generation != 0,
-            // An upload would lengthen a move's downtime.
-            to_bucket: checkpoint.kind() != CheckpointKind::Move,
+            // An upload would lengthen a move's downtime, and a removed disk is charged to nobody.
+            to_bucket: !matches!(checkpoint.kind(), CheckpointKind::Move | CheckpointKind::Removed),
             parents: lineages_of_order(checkpoint).into_iter().filter_map(parent).collect(),
             displaced: checkpoint.displaced,
         }

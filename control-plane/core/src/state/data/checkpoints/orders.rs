@@ -11,6 +11,7 @@ use towline_proto::v1::report_checkpoint_request::Outcome;
 use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState};
 
 use super::copies::PeerChoice;
+use super::removed::is_of_removed_disk;
 use super::retention::uses;
 use super::{is_complete, is_pending, no_checkpoint, nodes_of, restored_ms};
 use crate::planted::{Planted, is_planted};
@@ -151,7 +152,7 @@ impl State {
     }
 
     /// Builds a record for a sandbox's present placement, with a new id and a generated name.
-    fn new_checkpoint(&mut self, id: SandboxId, kind: CheckpointKind) -> Checkpoint {
+    pub(super) fn new_checkpoint(&mut self, id: SandboxId, kind: CheckpointKind) -> Checkpoint {
         let record = self.sandboxes.get(id).cloned().unwrap_or_default();
         let sandbox = record.sandbox.unwrap_or_default();
         let prefix: String = name_of(&sandbox).chars().take(NAME_PREFIX_MAX).collect();
@@ -213,7 +214,12 @@ impl State {
         changes: &mut Changes,
     ) {
         self.edit_checkpoint(id, changes, |checkpoint| {
-            checkpoint.set_state(CheckpointState::Failed);
+            // The node may still have a removed disk, so its owner can try again.
+            if is_of_removed_disk(checkpoint) {
+                checkpoint.set_state(CheckpointState::SetAside);
+            } else {
+                checkpoint.set_state(CheckpointState::Failed);
+            }
             problem.clone_into(&mut checkpoint.problem);
         });
     }
@@ -233,7 +239,14 @@ impl State {
         let takes = is_pending(&checkpoint) && checkpoint.node_id == node;
         let fetches = checkpoint.fetchers.contains(&node);
         let choice = if storage.defers_copy { PeerChoice::Previous } else { PeerChoice::Best };
+        let is_removed_disk = is_of_removed_disk(&checkpoint);
         match report.outcome {
+            Some(Outcome::Taken(taken)) if takes && is_removed_disk => {
+                self.removed_disk_taken(&checkpoint, taken, changes)?;
+            }
+            Some(Outcome::NoDisk(_)) if takes && is_removed_disk => {
+                self.fail_checkpoint(&checkpoint.id, "the disk has no file system", changes);
+            }
             Some(Outcome::Taken(taken)) if takes => {
                 let replaced = self.replaced_by(&checkpoint.sandbox_id, &taken.parts);
                 self.taken(&checkpoint, taken, choice, changes)?;
@@ -311,7 +324,7 @@ impl State {
         changes: &mut Changes,
     ) -> Result<(), Refusal> {
         let sandbox = self.sandbox_of_order(order)?;
-        check_parts(&sandbox, &taken.parts)?;
+        check_parts(&sandbox.id, sandbox.spec.as_ref(), &taken.parts)?;
         // A named disk is charged with its whole size already.
         let own = taken.parts.iter().filter(|part| !self.is_writer(&sandbox.id, &part.disk_id));
         let charged_bytes = own.fold(0, |sum: u64, part| sum.saturating_add(part.added_bytes));
@@ -329,6 +342,22 @@ impl State {
             true => self.request_second_copy(&order.id, choice, changes),
             false => self.became_ready(&order.id, &sandbox, choice, changes),
         }
+        Ok(())
+    }
+
+    /// Completes the checkpoint of a removed sandbox. It gets neither a charge nor a second copy.
+    fn removed_disk_taken(
+        &mut self,
+        order: &Checkpoint,
+        taken: v1::CheckpointTaken,
+        changes: &mut Changes,
+    ) -> Result<(), Refusal> {
+        check_parts(&order.sandbox_id, order.spec.as_ref(), &taken.parts)?;
+        self.edit_checkpoint(&order.id, changes, |checkpoint| {
+            checkpoint.set_state(CheckpointState::Ready);
+            checkpoint.parts = taken.parts;
+            checkpoint.holders = vec![order.node_id.clone()];
+        });
         Ok(())
     }
 
@@ -401,10 +430,14 @@ fn share_content(checkpoint: &mut Checkpoint, content: &Checkpoint) {
 }
 
 /// Checks that reported parts are those of the sandbox. A foreign lineage would get the node its key.
-fn check_parts(sandbox: &v1::Sandbox, parts: &[v1::CheckpointPart]) -> Result<(), Refusal> {
-    let mounts = sandbox.spec.as_ref().map_or(&[][..], v1::SandboxSpec::disk_mounts);
+fn check_parts(
+    sandbox_id: &[u8],
+    spec: Option<&v1::SandboxSpec>,
+    parts: &[v1::CheckpointPart],
+) -> Result<(), Refusal> {
+    let mounts = spec.map_or(&[][..], v1::SandboxSpec::disk_mounts);
     let named = mounts.iter().map(|mount| (&mount.disk_id[..], &mount.disk_id[..]));
-    let expected = std::iter::once((&[][..], &sandbox.id[..])).chain(named);
+    let expected = std::iter::once((&[][..], sandbox_id)).chain(named);
     let reported = parts.iter().map(|part| (&part.disk_id[..], &part.lineage[..]));
     if expected.eq(reported) && parts.iter().all(|part| part.manifest.len() == DIGEST_BYTES) {
         return Ok(());

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState};
 
+use super::removed::{has_expired, is_of_removed_disk};
 use super::{
     created_ms, is_being_copied, is_complete, is_final, nodes_of, stored_bytes, subject_of,
 };
@@ -62,7 +63,9 @@ impl State {
         changes.storage.extend(sandbox_id(&dropped.sandbox_id));
         self.pass_on_replaced(&dropped, changes);
         let inherited = dropped.charged_bytes.saturating_sub(dropped.replaced_disk_bytes);
-        let is_next = |other: &&Checkpoint| other.id > dropped.id && is_complete(other);
+        let is_next = |other: &&Checkpoint| {
+            other.id > dropped.id && is_complete(other) && !is_of_removed_disk(other)
+        };
         let next = self.checkpoints.of_subject(subject_of(&dropped)).find(is_next);
         let Some(next) = next.map(|next| next.id.clone()) else { return };
         self.edit_checkpoint(&next, changes, |next| {
@@ -75,6 +78,9 @@ impl State {
     pub(crate) fn is_obsolete(&self, checkpoint: &Checkpoint) -> bool {
         if self.awaits_adoption(checkpoint) {
             return false;
+        }
+        if is_of_removed_disk(checkpoint) {
+            return has_expired(checkpoint, self.now_ms);
         }
         if checkpoint.sandbox_id.is_empty() {
             return !self.is_needed_by_disk(checkpoint);

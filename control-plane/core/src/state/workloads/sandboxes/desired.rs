@@ -89,6 +89,9 @@ impl State {
                 self.sandboxes.set_job(id, None);
             }
         }
+        if set.keep_disk && action == Action::Delete && self.can_keep_disk(&sandbox) {
+            self.keep_removed_disk(id, changes);
+        }
         let steered = self.update_desired(id, desired, Cause::Unspecified, "", changes);
         let lost = self.lose_if_declared(id, changes);
         Ok(ApplyResult::Sandbox(Box::new(lost.unwrap_or(steered))))
