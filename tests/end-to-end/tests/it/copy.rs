@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::run::wait_for;
-use towline_end_to_end::{Cluster, or_skip};
+use towline_end_to_end::{Cluster, Running, or_skip};
 
 const MODEL_BYTES: usize = 96 << 20;
 
@@ -20,6 +20,17 @@ fn has_partial_file(directory: &Path) -> bool {
     let files = fs::read_dir(directory.join(format!(".tow-stage/kept-partial-{user}")));
     let mut files = files.into_iter().flatten().flatten();
     files.any(|file| file.metadata().is_ok_and(|metadata| metadata.blocks() * 512 > 2 << 20))
+}
+
+/// Copies on a terminal, where `tow` prints a summary. Returns whether that mentions reused bytes.
+fn reuses_bytes(cluster: &Cluster, folder: &Path, from: &str, to: &str) -> bool {
+    let line = format!("{} cp {from} {to}", cluster.bin().join("tow").display());
+    let mut script = cluster.command("script", folder);
+    script.args(["-qec", &line, "/dev/null"]);
+
+    let screen = Running::start(&mut script, None).finish(BOOT).ok().out();
+    assert!(screen.contains("copied 1 file"), "{screen}");
+    screen.contains("already there")
 }
 
 #[test]
@@ -35,12 +46,10 @@ fn cp_resumes_skips_and_keeps_complete_files() {
     // A second upload sends only the block that has changed.
     let mut bytes = vec![7; MODEL_BYTES];
     fs::write(&model, &bytes).unwrap();
-    let first = cluster.tow_in(&here, ["cp", "model", &remote]).finish(BOOT).ok();
-    assert!(!first.err().contains("already there"), "{}", first.err());
+    assert!(!reuses_bytes(&cluster, &here, "model", &remote));
     bytes[5] = 8;
     fs::File::options().write(true).open(&model).unwrap().write_all_at(&[8], 5).unwrap();
-    let second = cluster.tow_in(&here, ["cp", "model", &remote]).finish(BOOT).ok();
-    assert!(second.err().contains("already there"), "{}", second.err());
+    assert!(reuses_bytes(&cluster, &here, "model", &remote));
 
     // A killed download leaves the old file, and the next one continues it.
     fs::write(&model, "old").unwrap();
@@ -53,8 +62,7 @@ fn cp_resumes_skips_and_keeps_complete_files() {
     download.kill().unwrap();
     download.wait().unwrap();
     assert!(fs::read(&model).unwrap() == b"old");
-    let resumed = cluster.tow_in(&here, ["cp", &remote, "."]).finish(BOOT).ok();
-    assert!(resumed.err().contains("already there"), "{}", resumed.err());
+    assert!(reuses_bytes(&cluster, &here, &remote, "."));
     assert!(fs::read(&model).unwrap() == bytes);
     assert!(!here.join(".tow-stage").exists());
 
