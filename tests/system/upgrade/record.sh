@@ -3,7 +3,7 @@
 #
 #   tests/system/upgrade/record.sh BIN_DIR COMMIT LOOP_DEVICE
 #
-# Needs root, faketime, git, umoci and zstd. Record each release once and never change its archive.
+# Needs root, a static busybox, faketime, git, umoci and zstd. Record each release once and never change its archive.
 # The keys in the archive belong to this throwaway cluster.
 set -eu
 bin=$(realpath "$1")
@@ -69,6 +69,28 @@ tow create $small --name in-snapshot
 echo 'from the disk' > "$root/run/note"
 tow cp "$root/run/note" in-snapshot:/etc/note
 tow sync flush
+
+# A dependency directory in which the sandbox has an installation of its own.
+echo 'node_modules/' > .gitignore
+echo 'up: /node_modules/' > .towignore
+echo '{}' > package.json
+mkdir -p node_modules/old data
+echo 'from the laptop' > node_modules/old/index.js
+echo old > node_modules/.package-lock.json
+for name in $(seq 120); do echo "$name" > "data/$name"; done
+tow sync flush
+# The image has no programs. This copy is in memory, so it does not enlarge the archive.
+tow cp "$(command -v busybox)" in-snapshot:/dev/shm/busybox
+inside() { tow exec in-snapshot -- /dev/shm/busybox "$@"; }
+inside mkdir node_modules/new
+inside sh -c 'echo "from the sandbox" > node_modules/new/index.js; echo old new > node_modules/.package-lock.json'
+
+# A held mass deletion. The folder then grows, so that only the stored hold still protects the files.
+inside rm -r data
+mkdir later
+for name in $(seq 200); do echo "$name" > "later/$name"; done
+inside test -e later/200
+[ -e data/1 ]
 # The daemon saves the sync state once the folder is idle.
 timeout 120 sh -c 'until [ -s "$XDG_STATE_HOME"/towline/sync/*/state ]; do sleep 1; done'
 tow save in-snapshot saved:1

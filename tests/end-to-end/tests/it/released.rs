@@ -26,36 +26,118 @@ impl Drop for Mounted {
     }
 }
 
+/// A check of a cluster and its workspace folder.
+type Check = fn(&Cluster, &Path);
+
+/// The archive of a release, and the checks of what only some archives hold.
+#[derive(Default)]
+struct Release {
+    commit: &'static str,
+    /// The directory in `/tmp` that the archive was recorded in.
+    directory: &'static str,
+    /// The number of the loop device that it was recorded with.
+    device: &'static str,
+    more_sandboxes: &'static [&'static str],
+    /// Runs before the first sync with the current build.
+    check_first: Option<Check>,
+    /// Runs after the checks that all archives share.
+    check_last: Option<Check>,
+}
+
 #[test]
 fn data_of_release_476c286_opens_whole() {
-    opens_whole("476c286", "towline-released", "200", &[], |_, _| {});
+    opens_whole(&Release {
+        commit: "476c286",
+        directory: "towline-released",
+        device: "200",
+        ..Release::default()
+    });
 }
 
 #[test]
 fn data_of_release_ff3057d6_opens_whole() {
-    opens_whole("ff3057d6", "towline-ff3057d6", "201", &[], check_records);
+    opens_whole(&Release {
+        commit: "ff3057d6",
+        directory: "towline-ff3057d6",
+        device: "201",
+        check_last: Some(check_records),
+        ..Release::default()
+    });
 }
 
 #[test]
 fn data_of_release_85e693a1_opens_whole() {
-    let more = ["checkpointed", "sleeper"];
-    opens_whole("85e693a1", "towline-85e693a1", "202", &more, |cluster, project| {
-        check_records(cluster, project);
-        let tow = |line: &str| cluster.tow(line.split(' ')).finish(BOOT).ok();
-        tow("start checkpointed");
-        assert_eq!(read(cluster, "checkpointed", "/etc/note"), "after the checkpoint\n");
-        tow("restore before");
-        assert_eq!(read(cluster, "checkpointed", "/etc/note"), "from the checkpoint\n");
-        tow(
-            "create --name reader --no-sync --isolation process --image base:1 --disk 256m --disk-mount data:/data",
-        );
-        assert_eq!(read(cluster, "reader", "/data/note"), "from the named disk\n");
-        // Its memory is from another boot of the host, so it wakes from its disk.
-        assert_eq!(cluster.inspect("sleeper")["state"], "asleep");
-        tow("start sleeper");
-        assert_eq!(read(cluster, "sleeper", "/etc/note"), "from the sleeper\n");
-        check_backup(cluster);
+    opens_whole(&Release {
+        commit: "85e693a1",
+        directory: "towline-85e693a1",
+        device: "202",
+        more_sandboxes: &["checkpointed", "sleeper"],
+        check_first: None,
+        check_last: Some(check_records_and_storage),
     });
+}
+
+#[test]
+fn data_of_release_e4c42495_opens_whole() {
+    opens_whole(&Release {
+        commit: "e4c42495",
+        directory: "towline-e4c42495",
+        device: "203",
+        more_sandboxes: &["checkpointed", "sleeper"],
+        check_first: Some(check_held_deletion),
+        check_last: Some(|cluster, project| {
+            check_installation(cluster, project);
+            check_records_and_storage(cluster, project);
+        }),
+    });
+}
+
+/// Checks that the sandbox's deletion of `data` is still held, and then accepts it.
+fn check_held_deletion(cluster: &Cluster, project: &Path) {
+    let flush = cluster.tow_in(project, ["sync", "flush"]).finish(BOOT).expect(1);
+    let listed = flush.out() + &flush.err();
+    assert!(listed.contains("held"), "{listed}");
+    assert_eq!(fs::read_dir(project.join("data")).unwrap().count(), 120);
+
+    // Without the stored ancestors, the files would have been uploaded again.
+    cluster.tow_in(project, ["cp", "in-snapshot:data/1", "-"]).finish(SHORT).expect(1);
+
+    cluster.tow_in(project, ["sync", "accept", "data"]).finish(BOOT).ok();
+    cluster.tow_in(project, ["sync", "flush"]).finish(BOOT).ok();
+    assert!(!project.join("data").exists());
+}
+
+/// Checks that the sandbox still owns its dependency directory, and that nothing came back from it.
+fn check_installation(cluster: &Cluster, project: &Path) {
+    assert_eq!(read(cluster, "in-snapshot", "node_modules/new/index.js"), "from the sandbox\n");
+    assert_eq!(read(cluster, "in-snapshot", "node_modules/.package-lock.json"), "old new\n");
+
+    let local_lock = fs::read_to_string(project.join("node_modules/.package-lock.json")).unwrap();
+    assert_eq!(local_lock, "old\n");
+    assert!(!project.join("node_modules/new").exists());
+}
+
+/// Checks the records, the checkpoint, the named disk, the hibernated microVM and the backup.
+fn check_records_and_storage(cluster: &Cluster, project: &Path) {
+    check_records(cluster, project);
+
+    let tow = |line: &str| cluster.tow(line.split(' ')).finish(BOOT).ok();
+    tow("start checkpointed");
+    assert_eq!(read(cluster, "checkpointed", "/etc/note"), "after the checkpoint\n");
+    tow("restore before");
+    assert_eq!(read(cluster, "checkpointed", "/etc/note"), "from the checkpoint\n");
+
+    tow(
+        "create --name reader --no-sync --isolation process --image base:1 --disk 256m --disk-mount data:/data",
+    );
+    assert_eq!(read(cluster, "reader", "/data/note"), "from the named disk\n");
+
+    // Its memory is from another boot of the host, so it wakes from its disk.
+    assert_eq!(cluster.inspect("sleeper")["state"], "asleep");
+    tow("start sleeper");
+    assert_eq!(read(cluster, "sleeper", "/etc/note"), "from the sleeper\n");
+
+    check_backup(cluster);
 }
 
 /// Restores the archive's backup, which replays its log and checks the state.
@@ -106,27 +188,21 @@ fn read(cluster: &Cluster, sandbox: &str, path: &str) -> String {
     fs::read_to_string(copy).unwrap()
 }
 
-/// Checks what every archive holds, and then calls `check_more` with the workspace folder. `name`
-/// is the directory in `/tmp` that the archive was recorded in.
-fn opens_whole(
-    release: &str,
-    name: &str,
-    device: &str,
-    more_sandboxes: &[&str],
-    check_more: impl Fn(&Cluster, &Path),
-) {
+/// Checks what every archive holds, and runs the release's own checks.
+fn opens_whole(release: &Release) {
+    let Release { commit, directory, device, more_sandboxes, check_first, check_last } = *release;
     if !rustix::process::geteuid().is_root() {
         skipped!("the `process` driver needs root");
     }
-    let project = &Path::new("/tmp").join(name).join("work/project");
+    let project = &Path::new("/tmp").join(directory).join("work/project");
     // A run that was killed leaves its mount behind.
     drop(Mounted(project.into()));
-    let cluster = or_skip!(Cluster::prepare_named(name))
+    let cluster = or_skip!(Cluster::prepare_named(directory))
         .allowing("process")
         .with("TOWLINE_WARM", "off")
         .with_own_images();
     let mut unpack = cluster.command("sh", cluster.root());
-    unpack.args(["-ec", UNPACK, &format!("{ARCHIVES}/{release}.tar.zst"), device]);
+    unpack.args(["-ec", UNPACK, &format!("{ARCHIVES}/{commit}.tar.zst"), device]);
     Running::start(&mut unpack, None).finish(SHORT).ok();
     let _mounted = Mounted(project.into());
     let log = fs::read_dir(cluster.root().join("data/towline/member/log")).unwrap();
@@ -154,6 +230,10 @@ fn opens_whole(
     cluster.tow(create.split(' ')).finish(BOOT).ok();
     assert_eq!(read("new", "/etc/note"), "from the disk\n");
 
+    if let Some(check) = check_first {
+        check(&cluster, project);
+    }
+
     // Without the stored ancestors the edit would be a conflict, and the deleted file would return.
     fs::write(project.join("edited"), "changed after the upgrade\n").unwrap();
     fs::remove_file(project.join("deleted")).unwrap();
@@ -166,5 +246,8 @@ fn opens_whole(
     // The owner of an embedded cluster still manages the images from before the upgrade.
     cluster.tow(["image", "rm", "tagged:1"]).finish(SHORT).ok();
     assert_eq!(names(&["image", "ls", "--json"]), ["base:1", "saved:1"]);
-    check_more(&cluster, project);
+
+    if let Some(check) = check_last {
+        check(&cluster, project);
+    }
 }
