@@ -14,7 +14,7 @@ use towline_sdk::user::UserSpec;
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::guest::Guest;
 use towline_workspace::sync::file_rules;
-use towline_workspace::{sandbox, select};
+use towline_workspace::{removal, sandbox, select};
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
@@ -109,6 +109,13 @@ pub(super) async fn run(args: CpArgs, env: &Env) -> Outcome {
     let progress = env.printer.progress("copying");
     let report = match (from, to) {
         (Side::Remote { path, .. }, to) => {
+            // A removal compares the files at this place, so a copy that fails counts for nothing.
+            if let Side::Local(destination) = &to
+                && let Err(error) =
+                    removal::note_fetched(&found, as_path(&path), as_path(destination))
+            {
+                env.printer.warning(format!("{error:#}"));
+            }
             download(&guest, path, to, args.user, rules, &progress).await?
         }
         (from, Side::Remote { path, .. }) => {
