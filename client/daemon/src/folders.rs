@@ -29,8 +29,8 @@ use towline_proto::v1::{
 };
 use towline_sdk::transport::{Connector, TransportError};
 use towline_sync::{
-    Direction, OpenError, Opener, Report, RestrictionSource, State, Stream, SyncError, SyncHandle,
-    SyncRequest, SyncSession, Target,
+    Awaited, BarrierOptions, Direction, OpenError, Opener, Report, RestrictionSource, State,
+    Stream, SyncError, SyncHandle, SyncRequest, SyncSession, Target, Trust,
 };
 
 use super::clusters::{Clusters, record};
@@ -190,6 +190,7 @@ impl Folders {
         progress_tx: mpsc::Sender<String>,
     ) -> Result<State, TransportError> {
         let scope = scope?;
+        let options = barrier_options(&wanted)?;
         let (folder, volume) = match wanted.volume {
             Some(volume) => (volume.folder, Some(volume.mount.unwrap_or_default())),
             None => (wanted.folder, None),
@@ -213,15 +214,12 @@ impl Folders {
             // Drop the update if the client is slow. It receives a later one.
             let _ = progress_tx.try_send(doing);
         });
-        let ask = async |asker: &SyncHandle| match wanted.verify {
-            true => asker.verify(wish.clone(), progress.clone()).await,
-            false => asker.request(wish.clone(), progress.clone()).await,
-        };
         for _ in 0..BARRIER_ATTEMPTS_MAX {
             let is_foreign = |it: &FolderSession| it.target == target && it.scope != scope;
             let is_shared = self.sessions.lock().await.iter().any(is_foreign);
             if let Some(asker) = self.asker(&scope, &target, volume, false).await
-                && let Some(state) = ask(&asker).await
+                && let Some(state) =
+                    asker.barrier(wish.clone(), options.clone(), progress.clone()).await
             {
                 // The other context's credentials may have ended.
                 let takes_over = is_shared && state.is_err();
@@ -304,6 +302,23 @@ fn tree_path(path: &[u8]) -> Result<TreePath, TransportError> {
     TreePath::from_bytes(path).map_err(|error| TransportError::invalid(error.to_string()))
 }
 
+fn barrier_options(wanted: &SyncFolder) -> Result<BarrierOptions, TransportError> {
+    // A verification precedes the loss of a disk, so it leaves no download behind.
+    if wanted.verify {
+        return Ok(BarrierOptions { trust: Trust::FreshScans, awaited: Awaited::All });
+    }
+
+    let awaited = if !wanted.is_for_command {
+        Awaited::All
+    } else if wanted.after {
+        let unrelated = wanted.downloading.iter().map(|path| tree_path(path));
+        Awaited::AllBut(unrelated.collect::<Result<_, _>>()?)
+    } else {
+        Awaited::Nothing
+    };
+    Ok(BarrierOptions { trust: Trust::ChangeMarks, awaited })
+}
+
 /// Returns the result of a barrier for decisions. `why` is the path that the client has asked about.
 fn outcome(state: &State, why: Option<&TreePath>) -> SyncOutcome {
     let report = &state.report;
@@ -336,7 +351,9 @@ fn synced(state: State, why: Option<&TreePath>) -> FolderSynced {
     });
     let missing = state.report.missing_dependencies.iter().take(DEPENDENCIES_MAX);
     let ignored_paths = state.report.ignored.iter().take(IGNORED_MAX);
+    let downloading = state.report.downloading.iter().take(IGNORED_MAX);
     FolderSynced {
+        downloading: downloading.map(|path| path.as_bytes().to_vec()).collect(),
         missing_dependencies: missing.map(|path| path.as_bytes().to_vec()).collect(),
         only_there: state.report.only_there,
         lasting_lines: state.report.lasting_lines(),

@@ -1,10 +1,9 @@
 //! Old names of exported items. Release 476c286 exported them as `towline_client::tunnel::files`.
 
 use crate::Progress;
-pub use crate::conflicts::ConflictCopy as Aside;
-pub use crate::live::{
-    OpenError as NoStream, SyncHandle as Asker, SyncRequest as Wish, SyncSession as Live,
-};
+pub use crate::report::conflicts::ConflictCopy as Aside;
+pub use crate::request::SyncRequest as Wish;
+pub use crate::session::{OpenError as NoStream, SyncHandle as Asker, SyncSession as Live};
 
 impl Live {
     #[doc(hidden)]

@@ -1,190 +1,65 @@
 //! Syncs the workspace folder with a sandbox. Edits are transferred continuously, and a barrier
 //! before and after each command guarantees that both sides agree.
 //!
-//! The daemon runs one session per folder (`live.rs`), whose engine (`engine.rs`) makes all
-//! decisions by the rules of `towline-filesync`. The guest only applies changes and reports its
-//! own.
+//! The daemon runs one session per folder, whose engine makes all decisions by the rules of
+//! `towline-filesync`. The guest only applies changes and reports its own. Start reading at
+//! `engine/round.rs`.
+//!
+//! Each module imports only those below it in this table.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `session` | Keeps a stream open, and decides when a round runs |
+//! | `review` | Shows and merges the changes of a private copy |
+//! | `engine` | Runs rounds and barriers |
+//! | `plan` | Decides what a round does, without IO |
+//! | `transfer` | Talks to the guest |
+//! | `folder`, `git` | Read this machine's files and repositories |
+//! | `ledger` | Owns everything that sync remembers |
 
-mod commits;
 #[doc(hidden)]
 mod compat;
-mod conflicts;
-mod dedup;
-mod defer;
-mod dependencies;
-mod digests;
-mod download;
 mod engine;
-mod explain;
-mod exposed;
+mod error;
+mod folder;
 pub mod git;
-mod git_layout;
-mod groups;
-mod held_deletions;
-mod history;
-mod initial;
-mod link;
-mod live;
-mod lookup;
-mod one_way;
-mod ownership;
-mod polling;
-mod progress;
-mod read_ahead;
-mod reasons;
-mod recovery;
-mod remote_tree;
+mod ledger;
+mod paths;
+mod plan;
 mod report;
-mod repository;
-mod restored;
-mod restrictions;
+mod request;
 pub mod review;
-mod seed;
-mod state;
-mod trees;
-mod unlisted;
-mod upload;
-mod uploadable;
-mod verify;
-mod withheld;
+mod session;
+mod target;
+mod transfer;
 
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod tests;
 
-use std::ffi::OsString;
-use std::fmt::Write as _;
-use std::os::unix::ffi::OsStrExt as _;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-
-use anyhow::Context as _;
-
 #[doc(hidden)]
 pub use compat::*;
-pub use conflicts::{CONFLICTS, ConflictCopy};
-pub use dependencies::{DEPENDENCIES_MARKER, DEPENDENCIES_RECORD, upload_dependencies};
-pub use engine::Direction;
+pub use error::SyncError;
+pub use folder::RestrictionSource;
+pub use folder::dependencies::{DEPENDENCIES_MARKER, upload_dependencies};
+pub use folder::uploadable::Uploadable;
+pub use ledger::ancestors::REPOSITORIES;
 #[doc(hidden)] // internal
-pub use held_deletions::HELD_DELETIONS;
-pub use link::SyncError;
-pub use live::{OpenError, Opener, State, Stream, SyncHandle, SyncRequest, SyncSession};
-pub use reasons::{Wait, conflict_reason};
+pub use ledger::copies::{LedgerCopy, follow_folder, has_ledger, is_ledger_file};
+pub use ledger::lists::DEPENDENCIES_RECORD;
+#[doc(hidden)] // internal
+pub use ledger::lists::HELD_DELETIONS;
+pub use report::conflicts::{CONFLICTS, ConflictCopy};
+pub use report::reasons::{Wait, conflict_reason};
+#[doc(hidden)] // internal
+pub use report::taken_over_line;
 pub use report::{Report, replaced_line};
-pub use repository::REPOSITORIES;
-pub use restrictions::RestrictionSource;
-pub use towline_system::memory;
-pub use uploadable::Uploadable;
-
-/// A callback that receives short progress messages.
-pub type Progress = Arc<dyn Fn(String) + Send + Sync>;
-
-/// A folder and its sync state for one sandbox.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Target {
-    /// The folder's canonical path.
-    pub folder: PathBuf,
-    /// The state directory: see [`state_directory`] and [`volume_state`].
-    pub state: PathBuf,
-}
-
-/// The marker file of a paused folder, in its state directory.
-const PAUSED: &str = "paused";
-
-impl Target {
-    /// Creates the target for a folder and a sandbox, with the current user's state directory.
-    pub fn new(folder: &Path, sandbox_id: &[u8]) -> anyhow::Result<Self> {
-        Ok(Self { folder: folder.to_owned(), state: state_directory(sandbox_id)? })
-    }
-
-    /// Returns the directory of the state that all sandboxes of the folder share, next to their
-    /// own.
-    fn shared_state(&self) -> PathBuf {
-        self.sandbox_state().with_file_name(folder_state_name(&self.folder))
-    }
-
-    /// Returns the sandbox's state directory, which for a volume encloses its own.
-    pub fn sandbox_state(&self) -> &Path {
-        let volumes = self.state.parent().filter(|parent| parent.ends_with(VOLUMES));
-        volumes.and_then(Path::parent).unwrap_or(&self.state)
-    }
-
-    fn is_volume(&self) -> bool {
-        self.sandbox_state() != self.state
-    }
-
-    /// Returns whether the user has paused sync: see [`pause_mark`].
-    pub fn is_paused(&self) -> bool {
-        self.sandbox_state().join(PAUSED).exists()
-    }
-}
-
-/// Returns a sandbox's state directory: `$XDG_STATE_HOME/towline/sync/ID`.
-pub fn state_directory(sandbox_id: &[u8]) -> anyhow::Result<PathBuf> {
-    let absolute = |value: &OsString| Path::new(value).is_absolute();
-    let base = match std::env::var_os("XDG_STATE_HOME").filter(absolute) {
-        Some(base) => PathBuf::from(base),
-        None => {
-            let home = std::env::var_os("HOME").filter(absolute);
-            PathBuf::from(home.context("neither XDG_STATE_HOME nor HOME is set")?)
-                .join(".local/state")
-        }
-    };
-    let mut id = String::new();
-    sandbox_id.iter().try_for_each(|byte| write!(id, "{byte:02x}"))?;
-    Ok(base.join("towline/sync").join(id))
-}
-
-/// Returns the directory of the state that all sandboxes of a folder share.
 #[doc(hidden)] // internal
-pub fn folder_state(folder: &Path) -> anyhow::Result<PathBuf> {
-    Ok(state_directory(&[])?.join(folder_state_name(folder)))
-}
-
-fn folder_state_name(folder: &Path) -> String {
-    format!("folder-{}", &blake3::hash(folder.as_os_str().as_bytes()).to_hex()[..32])
-}
-
-/// The parent of the volumes' state directories, in a sandbox's.
-const VOLUMES: &str = "volumes";
-
-/// Returns the state directory of a volume, given the sandbox's.
-pub fn volume_state(sandbox_state: &Path, volume_id: &[u8]) -> PathBuf {
-    let name = hex::encode(volume_id);
-    sandbox_state.join(VOLUMES).join(name)
-}
-
-/// Returns the path of the pause marker. While it exists, the folder does not sync and commands run
-/// no barriers.
-pub fn pause_mark(sandbox_id: &[u8]) -> anyhow::Result<PathBuf> {
-    Ok(state_directory(sandbox_id)?.join(PAUSED))
-}
-
-/// An empty file in the state directory of a fork, whose folder does not sync continuously.
-const FORK_MARKER: &str = "fork";
-
-/// An empty file in the state directory of a private sandbox that has yet to receive the folder.
-pub const UPLOAD_MARKER: &str = "awaits-upload";
-
-/// Returns whether a state directory belongs to a fork.
-pub fn is_fork(state: &Path) -> bool {
-    state.join(FORK_MARKER).exists()
-}
-
-/// Marks a state directory as a fork's.
-pub fn mark_fork(state: &Path) -> anyhow::Result<()> {
-    let path = state.join(FORK_MARKER);
-    towline_sdk::config::write_private(&path, b"")
-        .with_context(|| format!("could not write `{}`", path.display()))
-}
-
-/// Deletes the state of a removed sandbox.
-pub fn forget(sandbox_id: &[u8]) -> anyhow::Result<()> {
-    let directory = state_directory(sandbox_id)?;
-    let remove = || std::fs::remove_dir_all(&directory);
-    // Retry once: the daemon may be writing its final state concurrently.
-    match remove().or_else(|_| remove()) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        other => other.with_context(|| format!("could not remove `{}`", directory.display())),
-    }
-}
+pub use request::{Awaited, BarrierOptions, Trust};
+pub use request::{Direction, Progress, State, SyncRequest};
+pub use session::{OpenError, Opener, Stream, SyncHandle, SyncSession};
+pub use target::{
+    Target, UPLOAD_MARKER, folder_state, forget, is_fork, mark_fork, pause_mark, state_directory,
+    volume_state,
+};
+pub use towline_system::memory;

@@ -1,5 +1,8 @@
 //! The result of a barrier and its summary for the user.
 
+pub(crate) mod conflicts;
+pub(crate) mod reasons;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -8,7 +11,7 @@ use towline_filesync::decide::Side;
 use towline_filesync::dependencies::LockFile;
 use towline_filesync::guard::Held;
 
-use super::reasons::{Reason, Wait, conflict_reason, side_name};
+use crate::report::reasons::{Reason, Wait, conflict_reason, side_name};
 
 /// Maximum number of paths named in one line.
 const NAMED_PATHS_MAX: usize = 3;
@@ -94,6 +97,12 @@ pub struct Report {
     pub replaced_dependencies: Vec<TreePath>,
     /// Lock files that came from the sandbox, each with the local directories that it describes.
     pub behind: BTreeMap<TreePath, Vec<TreePath>>,
+    /// Dependency directories that the sandbox has come to own.
+    pub taken_over: Vec<TreePath>,
+    /// Lock files that have changed, each with the sandbox's directories that were installed for it.
+    pub outdated_dependencies: BTreeMap<TreePath, Vec<TreePath>>,
+    /// Large files whose download continues in the background.
+    pub downloading: Vec<TreePath>,
     /// Number of changes that sync had missed, and that a fresh scan found.
     pub repaired: u64,
 }
@@ -103,7 +112,7 @@ const REPORTED_MAX: usize = 10_000;
 
 impl Report {
     /// Truncates the lists to [`REPORTED_MAX`].
-    pub(super) fn bound(&mut self) {
+    pub(crate) fn bound(&mut self) {
         self.conflicts.truncate(REPORTED_MAX);
         self.outdated.truncate(REPORTED_MAX);
         self.held.truncate(REPORTED_MAX);
@@ -112,7 +121,7 @@ impl Report {
     }
 
     /// Returns each path that did not sync with its reason, most important first.
-    pub(super) fn reasons(&self) -> impl Iterator<Item = (&TreePath, Reason<'_>)> {
+    pub(crate) fn reasons(&self) -> impl Iterator<Item = (&TreePath, Reason<'_>)> {
         let held = self.held.iter().map(|(path, held)| (path, Reason::Held(*held)));
         let failed = self.failed.iter().chain(&self.skipped);
         let wait = |path: &TreePath| self.waits.get(path).copied().unwrap_or(Wait::Changing);
@@ -143,6 +152,7 @@ impl Report {
             unsettled: self.unsettled.iter().filter(is_open_there).cloned().collect(),
             waits: self.waits.clone(),
             orphans: self.orphans.clone(),
+            downloading: self.downloading.clone(),
             hard_linked: self.hard_linked.clone(),
             special_modes: self.special_modes.clone(),
             stranded_indexes: self.stranded_indexes.clone(),
@@ -165,6 +175,18 @@ impl Report {
             lines.push(format!(
                 "behind on this machine: {} (the sandbox changed {lock_file}; run `{install}` here \
                  before you work without the sandbox)",
+                named(&directories.iter().collect::<Vec<_>>())
+            ));
+        }
+
+        if !self.taken_over.is_empty() {
+            lines.push(taken_over_line(&named(&self.taken_over.iter().collect::<Vec<_>>())));
+        }
+        for (lock_file, directories) in self.outdated_dependencies.iter().take(REASONS_MAX) {
+            let Some(LockFile { install, .. }) = LockFile::at(lock_file) else { continue };
+            lines.push(format!(
+                "behind in the sandbox: {} ({lock_file} has changed since it was installed there; \
+                 run `tow run -- {install}`)",
                 named(&directories.iter().collect::<Vec<_>>())
             ));
         }
@@ -217,6 +239,13 @@ impl Report {
                 reason.label(),
                 named(&paths),
                 reason.text(paths[0])
+            ));
+        }
+        if !self.downloading.is_empty() {
+            lines.push(format!(
+                "still downloading: {} (it continues in the background, and `tow sync flush` waits \
+                 for it)",
+                named(&self.downloading.iter().collect::<Vec<_>>())
             ));
         }
         if let Some(first) = self.ignored_dotenv.first() {
@@ -283,6 +312,14 @@ pub fn replaced_line(directories: &str) -> String {
     format!(
         "replaced in the sandbox: {directories} (changed on this machine, which discards the \
          sandbox's own changes there)"
+    )
+}
+
+/// Returns the line about dependency directories that the sandbox has come to own.
+pub fn taken_over_line(directories: &str) -> String {
+    format!(
+        "behind on this machine: {directories} (the sandbox has changed it and keeps its own copy, \
+         until you change the local one)"
     )
 }
 

@@ -32,7 +32,10 @@ use towline_sdk::config::{ensure_private_dir, write_private};
 use towline_sdk::human;
 use towline_sdk::transport::Transport;
 
-use crate::{Progress, SyncError, Target, link};
+use crate::error::SyncError;
+use crate::request::Progress;
+use crate::target::Target;
+use crate::transfer::link;
 use base::Base;
 pub use changes::{Change, Changes, Mode, Skipped, Version};
 use local::Local;

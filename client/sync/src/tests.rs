@@ -15,6 +15,9 @@ mod held_deletions;
 mod hints;
 mod hostile;
 mod ignored;
+mod ignored_results;
+mod kills;
+mod large_files;
 mod live;
 mod modes;
 mod names;
@@ -187,7 +190,8 @@ async fn ignored_outputs_stay_and_are_counted() {
 
     fs::remove_dir_all(pair.laptop().join("crate")).unwrap();
     pair.push().await;
-    assert!(!pair.guest().join("crate").exists(), "its ignored leftovers do not keep it");
+    assert_eq!(read(&pair.guest().join("crate/x.o")), "not down", "the laptop never saw it");
+    assert!(!pair.guest().join("crate/src").exists() && !pair.laptop().join("crate").exists());
 
     write(&pair.guest().join(".gitignore"), "result.txt\n/target\n");
     pair.pull().await;

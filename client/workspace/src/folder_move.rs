@@ -101,12 +101,7 @@ fn copy_records(old: &Path, new: &Path) -> Result<()> {
         copy(&from.with_extension(extension), &to.with_extension(extension))?;
     }
     volumes::follow_move(&to.with_extension("volumes"), old, new)?;
-    let from = towline_sync::folder_state(old).map_err(Failure::other)?;
-    let to = towline_sync::folder_state(new).map_err(Failure::other)?;
-    for entry in fs::read_dir(from).into_iter().flatten().flatten() {
-        copy(&entry.path(), &to.join(entry.file_name()))?;
-    }
-    Ok(())
+    towline_sync::follow_folder(old, new).map_err(Failure::other)
 }
 
 fn copy(from: &Path, to: &Path) -> Result<()> {

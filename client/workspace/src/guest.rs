@@ -61,6 +61,8 @@ pub struct Guest<'a> {
     cluster: OnceCell<Cluster>,
     /// The dependency directories that the sandbox lacked at the latest barrier.
     missing_dependencies: Mutex<Vec<Vec<u8>>>,
+    /// The large files that were still being downloaded when the latest command began.
+    downloading: Mutex<Vec<Vec<u8>>>,
     placement: Mutex<Placement>,
 }
 
@@ -122,6 +124,7 @@ impl<'a> Guest<'a> {
             found: OnceCell::new(),
             cluster: OnceCell::new(),
             missing_dependencies: Mutex::default(),
+            downloading: Mutex::default(),
             placement: Mutex::new(Placement::unknown(human::now_ms())),
         })
     }
@@ -143,6 +146,15 @@ impl<'a> Guest<'a> {
     /// Returns the dependency directories that the sandbox lacked at the latest barrier.
     pub(crate) fn missing_dependencies(&self) -> Vec<Vec<u8>> {
         self.missing_dependencies.lock().clone()
+    }
+
+    pub(crate) fn set_downloading(&self, paths: &[Vec<u8>]) {
+        *self.downloading.lock() = paths.to_vec();
+    }
+
+    /// Takes the large files that were still being downloaded when the latest command began.
+    pub(crate) fn take_downloading(&self) -> Vec<Vec<u8>> {
+        std::mem::take(&mut self.downloading.lock())
     }
 
     /// Returns the client of the daemon that carries the streams.

@@ -11,9 +11,6 @@ use towline_sync::review::Review;
 use crate::error::{Context as _, Failure, Result};
 use crate::folder::ProjectFolder;
 
-/// The file that holds the sync state.
-pub(crate) const SYNC_STATE: &str = "state";
-
 /// An empty marker file in the state directory of a sandbox created by `tow run --no-sync`.
 pub(crate) const NO_SYNC_MARKER: &str = "no-sync";
 

@@ -139,7 +139,12 @@ pub async fn before(
         frontend.reporter().warning("this folder's sync is paused: `tow sync resume` resumes it");
         return Ok(Leased::default());
     }
-    let synced = sync_once(guest, found, folder, frontend, v1::SyncFolder::default()).await?;
+
+    // A large file that is on its way now is another command's output, so this one need not wait.
+    let options = v1::SyncFolder { is_for_command: true, ..v1::SyncFolder::default() };
+    let synced = sync_once(guest, found, folder, frontend, options).await?;
+    guest.set_downloading(&synced.downloading);
+
     messages::before(found, &synced, frontend.reporter());
     lease(guest, found, folder)
 }
@@ -268,7 +273,9 @@ pub async fn final_barrier(
     folder: &ProjectFolder,
     frontend: &dyn Frontend,
 ) -> Result<Option<v1::FolderSynced>> {
-    barrier_after(guest, found, folder, frontend, v1::SyncFolder::default()).await
+    let downloading = guest.take_downloading();
+    let options = v1::SyncFolder { is_for_command: true, downloading, ..Default::default() };
+    barrier_after(guest, found, folder, frontend, options).await
 }
 
 /// Like [`final_barrier`], but compares fresh scans of both trees. It precedes the loss of a disk.

@@ -48,7 +48,8 @@ pub fn outputs(ignored: &[Vec<u8>]) -> Vec<&[u8]> {
 }
 
 /// Returns whether a path is a directory of installed packages or lies in one.
-pub(crate) fn is_installed(path: &[u8]) -> bool {
+#[doc(hidden)] // internal
+pub fn is_installed(path: &[u8]) -> bool {
     components(path).any(|name| INSTALLED.contains(&name) || name.ends_with(b".egg-info"))
 }
 

@@ -46,7 +46,10 @@ impl Held {
             Self::Tool => "a tool on this machine could run code from it",
             Self::Symlink => "the symlink leaves the folder",
             Self::GitLocked => "a git command in progress holds a lock",
-            Self::MassDeletion => "more than half of the folder was deleted at once",
+            Self::MassDeletion => {
+                "more than half of the folder was deleted at once; `tow sync accept PATH` deletes \
+                 it here too"
+            }
             Self::UpOnly | Self::OneWay(SyncDirection::Up) => "upload-only",
             Self::OneWay(SyncDirection::Down) => "download-only",
             Self::OtherHere => "download-only, and the local copy differs",

@@ -108,6 +108,17 @@ impl TreePath {
         Self::bounded(&self.as_bytes()[..cut]).ok()
     }
 
+    /// Returns the path that this one has after the directory `from` is renamed to `to`; `None` if it
+    /// is not below that directory, or would be too long.
+    #[doc(hidden)] // internal
+    pub fn renamed(&self, from: &Self, to: &Self) -> Option<Self> {
+        if !self.is_below(from) {
+            return None;
+        }
+        let rest = &self.as_bytes()[from.as_bytes().len()..];
+        Self::from_bytes(&[to.as_bytes(), rest].concat()).ok()
+    }
+
     /// Returns whether this is a descendant of `other`.
     pub fn is_below(&self, other: &Self) -> bool {
         matches!(self.as_bytes().strip_prefix(other.as_bytes()), Some([b'/', ..]))

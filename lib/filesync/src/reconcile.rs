@@ -6,6 +6,7 @@
 
 pub mod groups;
 mod hierarchy;
+mod mass_deletion;
 mod one_way;
 mod region;
 
@@ -61,13 +62,13 @@ pub struct PlanContext<'a> {
     pub git_locked: bool,
     /// Reports whether the user accepted a guarded path.
     pub accepted: &'a dyn Fn(&TreePath) -> bool,
-    /// Counts the files and links that both sides had when they last agreed, in the whole folder.
+    /// Counts the files and links that the deletion guard protects, in the whole folder.
     pub files: &'a dyn Fn() -> usize,
     /// Files that the guest has deleted from the client since its last command ended, so that a
     /// gradual mass deletion is also detected.
     pub removed: usize,
-    /// Reports whether git has a copy of a file, so that its deletion is no accident. (A malicious
-    /// guest could just as well overwrite every file.)
+    /// Reports whether the deletion guard disregards a file, for example because git has a copy.
+    /// (A malicious guest could just as well overwrite every file.)
     pub kept_by_git: &'a dyn Fn(&TreePath) -> bool,
     /// The upload-only and download-only rules.
     pub ways: &'a DirectionRules,
@@ -91,7 +92,41 @@ pub fn reconcile(
     guest: &Nodes,
     context: PlanContext<'_>,
 ) -> BTreeMap<TreePath, Step> {
-    reconcile_with_owners(bases, laptop, guest, context, &|_| None)
+    let recorded = Recorded { owner: &|_| None, is_deletion_held: &|_| false };
+    reconcile_recorded(bases, laptop, guest, context, recorded)
+}
+
+/// The earlier decisions that a plan must respect.
+#[doc(hidden)] // internal
+#[derive(Clone, Copy)]
+pub struct Recorded<'a> {
+    /// Returns the side whose version of a one-way path stands, whatever the other side has.
+    pub owner: &'a dyn Fn(&TreePath) -> Option<Side>,
+    /// Reports whether the user has been told that the deletion of a path is held.
+    pub is_deletion_held: &'a dyn Fn(&TreePath) -> bool,
+}
+
+impl fmt::Debug for Recorded<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Recorded").finish_non_exhaustive()
+    }
+}
+
+/// Like [`reconcile()`], for a folder with a record of earlier decisions.
+#[doc(hidden)] // internal
+pub fn reconcile_recorded(
+    bases: &Nodes,
+    laptop: &Nodes,
+    guest: &Nodes,
+    context: PlanContext<'_>,
+    recorded: Recorded<'_>,
+) -> BTreeMap<TreePath, Step> {
+    let trees = Trees { bases, laptop, guest, context, owner: recorded.owner };
+    let mut steps = trees.first_steps();
+    mass_deletion::hold(&trees, recorded.is_deletion_held, &mut steps);
+    hierarchy::keep_needed_directories(&trees, &mut steps);
+    hierarchy::apply_ancestor_rules(&trees, &mut steps);
+    steps
 }
 
 /// Like [`reconcile()`], for trees with dependency directories. `owner` returns the side whose version
@@ -104,12 +139,8 @@ pub fn reconcile_with_owners(
     context: PlanContext<'_>,
     owner: &dyn Fn(&TreePath) -> Option<Side>,
 ) -> BTreeMap<TreePath, Step> {
-    let trees = Trees { bases, laptop, guest, context, owner };
-    let mut steps: BTreeMap<TreePath, Step> = trees.first_steps();
-    hold_mass_deletion(context, bases, &mut steps);
-    hierarchy::keep_needed_directories(&trees, &mut steps);
-    hierarchy::apply_ancestor_rules(&trees, &mut steps);
-    steps
+    let recorded = Recorded { owner, is_deletion_held: &|_| false };
+    reconcile_recorded(bases, laptop, guest, context, recorded)
 }
 
 /// The three trees.
@@ -303,32 +334,6 @@ impl Trees<'_> {
 
     fn is_directory(&self, side: Side, path: &TreePath) -> bool {
         self.node(side, path).is_some_and(|node| node.what == NodeKind::Directory)
-    }
-}
-
-fn hold_mass_deletion(
-    context: PlanContext<'_>,
-    bases: &Nodes,
-    steps: &mut BTreeMap<TreePath, Step>,
-) {
-    let is_file =
-        |path: &TreePath| bases.get(path).is_some_and(|node| node.what != NodeKind::Directory);
-    let counts = |(path, step): &(&TreePath, &Step)| {
-        **step == Step::RemoveLaptop && is_file(path) && !(context.kept_by_git)(path)
-    };
-    let removed = steps.iter().filter(counts).count();
-    if removed == 0 || (removed + context.removed) * 2 < MASS_DELETION_FILES {
-        return;
-    }
-    let removed = removed + context.removed;
-    let files = (context.files)() + context.removed;
-    if files < MASS_DELETION_FILES || removed * 2 <= files {
-        return;
-    }
-    for (path, step) in steps.iter_mut().filter(|(_, step)| **step == Step::RemoveLaptop) {
-        if !(context.accepted)(path) && !(context.kept_by_git)(path) {
-            *step = Step::Held(Held::MassDeletion);
-        }
     }
 }
 

@@ -22,6 +22,7 @@ mod listing;
 mod part;
 mod partial_files;
 mod read;
+mod relocate;
 mod rule_files;
 mod scan;
 mod snapshot;

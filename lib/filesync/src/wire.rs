@@ -68,6 +68,10 @@ pub enum FilesKind {
     Group = 99,
     /// Empty: the commands that `FilesHello.hold_commands` holds may start.
     ReleaseCommands = 79,
+    /// `FilesBasis`.
+    Basis = 78,
+    /// `FilesRenames`.
+    Renames = 77,
 }
 
 /// The `protocol` in HELLO and READY of ends that sync groups. A guest answers with the lower of its own version

@@ -8,6 +8,7 @@ mod burst;
 mod clean_stop;
 mod command_hold;
 mod group;
+mod ignored;
 mod index;
 mod initial;
 mod lock;

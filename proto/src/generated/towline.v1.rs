@@ -6227,6 +6227,12 @@ pub struct FilesHello {
     /// The guest starts no command until RELEASE_COMMANDS or the end of the stream, for up to 10 seconds.
     #[prost(bool, tag = "8")]
     pub hold_commands: bool,
+    /// A directory that has ignored files is not removed. The result is NOT_EMPTY instead.
+    #[prost(bool, tag = "9")]
+    pub keep_ignored: bool,
+    /// This stream runs beside a session, and only downloads. It neither locks nor watches the tree.
+    #[prost(bool, tag = "10")]
+    pub downloads_only: bool,
 }
 /// The folder's git working trees, as found by the client. Both ends classify paths with it.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6322,6 +6328,12 @@ pub struct FilesReady {
     /// The sender follows `FilesHello.hold_commands`.
     #[prost(bool, tag = "16")]
     pub holds_commands: bool,
+    /// The sender follows `FilesHello.keep_ignored`, and takes RENAMES.
+    #[prost(bool, tag = "17")]
+    pub keeps_ignored: bool,
+    /// The sender takes BASIS, all fields of `FilesGet`, and `FilesHello.downloads_only`.
+    #[prost(bool, tag = "18")]
+    pub sends_deltas: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FilesOwner {
@@ -6461,6 +6473,34 @@ pub struct FilesGet {
     /// Partial files received earlier, possibly including files other than `paths`.
     #[prost(message, repeated, tag = "2")]
     pub parts: ::prost::alloc::vec::Vec<FilesPart>,
+    /// Those of `paths` that changed during an earlier download. The guest sends a private copy of each.
+    #[prost(message, repeated, tag = "3")]
+    pub from_copy: ::prost::alloc::vec::Vec<FilesPath>,
+    /// Those of `paths` that count as changed while they are open for writing.
+    #[prost(message, repeated, tag = "4")]
+    pub only_closed: ::prost::alloc::vec::Vec<FilesPath>,
+}
+/// The next page of the digests of the client's version of a file. It applies to the next GET.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilesBasis {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub path: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// One digest for each block, as defined by `towline-filesync`.
+    #[prost(bytes = "vec", tag = "2")]
+    pub digests: ::prost::alloc::vec::Vec<u8>,
+}
+/// Directories that were renamed on the client. The guest moves the ignored paths in each.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FilesRenames {
+    #[prost(message, repeated, tag = "1")]
+    pub renames: ::prost::alloc::vec::Vec<FilesRename>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilesRename {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub from: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub to: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FilesContents {
@@ -6523,7 +6563,8 @@ pub mod files_op {
         /// Sets only the mode and mtime.
         #[prost(message, tag = "3")]
         Set(super::Entry),
-        /// Removes the path. A directory is removed only if it contains nothing but ignored paths.
+        /// Removes the path. A directory is removed only if it has no synced paths: see also
+        /// `FilesHello.keep_ignored`.
         #[prost(message, tag = "4")]
         Remove(super::FilesPath),
     }
@@ -6614,6 +6655,97 @@ pub struct SyncState {
     /// their upload.
     #[prost(message, repeated, tag = "7")]
     pub committed: ::prost::alloc::vec::Vec<FilesPath>,
+    #[prost(message, repeated, tag = "8")]
+    pub notes: ::prost::alloc::vec::Vec<SyncNote>,
+    /// Absent from the records of clients before 0.5.0. Such a record invalidates all notes.
+    #[prost(message, optional, tag = "9")]
+    pub facts: ::core::option::Option<SyncFacts>,
+    /// The record only marks bases as doubtful, and the journal continues across it.
+    #[prost(bool, tag = "10")]
+    pub is_intent: bool,
+}
+/// What the client knows about a path besides its base. A note with only a path is removed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SyncNote {
+    /// The path. With `gap`, also the client's entry when the gap arose.
+    #[prost(message, optional, tag = "1")]
+    pub local: ::core::option::Option<Entry>,
+    #[prost(enumeration = "SyncGap", tag = "2")]
+    pub gap: i32,
+    #[prost(bool, tag = "3")]
+    pub is_created_by_sandbox: bool,
+}
+/// What the client knows about the whole tree.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SyncFacts {
+    /// The sandbox's tree had files when the client first saw it, and they have no notes yet.
+    #[prost(bool, tag = "1")]
+    pub has_unknown_past: bool,
+    #[prost(message, repeated, tag = "2")]
+    pub installations: ::prost::alloc::vec::Vec<SyncInstallation>,
+    /// Since the last barrier: the user's files that the sandbox has deleted, the files that the user
+    /// has added, and the paths whose deletion git explains.
+    #[prost(uint64, tag = "3")]
+    pub files_removed: u64,
+    #[prost(uint64, tag = "4")]
+    pub files_added: u64,
+    #[prost(message, repeated, tag = "5")]
+    pub kept_by_git: ::prost::alloc::vec::Vec<FilesPath>,
+    /// The conflicts that no barrier has reported yet: each path, and that of its conflict copy.
+    #[prost(message, repeated, tag = "6")]
+    pub unreported_conflicts: ::prost::alloc::vec::Vec<FilesRename>,
+}
+/// A dependency directory in which the sandbox has installed packages of its own.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SyncInstallation {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub path: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// The directory is ignored in the sandbox, instead of having been uploaded.
+    #[prost(bool, tag = "2")]
+    pub is_ignored: bool,
+    /// The user has been told that the sandbox owns it.
+    #[prost(bool, tag = "3")]
+    pub is_announced: bool,
+    /// The latest change time of the sandbox's own files in it.
+    #[prost(int64, tag = "4")]
+    pub changed_ns: i64,
+    /// The content ids of its lock files after that change, and when the user was last told that they
+    /// differ. Empty: none.
+    #[prost(bytes = "vec", tag = "5")]
+    pub installed_for: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "6")]
+    pub reported_for: ::prost::alloc::vec::Vec<u8>,
+}
+/// One record of the file `journal.v1`, which has the changes to a SyncState that are not flushed yet.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SyncJournalRecord {
+    /// First record only: the digest of the state file's records, and the id of the client's boot.
+    #[prost(bytes = "vec", tag = "1")]
+    pub state_digest: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub boot_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, repeated, tag = "3")]
+    pub guest: ::prost::alloc::vec::Vec<Entry>,
+    #[prost(message, repeated, tag = "4")]
+    pub bases: ::prost::alloc::vec::Vec<SyncBase>,
+    #[prost(message, repeated, tag = "5")]
+    pub notes: ::prost::alloc::vec::Vec<SyncNote>,
+    /// The new state without its paths. Absent: only `index` may have changed.
+    #[prost(message, optional, tag = "6")]
+    pub head: ::core::option::Option<SyncState>,
+    #[prost(message, optional, tag = "7")]
+    pub index: ::core::option::Option<FilesIndex>,
+    /// The paths that a round is about to change, each with the entry that it replaces or removes.
+    #[prost(message, repeated, tag = "8")]
+    pub intents: ::prost::alloc::vec::Vec<Entry>,
+    /// The versions that are about to be put in place in the sandbox, and on the client.
+    #[prost(message, repeated, tag = "9")]
+    pub uploads: ::prost::alloc::vec::Vec<Entry>,
+    #[prost(message, repeated, tag = "10")]
+    pub downloads: ::prost::alloc::vec::Vec<Entry>,
+    /// The round has ended, and all of its changes are recorded.
+    #[prost(bool, tag = "11")]
+    pub ends_round: bool,
 }
 /// The paths that the client withholds from all sandboxes of a folder.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6750,6 +6882,48 @@ impl FilesOutcome {
             "FILES_OUTCOME_CHANGED" => Some(Self::Changed),
             "FILES_OUTCOME_FAILED" => Some(Self::Failed),
             "FILES_OUTCOME_NOT_EMPTY" => Some(Self::NotEmpty),
+            _ => None,
+        }
+    }
+}
+/// The reason why a path has no current base.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum SyncGap {
+    Unspecified = 0,
+    Excluded = 1,
+    UploadFailed = 2,
+    LostInSandbox = 3,
+    Unknown = 4,
+    Restored = 5,
+    KeptForIgnored = 6,
+}
+impl SyncGap {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SYNC_GAP_UNSPECIFIED",
+            Self::Excluded => "SYNC_GAP_EXCLUDED",
+            Self::UploadFailed => "SYNC_GAP_UPLOAD_FAILED",
+            Self::LostInSandbox => "SYNC_GAP_LOST_IN_SANDBOX",
+            Self::Unknown => "SYNC_GAP_UNKNOWN",
+            Self::Restored => "SYNC_GAP_RESTORED",
+            Self::KeptForIgnored => "SYNC_GAP_KEPT_FOR_IGNORED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SYNC_GAP_UNSPECIFIED" => Some(Self::Unspecified),
+            "SYNC_GAP_EXCLUDED" => Some(Self::Excluded),
+            "SYNC_GAP_UPLOAD_FAILED" => Some(Self::UploadFailed),
+            "SYNC_GAP_LOST_IN_SANDBOX" => Some(Self::LostInSandbox),
+            "SYNC_GAP_UNKNOWN" => Some(Self::Unknown),
+            "SYNC_GAP_RESTORED" => Some(Self::Restored),
+            "SYNC_GAP_KEPT_FOR_IGNORED" => Some(Self::KeptForIgnored),
             _ => None,
         }
     }
@@ -9120,6 +9294,12 @@ pub struct SyncFolder {
     /// Compare fresh scans of both trees, instead of relying on the record of their changes.
     #[prost(bool, tag = "10")]
     pub verify: bool,
+    /// The barrier is that of a command. Before the command, it waits for no large download. After it,
+    /// it does not wait for those of `downloading`, which other commands have caused.
+    #[prost(bool, tag = "11")]
+    pub is_for_command: bool,
+    #[prost(bytes = "vec", repeated, tag = "12")]
+    pub downloading: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SyncVolume {
@@ -9163,6 +9343,9 @@ pub struct FolderSynced {
     /// The first of the paths that `ignored` summarises. Empty from older daemons.
     #[prost(bytes = "vec", repeated, tag = "13")]
     pub ignored_paths: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// The first of the large files whose download continues in the background.
+    #[prost(bytes = "vec", repeated, tag = "20")]
+    pub downloading: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
 }
 /// The result of a barrier, for decisions.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -41,6 +41,7 @@ pub const TABLE: &[(&str, &[Rule])] = &[
             Rule::CycleAtMost(4),
         ],
     ),
+    ("client/sync/src", &[Rule::Layers(SYNC_LAYERS), Rule::NoRootItems]),
     ("client/workspace/src", &[Rule::CycleAtMost(4)]),
     ("client/supply-chain/src", &[Rule::CycleAtMost(4)]),
     (
@@ -52,6 +53,11 @@ pub const TABLE: &[(&str, &[Rule])] = &[
         ],
     ),
     ("node-agent/src", &[Rule::Layers(NODE_AGENT_LAYERS), Rule::NoRootItems]),
+];
+
+const SYNC_LAYERS: &[&str] = &[
+    "session", "review", "engine", "plan", "transfer", "folder", "git", "ledger", "request",
+    "report", "target", "paths", "error",
 ];
 
 const CONTROL_CORE_LAYERS: &[&str] = &[
@@ -110,7 +116,7 @@ const NODE_AGENT_LAYERS: &[&str] = &[
 ];
 
 /// Top-level modules and files to which no rule applies.
-const EXEMPT: &[&str] = &["lib", "main", "bin", "compat"];
+const EXEMPT: &[&str] = &["lib", "main", "bin", "compat", "tests"];
 
 /// One breach of a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]

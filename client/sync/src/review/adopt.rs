@@ -8,14 +8,13 @@ use std::fs;
 use std::time::{Duration, UNIX_EPOCH};
 
 use towline_filesync::restrictions::Restrictions;
-use towline_filesync::{Entry, Kind, TreePath};
-use towline_sdk::config::ensure_private_dir;
+use towline_filesync::{Entry, Kind};
 use towline_sdk::transport::Transport;
 
-use super::{BASE, Review, ReviewError, base, failed};
-use crate::Progress;
-use crate::lookup::Detail;
-use crate::state::{self, Store};
+use super::{BASE, Review, ReviewError, base};
+use crate::ledger::{Base, decode_bases};
+use crate::request::Progress;
+use crate::transfer::lookup::Detail;
 
 /// The source of a path's version in the base.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,13 +59,15 @@ impl Review {
         let forked_ns = i64::try_from(forked_ms).unwrap_or(i64::MAX).saturating_mul(1_000_000);
         let this = self.clone();
         self.with_remote(fork, Restrictions::default(), progress, move |local, remote| {
-            let synced = this.decode_state(&synced)?;
+            // The source's state is not kept, because a merge must not start from it.
+            let mut synced = decode_bases(&synced);
+            synced.retain(|_, base| base.kind() != Kind::Directory);
             let (listed, _) = remote.list()?;
             let mut files = BTreeMap::new();
             let mut unchanged = Vec::new();
             let only_listed = listed.keys().filter(|path| !synced.contains_key(*path));
             for path in synced.keys().chain(only_listed) {
-                let entry = synced.get(path).map(state::Base::guest);
+                let entry = synced.get(path).map(Base::guest);
                 match origin(entry.as_ref(), listed.get(path), forked_ns) {
                     Origin::Source => {
                         files.extend(synced.get(path).map(|base| (path.clone(), base.clone())));
@@ -87,21 +88,10 @@ impl Review {
         })
         .await
     }
-
-    /// Returns the files of a sync state. The state is not kept, because a merge must not start from it.
-    fn decode_state(&self, bytes: &[u8]) -> Result<BTreeMap<TreePath, state::Base>, ReviewError> {
-        let parent = &self.target.state;
-        ensure_private_dir(parent).map_err(failed("create", parent))?;
-        let scratch = tempfile::tempdir_in(parent).map_err(failed("write to", parent))?;
-        fs::write(scratch.path().join("state"), bytes).map_err(failed("write to", parent))?;
-        let state = Store::open(scratch.path(), || {})?.load();
-        let files = state.bases.iter().filter(|(_, base)| base.guest().kind != Kind::Directory);
-        Ok(files.map(|(path, base)| (path.clone(), base.clone())).collect())
-    }
 }
 
-fn agreed(entry: Entry) -> state::Base {
-    state::Base::new(entry.clone(), entry)
+fn agreed(entry: Entry) -> Base {
+    Base::new(entry.clone(), entry)
 }
 
 #[cfg(test)]

@@ -21,8 +21,8 @@ use super::local::Local;
 use super::repository::Repository;
 use super::text::{TEXT_BYTES_MAX, is_text};
 use super::{ReviewError, failed};
-use crate::Target;
-use crate::state::{self, Store};
+use crate::ledger;
+use crate::target::Target;
 
 /// The first bytes of the file. They include the format's version.
 const MAGIC: &[u8] = b"towline-base-1\n";
@@ -72,16 +72,16 @@ pub(super) fn is_branch(path: &TreePath) -> bool {
 
 /// Writes the base of the target's sync state to `path`.
 pub(super) fn record(target: &Target, path: &Path) -> Result<(), ReviewError> {
-    let state = Store::open(&target.state, || {})?.load();
+    let bases = ledger::read_bases(&target.state)?;
     let local = Local::scan(target, Restrictions::default())?;
-    write(target, &local, state.bases.iter(), path)
+    write(target, &local, bases.iter(), path)
 }
 
 /// Writes a base with those of the synced files that a review covers.
 pub(super) fn write<'a>(
     target: &Target,
     local: &Local,
-    synced: impl Iterator<Item = (&'a TreePath, &'a state::Base)>,
+    synced: impl Iterator<Item = (&'a TreePath, &'a ledger::Base)>,
     path: &Path,
 ) -> Result<(), ReviewError> {
     let repository = Repository::of(&target.folder);
@@ -127,7 +127,7 @@ pub(super) fn write<'a>(
 fn content(
     local: &Local,
     path: &TreePath,
-    base: &state::Base,
+    base: &ledger::Base,
 ) -> (Option<ContentId>, Option<Vec<u8>>) {
     if base.guest().kind != Kind::File {
         return (None, None);

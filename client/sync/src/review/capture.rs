@@ -12,7 +12,7 @@ use super::changes::{Change, Changes, Mode, Skipped, Version, same};
 use super::local::Local;
 use super::remote::Remote;
 use super::{FILE_BYTES_MAX, ReviewError, Selection, TOTAL_BYTES_MAX};
-use crate::lookup::Detail;
+use crate::transfer::lookup::Detail;
 
 /// The paths that differ from the base, each with its entry in the sandbox.
 type Differing = BTreeMap<TreePath, Option<Entry>>;

@@ -14,10 +14,10 @@ use towline_filesync::{Kind, TreePath};
 use super::changes::{Mode, Version};
 use super::merge::LocalFile;
 use super::{FILE_BYTES_MAX, ReviewError, Selection, failed};
-use crate::Target;
-use crate::engine::ancestors;
-use crate::git_layout::Layout;
-use crate::withheld::Withheld;
+use crate::folder::layout::Layout;
+use crate::ledger::withheld::Withheld;
+use crate::paths::ancestors;
+use crate::target::Target;
 
 /// A path and its next version; `None` deletes it.
 pub(super) type Wanted<'a> = (&'a TreePath, Option<&'a Version>);

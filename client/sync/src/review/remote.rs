@@ -11,11 +11,13 @@ use towline_proto::v1;
 
 use super::changes::{Mode, Skipped, Version};
 use super::{ReviewError, failed};
-use crate::engine::REQUEST_PATHS_MAX;
-use crate::link::{Receiver, Sender, printable};
-use crate::lookup::Detail;
-use crate::lookup::lookup;
-use crate::{Progress, SyncError};
+use crate::error::SyncError;
+use crate::error::printable;
+use crate::request::Progress;
+use crate::transfer::REQUEST_PATHS_MAX;
+use crate::transfer::link::{Receiver, Sender};
+use crate::transfer::lookup::Detail;
+use crate::transfer::lookup::lookup;
 
 /// Limit on the paths and symlink targets of a listing, in bytes.
 const LISTING_BYTES_MAX: usize = 512 << 20;
@@ -106,7 +108,7 @@ impl Remote {
         let mut found = BTreeMap::new();
         for batch in files.chunks(REQUEST_PATHS_MAX) {
             let paths = batch.iter().map(|(path, _)| wire::path(path)).collect();
-            self.out.send(FilesKind::Get, &v1::FilesGet { paths, parts: Vec::new() })?;
+            self.out.send(FilesKind::Get, &v1::FilesGet { paths, ..Default::default() })?;
             let mut page = Vec::new().into_iter();
             for (path, size) in batch {
                 (self.progress)(format!("{} of {} files read", found.len(), files.len()));

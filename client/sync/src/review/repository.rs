@@ -13,7 +13,7 @@ use towline_filesync::TreePath;
 use super::ReviewError;
 use super::changes::{Change, Version};
 use super::patch::quoted;
-use crate::SyncError;
+use crate::error::SyncError;
 use crate::git::command::{git, output};
 use crate::git::worktree::Worktree;
 

@@ -4,8 +4,9 @@
 use towline_filesync::restoration::{self, Descent};
 
 use super::changes::{Changes, Mode, Skipped};
-use crate::history::{History, Version};
-use crate::{Target, state};
+use crate::ledger;
+use crate::ledger::history::{History, Version};
+use crate::target::Target;
 
 const REASON: &str =
     "the sandbox was restored to before its last sync; `tow sync --sandbox` merges it";
@@ -21,8 +22,8 @@ pub(super) fn without_outdated(
         return changes;
     }
     // A copy without a sync state has the base that it was made with.
-    let is_older = state::saved_head(&target.state).is_some_and(|head| {
-        Descent::of(incarnation, &head.incarnation, head.index.as_ref()) == Descent::Older
+    let is_older = ledger::read_tree(&target.state).is_some_and(|(known, index)| {
+        Descent::of(incarnation, &known, index.as_ref()) == Descent::Older
     });
     if !is_older {
         return changes;

@@ -10,7 +10,7 @@ use super::changes::{Change, Changes, Mode, Version};
 use super::local::Local;
 use super::merge::{LocalFile, plan};
 use super::{ReviewError, Selection, blocking, text, write};
-use crate::Target;
+use crate::target::Target;
 
 fn path(text: &str) -> TreePath {
     TreePath::from_bytes(text.as_bytes()).unwrap()

@@ -15,7 +15,7 @@ use super::local::Local;
 use super::merge::Edit;
 use super::repository::Repository;
 use super::{Applied, ReviewError, failed};
-use crate::engine::ancestors;
+use crate::paths::ancestors;
 
 pub(super) fn write(local: &mut Local, edits: &[Edit]) -> Result<Applied, ReviewError> {
     if edits.is_empty() {

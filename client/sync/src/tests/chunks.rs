@@ -18,7 +18,7 @@ use towline_proto::v1::FilesOpen;
 
 use super::support::{Ends, Pair, Random, barrier, framed, serve, tree};
 use crate::Direction;
-use crate::digests::{self, DigestCache};
+use crate::transfer::digests::{self, DigestCache};
 
 const MIB: u64 = 1 << 20;
 

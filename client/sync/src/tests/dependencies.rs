@@ -69,7 +69,8 @@ async fn installs_follow_and_nothing_comes_back() {
     write(&guest.join("lib/old/__pycache__/a.pyc"), "theirs");
     write(&guest.join("lib/made.py"), "theirs");
     let report = barrier(&handle, Direction::Down).await;
-    assert_eq!((report.lines(), report.came_down, report.only_there), (vec![], 0, false));
+    assert_eq!((report.came_down, report.only_there), (0, false));
+    assert!(matches!(&report.lines()[..], [line] if line.contains("keeps its own copy")));
 
     fs::remove_dir_all(laptop.join("lib/old")).unwrap();
     write(&laptop.join("lib/new.py"), "new");

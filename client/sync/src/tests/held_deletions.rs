@@ -1,10 +1,14 @@
-//! A mass deletion that was reported as held stays held until it is accepted or undone.
+//! The deletion guard holds most of the user's files, and nothing else. What it has reported stays held
+//! until it is accepted or undone.
 
 use std::fs;
+use std::path::Path;
 
 use towline_filesync::TreePath;
 
-use super::support::{Pair, barrier, barrier_request, request, tree, write};
+use super::support::{
+    Pair, Random, barrier, barrier_request, eventually, request, seeds, tree, write,
+};
 use crate::{Direction, SyncHandle};
 
 /// Creates a folder with 90 files in `large`, 20 in `small` and one other.
@@ -84,4 +88,60 @@ async fn an_undone_mass_deletion_holds_no_other_deletion() {
     fs::remove_file(pair.guest().join("small/0")).unwrap();
     assert_eq!(pair.pull().await.held, []);
     assert_eq!(tree(pair.laptop()), tree(pair.guest()));
+}
+
+fn fill(directory: &Path, files: usize) {
+    for number in 0..files {
+        write(&directory.join(number.to_string()), "text");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_users_files_from_before_the_command_decide_whether_a_deletion_is_held() {
+    for seed in seeds(6) {
+        let mut random = Random::new(seed);
+        let pair = Pair::quick();
+        let [deleted, kept, generated, written, added] = [(); 5].map(|()| 1 + random.below(120));
+        fill(&pair.laptop().join("deleted"), deleted);
+        fill(&pair.laptop().join("kept"), kept);
+        write(&pair.laptop().join("old.py"), "code");
+        fill(&pair.guest().join("generated"), generated);
+        pair.kill_after(u64::MAX, Direction::Down).await.unwrap();
+
+        // During the command, new files of both sides sync before the deletions do.
+        let live = pair.start_session(pair.opener());
+        barrier(&live.handle(), Direction::Up).await;
+        fill(&pair.guest().join("written"), written);
+        fill(&pair.laptop().join("added"), added);
+        let last_written = pair.laptop().join(format!("written/{}", written - 1));
+        let last_added = pair.guest().join(format!("added/{}", added - 1));
+        eventually("they sync", || last_written.exists() && last_added.exists()).await;
+        fs::remove_dir_all(pair.guest().join("deleted")).unwrap();
+        fs::remove_dir_all(pair.guest().join("generated")).unwrap();
+        let report = barrier(&live.handle(), Direction::Down).await;
+
+        let files = deleted + kept + 1;
+        let is_held = files >= 100 && deleted * 2 > files;
+        assert_eq!(pair.laptop().join("deleted").exists(), is_held, "seed {seed}: {report:?}");
+        assert_eq!(report.lines().concat().contains("`tow sync accept"), is_held, "seed {seed}");
+        assert!(!pair.laptop().join("generated").exists(), "seed {seed}");
+
+        // A hold concerns only its own paths.
+        fs::remove_file(pair.guest().join("old.py")).unwrap();
+        barrier(&live.handle(), Direction::Down).await;
+        assert!(!pair.laptop().join("old.py").exists(), "seed {seed}");
+        assert_eq!(pair.laptop().join("deleted").exists(), is_held, "seed {seed}");
+        live.end().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn moved_files_are_not_held_and_remain_the_users() {
+    let pair = synced_pair().await;
+    fs::rename(pair.guest().join("large"), pair.guest().join("moved")).unwrap();
+    assert_eq!(pair.pull().await.held, []);
+    assert_eq!(tree(pair.laptop()), tree(pair.guest()));
+
+    fs::remove_dir_all(pair.guest().join("moved")).unwrap();
+    assert_ne!(pair.pull().await.held, []);
 }

@@ -2,17 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::faults::cut_after;
-use super::support::{Pair, Random, barrier, number, read, verify, write};
-use crate::ownership::REPLACING_RECORD;
+use super::support::{Pair, Random, barrier, read, seeds, verify, without_root_access, write};
+use crate::ledger::lists::REPLACING_RECORD;
 use crate::{Direction, SyncSession, upload_dependencies};
 
 /// The directories of a workspace, which are valid only together.
 const WORKSPACE: [&str; 2] = ["node_modules", "web/node_modules"];
+
+/// A local file that sync cannot read, and that is part of no installation.
+const UNREADABLE: &str = "unreadable";
 
 /// The files of an installation, each with its text. A text that starts with `->` is a symlink.
 type Installed = BTreeMap<PathBuf, String>;
@@ -54,7 +57,7 @@ fn installed(side: &Path) -> Installed {
         let path = side.join(at);
         if let Ok(target) = fs::read_link(&path) {
             files.insert(at.to_owned(), format!("->{}", target.display()));
-        } else if path.is_file() {
+        } else if path.is_file() && !path.ends_with(UNREADABLE) {
             files.insert(at.to_owned(), read(&path));
         } else {
             for entry in fs::read_dir(path).into_iter().flatten() {
@@ -94,20 +97,29 @@ async fn end(session: &mut Option<SyncSession>) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn random_installs_on_both_sides_leave_one_whole_installation() {
-    for seed in 0..10 * number("TOWLINE_SYNC_SEEDS").unwrap_or(1) {
+#[test]
+fn random_installs_on_both_sides_leave_one_whole_installation() {
+    without_root_access(random_installs());
+}
+
+async fn random_installs() {
+    for seed in seeds(10) {
         let mut random = Random::new(seed);
         let mut pair = project();
         let mut local = packages(&mut random, 0);
         install(pair.laptop(), &local);
+        if random.below(2) == 0 {
+            let unreadable = pair.laptop().join("node_modules").join(UNREADABLE);
+            write(&unreadable, "installed by root");
+            fs::set_permissions(unreadable, fs::Permissions::from_mode(0o000)).unwrap();
+        }
         let mut session = None;
         // The installations that the sandbox may have after the next barrier.
         let mut expected = vec![local.clone()];
         let mut is_uploaded = false;
         let mut history = Vec::new();
         for serial in 1..40 {
-            let step = random.below(10);
+            let step = random.below(12);
             history.push(step);
             match step {
                 0 | 1 => {
@@ -140,6 +152,16 @@ async fn random_installs_on_both_sides_leave_one_whole_installation() {
                 5 => {
                     end(&mut session).await;
                     pair.restart_guest();
+                }
+                10 | 11 => {
+                    end(&mut session).await;
+                    let writes = if step == 10 { u64::MAX } else { 1 + random.below(10) as u64 };
+                    if pair.kill_after(writes, Direction::Down).await.is_some() {
+                        let found = installed(pair.guest());
+                        assert!(expected.contains(&found), "seed {seed}, {history:?}: {found:#?}");
+                        expected = vec![found];
+                        is_uploaded = true;
+                    }
                 }
                 _ => {
                     let live = session.get_or_insert_with(|| pair.start_session(pair.opener()));
@@ -178,8 +200,15 @@ async fn the_user_hears_once_of_each_change_of_owner() {
     let behind = "behind on this machine: .venv (the sandbox changed uv.lock; run `uv sync` here \
                   before you work without the sandbox)";
     assert_eq!(lines(Direction::Down).await, [behind]);
-    write(&guest.join("uv.lock"), "third");
+
+    // The lock file changes without an installation, as in a switch to another branch.
+    write(&laptop.join("uv.lock"), "third");
+    let outdated = "behind in the sandbox: .venv (uv.lock has changed since it was installed there; \
+                    run `tow run -- uv sync`)";
+    assert_eq!(lines(Direction::Up).await, [outdated]);
     assert!(lines(Direction::Down).await.is_empty());
+    write(&laptop.join("uv.lock"), "second");
+    assert!(lines(Direction::Up).await.is_empty());
 
     // Neither a cache, a link from a cache nor another installation is a change of the local one.
     write(&laptop.join(".venv/lib/__pycache__/old.pyc"), "compiled");
@@ -228,5 +257,53 @@ async fn a_recorded_replacement_is_finished_by_the_next_session() {
     fs::write(&record, b"node_modules\0").unwrap();
     pair.push().await;
     assert_eq!(installed(pair.guest()), installed(pair.laptop()));
-    assert_eq!(read(&record), "");
+    assert!(!record.exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_installation_without_a_lock_file_is_named_once() {
+    let pair = project();
+    write(&pair.laptop().join(".venv/pyvenv.cfg"), "local");
+    pair.push().await;
+
+    write(&pair.guest().join(".venv/lib/first.py"), "installed");
+    assert_eq!(pair.pull().await.lines(), [crate::taken_over_line(".venv")]);
+    write(&pair.guest().join(".venv/lib/second.py"), "installed");
+    assert_eq!(pair.pull().await.lines(), [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_ignored_installation_is_named_when_its_lock_file_changes_here() {
+    let pair = project();
+    upload_dependencies(pair.state(), false).unwrap();
+    pair.push().await;
+    write(&pair.guest().join("node_modules/a"), "installed");
+    pair.pull().await;
+    write(&pair.guest().join("pnpm-lock.yaml"), "installed");
+    assert!(pair.pull().await.outdated_dependencies.is_empty());
+
+    write(&pair.laptop().join("pnpm-lock.yaml"), "of another branch");
+    assert_eq!(pair.push().await.outdated_dependencies.len(), 1);
+    assert!(pair.pull().await.outdated_dependencies.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_ledger_replaces_no_installation() {
+    let pair = project();
+    write(&pair.laptop().join("node_modules/a"), "local");
+    write(&pair.laptop().join("node_modules/b"), "local");
+    pair.push().await;
+    write(&pair.guest().join("node_modules/a"), "installed");
+    fs::remove_file(pair.guest().join("node_modules/b")).unwrap();
+    let own = installed(pair.guest());
+
+    pair.restore_state(None);
+    for _ in 0..2 {
+        pair.push().await;
+        assert_eq!(installed(pair.guest()), own);
+    }
+
+    write(&pair.laptop().join("node_modules/a"), "a later local install");
+    pair.push().await;
+    assert_eq!(installed(pair.guest()), installed(pair.laptop()));
 }

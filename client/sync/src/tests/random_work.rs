@@ -1,12 +1,14 @@
 //! Random edits on both sides, with broken streams, killed ends and clock jumps: no write is lost,
-//! and both sides converge. Where the folder ignores case, they converge once the user has renamed
+//! no deleted file comes back, and both sides converge. Where the folder ignores case, they converge once the user has renamed
 //! the paths that sync reports.
 //!
 //! `TOWLINE_SYNC_SEEDS` sets the number of seeds, and `TOWLINE_SYNC_STEPS` their length.
-//! `TOWLINE_SYNC_SEED` replays one. `conditions.rs` has further variables. With a faulty watcher, the
+//! `TOWLINE_SYNC_FIRST_SEED` chooses new ones, and `TOWLINE_SYNC_SEED` replays one.
+//! `conditions.rs` has further variables. With a faulty watcher, the
 //! session stays open between barriers, and syncs live while the edits pause.
 #![allow(clippy::print_stderr, reason = "prints the seed of a failure")]
 
+mod deletions;
 mod live_session;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,17 +23,17 @@ use rustix::mount::{MountFlags, mount_remount};
 use towline_proto::v1::FilesOpen;
 use towline_test_support::file_systems::{FileSystem, Mount};
 
+use self::deletions::Deletions;
 use self::live_session::LiveSession;
 use super::conditions::{self, FaultyWatcher};
 use super::faults::cut_after;
-use super::support::{Pair, Random, number, tree};
+use super::support::{Pair, Random, number, seeds, tree};
 use crate::{Direction, Report};
 
 /// Steps per seed.
 const STEPS: u64 = 500;
 /// Steps per seed on a FUSE file system, which is slower.
 const MOUNTED_STEPS: u64 = 150;
-const SEEDS: u64 = 1;
 /// Maximum number of barriers until both sides settle.
 const ROUNDS: usize = 12;
 /// Shared by files and directories, so that each replaces the other.
@@ -67,13 +69,9 @@ fn play_seeds(file_system: Option<FileSystem>) {
     if file_system.is_some() && mount.is_none() {
         return;
     }
-    let seeds = match number("TOWLINE_SYNC_SEED") {
-        Some(seed) => seed..=seed,
-        None => 1..=number("TOWLINE_SYNC_SEEDS").unwrap_or(SEEDS),
-    };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let mut written = 0;
-    for seed in seeds {
+    for seed in seeds(1) {
         let replay = Replay(seed);
         let pair = mount.as_ref().map_or_else(Pair::quick, Pair::on);
         written += runtime.block_on(play(seed, pair, file_system));
@@ -109,7 +107,8 @@ struct Work {
     written: u32,
     /// Numbers that were deliberately overwritten or deleted, and so may be gone.
     gone: BTreeSet<u32>,
-    /// Conflict copies that were reported, or created while no report was delivered.
+    deletions: Deletions,
+    /// Conflict copies that were reported.
     reported: BTreeSet<PathBuf>,
     /// Each path that the sandbox had around a barrier, with its number.
     seen_remotely: BTreeSet<(PathBuf, u32)>,
@@ -129,6 +128,7 @@ async fn play(seed: u64, pair: Pair, file_system: Option<FileSystem>) -> u32 {
         live: None,
         written: 0,
         gone,
+        deletions: Deletions::default(),
         reported,
         seen_remotely,
     };
@@ -150,7 +150,9 @@ impl Work {
     async fn step(&mut self) {
         let number = self.below(2);
         let side = [self.pair.laptop(), self.pair.guest()][number].to_owned();
-        match self.below(100) {
+        let kind = self.below(100);
+        let before = Deletions::look(&side);
+        match kind {
             0..36 => self.write(&side),
             36..40 if self.file_system.is_some() => self.write(&side),
             36..40 => self.link_directory(&side),
@@ -163,12 +165,22 @@ impl Work {
                 let direction = self.direction();
                 self.barrier(direction).await;
             }
-            92..96 => self.cut().await,
-            96..98 => self.kill_daemon().await,
+            92..94 => self.cut().await,
+            94..97 => self.kill_daemon().await,
+            97 => {
+                self.end_session().await;
+                self.pair.rename_folder();
+            }
             _ => {
                 self.end_session().await;
                 self.pair.restart_guest();
+                self.deletions.note_guest_restart();
             }
+        }
+
+        // Where names fold, a path can stand for another, and the model would need their rules.
+        if kind < 80 && self.file_system.is_none() {
+            self.deletions.note_edit(number, &before, [self.pair.laptop(), self.pair.guest()]);
         }
         if self.live.is_some() && self.below(4) == 0 {
             self.sync_live().await;
@@ -190,7 +202,6 @@ impl Work {
         self.note_remote_files();
         live.end().await;
         self.note_remote_files();
-        self.reported.extend(conflict_copies(self.pair.laptop()));
     }
 
     /// Asserts that sync has removed only local files that the sandbox once had.
@@ -331,20 +342,28 @@ impl Work {
         if direction == Direction::Down && report.reasons().next().is_none() {
             self.assert_same(&report);
         }
+        self.take_report(direction, &report);
+        if self.live.is_none() {
+            self.deletions.note_flushed();
+        }
+        report
+    }
+
+    /// Checks what a barrier promises when it answers, whatever has happened to earlier ones.
+    fn take_report(&mut self, direction: Direction, report: &Report) {
         let saved: Vec<PathBuf> =
             report.conflicts.iter().map(|(_, copy)| self.as_listed(copy)).collect();
         self.reported.extend(saved);
-        let copies = conflict_copies(self.pair.laptop());
-        if direction == Direction::Up || !report.unsettled.is_empty() {
-            // The daemon continued syncing and exited before another report was requested.
-            self.reported.extend(copies.iter().cloned());
+        if direction != Direction::Down || !report.unsettled.is_empty() {
+            return;
         }
-        assert!(
-            copies.is_subset(&self.reported),
-            "unreported conflicts: {:?}",
-            copies.difference(&self.reported)
-        );
-        report
+
+        let copies = conflict_copies(self.pair.laptop());
+        let unreported = &copies - &self.reported;
+        assert!(unreported.is_empty(), "unreported conflicts: {unreported:?}");
+        if report.reasons().next().is_none() {
+            self.deletions.check([self.pair.laptop(), self.pair.guest()]);
+        }
     }
 
     /// Returns the files and symlinks of a side, with their numbers.
@@ -412,18 +431,25 @@ impl Work {
             _ => Err(anyhow::anyhow!("no way")),
         };
         self.note_remote_files();
-        let _ = self.pair.attempt(direction, open).await;
+        if let Ok(report) = self.pair.attempt(direction, open).await {
+            self.take_report(direction, &report);
+        }
+        self.deletions.note_unflushed();
         self.note_remote_files();
-        self.reported.extend(conflict_copies(self.pair.laptop()));
     }
 
-    /// Simulates a daemon that dies after changing both sides but before reporting or saving.
+    /// Runs a barrier in a daemon that is killed after a random write, or just after its answer.
     async fn kill_daemon(&mut self) {
         self.end_session().await;
-        let saved = self.pair.saved_state();
-        self.cut().await;
-        self.pair.restore_state(saved);
-        self.reported.extend(conflict_copies(self.pair.laptop()));
+        let direction = self.direction();
+        let writes = if self.below(2) == 0 { u64::MAX } else { 1 + self.below(20) as u64 };
+
+        self.note_remote_files();
+        if let Some(report) = self.pair.kill_after(writes, direction).await {
+            self.take_report(direction, &report);
+        }
+        self.deletions.note_unflushed();
+        self.note_remote_files();
     }
 
     fn assert_same(&self, last: &Report) {

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tempfile::TempDir;
 
 use super::faults::cut_after;
-use super::support::{Pair, Random, number, read, sized, tree, write};
+use super::support::{Pair, Random, number, read, seeds, sized, tree, write};
 use crate::{CONFLICTS, Direction, UPLOAD_MARKER};
 
 /// The guest agent's files beside a tree.
@@ -190,6 +190,40 @@ async fn a_stream_that_breaks_anywhere_after_a_restore_changes_no_result() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_download_only_path_follows_the_sandbox_across_restores() {
+    for seed in seeds(6) {
+        let mut random = Random::new(seed);
+        let mut pair = synced(&["source"]).await;
+        write(&pair.laptop().join(".towignore"), "down: /dist/\n");
+        pair.push().await;
+        let mut checkpoints = vec![Checkpoint::take(&pair)];
+        let local = pair.laptop().join("dist/app");
+        let mut expected = None;
+
+        for step in 0..20 {
+            match random.below(4) {
+                0 => checkpoints.push(Checkpoint::take(&pair)),
+                1 => checkpoints[random.below(checkpoints.len())].restore(&mut pair),
+                _ => {
+                    let build = format!("build {step}");
+                    write(&pair.guest().join("dist/app"), &build);
+                    expected = Some(build);
+                }
+            }
+            assert_eq!(pair.pull().await.held, [], "seed {seed}, step {step}");
+            assert_eq!(fs::read_to_string(&local).ok(), expected, "seed {seed}, step {step}");
+        }
+
+        // The user's own edit is never overwritten.
+        checkpoints[0].restore(&mut pair);
+        write(&local, "edited");
+        write(&pair.guest().join("dist/app"), "last build");
+        assert_ne!(pair.pull().await.held, [], "seed {seed}");
+        assert_eq!(read(&local), "edited");
+    }
+}
+
 const PATHS: [&str; 7] = ["a", "b", "c", "d/a", "d/b", "d/e/a", "f/a"];
 
 /// Returns the content of each file.
@@ -300,5 +334,25 @@ async fn no_history_with_restores_reverts_a_local_file_or_loses_an_unsynced_one(
     let all = 1..=number("TOWLINE_RESTORE_SEEDS").unwrap_or(sized(6, 200) as u64);
     for seed in number("TOWLINE_RESTORE_SEED").map_or(all, |seed| seed..=seed) {
         play(seed).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_directory_with_only_ignored_files_stays_and_settles() {
+    let mut pair = synced(&["runs/trial/train.sh"]).await;
+    write(&pair.laptop().join(".gitignore"), "*.pt\n");
+    pair.push().await;
+    write(&pair.guest().join("runs/trial/last.pt"), "weights");
+    fs::remove_file(pair.laptop().join("runs/trial/train.sh")).unwrap();
+    pair.pull().await;
+    let checkpoint = Checkpoint::take(&pair);
+    fs::remove_dir_all(pair.laptop().join("runs")).unwrap();
+    pair.push().await;
+
+    checkpoint.restore(&mut pair);
+    for _ in 0..2 {
+        assert_eq!(pair.pull().await.reasons().next(), None);
+        assert_eq!(read(&pair.guest().join("runs/trial/last.pt")), "weights");
+        assert!(!pair.laptop().join("runs").exists());
     }
 }

@@ -349,6 +349,8 @@ impl HostileGuest {
             packed: false,
             window_log: 0,
             dependencies: false,
+            keeps_ignored: self.byte() < 128,
+            sends_deltas: self.byte() < 128,
             initial: self.byte() < 32,
             owner: None,
             restored_ctime_ns: 0,

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use proptest::prelude::Rng as _;
@@ -18,6 +18,7 @@ use towline_streams::{FrameReader, FrameWriter};
 use towline_test_support::file_systems::Mount;
 
 use super::conditions::faulty_watcher;
+use crate::ledger::crashes;
 use crate::{
     Direction, OpenError, Opener, Progress, Report, RestrictionSource, State, Stream, SyncHandle,
     SyncRequest, SyncSession, Target,
@@ -120,6 +121,20 @@ impl Pair {
         Self { guest: self.guest.clone(), ..Self::new() }
     }
 
+    pub(super) fn target(&self) -> &Target {
+        &self.target
+    }
+
+    /// Renames the client's folder.
+    pub(super) fn rename_folder(&mut self) {
+        self.restarts += 1;
+        let new = self.target.folder.with_extension(self.restarts.to_string());
+        let old_shared_state = self.shared_state();
+        fs::rename(&self.target.folder, &new).unwrap();
+        self.target.folder = new;
+        let _ = fs::rename(old_shared_state, self.shared_state());
+    }
+
     pub(super) fn state(&self) -> &Path {
         &self.target.state
     }
@@ -145,7 +160,21 @@ impl Pair {
         self.guest = new;
     }
 
-    /// Returns the state file that a killed daemon would leave.
+    /// Runs a barrier in a daemon that is killed after this many writes, or else just after its
+    /// answer. Returns the answer, if there was one.
+    pub(super) async fn kill_after(&self, writes: u64, direction: Direction) -> Option<Report> {
+        crashes::kill_after(self.state(), writes);
+        let live = self.start_session(only_once(self.opener()));
+        let state = live.handle().request(barrier_request(direction), quiet()).await;
+
+        // The session may not even save its state at the end.
+        crashes::kill_after(self.state(), 0);
+        live.end().await;
+        crashes::revive(self.state());
+        Some(state?.ok()?.report)
+    }
+
+    /// Returns the state file alone, as after a power failure.
     pub(super) fn saved_state(&self) -> Option<Vec<u8>> {
         fs::read(self.target.state.join("state")).ok()
     }
@@ -219,6 +248,46 @@ impl Pair {
             Ok(framed(near))
         }
     }
+}
+
+/// Makes an opener fail after its first stream.
+pub(super) fn only_once(
+    open: impl Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static,
+) -> impl Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static {
+    let has_opened = AtomicBool::new(false);
+    move |request| {
+        anyhow::ensure!(!has_opened.swap(true, Ordering::Relaxed), "the link is down");
+        open(request)
+    }
+}
+
+/// Returns the seeds of a generated test: `TOWLINE_SYNC_SEED` alone, or else `per_unit` times
+/// `TOWLINE_SYNC_SEEDS` of them, from `TOWLINE_SYNC_FIRST_SEED` on.
+pub(super) fn seeds(per_unit: u64) -> std::ops::Range<u64> {
+    if let Some(seed) = number("TOWLINE_SYNC_SEED") {
+        return seed..seed + 1;
+    }
+    let first = number("TOWLINE_SYNC_FIRST_SEED").unwrap_or(1);
+    first..first + per_unit * number("TOWLINE_SYNC_SEEDS").unwrap_or(1)
+}
+
+/// Runs a test on threads that file modes apply to, even if they belong to root.
+pub(super) fn without_root_access(test: impl Future<Output = ()> + Send) {
+    use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+
+    // The runtime's threads inherit the capabilities of the thread that starts them.
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let mut sets = capabilities(None).unwrap();
+            sets.effective -= CapabilitySet::DAC_OVERRIDE | CapabilitySet::DAC_READ_SEARCH;
+            set_capabilities(None, sets).unwrap();
+            tokio::runtime::Builder::new_multi_thread()
+                .enable_all()
+                .build()
+                .unwrap()
+                .block_on(test);
+        });
+    });
 }
 
 /// Serves the guest's end of a stream for the tree at `root`.

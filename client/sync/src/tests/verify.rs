@@ -8,7 +8,8 @@ use towline_filesync::tree::Calls;
 
 use super::support::{Pair, barrier, barrier_request, read, tree, verify, write};
 use crate::Direction;
-use crate::verify::METRICS_FILE;
+use crate::engine::verify::METRICS_FILE;
+use crate::ledger::Ledger;
 
 /// Changes a file through a name outside its tree, which exists only for that moment.
 fn write_unseen(file: &Path, scratch: &Path, text: &str) {
@@ -56,13 +57,12 @@ async fn a_wrong_record_of_the_sandbox_is_repaired() {
     pair.pull().await;
     // The client forgets the file, as if the guest had never reported it.
     fs::remove_file(pair.laptop().join("lost")).unwrap();
-    let store = crate::state::Store::open(pair.state(), || {}).unwrap();
-    let mut state = store.load();
+    let mut ledger = Ledger::open(pair.target(), || {}).unwrap();
     let lost = towline_filesync::TreePath::from_bytes(b"lost").unwrap();
-    state.guest.remove(&lost);
-    state.bases.remove(&lost);
-    store.save(&mut state).unwrap();
-    drop(store);
+    ledger.set_guest(lost.clone(), None);
+    ledger.remove_base(&lost);
+    ledger.save().unwrap();
+    drop(ledger);
 
     let live = pair.start_session(pair.opener());
     let handle = live.handle();

@@ -9,7 +9,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use towline_proto::v1;
-use towline_sync::REPOSITORIES;
+use towline_sync::LedgerCopy;
 
 use super::{settings, volumes};
 use crate::error::{Context as _, Failure, Result};
@@ -18,16 +18,13 @@ use crate::frontend::{Frontend, Reporter};
 use crate::guest::Guest;
 use crate::{applied_config, sandbox, state};
 
-/// Files of a sandbox's or a volume's state directory that a fork inherits.
-const INHERITED: [&str; 8] = [
-    state::SYNC_STATE,
+/// The settings in a sandbox's or a volume's state directory that a fork inherits with the ledger.
+const INHERITED: [&str; 5] = [
     applied_config::FILE,
     crate::devcontainer::RECORD,
     volumes::RECORD,
     settings::NO_DEPENDENCIES,
     towline_sync::DEPENDENCIES_MARKER,
-    towline_sync::DEPENDENCIES_RECORD,
-    towline_sync::HELD_DELETIONS,
 ];
 
 /// Whether a sandbox has a volume whose changes would sync back.
@@ -73,7 +70,10 @@ pub async fn merge(
 #[derive(Debug)]
 pub struct Inheritance {
     source_id: Vec<u8>,
+    /// The settings, and the ledgers of the folder and the volumes, by their paths in the state
+    /// directory.
     files: Vec<(PathBuf, Vec<u8>)>,
+    ledgers: Vec<(PathBuf, LedgerCopy)>,
 }
 
 impl Inheritance {
@@ -86,7 +86,7 @@ impl Inheritance {
     ) -> Result<Self> {
         let state = state::directory(&source.id)?;
         let has_no_files =
-            state.join(state::NO_SYNC_MARKER).exists() && !state.join(state::SYNC_STATE).exists();
+            state.join(state::NO_SYNC_MARKER).exists() && !towline_sync::has_ledger(&state);
         if has_no_files || super::before(guest, source, folder, frontend).await?.is_empty() {
             return Self::read(source);
         }
@@ -114,41 +114,42 @@ impl Inheritance {
 
     /// Returns the folder's sync state, and passes on no sync state, for a fork that is older than it.
     pub(crate) fn take_sync_state(&mut self) -> Vec<u8> {
-        self.files.retain(|(name, _)| {
-            !name.parent().is_some_and(|parent| parent.ends_with(REPOSITORIES))
-        });
-        let states = self.files.extract_if(.., |(name, _)| name.ends_with(state::SYNC_STATE));
-        let mut own =
-            states.filter(|(name, _)| name == Path::new(state::SYNC_STATE)).collect::<Vec<_>>();
-        own.pop().map(|(_, bytes)| bytes).unwrap_or_default()
+        let mut of_folder = Vec::new();
+        for (directory, ledger) in &mut self.ledgers {
+            let bases = ledger.take_bases();
+            if directory.as_os_str().is_empty() {
+                of_folder = bases;
+            }
+        }
+        of_folder
     }
 
     /// Reads the state as it was last saved.
     pub fn read(source: &v1::Sandbox) -> Result<Self> {
         let state = state::directory(&source.id)?;
-        let mut found = Vec::new();
         let mut directories = vec![PathBuf::new()];
         directories.extend(
             volumes::of_sandbox(&source.id)?.iter().map(|volume| volume.state(Path::new(""))),
         );
-        let mut names = Vec::new();
-        for directory in &directories {
-            names.extend(INHERITED.map(|name| directory.join(name)));
-            let repositories = directory.join(REPOSITORIES);
-            let ancestors = fs::read_dir(state.join(&repositories)).into_iter().flatten().flatten();
-            names.extend(ancestors.map(|ancestor| repositories.join(ancestor.file_name())));
-        }
-        for name in names {
-            let path = state.join(&name);
-            match fs::read(&path) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                read => {
-                    let failed = || format!("could not read `{}`", path.display());
-                    found.push((name, read.with_context(failed)?));
+
+        let mut files = Vec::new();
+        let mut ledgers = Vec::new();
+        for directory in directories {
+            for name in INHERITED.map(|name| directory.join(name)) {
+                let path = state.join(&name);
+                match fs::read(&path) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                    read => {
+                        let bytes =
+                            read.with_context(|| format!("could not read `{}`", path.display()));
+                        files.push((name, bytes?));
+                    }
                 }
             }
+            let ledger = LedgerCopy::read(&state.join(&directory)).map_err(Failure::other)?;
+            ledgers.push((directory, ledger));
         }
-        Ok(Self { source_id: source.id.clone(), files: found })
+        Ok(Self { source_id: source.id.clone(), files, ledgers })
     }
 
     /// Writes the state directory of a new fork.
@@ -160,6 +161,9 @@ impl Inheritance {
     pub(crate) fn write_state(&self, id: &[u8]) -> Result<()> {
         let state = state::directory(id)?;
         towline_sync::mark_fork(&state).map_err(Failure::other)?;
+        for (directory, ledger) in &self.ledgers {
+            ledger.write(&state.join(directory)).map_err(Failure::other)?;
+        }
         self.files.iter().try_for_each(|(name, bytes)| state::write(&state.join(name), bytes))
     }
 

@@ -1,6 +1,6 @@
 //! Splits a request for the workspace folder into one per synced tree, and merges the results.
 //!
-//! The paths of `accept` and `why` are relative to the workspace folder, or else absolute. A volume
+//! The paths in a request are relative to the workspace folder, or else absolute. A volume
 //! may be inside the folder, so a path can belong to two trees.
 
 use std::ffi::OsStr;
@@ -34,6 +34,7 @@ pub(super) fn split(request: &v1::SyncFolder) -> Result<Vec<Tree>> {
         let accept = request.accept.iter().filter_map(relative).collect();
         v1::SyncFolder {
             accept,
+            downloading: request.downloading.iter().filter_map(relative).collect(),
             why: relative(&request.why).unwrap_or_default(),
             ..request.clone()
         }
@@ -63,10 +64,19 @@ pub(super) fn merge(all: &mut v1::FolderSynced, volume: &Volume, synced: v1::Fol
         total.why_is_blocked = outcome.why_is_blocked;
     }
     total.repaired += outcome.repaired;
+    for path in &synced.downloading {
+        all.downloading.push(volume.host.join(OsStr::from_bytes(path)).into_os_string().into_vec());
+    }
+
     let host = volume.host.display();
     if volume.origin == Origin::Virtualenv {
         if !outcome.sandbox_dependencies.is_empty() {
             total.sandbox_dependencies.push(volume.host.as_os_str().as_bytes().to_vec());
+
+            // A lasting line is printed only when it is new.
+            let line = towline_sync::taken_over_line(&host.to_string());
+            all.lasting_lines.push(line.clone());
+            all.lines.push(line);
         }
         if outcome.replaced_dependencies {
             let line = towline_sync::replaced_line(&host.to_string());

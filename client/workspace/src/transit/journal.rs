@@ -6,6 +6,7 @@ use std::{fs, io};
 use prost::Message;
 use towline_proto::v1;
 use towline_sdk::config::ensure_private_dir;
+use towline_sync::LedgerCopy;
 
 use crate::error::{Context as _, Result};
 use crate::{local_image, state};
@@ -73,8 +74,15 @@ fn copy_tree(from: &Path, to: &Path, omitted: &[&str]) -> io::Result<()> {
         return Ok(());
     }
     ensure_private_dir(to)?;
+
+    // The directory of the sandbox has a ledger, and so has that of each volume.
+    LedgerCopy::read(from).and_then(|ledger| ledger.write(to)).map_err(io::Error::other)?;
+
     for entry in fs::read_dir(from)? {
         let entry = entry?;
+        if towline_sync::is_ledger_file(&entry.file_name()) {
+            continue;
+        }
         let kind = entry.file_type()?;
         let target = to.join(entry.file_name());
         if kind.is_dir() {

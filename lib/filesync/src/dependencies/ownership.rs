@@ -148,6 +148,12 @@ pub fn directory_of(
     std::iter::successors(Some(path.clone()), TreePath::parent).filter(is_dependency).last()
 }
 
+/// Returns whether an ignored directory has the usual name of a dependency directory.
+#[doc(hidden)] // internal
+pub fn has_usual_name(directory: &TreePath) -> bool {
+    is_named(directory) || matches!(directory.name(), b".venv" | b"venv")
+}
+
 /// Returns whether a directory is a Python environment; `None` is the root.
 fn has_marker(directory: Option<&TreePath>, exists: impl Fn(&TreePath) -> bool) -> bool {
     let path = |name: &[u8]| directory.map_or(TreePath::from_bytes(name), |top| top.join(name));

@@ -30,6 +30,18 @@ pub(super) fn one_way(
             None => {}
         }
     }
+    if way == SyncDirection::Down && (trees.owner)(path) == Some(Side::Guest) {
+        // The client's file only looks edited: it is the sandbox's version from before a restore.
+        let is_deleted = trees.bases.contains_key(path) && !trees.guest.contains_key(path);
+        match decision {
+            Decision::Conflict => return Ok(Decision::Take(Side::Guest, mode)),
+            Decision::Take(Side::Laptop, _) if is_deleted => {
+                return Ok(Decision::RemoveFrom(Side::Laptop));
+            }
+            _ => {}
+        }
+    }
+
     let has_new_mode = trees.bases.get(path).is_none_or(|base| base.mode != mode);
     match decision {
         Decision::Settled | Decision::Compare => Ok(decision),

@@ -5,9 +5,7 @@
 
 use std::io;
 
-use rustix::fs::{Gid, Uid};
 use rustix::io::Errno;
-use towline_filesync::reconcile::below;
 use towline_filesync::reconcile::groups::GROUP_MAX;
 use towline_filesync::tree::{Outcome, Part, Stage, Staged};
 use towline_filesync::wire::{self, Change, FilesKind, Op, PAGE_ENTRIES_MAX, Payload};
@@ -16,6 +14,7 @@ use towline_proto::frame::{Frame, FrameError};
 use towline_proto::v1;
 
 use super::group::{Group, refuse_alone};
+use super::ignored::{Removal, remove};
 use super::session::{Fault, Session};
 use super::wire::Wire;
 use crate::refusal::Refusal;
@@ -124,12 +123,7 @@ impl Ops {
     /// Returns the staging directory, opening it if needed, and the pending group.
     fn stage(&mut self, session: &mut Session) -> Result<(&mut Stage, &mut Group), Fault> {
         if self.stage.is_none() {
-            let owner = (rustix::process::geteuid().is_root())
-                .then(|| (Uid::from_raw(session.uid), Gid::from_raw(session.gid)));
-            // Root-owned directories inside the folder would disturb `git status`, `tar` and `rm
-            // -r`.
-            let open = |session: &Session| Stage::open_beside(&session.root, owner, false);
-            let stage = retry_if_full(session, open)?;
+            let stage = retry_if_full(session, Session::open_stage)?;
             self.stage = Some(stage.map_err(|error| {
                 Refusal::io("preparing changes in the sandbox's folder", &error)
             })?);
@@ -169,7 +163,7 @@ impl Ops {
                 Some(expected) => stage.set(&op.path, new.mode, new.stamp.mtime_ns, expected),
                 None => Err(io::Error::from(io::ErrorKind::InvalidInput)),
             },
-            Change::Remove => remove(stage, session, &op.path, expected)?,
+            Change::Remove => remove(stage, session, &op.path, expected, Removal::Deleted)?,
         };
         Ok(vec![answer(session, &op.path, outcome, false)?])
     }
@@ -267,23 +261,6 @@ fn inline(stage: &mut Stage, new: &Entry, bytes: &[u8]) -> io::Result<Staged> {
     stage.finish(file, new.mode, new.stamp.mtime_ns)
 }
 
-/// Removes a path. A directory that holds only ignored paths is removed with them, as they exist
-/// only in the sandbox.
-fn remove(
-    stage: &mut Stage,
-    session: &mut Session,
-    path: &TreePath,
-    expected: Option<&Entry>,
-) -> Result<io::Result<Outcome>, Fault> {
-    let outcome = stage.remove(path, expected);
-    if !matches!(outcome, Ok(Outcome::NotEmpty))
-        || below(&session.refresh()?.entries, path).next().is_some()
-    {
-        return Ok(outcome);
-    }
-    Ok(stage.remove_all(path).map(|()| Outcome::Done(None)))
-}
-
 /// Applies a put that is not part of a group. `put` gets the entry to expect. A directory that gives
 /// way to another type of file is first removed, like a deleted one.
 fn replace(
@@ -298,10 +275,12 @@ fn replace(
         && matches!(&op.change, Change::Put(new, _) if new.kind != Kind::Directory);
     let outcome = match refuse_alone(session, op)? {
         Some(refusal) => refusal,
-        None if replaces_directory => match remove(stage, session, &op.path, expected)? {
-            Ok(Outcome::Done(_)) => put(stage, session, None)?,
-            refusal => refusal,
-        },
+        None if replaces_directory => {
+            match remove(stage, session, &op.path, expected, Removal::Replaced)? {
+                Ok(Outcome::Done(_)) => put(stage, session, None)?,
+                refusal => refusal,
+            }
+        }
         None => put(stage, session, expected)?,
     };
     answer(session, &op.path, outcome, was_linked)

@@ -4,6 +4,7 @@
 //! stream failure ends the session immediately, and completed ops remain valid. A live session
 //! continues after the first barrier and pushes changes unprompted (`push_changes`).
 
+mod download;
 mod page;
 mod stale_locks;
 
@@ -14,7 +15,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use prost::Message as _;
+use rustix::fs::{Gid, Uid};
 use towline_filesync::compression::WINDOW_LOG;
 use towline_filesync::layout::{self, GitLayout};
 use towline_filesync::restoration::Restoration;
@@ -22,15 +23,17 @@ use towline_filesync::tree::{
     Calls, FileReader, LISTED_MAX, LostMetadata, Part, Parts, Root, Scan, ScanOptions, Stage,
     content_of, digest,
 };
-use towline_filesync::wire::{self, FilesKind, PAGE_BYTES, PAGE_ENTRIES_MAX, ReceivedPrefix};
+use towline_filesync::wire::{self, FilesKind};
 use towline_filesync::{BLOCK, Entry, Kind, Stamp, TreePath, entry, guard};
 use towline_proto::frame::Frame;
 use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1::{self, StreamErrorCode};
 
+use self::download::{Signatures, content, no_stream};
 use self::page::Page;
 use super::burst::{self, Burst};
 use super::command_hold::CommandHold;
+use super::ignored;
 use super::index::Index;
 use super::lock::TreeLock;
 use super::ops::Ops;
@@ -42,10 +45,6 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// File size above which a read sends keepalives.
 const LARGE_FILE_BYTES: u64 = 1 << 20;
-
-/// Maximum files per request that are flushed individually before reading. More are flushed
-/// together.
-const FLUSH_EACH_MAX: usize = 32;
 
 /// Maximum file contents pushed after one scan. The client requests any others.
 const PUSHED_CONTENTS_MAX: usize = 32;
@@ -102,6 +101,12 @@ pub(super) struct Session {
     pub(super) mount: Vec<u8>,
     /// The client only reads, and keeps no state.
     pub(super) is_review: bool,
+    /// The client expects a directory with ignored files to survive its removal.
+    pub(super) keeps_ignored: bool,
+    /// The stream runs beside the client's session, so no command waits for it.
+    is_background: bool,
+    /// The client's versions of the files of its next download.
+    signatures: Signatures,
 }
 
 impl Session {
@@ -126,7 +131,19 @@ impl Session {
             version: GUEST_PROTOCOL,
             mount: Vec::new(),
             is_review: false,
+            keeps_ignored: false,
+            is_background: false,
+            signatures: Signatures::default(),
         })
+    }
+
+    /// Opens a staging directory, whose files get the folder's owner.
+    pub(super) fn open_stage(&self) -> io::Result<Stage> {
+        let is_root = rustix::process::geteuid().is_root();
+        let owner = is_root.then(|| (Uid::from_raw(self.uid), Gid::from_raw(self.gid)));
+
+        // Root-owned directories inside the folder would disturb `git status`, `tar` and `rm -r`.
+        Stage::open_beside(&self.root, owner, false)
     }
 
     /// Answers requests until the client ends the stream.
@@ -182,8 +199,11 @@ impl Session {
             }
             kind if kind == FilesKind::Get as u8 => {
                 let wire = &*wire;
-                with_keepalive(self.live.then_some(wire), FilesKind::News, || self.get(wire, frame))
+                let waiting = (self.live || self.is_background).then_some(wire);
+                with_keepalive(waiting, FilesKind::News, || self.get(wire, frame))
             }
+            kind if kind == FilesKind::Basis as u8 => self.signatures.add(frame),
+            kind if kind == FilesKind::Renames as u8 => ignored::follow_renames(self, frame),
             kind => {
                 Err(Refusal::invalid(format!("unexpected frame kind {kind}; expected a request"))
                     .into())
@@ -193,6 +213,11 @@ impl Session {
 
     fn hello(&mut self, wire: &mut Wire, frame: &Frame) -> Result<(), Fault> {
         let hello: v1::FilesHello = wire::expect(frame, FilesKind::Hello, "HELLO")?;
+        if hello.downloads_only {
+            return self.begin_downloads(wire, &hello);
+        }
+
+        self.keeps_ignored = hello.keep_ignored;
         self.git = hello.git;
         self.excludes = hello.excludes;
         self.set_layout(&hello.git_layout)?;
@@ -222,6 +247,8 @@ impl Session {
             restored_whole: index.records.is_restored_whole,
             knows_deletions: true,
             holds_commands: hello.hold_commands,
+            keeps_ignored: true,
+            sends_deltas: true,
             ..v1::FilesReady::default()
         };
         wire.send(FilesKind::Ready, &ready)?;
@@ -504,50 +531,6 @@ impl Session {
         wire.send(FilesKind::Found, &found)
     }
 
-    fn get(&mut self, wire: &Wire, frame: &Frame) -> Result<(), Fault> {
-        let request: v1::FilesGet = wire::expect(frame, FilesKind::Get, "GET")?;
-        let paths = wire::paths(request.paths)?;
-        let parts = wire::received_prefixes(request.parts)?;
-        let alone = paths.len() <= FLUSH_EACH_MAX;
-        if !alone && !self.flushed && !self.live {
-            // Content that the client receives must survive a guest crash, or its loss would look
-            // like an edit. In a live session the client requests a barrier first.
-            self.root.sync().map_err(|error| Refusal::io("flushing the sandbox's disk", &error))?;
-            self.flushed = true;
-        }
-        let mut page = v1::FilesContents::default();
-        let mut bytes = 0;
-        for path in paths {
-            let mut announced = false;
-            let streamed = |entry: &Entry, offset, block: &[u8]| {
-                // An empty block means that the client already has the preceding bytes.
-                let from = if block.is_empty() { offset } else { 0 };
-                announce(wire, &path, entry, from, &mut page, &mut announced)?;
-                if block.is_empty() { Ok(()) } else { wire.send_frame(wire::data(offset, block)) }
-            };
-            if alone && !self.live {
-                // Best effort: a file that cannot be flushed cannot be read either, which is
-                // reported.
-                let _ = self.root.flush(&path);
-            }
-            let reading = open(&self.root, &path, parts.get(&path));
-            let content = content(reading, &path, streamed)?;
-            self.count_download(&content);
-            if announced {
-                let whole = content.outcome() == v1::FilesOutcome::Done;
-                wire.send(FilesKind::ContentEnd, &v1::FilesEnd { whole, entry: None })?;
-            }
-            bytes +=
-                content.inline.len() + content.entry.as_ref().map_or(0, v1::Entry::encoded_len);
-            page.contents.push(content);
-            if bytes >= PAGE_BYTES || page.contents.len() >= PAGE_ENTRIES_MAX {
-                wire.send(FilesKind::Contents, &std::mem::take(&mut page))?;
-                bytes = 0;
-            }
-        }
-        if page.contents.is_empty() { Ok(()) } else { wire.send(FilesKind::Contents, &page) }
-    }
-
     fn barrier(&mut self, wire: &Wire, frame: &Frame) -> Result<(), Fault> {
         let barrier: v1::FilesBarrier = wire::expect(frame, FilesKind::Barrier, "BARRIER")?;
         self.tree_lock.index()?.note_reported();
@@ -574,86 +557,6 @@ fn with_keepalive<T>(waiting: Option<&Wire>, kind: FilesKind, work: impl FnOnce(
         drop(done);
         worked
     })
-}
-
-/// Opens a file and skips the prefix that the client already has.
-fn open(root: &Root, path: &TreePath, has: Option<&ReceivedPrefix>) -> io::Result<FileReader> {
-    let mut reading = FileReader::open(root, path)?;
-    if let Some(has) = has {
-        reading.pass_over(has, |_| {})?;
-    }
-    Ok(reading)
-}
-
-/// Reads one file. A large file's blocks go to `streamed`; a small file is returned inline.
-fn content(
-    reading: io::Result<FileReader>,
-    path: &TreePath,
-    mut streamed: impl FnMut(&Entry, u64, &[u8]) -> Result<(), Fault>,
-) -> Result<v1::FilesContent, Fault> {
-    let mut inline = Vec::new();
-    let mut fault = None;
-    let read = reading.and_then(|reading| {
-        reading.blocks(|entry, offset, block| {
-            if entry.stamp.size <= BLOCK as u64 {
-                inline = block.to_vec();
-                return Ok(());
-            }
-            streamed(entry, offset, block).map_err(|error| {
-                fault = Some(error);
-                io::Error::from(io::ErrorKind::BrokenPipe)
-            })
-        })
-    });
-    if let Some(fault) = fault {
-        return Err(fault);
-    }
-    let outcome = |outcome: v1::FilesOutcome| v1::FilesContent {
-        outcome: outcome.into(),
-        entry: Some(entry::nothing(path)),
-        ..v1::FilesContent::default()
-    };
-    Ok(match read {
-        Ok(read) if read.changed => outcome(v1::FilesOutcome::Changed),
-        Ok(read) => v1::FilesContent {
-            entry: Some(read.entry.to_wire(path)),
-            inline,
-            ..outcome(v1::FilesOutcome::Done)
-        },
-        Err(error) if error.kind() == io::ErrorKind::NotFound => outcome(v1::FilesOutcome::Changed),
-        Err(error) => {
-            v1::FilesContent { message: error.to_string(), ..outcome(v1::FilesOutcome::Failed) }
-        }
-    })
-}
-
-/// Discards the blocks of a file that has grown since the scan. The client requests it later.
-fn no_stream(_: &Entry, _: u64, _: &[u8]) -> Result<(), Fault> {
-    Ok(())
-}
-
-/// Announces a streamed file, once.
-fn announce(
-    wire: &Wire,
-    path: &TreePath,
-    entry: &Entry,
-    from: u64,
-    page: &mut v1::FilesContents,
-    announced: &mut bool,
-) -> Result<(), Fault> {
-    if std::mem::replace(announced, true) {
-        return Ok(());
-    }
-    if !page.contents.is_empty() {
-        wire.send(FilesKind::Contents, &std::mem::take(page))?;
-    }
-    let head = v1::FilesContent {
-        entry: Some(entry.to_wire(path)),
-        streamed: true,
-        from,
-        ..v1::FilesContent::default()
-    };
-    wire.send(FilesKind::Contents, &v1::FilesContents { contents: vec![head] })
 }
 
 #[cfg(test)]

@@ -1,0 +1,91 @@
+//! The initial upload, which a new sandbox's node writes into the disk while the sandbox starts
+//! (decision 0053). It is an ordinary round against an empty tree.
+
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+use towline_filesync::initial;
+use towline_proto::v1;
+
+use crate::engine::Engine;
+use crate::error::SyncError;
+use crate::plan::RoundMode;
+use crate::request::Direction;
+use crate::request::no_progress;
+use crate::target::{Target, UPLOAD_MARKER};
+use crate::transfer::link::{Receiver, Sender};
+use crate::transfer::seed::Seed;
+
+/// The engine's state from the start of an initial upload to its first barrier with the guest.
+#[derive(Default)]
+pub(crate) struct InitialUpload {
+    /// The stream's peer is the node, which takes the initial upload.
+    pub(crate) is_running: bool,
+    /// The sandbox is private, and has yet to receive the folder.
+    pub(crate) is_for_private_copy: bool,
+    /// Takes the HELLO with which the stream to the guest is opened early.
+    pub(crate) next_stream: Option<oneshot::Sender<v1::FilesHello>>,
+    /// The next handshake is on that stream.
+    pub(crate) is_hello_sent: bool,
+    /// The guest holds commands until it gets `RELEASE_COMMANDS`.
+    pub(crate) holds_commands: bool,
+    /// That frame follows the next batch of a repository's edits.
+    pub(crate) releases_after_edits: bool,
+    /// The files that the node already has. `None` if it keeps no seeds.
+    pub(crate) seed: Option<Arc<Seed>>,
+}
+
+impl InitialUpload {
+    pub(super) fn new(target: &Target) -> Self {
+        let is_for_private_copy = target.sandbox_state().join(UPLOAD_MARKER).exists();
+        Self { is_for_private_copy, ..Self::default() }
+    }
+}
+
+impl Engine {
+    /// Takes the node's answer to the handshake.
+    pub(crate) fn begin_initial_upload(&mut self, ready: &v1::FilesReady) {
+        self.ledger.set_index(ready.index.clone());
+        // File systems without modes, such as FAT, also lack the change times that identify a version.
+        let uses_seed = ready.keeps_seed && self.folder.root.features().has_modes;
+        self.initial.seed =
+            uses_seed.then(|| Arc::new(Seed::load(self.ledger.shared_directory(), &ready.seed)));
+    }
+
+    /// Records the uploaded versions if they are the node's new seed.
+    fn record_seed(&mut self) {
+        let Some((seed, index)) = self.initial.seed.take().zip(self.ledger.index()) else {
+            return;
+        };
+        let uploaded = self.ledger.bases().iter().map(|(path, base)| (path, base.laptop()));
+        if initial::becomes_seed(self.report.bytes, seed.reused_bytes())
+            && let Err(error) = seed.save_next(&index.id, uploaded)
+        {
+            tracing::debug!(%error, "could not record the folder's seed");
+        }
+    }
+
+    /// Uploads as much as the node takes. Pending requests wait for the next stream, to the guest,
+    /// which gets the rest.
+    pub(crate) fn upload_initially(
+        &mut self,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<(), SyncError> {
+        if let Some(request) = incoming.first_request() {
+            self.progress = request.progress.clone();
+        }
+        let done = self.round(RoundMode::Barrier(Direction::Up), out, incoming);
+        self.progress = no_progress();
+        self.record_seed();
+        if let Err(error) = &done {
+            // Results may be missing. With the node's sequence number, the guest lists everything.
+            tracing::debug!(%error, "the initial upload ended early");
+            return done;
+        }
+
+        let index = self.ledger.index().cloned();
+        self.ledger.set_index(index.map(|it| v1::FilesIndex { sequence: initial::SEQUENCE, ..it }));
+        self.ledger.commit()
+    }
+}

@@ -1,0 +1,115 @@
+//! The third stage of a round: writes the plan to the ledger, before any file changes.
+
+use towline_filesync::guard::Held;
+use towline_filesync::reconcile::Step;
+use towline_filesync::tree::Scan;
+use towline_filesync::{Kind, TreePath};
+
+use super::Engine;
+use super::planning::Plan;
+use crate::error::SyncError;
+use crate::ledger::withheld::RuleChangeLock;
+use crate::ledger::{Intents, Origin};
+use crate::plan::Steps;
+
+impl Engine {
+    /// Returns a lock if the plan changes ignore rules in the folder. It must be held until they have
+    /// changed, so that no other engine takes the change for the user's.
+    pub(super) fn record(
+        &mut self,
+        plan: &Plan,
+        local: &Scan,
+    ) -> Result<Option<RuleChangeLock>, SyncError> {
+        let steps = &plan.steps;
+        let rule_change = self.note_rule_changes(steps, local, &plan.observation.withheld)?;
+        self.note_arriving(steps, local);
+        self.note_origins(plan);
+        self.note_stranded_indexes(steps, local);
+
+        // Only a barrier tells the user of a held deletion, and only then must it stay held.
+        self.guards.take_held(steps, &self.remote.changes, &mut self.report);
+        if plan.observation.mode.is_barrier() {
+            let held = self.ledger.held_deletions() | &self.guards.held_deletions();
+            self.ledger.set_held_deletions(held)?;
+        }
+
+        self.settle(steps, local);
+        self.ledger.announce(self.intents(steps, local))?;
+        Ok(rule_change)
+    }
+
+    /// Returns the paths that a plan changes, each with the entry that it replaces or removes.
+    fn intents(&self, steps: &Steps, local: &Scan) -> Intents {
+        let mut intents = Intents::new();
+        for (path, step) in steps.iter().filter(|(path, _)| self.ledger.bases().contains_key(*path))
+        {
+            let remote = self.ledger.guest().get(path);
+            let replaced = match step {
+                Step::ToLaptop(_) | Step::RemoveLaptop => local.entries.get(path),
+                Step::ToGuest(_) | Step::RemoveGuest | Step::Mode(_) => remote,
+                Step::Conflict => {
+                    let base = self.ledger.bases().get(path);
+                    let laptop = local.entries.get(path);
+                    tracing::info!(%path, ?base, ?laptop, sandbox = ?remote, "sync conflict");
+                    remote
+                }
+                Step::Adopt | Step::Forget | Step::Compare | Step::Held(_) => continue,
+            };
+            intents.insert(path.clone(), replaced.cloned());
+        }
+        intents
+    }
+
+    /// Records which side has created the files that a plan transfers.
+    fn note_origins(&mut self, plan: &Plan) {
+        for (path, step) in &plan.steps {
+            let remote = self.ledger.guest().get(path);
+            let is_new_file = !self.ledger.bases().contains_key(path)
+                && self.ledger.gap(path).is_none()
+                && remote.is_some_and(|remote| remote.kind != Kind::Directory);
+
+            // A file of the user's stays one when the sandbox moves it.
+            let is_moved = plan.observation.moved.new_paths.contains(path);
+            match step {
+                Step::ToLaptop(_) if is_moved => self.ledger.set_origin(path, Origin::User),
+                Step::ToLaptop(_) if is_new_file => self.ledger.set_origin(path, Origin::Sandbox),
+                Step::ToGuest(_) | Step::Conflict => self.ledger.set_origin(path, Origin::User),
+                _ => {}
+            }
+        }
+    }
+
+    /// Updates the bases of paths on which both sides already agree.
+    fn settle(&mut self, steps: &Steps, local: &Scan) {
+        for (path, step) in steps {
+            if *step == Step::Forget {
+                self.ledger.remove_base(path);
+            }
+            if *step == Step::Adopt
+                && let Some(laptop) = local.entries.get(path)
+                && let Some(guest) = self.ledger.guest().get(path).cloned()
+            {
+                let base = self.ledger.bases().get(path);
+                let content = laptop.content().or_else(|| base?.laptop().content());
+                self.ledger.warn_older_clients(path);
+                self.set_base(path, laptop.clone().with_content(content), guest);
+            }
+        }
+    }
+
+    /// Reports the sandbox's changes to the index of a linked worktree that git cannot find. Only
+    /// git can merge an index, and it needs the worktree for that.
+    fn note_stranded_indexes(&mut self, steps: &Steps, local: &Scan) {
+        let mut stranded: Vec<TreePath> = Vec::new();
+        for (index, _) in steps.iter().filter(|(_, step)| **step == Step::Held(Held::UpOnly)) {
+            let gitdir = index.parent().and_then(|directory| directory.join(b"gitdir").ok());
+            if let Some(gitdir) = gitdir
+                && local.entries.contains_key(&gitdir)
+                && self.linked_worktree(&gitdir, local).is_none()
+            {
+                stranded.push(index.clone());
+            }
+        }
+        self.report.stranded_indexes = stranded;
+    }
+}

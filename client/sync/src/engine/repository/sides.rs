@@ -1,0 +1,203 @@
+//! Reads what a sync of one repository starts from: both sides, and their common ancestor.
+
+use towline_filesync::decide::Side;
+use towline_filesync::tree::Scan;
+use towline_filesync::{ContentId, TreePath};
+
+use super::ancestor::Ancestor;
+use super::checkout::Checkout;
+use super::find::Repository;
+use super::snapshot::{File, Role, Snapshot, is_same, split_checkout};
+use super::{Stop, operation, refs};
+use crate::engine::Engine;
+use crate::error::SyncError;
+use crate::plan::RoundMode;
+use crate::transfer::link::{Receiver, Sender};
+
+/// A repository's ancestor and both of its sides.
+#[derive(Debug)]
+pub(super) struct Sides {
+    pub(super) ancestor: Ancestor,
+    /// The ancestor in the state directory.
+    saved: Ancestor,
+    pub(super) laptop: Snapshot,
+    pub(super) guest: Snapshot,
+    /// `laptop` lacks changes that the pull made git write.
+    pub(super) is_stale: bool,
+    /// The sandbox's side is from a checkpoint, and has not been synced since.
+    pub(super) is_restored: bool,
+    /// The prefixes of the checkouts whose index in the sandbox is a plain copy of the laptop's. Git
+    /// there takes every file for modified until it refreshes the index.
+    pub(super) copied: Vec<Vec<u8>>,
+    /// The files that a change of a sparse checkout adds or removes in this round.
+    pub(super) moving: Vec<TreePath>,
+    /// The prefixes of the checkouts whose new flags wait for the user's acceptance.
+    pub(super) held_flags: Vec<Vec<u8>>,
+}
+
+impl Sides {
+    /// Returns whether a side has changed its refs, its operation or its staged content.
+    pub(super) fn has_changed(&self, repository: &Repository, side: Side) -> bool {
+        let (now, has_staged) = match side {
+            Side::Laptop => (
+                &self.laptop,
+                repository.checkouts.iter().any(|checkout| self.has_laptop_staged(checkout)),
+            ),
+            Side::Guest => (&self.guest, self.has_guest_staged(repository)),
+        };
+        has_staged
+            || now.differences(&self.ancestor.snapshot).iter().any(|(_, role)| !role.is_index())
+    }
+
+    pub(super) fn has_laptop_staged(&self, checkout: &Checkout) -> bool {
+        let synced = self.ancestor.staged.get(&checkout.prefix).copied().flatten();
+        synced != Some(self.laptop.staged_id(&checkout.prefix))
+    }
+
+    /// Git also rewrites an index only to refresh its cache of the files' status.
+    pub(super) fn has_guest_staged(&self, repository: &Repository) -> bool {
+        let base = &self.ancestor.snapshot;
+        repository.checkouts.iter().any(|Checkout { prefix, .. }| {
+            !is_same(base.get(prefix, "index"), self.guest.get(prefix, "index"))
+                && base.staged_id(prefix) != self.guest.staged_id(prefix)
+        })
+    }
+}
+
+impl Engine {
+    /// Reads both sides of a repository, unless git is at work.
+    pub(super) fn read_sides(
+        &mut self,
+        repository: &Repository,
+        local: &Scan,
+        round_mode: RoundMode,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<Sides, Stop> {
+        if local.git_locked() || self.remote.is_git_locked {
+            return Err(Stop::Locked);
+        }
+        let mut inner = repository.changed.iter().filter_map(|path| repository.inner_path(path));
+        if round_mode == RoundMode::Live
+            && inner.any(|path| Role::of(&path) == Some(Role::Operation))
+        {
+            return Err(Stop::Busy);
+        }
+        let mut ancestor = self.load_ancestor(&repository.directory);
+        let saved = ancestor.clone();
+        let is_restored =
+            saved.staged.is_empty() && self.ledger.ancestors.is_restored(&repository.directory);
+        let is_part = |inner: &TreePath| {
+            repository
+                .folder_path(inner.as_bytes())
+                .is_some_and(|path| self.is_part_of(repository, &path, local))
+        };
+        ancestor.snapshot.0.retain(|inner, _| is_part(inner));
+        ancestor.staged.retain(|prefix, _| repository.has_checkout(prefix));
+        let laptop = self.read_laptop(repository, local)?;
+        self.infer_ancestor(repository, &mut ancestor, &laptop, Side::Laptop);
+        let guest = self.read_guest(repository, &ancestor.snapshot, local, out, incoming)?;
+        self.infer_ancestor(repository, &mut ancestor, &guest, Side::Guest);
+        let is_copied = |prefix: &Vec<u8>| {
+            let index = laptop.get(prefix, "index");
+            !ancestor.staged.contains_key(prefix)
+                && index.is_some()
+                && is_same(index, guest.get(prefix, "index"))
+        };
+        let prefixes = repository.checkouts.iter().map(|checkout| checkout.prefix.clone());
+        let copied = prefixes.filter(is_copied).collect();
+        for Checkout { prefix, .. } in &repository.checkouts {
+            ancestor.staged.entry(prefix.clone()).or_insert_with(|| {
+                let is_known =
+                    is_same(laptop.get(prefix, "index"), ancestor.snapshot.get(prefix, "index"));
+                // File sync does not adapt an index to the sandbox, which an operation needs.
+                let is_idle =
+                    operation::in_progress(&laptop, &refs::read(&laptop), prefix).is_none();
+                (is_known && is_idle).then(|| laptop.staged_id(prefix))
+            });
+        }
+        Ok(Sides {
+            ancestor,
+            saved,
+            laptop,
+            guest,
+            is_stale: false,
+            is_restored,
+            copied,
+            moving: Vec::new(),
+            held_flags: Vec::new(),
+        })
+    }
+
+    /// Completes the ancestor of checkouts that have only synced as files, with those files of one
+    /// side that have not changed since.
+    fn infer_ancestor(
+        &self,
+        repository: &Repository,
+        ancestor: &mut Ancestor,
+        now: &Snapshot,
+        side: Side,
+    ) {
+        for (inner, file) in &now.0 {
+            let (prefix, _) = split_checkout(inner.as_bytes());
+            let path = repository
+                .folder_path(inner.as_bytes())
+                .filter(|_| !ancestor.staged.contains_key(prefix));
+            let Some(base) = path.and_then(|path| self.ledger.bases().get(&path)) else { continue };
+            let then = if side == Side::Laptop { base.laptop() } else { base.guest() };
+            let content = base.laptop().content();
+            // If git replaced an index just after its upload, the base has the id of its bytes.
+            let has_content = |known: ContentId| {
+                Some(known) == content_of(now, inner) || known == ContentId::of(&file.bytes)
+            };
+            if file.entry.is_version(&then) || content.is_some_and(has_content) {
+                let inferred = File { entry: base.guest(), bytes: file.bytes.clone() };
+                ancestor.snapshot.0.entry(inner.clone()).or_insert(inferred);
+            }
+        }
+    }
+
+    /// Writes the ancestor if it has changed.
+    pub(super) fn save_ancestor(
+        &mut self,
+        repository: &Repository,
+        sides: &mut Sides,
+    ) -> Result<(), SyncError> {
+        if sides.ancestor == sides.saved {
+            return Ok(());
+        }
+        sides.saved.clone_from(&sides.ancestor);
+        let saved = self.store_ancestor(&repository.directory, &sides.ancestor);
+        saved.map_err(SyncError::local("save the sync state of a repository"))
+    }
+
+    /// Drops the linked worktree with this HEAD from the ancestor. A later worktree of the same name
+    /// would otherwise be merged with the index of the removed one.
+    pub(super) fn forget_worktree(
+        &mut self,
+        directory: &TreePath,
+        head: &TreePath,
+    ) -> Result<(), SyncError> {
+        let inner = head.as_bytes().get(directory.as_bytes().len() + 1..).unwrap_or_default();
+        let (prefix, name) = split_checkout(inner);
+        if prefix.is_empty() || name != b"HEAD" {
+            return Ok(());
+        }
+        let mut ancestor = self.load_ancestor(directory);
+        if ancestor.staged.remove(prefix).is_none() {
+            return Ok(());
+        }
+        ancestor.snapshot.0.retain(|path, _| !path.as_bytes().starts_with(prefix));
+        let saved = self.store_ancestor(directory, &ancestor);
+        saved.map_err(SyncError::local("save the sync state of a repository"))
+    }
+}
+
+/// Returns the id by which a base identifies a file's content, or an index's staged content.
+pub(super) fn content_of(snapshot: &Snapshot, path: &TreePath) -> Option<ContentId> {
+    let file = snapshot.0.get(path).filter(|file| !file.is_directory())?;
+    match Role::of(path) {
+        Some(Role::Index) => Some(snapshot.staged_id(split_checkout(path.as_bytes()).0)),
+        _ => Some(ContentId::of(&file.bytes)),
+    }
+}

@@ -1,0 +1,202 @@
+//! Moves the files that a sparse checkout adds or removes together with the index that explains
+//! them. Without its flag in the index, git takes a missing file for a deletion.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use towline_filesync::guard::Held;
+use towline_filesync::reconcile::Step;
+use towline_filesync::tree::{FileReader, Scan, read_index};
+use towline_filesync::{Kind, TreePath};
+
+use super::checkout::{Change, Checkout};
+use super::find::Repository;
+use super::flags::Skipped;
+use super::sides::Sides;
+use super::snapshot::{Role, Snapshot, Versions, in_checkout};
+use super::{Stop, blocked};
+use crate::engine::Engine;
+use crate::paths::ancestors;
+use crate::plan::RoundMode;
+
+type Steps = BTreeMap<TreePath, Step>;
+
+/// The start of an index of version 2, which has no room for the flag of a skipped path.
+const PLAIN_INDEX: &[u8; 8] = b"DIRC\0\0\0\x02";
+
+/// The files that configure a checkout as sparse.
+const SETTINGS: [&str; 2] = ["config.worktree", "info/sparse-checkout"];
+
+impl Engine {
+    /// Adapts the plan for the files that a change of a sparse checkout adds or removes, and records
+    /// them in `sides`. If they cannot all move now, none does, and neither does the repository.
+    pub(super) fn plan_sparse_checkouts(
+        &mut self,
+        repository: &Repository,
+        sides: &mut Sides,
+        steps: &mut Steps,
+        round_mode: RoundMode,
+        postponed: &mut Vec<TreePath>,
+    ) -> Result<(), Stop> {
+        let snapshots =
+            Versions { base: &sides.ancestor.snapshot, laptop: &sides.laptop, guest: &sides.guest };
+        let mut all_moving = Vec::new();
+        for checkout in &repository.checkouts {
+            if !snapshots.all().iter().any(|side| may_be_sparse(side, &checkout.prefix)) {
+                continue;
+            }
+            let skipped = snapshots.map(|side| Skipped::of(side.index(&checkout.prefix).as_ref()));
+            let mut moving = Vec::new();
+            let mut from_guest = Vec::new();
+            for (path, step) in steps.iter().filter(|(_, step)| is_change(**step)) {
+                let Some(name) = checkout.name_of(path) else { continue };
+                let is_skipped = skipped.map(|side| side.contains(name));
+                moving.extend((is_skipped.laptop != is_skipped.guest).then(|| path.clone()));
+                from_guest.extend(is_skipped.is_new_in_guest().then(|| (path.clone(), *step)));
+            }
+            let is_removal =
+                |path: &TreePath| matches!(steps[path], Step::RemoveLaptop | Step::RemoveGuest);
+            let is_held = |held: Held| from_guest.iter().any(|(_, step)| *step == Step::Held(held));
+            // Deletions wait for an idle folder.
+            if round_mode == RoundMode::Live
+                && (moving.iter().any(is_removal) || is_held(Held::MassDeletion))
+            {
+                postponed.extend(take(steps, &moving));
+                return Err(Stop::Busy);
+            }
+            let has_found_copies = self.note_staged_copies(checkout, &sides.laptop, &from_guest);
+            if has_found_copies.map_err(blocked(&repository.directory))?
+                && is_held(Held::MassDeletion)
+            {
+                // The next plan does not count those files as lost.
+                postponed.extend(take(steps, &moving));
+                return Err(Stop::Raced);
+            }
+            if [Held::Git, Held::Tool, Held::Symlink, Held::MassDeletion].into_iter().any(is_held) {
+                hold(repository, checkout, &from_guest, steps);
+                return Err(Stop::Held);
+            }
+            all_moving.append(&mut moving);
+        }
+        sides.moving = all_moving;
+        Ok(())
+    }
+
+    /// Records the removed files whose content is staged, so that they count as no mass deletion.
+    /// Returns whether it found any.
+    fn note_staged_copies(
+        &mut self,
+        checkout: &Checkout,
+        laptop: &Snapshot,
+        from_guest: &[(TreePath, Step)],
+    ) -> std::io::Result<bool> {
+        let is_removal =
+            |step: &Step| matches!(step, Step::RemoveLaptop | Step::Held(Held::MassDeletion));
+        let removed = from_guest.iter().filter(|(_, step)| is_removal(step)).map(|(path, _)| path);
+        let removed: BTreeSet<&TreePath> =
+            removed.filter(|path| !self.ledger.deletions().kept_by_git.contains(*path)).collect();
+        if removed.is_empty() {
+            return Ok(false);
+        }
+        let Some(index) = laptop.index(&checkout.prefix) else { return Ok(false) };
+        let changes = index.objects().filter_map(|(name, object)| {
+            let path = checkout.folder_path(name).filter(|path| removed.contains(path))?;
+            Some(Change { path, removed: Some(hex::encode(object.id).into_bytes()) })
+        });
+        let copies = checkout.unmodified(&self.folder.path, &changes.collect::<Vec<_>>())?;
+        let has_found = !copies.is_empty();
+        self.ledger.deletions_mut().kept_by_git.extend(copies);
+        Ok(has_found)
+    }
+
+    /// Returns the reason that a repository must wait for the files of a sparse checkout, if any.
+    pub(super) fn awaits_files(&self, sides: &Sides) -> Option<Stop> {
+        if sides.moving.iter().any(|path| self.pending.raced.contains(path)) {
+            return Some(Stop::Raced);
+        }
+        let is_file = |path: &&TreePath| {
+            self.ledger.bases().get(*path).is_none_or(|base| base.laptop().kind != Kind::Directory)
+        };
+        let mut files = sides.moving.iter().filter(is_file);
+        files.any(|path| self.pending.deferred.contains(path)).then_some(Stop::Busy)
+    }
+
+    /// Clears the flag of each skipped path at which a file has just arrived, as git does in a sparse
+    /// checkout. A sandbox could otherwise hide a change by skipping a file before it writes it.
+    pub(super) fn reveal_new_files(&self, steps: &Steps, local: &Scan) {
+        let is_new = |(path, step): &(&TreePath, &Step)| {
+            matches!(step, Step::ToLaptop(_)) && !local.entries.contains_key(*path)
+        };
+        let new: Vec<&TreePath> = steps.iter().filter(is_new).map(|(path, _)| path).collect();
+        if new.is_empty() {
+            return;
+        }
+        for (top, index) in self.folder.git.indexes() {
+            let mut start = [0; PLAIN_INDEX.len()];
+            let read = FileReader::open(&self.folder.root, &index)
+                .and_then(|file| file.read_exact_at(&mut start, 0));
+            let Some(directory) = index.parent().filter(|_| read.is_ok()) else { continue };
+            let is_split = || {
+                let shared = directory.join(b"sharedindex.").ok();
+                let next = shared.and_then(|shared| local.entries.range(shared..).next());
+                next.is_some_and(|(path, _)| path.name().starts_with(b"sharedindex."))
+            };
+            if start == *PLAIN_INDEX && !is_split() {
+                continue;
+            }
+            let checkout = Checkout::new(&self.folder.path, &directory, Vec::new(), top);
+            let skipped = Skipped::of(read_index(&self.folder.root, &index).as_ref());
+            let names = new.iter().filter_map(|path| checkout.name_of(path));
+            let hidden: BTreeSet<&[u8]> = names.filter(|name| skipped.contains(name)).collect();
+            if !hidden.is_empty()
+                && let Err(error) = checkout.stop_skipping(&hidden)
+            {
+                tracing::warn!(%error, %index, "could not make git look at new files that it skips");
+            }
+        }
+    }
+}
+
+fn may_be_sparse(side: &Snapshot, prefix: &[u8]) -> bool {
+    side.get(prefix, "index").is_some_and(|index| !index.bytes.starts_with(PLAIN_INDEX))
+        || side.files(Role::SharedIndex).next().is_some()
+}
+
+/// Returns whether a step adds or removes a path, or would if it were not held.
+fn is_change(step: Step) -> bool {
+    !matches!(step, Step::Adopt | Step::Forget | Step::Compare | Step::Mode(_))
+}
+
+/// Takes the steps of these paths out of a plan, with the removals of their directories. Returns
+/// their paths.
+fn take(steps: &mut Steps, paths: &[TreePath]) -> Vec<TreePath> {
+    let is_removal =
+        |path: &TreePath| matches!(steps.get(path), Some(Step::RemoveLaptop | Step::RemoveGuest));
+    let directories = paths.iter().flat_map(ancestors).filter(is_removal);
+    let taken: BTreeSet<TreePath> = directories.chain(paths.iter().cloned()).collect();
+    steps.retain(|path, _| !taken.contains(path));
+    taken.into_iter().collect()
+}
+
+/// Holds the sandbox's change of a sparse checkout under the name of its index.
+fn hold(
+    repository: &Repository,
+    checkout: &Checkout,
+    files: &[(TreePath, Step)],
+    steps: &mut Steps,
+) {
+    let in_git =
+        |name: &str| repository.folder_path(in_checkout(&checkout.prefix, name)?.as_bytes());
+    let files = || files.iter().map(|(path, _)| path.clone());
+    let settings = SETTINGS.into_iter().filter_map(in_git);
+    let parts = files().chain(settings).map(|path| (path, true));
+    let directories = files().flat_map(|path| ancestors(&path).collect::<Vec<_>>());
+    for (path, is_file) in parts.chain(directories.map(|path| (path, false))) {
+        match steps.get_mut(&path) {
+            Some(step @ Step::RemoveLaptop) => *step = Step::Held(Held::PartOfOperation),
+            // A directory that arrives empty does no harm, and other new files may need it.
+            Some(step @ Step::ToLaptop(_)) if is_file => *step = Step::Held(Held::PartOfOperation),
+            _ => {}
+        }
+    }
+    steps.extend(in_git("index").map(|index| (index, Step::Held(Held::SparseCheckout))));
+}

@@ -1,0 +1,64 @@
+//! The files that the deletion guard protects. `towline_filesync::reconcile` applies the guard.
+
+use std::collections::BTreeSet;
+
+use towline_filesync::dependencies::Dependencies;
+use towline_filesync::reconcile::{Step, below};
+use towline_filesync::{Kind, TreePath, guard};
+
+use super::Steps;
+use super::trees::Listings;
+use crate::ledger::{Deletions, Origin};
+
+/// Number of the user's files that a sandbox can delete during a command, or a tenth of them if that
+/// is more. Further deletions wait for the command's end, when a mass deletion can be detected.
+const REMOVED_MAX: usize = 100;
+
+/// The inputs of the deletion guard.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DeletionGuard<'a> {
+    pub(crate) listings: Listings<'a>,
+    pub(crate) counts: &'a Deletions,
+    /// The paths whose deletion the user was told is held.
+    pub(crate) held: &'a BTreeSet<TreePath>,
+    /// The files that the sandbox has moved to another path.
+    pub(crate) moved: &'a BTreeSet<TreePath>,
+    pub(crate) dependencies: &'a Dependencies,
+}
+
+impl DeletionGuard<'_> {
+    /// Returns whether a synced file is the user's work, of which its deletion would leave no copy.
+    pub(crate) fn protects(&self, path: &TreePath) -> bool {
+        let is_file = self.listings.bases.get(path).is_some_and(|it| it.kind() != Kind::Directory);
+        is_file
+            && self.listings.origin(path) == Origin::User
+            && !self.moved.contains(path)
+            && !self.dependencies.contains(path)
+            && !self.is_kept_by_git(path)
+    }
+
+    /// Counts the protected files that the folder still has from before the command.
+    pub(crate) fn files(&self) -> usize {
+        let protected = self.listings.bases.keys().filter(|path| self.protects(path)).count();
+        protected.saturating_sub(self.counts.files_added)
+    }
+
+    /// Returns whether a plan's deletions exceed the limit during a command.
+    pub(crate) fn is_bulk(&self, steps: &Steps) -> bool {
+        let removals = steps.iter().filter(|(_, step)| **step == Step::RemoveLaptop);
+        let earlier = self.counts.files_removed;
+        let removed = earlier + removals.filter(|(path, _)| self.protects(path)).count();
+        removed > REMOVED_MAX && removed * 10 > self.files() + earlier
+    }
+
+    /// Returns whether git has a copy of a file that the sandbox deleted: it was in the previous
+    /// commit, or it is a loose object in a repository with packs, as after `git gc`.
+    fn is_kept_by_git(&self, path: &TreePath) -> bool {
+        if self.counts.kept_by_git.contains(path) {
+            return true;
+        }
+        guard::packs_of_loose(path).is_some_and(|packs| {
+            below(self.listings.guest, &packs).any(|file| file.name().ends_with(b".pack"))
+        })
+    }
+}
