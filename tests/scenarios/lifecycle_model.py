@@ -1,6 +1,7 @@
 """The model of generated histories: what a folder, a sandbox and a checkpoint must contain."""
 import dataclasses
 import os
+import shutil
 from pathlib import Path
 
 from clusters import Client
@@ -8,7 +9,9 @@ from harness import run, wait_for
 from network import unique
 
 GIT = "git -c user.name=Tester -c user.email=tester@example.invalid"
-OWN_FILES = (".git", ".tow", "towline.toml")
+OWN_FILES = (".git", ".tow", "towline.toml", "ballast")
+# A remote node takes a folder of more than 1 MiB as a seed, which has a sync state of its own kind.
+BALLAST_BYTES = 2 << 20
 
 
 class Folder:
@@ -22,17 +25,19 @@ class Folder:
         self.volume.mkdir()
         (self.path / "towline.toml").touch()
         (self.path / ".towignore").write_text("down: /dist/\nup: /node_modules/\n")
-        (self.path / ".gitignore").write_text("/node_modules/\n/.worktrees/\n")
+        (self.path / ".gitignore").write_text("/node_modules/\n/.worktrees/\n*.result\n")
+        (self.path / "ballast").write_bytes(os.urandom(BALLAST_BYTES))
         self.git("init -q -b main")
         self.commit()
         # The contents that each path may have now. `None` is a missing file.
         self.allowed: dict[str, set[str | None]] = {}
         # Paths whose loss a command has named, or that a restored disk may bring back.
         self.unchecked: set[str] = set()
-        # Paths whose last sync a killed daemon may not have recorded. Their next change can be a conflict.
-        self.doubtful: set[str] = set()
         # The version of the packages in its dependency directory.
         self.packages = ""
+        # The tracked directory into which sandboxes write their ignored results.
+        self.experiment = ""
+        self.begin_experiment()
 
     def __repr__(self) -> str:
         return f"folder_{self.path.name[-3:]}"
@@ -44,6 +49,22 @@ class Folder:
         # Sync holds git's lock for a moment when it updates the index.
         commit = f"{GIT} add -A && {GIT} commit -q --allow-empty -m step"
         wait_for("a commit", lambda: not run("sh", "-c", commit, cwd=self.path, env=self.user.env, check=False).returncode)
+
+    def begin_experiment(self, renames: bool = False) -> None:
+        """Replaces the directory for results with one of another name, as a change of branch can."""
+        old, new = self.experiment, f"experiment-{unique()}"
+        if renames:
+            (self.path / old).rename(self.path / new)
+        else:
+            if old:
+                shutil.rmtree(self.path / old)
+            (self.path / new).mkdir()
+            (self.path / new / "settings").write_text("tracked")
+
+        self.experiment = new
+        self.allowed.pop(f"{old}/settings", None)
+        self.allowed[f"{new}/settings"] = {"tracked"}
+        self.commit()
 
     def contents(self) -> dict[str, str]:
         """Returns the files by their paths in a sandbox, and the branches other than `main`."""
@@ -61,7 +82,6 @@ class Folder:
     def allow(self, path: str, content: str | None) -> None:
         """Notes a change that sync may bring at any time."""
         self.allowed.setdefault(path, {None}).add(content)
-        self.unchecked |= {path} & self.doubtful
 
     def check(self) -> None:
         found = self.contents()
@@ -87,6 +107,8 @@ class Box:
     state: str = ""
     # The versions of packages that were installed in it, which its dependency directory may have.
     packages: frozenset[str] = frozenset()
+    # The names of the ignored files that it has written, and that nothing has fetched.
+    results: frozenset[str] = frozenset()
     # The local port at which its port 8000 is published, or 0.
     port: int = 0
     # The argument of its restarting command, or "" if it has none.

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import harness
 import images
-from clusters import Client, Fleet
+from clusters import Client, Embedded, Fleet
 from harness import run, wait_for
 from lifecycle_model import GIT, Box, Checkpoint, Folder
 from network import BUNDLE, network, unique
@@ -48,10 +48,23 @@ def fleets() -> dict[str, Fleet]:
     started[HOME].add_node("n2")
     started[HOME].add_small_node("spare", 2048)
     started[HOME].operator.tow("node", "cordon", "spare")
-    image = images.build("world", programs=["/usr/bin/git", "/usr/bin/curl"], files={BUNDLE: network().ca.read_bytes()})
     for fleet in started.values():
-        fleet.operator.tow("image", "import", "--shared", image, "git:1")
+        fleet.operator.tow("image", "import", "--shared", image(), "git:1")
     return started
+
+
+@functools.cache
+def embedded() -> Embedded:
+    """Starts an embedded cluster."""
+    user = Embedded("world-embedded")
+    user.tow("image", "import", "--shared", image(), "git:1")
+    user.secret("KEY", "api.forge.example")
+    return user
+
+
+@functools.cache
+def image() -> Path:
+    return images.build("world", programs=["/usr/bin/git", "/usr/bin/curl"], files={BUNDLE: network().ca.read_bytes()})
 
 
 class World:
@@ -60,14 +73,18 @@ class World:
     def __init__(self) -> None:
         self.fleet = fleets()[HOME]
         self.project = unique()
-        self.users = [self.new_user(), self.new_user()]
+        self.furnish([self.new_user(), self.new_user()])
+        self.backups = [self.fleet.back_up()]
+
+    def furnish(self, users: list[Client]) -> None:
+        self.users = users
+        self.charges_before = self.charges()
         self.folders = [Folder(self.users[0]), Folder(self.users[0]), Folder(self.users[1])]
         self.boxes: list[Box] = []
         self.checkpoints: list[Checkpoint] = []
         self.users[0].tow("disk", "create", "data", "--size=32m")
         # The content of /data/rows on the named disk.
         self.disk = ""
-        self.backups = [self.fleet.back_up()]
 
     def new_user(self) -> Client:
         user = Client(unique(), self.fleet.operator.prefix)
@@ -77,6 +94,10 @@ class World:
             user.secret("KEY", "api.forge.example", flags=["--context", context])
         user.tow("context", "use", HOME)
         return user
+
+    def charges(self) -> dict[str, int]:
+        used = self.users[0].json("quota", "ls")[0]["used"]
+        return {resource: amount for resource, amount in used.items() if amount}
 
     def tow(self, box: Box, *words: str, check: bool = True):
         return box.folder.user.tow(*words, cwd=box.folder.path, check=check)
@@ -188,6 +209,8 @@ class World:
         done = self.request(box, "rm", "rm", box.name, may_fail=box.needs_force or box.is_private or is_paused)
         if done:
             assert not box.needs_force or box.is_private, f"work was removed without --force: {done.err}"
+            if box.results and not is_paused:
+                assert "tow create --from" in done.err, f"results were removed silently: {done.err}"
             self.arrived(box)
         else:
             self.tow(box, "rm", "--force", box.name)
@@ -209,9 +232,6 @@ class World:
         """Writes or deletes a file in a sandbox. Each sandbox has its own names, so none conflict."""
         if box.is_private:
             directory = "out"
-        if directory == "dist":
-            # A one-way path holds a file back that an earlier sandbox has written.
-            number, content = len(box.folder.allowed), content or "built"
         path = f"{directory}/{box.name}-{number}"
         if content is None and box.lacks_sync and not box.is_private:
             self.sync(box)
@@ -219,6 +239,27 @@ class World:
         if not box.is_private:
             box.unsynced[path] = content
             box.folder.allow(path, content)
+
+    def write_result(self, box: Box) -> None:
+        """Writes an ignored file into a tracked directory, as a job's checkpoint is."""
+        name, directory = f"{unique()}.result", box.folder.experiment
+        self.inside(box, f"mkdir -p {directory}; printf {name} >{directory}/{name}")
+        box.results |= {name}
+
+    def begin_experiment(self, folder: Folder, renames: bool) -> None:
+        folder.begin_experiment(renames)
+
+    def rename_folder(self, folder: Folder) -> None:
+        """Renames a folder whose sandboxes can restart without a question."""
+        boxes = [box for box in self.boxes if box.folder is folder]
+        if any(box.job or box.has_service for box in boxes):
+            return
+        for box in boxes:
+            self.inside(box, "true")
+
+        folder.path = folder.path.rename(folder.path.with_name(unique()))
+        for box in boxes:
+            self.tow(box, "run", "--name", box.name, "--", "true")
 
     def commit_inside(self, box: Box) -> None:
         branch = unique()
@@ -291,11 +332,8 @@ class World:
         wait_for("the daemon to stop", lambda: not daemons())
 
     def kill_daemon(self, folder: Folder) -> None:
-        """Ends it as a power failure does."""
+        """Ends it without a chance to save anything."""
         self.stop_daemon(folder, signal.SIGKILL)
-        for other in [other for other in self.folders if other.user is folder.user]:
-            other.doubtful |= set(other.allowed)
-            other.unchecked |= {path for path, allowed in other.allowed.items() if len(allowed) > 1 or None in allowed}
 
     # Steps that look at a sandbox.
 
@@ -310,6 +348,9 @@ class World:
         found = self.inside(box, script)
         assert found == expected.rstrip("\n"), f"{box.name} has {found!r}, not {expected!r}"
         wait_for(f"{box.name} to run the jobs [{box.job}]", lambda: [job["argv"][1] for job in self.jobs(box)] == box.job.split(), 5)
+        if box.results:
+            kept = self.inside(box, "find . -name '*.result' -exec cat {} ';' -exec echo ';'").split()
+            assert box.results <= set(kept), f"{box.name} has the results {kept}, not {box.results}"
         for exec_id, word in box.logs.items():
             assert self.tow(box, "logs", "--exec", exec_id, box.name).out == word
         if box.port:
@@ -404,7 +445,7 @@ class World:
         said = self.request(box, "restore", "restore", checkpoint.name).err
         listed = [it["name"] for it in box.folder.user.json("checkpoint", "ls")]
         assert any(f"`tow restore {name}` undoes" in said for name in listed if name), f"nothing undoes the restore: {said}"
-        box.state = checkpoint.then.state
+        box.state, box.results = checkpoint.then.state, checkpoint.then.results
         # Until it syncs, a restored sandbox cannot delete a version that is newer than its checkpoint.
         box.lacks_sync = before != "running"
         if box.writes_disk:
@@ -533,10 +574,21 @@ class World:
         for checkpoint in self.checkpoints:
             checkpoint.box.folder.user.tow("checkpoint", "rm", checkpoint.name)
         self.users[0].tow("disk", "rm", "data")
-        used = lambda: self.users[0].json("quota", "ls")[0]["used"]
-        wait_for("the charges to end", lambda: not any(used().values()), 10)
+        wait_for("the charges to end", lambda: self.charges() == self.charges_before, 10)
 
     def close(self) -> None:
         for folder in self.folders:
             folder.user.remove_all()
             self.stop_daemon(folder)
+
+
+class EmbeddedWorld(World):
+    """One user with three folders and a named disk, on the embedded cluster."""
+
+    def __init__(self) -> None:
+        self.furnish([embedded(), embedded()])
+
+    def create(self, folder: Folder, private: bool = False, protected: bool = False, disk: bool = False,
+               vm: bool = False) -> Box:
+        # One node cannot protect a sandbox against its own loss.
+        return super().create(folder, private, False, disk, vm)

@@ -9,7 +9,7 @@ import unittest
 import harness
 from harness import long_only
 from hypothesis import HealthCheck, Phase, assume, given, seed, settings, strategies
-from lifecycle_world import PLAIN_ACTIONS, World, permitted
+from lifecycle_world import PLAIN_ACTIONS, EmbeddedWorld, World, permitted
 
 ACTIONS = [*PLAIN_ACTIONS, "idle", "settings", "service"]
 # The other actions of the lifecycle's table, with their steps.
@@ -21,7 +21,12 @@ WEIGHTS = {
     "move": 2, "travel": 1, "remove": 1, "prune": 1, "drain": 1, "lose_node": 1, "fork": 1, "publish": 1,
     "install_locally": 1, "install_packages": 1, "kill_daemon": 1, "restart_agent": 1, "run_once": 3,
     "back_up": 1, "restore_backup": 2, "replace_node": 1, "fill_disk": 1,
+    "write_result": 3, "begin_experiment": 3, "rename_folder": 1,
 }
+# The embedded cluster skips these steps.
+FLEET_STEPS = [
+    "move", "travel", "drain", "lose_node", "restart_agent", "back_up", "restore_backup", "replace_node", "fill_disk",
+]
 SLOW_STEPS = ["drain", "lose_node", "restore_backup", "replace_node", "fill_disk"]
 # In the long form, one history in this many begins with a microVM, which can fork and hibernate.
 HISTORIES_PER_VM = 8
@@ -44,12 +49,16 @@ def arguments(world, name, number):
     flag = lambda: pick([False, True, False])
     has_room = len(world.boxes) < BOXES_MAX
     match name:
+        case _ if name in FLEET_STEPS and isinstance(world, EmbeddedWorld):
+            return None
         case "create" if has_room:
             return pick(world.folders), flag(), flag(), flag()
         case "create_from" if has_room and world.checkpoints:
             return pick(world.checkpoints), pick(world.folders)
         case "restore" if world.checkpoints:
             return pick(world.checkpoints), pick([None, None, None, world.folders[1]])
+        case "begin_experiment":
+            return pick(world.boxes).folder if world.boxes else world.folders[0], pick([False, True])
         case "run_once":
             return pick(world.folders), flag()
         case "edit_locally":
@@ -72,14 +81,14 @@ def arguments(world, name, number):
             return pick(world.boxes), pick([*ACTIONS, "sleep", "stop", "sleep", "stop"])
         case "checkpoint" | "fill_disk":
             return pick(world.boxes), flag()
-        case "stop_daemon" | "kill_daemon" | "prune":
+        case "stop_daemon" | "kill_daemon" | "prune" | "rename_folder":
             return (pick(world.boxes).folder,)
     return (pick(world.boxes),)
 
 
-def play(first, history):
+def play(kind_of_world, first, history):
     """Plays the steps on a first sandbox that has a checkpoint."""
-    world = World()
+    world = kind_of_world()
     steps = []
     try:
         first, kind = divmod(first, HISTORIES_PER_VM)
@@ -106,8 +115,15 @@ class Generated(unittest.TestCase):
         self.assertLessEqual(set(STEP_OF.values()), set(WEIGHTS))
 
     def test_histories_follow_the_rules(self):
+        self.play_histories(World, 6 if harness.LONG else 1)
+
+    @long_only
+    def test_histories_follow_the_rules_on_the_embedded_cluster(self):
+        self.play_histories(EmbeddedWorld, 3)
+
+    def play_histories(self, kind_of_world, count):
         length = 30 if harness.LONG else 15
-        histories = int(os.environ.get("TOWLINE_HISTORIES", "6" if harness.LONG else "1"))
+        histories = int(os.environ.get("TOWLINE_HISTORIES", count))
         # Shrinking repeats a history many times, which only a developer waits for.
         shrinks = os.environ.get("TOWLINE_SHRINK") == "1"
         phases = [Phase.generate] + [Phase.shrink] * shrinks
@@ -121,7 +137,7 @@ class Generated(unittest.TestCase):
             assume(is_new or failures)
             played.append(set(history))
             try:
-                play(first, history)
+                play(kind_of_world, first, history)
             except AssertionError as error:
                 failures[key] = str(error)
 
@@ -150,6 +166,9 @@ class Known(unittest.TestCase):
     def tearDown(self):
         self.world.finish()
 
+    def outputs(self):
+        return {path: content for path, content in self.folder.contents().items() if path.startswith("out/")}
+
     def write_while_away(self, box, content, file=0):
         self.world.stop_daemon(box.folder)
         self.world.write(box, "out", file, content)
@@ -164,7 +183,18 @@ class Known(unittest.TestCase):
         self.world.restore(start)
         self.world.write(box, "out", 2, "one")
         self.world.apply(box)
-        self.assertEqual(set(self.folder.contents()), {f"out/{box.name}-0", f"out/{box.name}-2"})
+        self.assertEqual(set(self.outputs()), {f"out/{box.name}-0", f"out/{box.name}-2"})
+
+    def test_results_outlive_their_directory_a_killed_daemon_and_a_renamed_folder(self):
+        box = self.world.create(self.folder)
+        for renames in False, True:
+            self.world.write_result(box)
+            self.world.begin_experiment(self.folder, renames)
+            self.world.kill_daemon(self.folder)
+            self.world.sync(box)
+        self.world.rename_folder(self.folder)
+        self.world.use(box)
+        self.assertTrue(self.world.remove(box))
 
     def test_a_restore_syncs_a_sandbox_that_does_not_run(self):
         box = self.world.create(self.folder)
@@ -230,7 +260,7 @@ class Known(unittest.TestCase):
         copy = self.world.create_from(self.world.checkpoint(box), self.folder)
         self.world.check()
         self.world.apply(copy)
-        self.assertEqual(self.folder.contents(), {f"out/{box.name}-0": "one"})
+        self.assertEqual(self.outputs(), {f"out/{box.name}-0": "one"})
 
     def test_a_move_to_another_cluster_keeps_the_work_that_a_restore_has_replaced(self):
         box = self.world.create(self.folder)
