@@ -112,7 +112,7 @@ fn rm_keeps_a_sandbox_with_work_that_did_not_sync() {
     let run = |name: &str| format!("run --rm --isolation process --name {name}");
     project.write(".towignore", "*.log\n");
     let done = project.sh(&run("clean"), "echo 1 >result; echo 2 >build.log").ok();
-    assert_stderr_contains(&done, "ignored");
+    assert_stderr_contains(&done, "results that were never fetched");
     assert_stderr_contains(&done, "build.log");
     assert!(!project.exists("clean") && project.read("result") == "1");
 
