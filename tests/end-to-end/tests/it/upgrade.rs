@@ -16,6 +16,14 @@ use towline_end_to_end::{Cluster, Fleet, Running, or_skip, skipped};
 const MEMBERS: [&str; 3] = ["m1", "m2", "m3"];
 const NODES: [&str; 2] = ["n1", "n2"];
 
+/// Returns whether the binaries in a directory are of a release before 0.4.0.
+fn is_before_0_4(binaries: &std::path::Path) -> bool {
+    let output =
+        std::process::Command::new(binaries.join("tow")).arg("--version").output().unwrap();
+    let version = String::from_utf8_lossy(&output.stdout);
+    ["tow 0.1.", "tow 0.2.", "tow 0.3."].iter().any(|old| version.starts_with(old))
+}
+
 #[test]
 fn a_cluster_is_upgraded_and_back_under_load() {
     let Some(old) = std::env::var_os("TOWLINE_OLD_BIN_DIR").map(PathBuf::from) else {
@@ -32,7 +40,7 @@ fn a_cluster_is_upgraded_and_back_under_load() {
     };
     exec("echo work > /kept; exec sleep 100000 > /dev/null 2>&1 &");
     fleet.log_in("ops", "operator");
-    // No release can store the command with which a sandbox follows its folder.
+    // No release before 0.4.0 can store the command with which a sandbox follows its folder.
     let folder = laptop.folder("before");
     let flags = SMALL.iter().copied().filter(|flag| *flag != "--no-sync");
     laptop
@@ -95,8 +103,10 @@ fn a_cluster_is_upgraded_and_back_under_load() {
             laptop.tow(["member", "transfer", "m1"]).finish(SHORT);
             (fleet.leader() == "m1").then_some(())
         });
-        let refused = follow().expect(1).err();
-        assert!(refused.contains("version"), "{refused}");
+        if is_before_0_4(&old) {
+            let refused = follow().expect(1).err();
+            assert!(refused.contains("version"), "{refused}");
+        }
         replace("m3", None);
         // No new feature was used, so a rollback is possible.
         replace("m2", Some(&old));
@@ -233,8 +243,11 @@ fn an_old_client_ends_no_command_and_prunes_no_sleeper_by_surprise() {
     };
     create(laptop, "busy", &[]).unwrap();
     laptop.tow(["exec", "--no-sync", "-d", "busy", "--", "sleep", "99999"]).finish(BOOT).ok();
-    let refusal = old_tow("node drain n1 n2 --stop-after 1h");
-    assert!(refusal.code != 0 && refusal.err().contains("upgrade"), "{}", refusal.err());
+    // Later clients know how to wait for the command, so their drain is not refused.
+    if is_before_0_4(&old) {
+        let refusal = old_tow("node drain n1 n2 --stop-after 1h");
+        assert!(refusal.code != 0 && refusal.err().contains("upgrade"), "{}", refusal.err());
+    }
     assert!(laptop.tow(["top", "busy"]).finish(BOOT).ok().out().contains("99999"));
 
     laptop.tow(["project", "set", "default", "--default-idle", "2s"]).finish(SHORT).ok();
