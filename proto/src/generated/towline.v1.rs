@@ -6664,7 +6664,7 @@ pub struct SyncState {
     #[prost(bool, tag = "10")]
     pub is_intent: bool,
 }
-/// What the client knows about a path besides its base. A note with only a path is removed.
+/// The recorded facts about a path, besides its base. A note with only a path is removed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SyncNote {
     /// The path. With `gap`, also the client's entry when the gap arose.
@@ -6675,7 +6675,7 @@ pub struct SyncNote {
     #[prost(bool, tag = "3")]
     pub is_created_by_sandbox: bool,
 }
-/// What the client knows about the whole tree.
+/// The recorded facts about the whole tree.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SyncFacts {
     /// The sandbox's tree had files when the client first saw it, and they have no notes yet.

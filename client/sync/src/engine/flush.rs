@@ -12,7 +12,7 @@ use crate::transfer::link::{Receiver, Sender};
 /// Up to this many files are flushed individually; above it, the whole file system is.
 const INDIVIDUAL_FLUSH_MAX: usize = 32;
 
-/// What has been synced since the last flush.
+/// The record of the changes that were synced since the last flush.
 #[derive(Debug, Default)]
 pub(super) struct Unflushed {
     /// The guest's disk must be flushed.

@@ -19,7 +19,7 @@ use crate::plan::moves::MovedFiles;
 use crate::plan::{RoundMode, trees};
 use crate::transfer::link::{Receiver, Sender};
 
-/// What a round has found out about both sides.
+/// The state of both sides, as a round has observed it.
 #[derive(Debug)]
 pub(super) struct Observation {
     pub(super) mode: RoundMode,

@@ -22,7 +22,7 @@ use crate::plan::{self, Inputs, RoundMode, Steps, leaves_folder, paths_of};
 use crate::transfer::link::{Receiver, Sender};
 use crate::transfer::lookup::{Detail, lookup};
 
-/// What a round is going to do.
+/// The changes that a round is going to apply.
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) observation: Observation,

@@ -19,7 +19,7 @@ use crate::transfer::lookup::lookup;
 const PUSHED_BYTES_MAX: usize = 4 << 20;
 const PUSHED_FILES_MAX: usize = 1024;
 
-/// What this session has heard from the guest. The tree itself is in the ledger.
+/// The guest's reports to this session. The tree itself is in the ledger.
 #[derive(Debug, Default)]
 pub(crate) struct Remote {
     pub(crate) features: Features,

@@ -23,7 +23,7 @@ pub(crate) type Intents = BTreeMap<TreePath, Option<Entry>>;
 /// Versions of paths. Those of files have their content ids.
 pub(crate) type Versions = BTreeMap<TreePath, Entry>;
 
-/// What the ledger cannot vouch for until a round has looked at the files.
+/// The records that are uncertain until a round has looked at the files.
 #[derive(Debug, Default)]
 pub(super) struct Doubts {
     /// The paths whose bases an unfinished round may have superseded.

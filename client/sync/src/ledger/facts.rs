@@ -7,7 +7,7 @@ use towline_proto::v1;
 
 use super::records::paths;
 
-/// What is known about a path besides its base. Most paths have no note.
+/// The recorded facts about a path, besides its base. Most paths have no note.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Note {
     pub(crate) origin: Origin,
@@ -43,7 +43,7 @@ pub(crate) enum Gap {
     KeptForIgnored,
 }
 
-/// What is known about the whole tree.
+/// The recorded facts about the whole tree.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct Facts {
     /// The sandbox's files were there before the ledger began, and have no gaps yet.

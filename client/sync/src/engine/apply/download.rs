@@ -24,7 +24,7 @@ use crate::paths::ancestors;
 use crate::transfer::fetch::{Fetched, FileRequest, Inbox, LazyStage, fetch, is_full};
 use crate::transfer::link::{Receiver, Sender};
 
-/// What downloads leave for later.
+/// The state that downloads keep between rounds.
 #[derive(Debug, Default)]
 pub(crate) struct Downloads {
     /// The partial files of interrupted transfers.

@@ -36,7 +36,7 @@ pub(super) struct Versions<'a> {
     futile_waits: u32,
 }
 
-/// What is known about the writers of a file.
+/// The result of looking for programs that write a file.
 struct Activity {
     is_being_written: bool,
     /// The time since the last write.

@@ -53,6 +53,7 @@ impl Engine {
     ) -> Result<(), SyncError> {
         let stage = stage.get(&self.folder.root)?;
         let root = &self.folder.root;
+
         let keep = || -> io::Result<TreePath> {
             let mut staged =
                 stage.finish(file, remote.mode & 0o666 | 0o600, remote.stamp.mtime_ns)?;
@@ -72,6 +73,7 @@ impl Engine {
             }
             Err(io::Error::other("too many conflict copies exist"))
         };
+
         let kept = keep();
         self.report_conflict(path, kept)
     }
