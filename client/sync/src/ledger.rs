@@ -94,6 +94,11 @@ impl Ledger {
         };
         ledger.share_withheld()?;
 
+        // A process may have been killed between a record in the journal and its marks.
+        for path in ledger.provisional_paths().clone() {
+            ledger.warn_older_clients(&path);
+        }
+
         // Releases before the history existed have only their bases to start it with.
         if ledger.history.is_new() {
             for (path, base) in ledger.state.bases.iter() {
@@ -302,6 +307,28 @@ impl Ledger {
         if !self.unreported_conflicts().is_empty() {
             self.state.head_mut().facts.unreported_conflicts.clear();
         }
+    }
+
+    // ---- Repositories ----
+
+    /// Returns the local git directories that have lost objects since their indexes were checked.
+    pub(crate) fn pruned_repositories(&self) -> &BTreeSet<TreePath> {
+        self.lists.pruned()
+    }
+
+    /// Records whether the indexes of a local git directory must be checked for missing objects.
+    pub(crate) fn set_pruned(
+        &mut self,
+        directory: &TreePath,
+        is_pruned: bool,
+    ) -> Result<(), SyncError> {
+        let mut directories = self.lists.pruned().clone();
+        if is_pruned {
+            directories.insert(directory.clone());
+        } else {
+            directories.remove(directory);
+        }
+        self.lists.set_pruned(directories)
     }
 
     // ---- Dependency directories ----

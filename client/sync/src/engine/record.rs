@@ -45,6 +45,9 @@ impl Engine {
         {
             let remote = self.ledger.guest().get(path);
             let replaced = match step {
+                // Such a download is announced once its content is known to differ. An intent that
+                // was never carried out would otherwise put a good base in doubt after a kill.
+                Step::ToLaptop(_) if self.may_be_only_touched(path, local) => continue,
                 Step::ToLaptop(_) | Step::RemoveLaptop => local.entries.get(path),
                 Step::ToGuest(_) | Step::RemoveGuest | Step::Mode(_) => remote,
                 Step::Conflict => {
@@ -58,6 +61,19 @@ impl Engine {
             intents.insert(path.clone(), replaced.cloned());
         }
         intents
+    }
+
+    /// Returns whether the sandbox's file may differ from the local one only in its times.
+    fn may_be_only_touched(&self, path: &TreePath, local: &Scan) -> bool {
+        let (Some(laptop), Some(guest)) = (local.entries.get(path), self.ledger.guest().get(path))
+        else {
+            return false;
+        };
+        laptop.kind == Kind::File
+            && guest.kind == Kind::File
+            && laptop.stamp.size == guest.stamp.size
+            && laptop.mode == guest.mode
+            && !self.databases.moves(path)
     }
 
     /// Records which side has created the files that a plan transfers.

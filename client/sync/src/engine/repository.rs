@@ -65,8 +65,6 @@ pub(crate) struct Repositories {
     /// The HEAD of each repository that must be synced even if no file changes. `None` until the
     /// first round on a stream.
     pending: Option<BTreeSet<TreePath>>,
-    /// The git directories on the laptop that have lost objects since their indexes were checked.
-    pruned: BTreeSet<TreePath>,
     /// The repositories that the last round could not sync: a path in each, and the reason.
     pub(crate) blocked: Vec<(TreePath, String)>,
 }
@@ -74,7 +72,7 @@ pub(crate) struct Repositories {
 impl Repositories {
     /// Returns whether a round syncs no repository unless one of its files changes.
     pub(crate) fn are_synced(&self) -> bool {
-        self.pending.as_ref().is_some_and(BTreeSet::is_empty) && self.pruned.is_empty()
+        self.pending.as_ref().is_some_and(BTreeSet::is_empty)
     }
 
     pub(crate) fn begin_stream(&mut self, owner: Option<v1::FilesOwner>) {
@@ -145,7 +143,7 @@ impl Engine {
         let pending: BTreeSet<TreePath> = std::mem::take(pending)
             .iter()
             .filter_map(|head| git_directory_of(head, local))
-            .chain(self.repositories.pruned.iter().cloned())
+            .chain(self.ledger.pruned_repositories().iter().cloned())
             .collect();
         let mut directories = pending.clone();
         directories.extend(unsettled.iter().filter_map(|path| git_directory_of(path, local)));
@@ -190,7 +188,9 @@ impl Engine {
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<Vec<TreePath>, SyncError> {
+        self.forget_needless_repairs(claims)?;
         self.drop_needless_conflicts(steps, local);
+
         let is_directory = |path: &TreePath| {
             self.ledger.guest().get(path).is_some_and(|entry| entry.kind == Kind::Directory)
         };
@@ -254,7 +254,7 @@ impl Engine {
             match pulled {
                 Ok(()) => {
                     self.save_ancestor(repository, sides)?;
-                    self.repair_local_indexes(repository, sides);
+                    self.repair_local_indexes(repository, sides)?;
                     self.refresh_local_indexes(repository, listing.scan());
                 }
                 Err(Stop::Stream(error)) => return Err(error),

@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use towline_sdk::config::write_private;
 
 use super::ancestors::REPOSITORIES;
-use super::lists::{DEPENDENCIES_RECORD, HELD_DELETIONS, REPLACING_RECORD};
+use super::lists::{DEPENDENCIES_RECORD, HELD_DELETIONS, PRUNED_RECORD, REPLACING_RECORD};
 use super::{history, journal, store, unflushed, withheld};
 use crate::target::folder_state;
 
@@ -16,7 +16,8 @@ use crate::target::folder_state;
 const BASE_FILES: [&str; 3] = [store::FILE, journal::FILE, unflushed::FILE];
 
 /// The files that have the lists.
-const LIST_FILES: [&str; 3] = [DEPENDENCIES_RECORD, REPLACING_RECORD, HELD_DELETIONS];
+const LIST_FILES: [&str; 4] =
+    [DEPENDENCIES_RECORD, REPLACING_RECORD, HELD_DELETIONS, PRUNED_RECORD];
 
 /// The ledger of one tree, as it was at some time.
 ///

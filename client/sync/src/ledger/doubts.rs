@@ -57,6 +57,18 @@ impl Ledger {
         self.write(record)
     }
 
+    /// Announces a path that the plan has left out, because it was not sure to change.
+    pub(crate) fn announce_late(
+        &mut self,
+        path: &TreePath,
+        replaced: Option<&Entry>,
+    ) -> Result<(), SyncError> {
+        if self.doubts.intents.contains_key(path) || !self.state.bases.contains_key(path) {
+            return Ok(());
+        }
+        self.announce(Intents::from([(path.clone(), replaced.cloned())]))
+    }
+
     /// Records that a version from the sandbox is about to be put in place.
     pub(crate) fn announce_download(
         &mut self,
@@ -102,20 +114,34 @@ impl Ledger {
         crashes::write(self.store.directory(), || Ok(())).map_err(SyncError::local("go on"))
     }
 
-    /// Appends one record, with the changes that the journal lacks and the fields of `last`.
-    fn write(&mut self, mut last: v1::SyncJournalRecord) -> Result<(), SyncError> {
+    /// Writes all changes, and the fields of `last`.
+    fn write(&mut self, last: v1::SyncJournalRecord) -> Result<(), SyncError> {
         // The candidates for the bases exist only in memory. Without this record, the next process
         // notices the restart again and finds the same ones.
         if self.doubts.has_sandbox_restarted {
             return Ok(());
         }
 
-        if !self.doubts.unmarked.is_empty() {
-            if !self.store.mark_doubtful(&mut self.state, &self.doubts.unmarked)? {
-                self.journal.restart(self.state.saved.digest);
-            }
-            self.doubts.unmarked.clear();
+        if self.doubts.unmarked.is_empty() {
+            return self.append(last);
         }
+
+        // The journal comes first, because it explains the marks. A mark that a kill had left alone
+        // would put a good base in doubt, and a deleted file could come back.
+        self.append(last.clone())?;
+        let is_marked = self.store.mark_doubtful(&mut self.state, &self.doubts.unmarked)?;
+        self.doubts.unmarked.clear();
+
+        // The state file was replaced instead, which has outdated the journal.
+        if !is_marked {
+            self.journal.restart(self.state.saved.digest);
+            self.append(last)?;
+        }
+        Ok(())
+    }
+
+    /// Appends one record, with the changes that the journal lacks and the fields of `last`.
+    fn append(&mut self, mut last: v1::SyncJournalRecord) -> Result<(), SyncError> {
         if self.state.is_journaled() && last == v1::SyncJournalRecord::default() {
             return Ok(());
         }

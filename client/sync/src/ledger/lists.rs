@@ -1,4 +1,4 @@
-//! Three short lists of paths, which older clients read too.
+//! Short lists of paths. Older clients read all of them except that of pruned repositories.
 //!
 //! Each is a file in the state directory, in which every path is followed by a NUL byte. They change
 //! rarely, and are flushed when they do.
@@ -23,6 +23,9 @@ pub const HELD_DELETIONS: &str = "held-deletions.v1";
 /// The list of the dependency directories that are being replaced.
 pub(crate) const REPLACING_RECORD: &str = "replacing.v1";
 
+/// The list of the git directories whose indexes must be checked for missing objects.
+pub(super) const PRUNED_RECORD: &str = "pruned-repositories.v1";
+
 #[derive(Debug)]
 pub(super) struct Lists {
     directory: PathBuf,
@@ -32,6 +35,8 @@ pub(super) struct Lists {
     replacing: Dependencies,
     /// The deletion stays held until it is accepted or undone, whatever else happens in the folder.
     held_deletions: BTreeSet<TreePath>,
+    /// Once the objects are gone, no later round could tell that an index may refer to them.
+    pruned: BTreeSet<TreePath>,
 }
 
 impl Lists {
@@ -41,6 +46,7 @@ impl Lists {
             uploaded: uploaded_dependencies(directory),
             replacing: read(&directory.join(REPLACING_RECORD)),
             held_deletions: read(&directory.join(HELD_DELETIONS)),
+            pruned: read(&directory.join(PRUNED_RECORD)),
         }
     }
 
@@ -75,6 +81,18 @@ impl Lists {
         if paths != self.held_deletions {
             self.write(HELD_DELETIONS, paths.iter())?;
             self.held_deletions = paths;
+        }
+        Ok(())
+    }
+
+    pub(super) fn pruned(&self) -> &BTreeSet<TreePath> {
+        &self.pruned
+    }
+
+    pub(super) fn set_pruned(&mut self, directories: BTreeSet<TreePath>) -> Result<(), SyncError> {
+        if directories != self.pruned {
+            self.write(PRUNED_RECORD, directories.iter())?;
+            self.pruned = directories;
         }
         Ok(())
     }

@@ -224,6 +224,7 @@ fn the_files_keep_their_formats() {
     ledger
         .set_held_deletions(names.map(|name| TreePath::from_bytes(name).unwrap()).into())
         .unwrap();
+    ledger.set_pruned(&TreePath::from_bytes(b"lib/.git").unwrap(), true).unwrap();
 
     // The journal's first record names this boot.
     let journal = fs::read(fixture.file(journal::FILE)).unwrap();
@@ -235,7 +236,9 @@ fn the_files_keep_their_formats() {
         fs::read(fixture.file("held-deletions.v1")).unwrap(),
         b"src\0src/a\nb\0src/caf\xe9\0"
     );
+    assert_eq!(fs::read(fixture.file("pruned-repositories.v1")).unwrap(), b"lib/.git\0");
 
     let next = fixture.reloaded();
     assert!(is_same(&next, &ledger) && next.held_deletions() == ledger.held_deletions());
+    assert_eq!(next.pruned_repositories(), ledger.pruned_repositories());
 }

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use super::support::{Pair, Random, barrier, tree};
+use super::support::{Pair, Random, barrier, first_seeds, number, tree};
 use crate::Direction;
 
 const SEEDS: u64 = 6;
@@ -14,8 +14,7 @@ const STEPS: u32 = 300;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn edits_to_disjoint_files_never_conflict() {
-    let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    for seed in 1..=number("TOWLINE_CHURN_SEEDS").unwrap_or(SEEDS) {
+    for seed in first_seeds(number("TOWLINE_CHURN_SEEDS").unwrap_or(SEEDS)) {
         let pair = Pair::quick();
         let live = pair.start_session(pair.opener());
         barrier(&live.handle(), Direction::Up).await;

@@ -29,23 +29,29 @@ enum Change {
     CreateSymlink,
     Edit,
     Delete,
+    /// The other side's copy has a new change time, and is otherwise the same.
+    DeleteTouched,
     DeleteDirectory,
     /// The other side has an ignored file in the directory.
     RenameDirectory,
     Chmod,
+    /// The file gets a new change time, and is otherwise the same.
+    Touch,
     EditOnBothSides,
 }
 
-const CHANGES: [Change; 10] = [
+const CHANGES: [Change; 12] = [
     Change::Create,
     Change::CreateLarge,
     Change::CreateDirectory,
     Change::CreateSymlink,
     Change::Edit,
     Change::Delete,
+    Change::DeleteTouched,
     Change::DeleteDirectory,
     Change::RenameDirectory,
     Change::Chmod,
+    Change::Touch,
     Change::EditOnBothSides,
 ];
 
@@ -54,7 +60,7 @@ const CHANGES: [Change; 10] = [
 struct Part {
     change: Change,
     is_local: bool,
-    /// The same side undoes its change after the interruption.
+    /// After the interruption, the change is undone, or the changed file is deleted.
     is_undone: bool,
 }
 
@@ -101,6 +107,10 @@ impl Part {
             Change::CreateSymlink => symlink("file", own.join("new")).unwrap(),
             Change::Edit => write(&own.join("file"), "again"),
             Change::Delete => fs::remove_file(own.join("file")).unwrap(),
+            Change::DeleteTouched => {
+                touch(&other.join("file"));
+                fs::remove_file(own.join("file")).unwrap();
+            }
             Change::DeleteDirectory => fs::remove_dir_all(own.join("sub")).unwrap(),
             Change::RenameDirectory => {
                 write(&other.join("sub/result.out"), "the only copy");
@@ -109,6 +119,7 @@ impl Part {
             Change::Chmod => {
                 fs::set_permissions(own.join("file"), fs::Permissions::from_mode(0o755)).unwrap();
             }
+            Change::Touch => touch(&own.join("file")),
             Change::EditOnBothSides => {
                 write(&own.join("file"), "one version");
                 write(&other.join("file"), "another version");
@@ -116,17 +127,25 @@ impl Part {
         }
     }
 
-    fn undo(self, [own, _]: &[PathBuf; 2]) {
+    fn undo(self, [own, other]: &[PathBuf; 2]) {
         match self.change {
             Change::Create | Change::CreateLarge | Change::CreateSymlink => {
                 fs::remove_file(own.join("new")).unwrap();
             }
             Change::CreateDirectory => fs::remove_dir_all(own.join("new")).unwrap(),
-            Change::Edit | Change::Delete => write(&own.join("file"), "first"),
+            Change::Edit | Change::Delete | Change::DeleteTouched => {
+                write(&own.join("file"), "first");
+            }
             Change::DeleteDirectory => write(&own.join("sub/file"), "first"),
-            Change::RenameDirectory | Change::Chmod | Change::EditOnBothSides => {}
+            Change::Chmod => fs::remove_file(own.join("file")).unwrap(),
+            Change::Touch => fs::remove_file(other.join("file")).unwrap(),
+            Change::RenameDirectory | Change::EditOnBothSides => {}
         }
     }
+}
+
+fn touch(file: &Path) {
+    fs::set_permissions(file, file.metadata().unwrap().permissions()).unwrap();
 }
 
 /// Returns a stream that breaks after this many frames in one direction, and then calls `on_break`.
@@ -278,6 +297,19 @@ async fn a_daemon_killed_after_any_write_changes_no_outcome() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_kill_revives_no_file_that_had_only_its_metadata_changed() {
+    let mut parts = Vec::new();
+    for is_local in [true, false] {
+        parts.push(Part { change: Change::DeleteTouched, is_local, is_undone: false });
+        parts.push(Part { change: Change::Touch, is_local, is_undone: true });
+        parts.push(Part { change: Change::Chmod, is_local, is_undone: true });
+    }
+
+    sweep(0, &parts, Interruption::KillAtWrite).await;
+    sweep(0, &parts, |frames| Interruption::KillAtFrame(frames, Direction::Up)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_daemon_killed_at_any_message_changes_no_outcome() {
     for seed in seeds(2) {
         for direction in [Direction::Up, Direction::Down] {
@@ -293,7 +325,7 @@ async fn a_guest_killed_at_any_message_changes_no_outcome() {
         // A crashed sandbox loses its last writes, so sync must not believe that it has undone them.
         let mut parts = scenario(seed);
         for part in &mut parts {
-            part.is_undone &= part.is_local;
+            part.is_undone &= part.is_local != (part.change == Change::Touch);
         }
 
         for direction in [Direction::Up, Direction::Down] {

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tempfile::TempDir;
 
 use super::faults::cut_after;
-use super::support::{Pair, Random, number, read, seeds, sized, tree, write};
+use super::support::{Pair, Random, first_seeds, number, read, seeds, sized, tree, write};
 use crate::{CONFLICTS, Direction, UPLOAD_MARKER};
 
 /// The guest agent's files beside a tree.
@@ -331,8 +331,8 @@ async fn play(seed: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_history_with_restores_reverts_a_local_file_or_loses_an_unsynced_one() {
-    let all = 1..=number("TOWLINE_RESTORE_SEEDS").unwrap_or(sized(6, 200) as u64);
-    for seed in number("TOWLINE_RESTORE_SEED").map_or(all, |seed| seed..=seed) {
+    let all = first_seeds(number("TOWLINE_RESTORE_SEEDS").unwrap_or(sized(6, 200) as u64));
+    for seed in number("TOWLINE_RESTORE_SEED").map_or(all, |seed| seed..seed + 1) {
         play(seed).await;
     }
 }

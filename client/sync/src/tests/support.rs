@@ -267,8 +267,13 @@ pub(super) fn seeds(per_unit: u64) -> std::ops::Range<u64> {
     if let Some(seed) = number("TOWLINE_SYNC_SEED") {
         return seed..seed + 1;
     }
+    first_seeds(per_unit * number("TOWLINE_SYNC_SEEDS").unwrap_or(1))
+}
+
+/// Returns this many seeds, from `TOWLINE_SYNC_FIRST_SEED` on.
+pub(super) fn first_seeds(count: u64) -> std::ops::Range<u64> {
     let first = number("TOWLINE_SYNC_FIRST_SEED").unwrap_or(1);
-    first..first + per_unit * number("TOWLINE_SYNC_SEEDS").unwrap_or(1)
+    first..first + count
 }
 
 /// Runs a test on threads that file modes apply to, even if they belong to root.

@@ -192,6 +192,11 @@ impl Engine {
                 }
                 self.ledger.announce_download(path, remote.clone())?;
             }
+            if *step == Step::Mode(remote.mode) {
+                let base = self.ledger.bases().get(path);
+                let content = base.and_then(|base| base.laptop().content());
+                self.ledger.announce_download(path, remote.clone().with_content(content))?;
+            }
 
             let outcome = match step {
                 Step::ToLaptop(mode) if remote.kind == Kind::Directory => {
@@ -426,7 +431,9 @@ impl Engine {
             return self.put_time(path, modes, content, now, remote, stage);
         }
 
+        self.ledger.announce_late(path, now)?;
         self.ledger.announce_download(path, remote.clone().with_content(Some(content)))?;
+
         let was_linked = now.is_some() && self.folder.root.is_hard_linked(path);
         let stage = stage.get(&self.folder.root)?;
         let mtime_ns = remote.stamp.mtime_ns;
@@ -477,6 +484,10 @@ impl Engine {
             mtime_ns = now.stamp.mtime_ns;
             self.remote.changes.remove(path);
             self.pending.raced.insert(path.clone());
+        }
+
+        if now.mode != modes.merged {
+            self.ledger.announce_download(path, remote.clone().with_content(Some(content)))?;
         }
         let done = if (now.mode, now.stamp.mtime_ns) == (modes.merged, mtime_ns) {
             now.clone()

@@ -40,7 +40,7 @@ impl Engine {
                 local.learn(content_of(&self.folder.root, &path).ok().flatten());
             }
 
-            if has_same_content(&local, &version) {
+            if self.has_arrived(&path, &local, &version) {
                 // With the sandbox's mode in the base, a different local one counts as a change.
                 let laptop = Entry { mode: version.mode, ..local };
                 self.schedule_flush(&path);
@@ -103,11 +103,21 @@ impl Engine {
 
         lookup(&paths, Detail::Contents, out, incoming, |path, remote, incoming| {
             let (Some(remote), Some(version)) = (remote, uploads.get(&path)) else { return };
-            if has_same_content(&remote, version) {
+            if self.has_arrived(&path, &remote, version) {
                 self.answered(&path, Some(&remote), incoming);
                 self.record_agreement(&path, version.clone(), remote);
             }
         })
+    }
+
+    /// Returns whether the entry at a version's destination proves that the version was put there.
+    fn has_arrived(&self, path: &TreePath, destination: &Entry, version: &Entry) -> bool {
+        // The destination had the base's content all along, so then only the mode is proof.
+        let base = self.ledger.bases().get(path);
+        let is_content_new = !base.is_some_and(|base| has_same_content(&base.laptop(), version));
+
+        has_same_content(destination, version)
+            && (is_content_new || destination.mode == version.mode)
     }
 
     /// Drops the bases that an interrupted round may have superseded.

@@ -128,6 +128,7 @@ impl Engine {
             listings.laptop.contains_key(path) && is_ordinary(path) && is_same_remotely(path)
         };
         self.repositories.are_synced()
+            && self.ledger.pruned_repositories().is_empty()
             && trees::unsettled(Some(dirty_paths), listings).iter().all(is_upload)
     }
 }

@@ -15,10 +15,10 @@ use towline_filesync::reconcile::{Step, below};
 use towline_filesync::tree::Scan;
 use towline_filesync::{Kind, TreePath};
 
-use super::Stop;
 use super::checkout::Checkout;
 use super::find::{Repository, git_directory_of};
 use super::sides::Sides;
+use super::{Claim, Stop};
 use crate::engine::Engine;
 use crate::error::SyncError;
 
@@ -49,7 +49,7 @@ impl Engine {
         steps: &BTreeMap<TreePath, Step>,
     ) -> Result<(), SyncError> {
         if removes_objects(repository, steps, &Step::RemoveLaptop) {
-            self.repositories.pruned.insert(repository.directory.clone());
+            self.ledger.set_pruned(&repository.directory, true)?;
         }
         if removes_objects(repository, steps, &Step::RemoveGuest) {
             for Checkout { prefix, .. } in &repository.checkouts {
@@ -63,10 +63,15 @@ impl Engine {
     }
 
     /// Repairs the laptop's indexes if it has lost objects. They must have the sandbox's changes.
-    pub(super) fn repair_local_indexes(&mut self, repository: &Repository, sides: &mut Sides) {
-        if !self.repositories.pruned.remove(&repository.directory) {
-            return;
+    pub(super) fn repair_local_indexes(
+        &mut self,
+        repository: &Repository,
+        sides: &mut Sides,
+    ) -> Result<(), SyncError> {
+        if !self.ledger.pruned_repositories().contains(&repository.directory) {
+            return Ok(());
         }
+
         for checkout in repository.checkouts.iter().filter(|checkout| !checkout.is_index_complete())
         {
             sides.is_stale = true;
@@ -74,6 +79,17 @@ impl Engine {
                 tracing::warn!(%error, "could not repair a git index that refers to pruned objects");
             }
         }
+        self.ledger.set_pruned(&repository.directory, false)
+    }
+
+    /// Forgets the repairs of repositories that no longer sync. Every other one has a claim.
+    pub(super) fn forget_needless_repairs(&mut self, claims: &[Claim]) -> Result<(), SyncError> {
+        for directory in self.ledger.pruned_repositories().clone() {
+            if claims.iter().all(|claim| claim.repository.directory != directory) {
+                self.ledger.set_pruned(&directory, false)?;
+            }
+        }
+        Ok(())
     }
 
     /// Cancels or postpones the removal of a repository's objects. Returns the postponed paths.

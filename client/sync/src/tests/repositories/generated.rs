@@ -16,7 +16,7 @@ use super::{
 use crate::tests::conditions;
 use crate::tests::faults::cut_after;
 use crate::tests::restores::{Checkpoint, boot};
-use crate::tests::support::{Pair, Random, barrier, number, sized};
+use crate::tests::support::{Pair, Random, barrier, first_seeds, number, sized};
 use crate::{Direction, Report, SyncSession};
 
 const FILES: [&str; 5] = ["shared", "library", "added", "d/one", "d/two"];
@@ -31,8 +31,8 @@ const QUIT: &str =
 
 /// Returns each seed to play, with the options of `git init` for it.
 fn seeds() -> Vec<(u64, &'static str)> {
-    let all = 1..=number("TOWLINE_GIT_SEEDS").unwrap_or(2);
-    let seeds = number("TOWLINE_GIT_SEED").map_or(all, |seed| seed..=seed);
+    let all = first_seeds(number("TOWLINE_GIT_SEEDS").unwrap_or(2));
+    let seeds = number("TOWLINE_GIT_SEED").map_or(all, |seed| seed..seed + 1);
     let mut formats = ref_formats();
     formats.extend(["", "--object-format=sha256"]);
     seeds.map(|seed| (seed, formats[usize::try_from(seed - 1).unwrap() % formats.len()])).collect()

@@ -3,7 +3,8 @@
 use std::fs;
 
 use super::{assert_same, ref_formats, sh, sides, sync_quietly, synced};
-use crate::tests::support::{read, write};
+use crate::Direction;
+use crate::tests::support::{Pair, read, write};
 
 const BRANCHES: &str = "git for-each-ref --format='%(refname:short)=%(subject)' refs/heads | xargs";
 
@@ -70,25 +71,54 @@ async fn a_pruned_branch_survives_if_the_other_side_uses_it() {
     }
 }
 
+/// Each script leaves an object that only its own side's index refers to.
+const INDEX_ONLY_OBJECTS: [&str; 2] = [
+    "git write-tree",
+    "printf '100644 %s 2\\tgone\\n' $(echo gone | git hash-object -w --stdin) |
+        git update-index --index-info; git rm -q --cached gone",
+];
+
+/// Returns a pair in which one side has just pruned the object of the other side's script.
+async fn pruned_on_one_side(script: &str, laptop_prunes: bool) -> Pair {
+    let pair = synced("").await;
+    let (prunes, works) = sides(&pair, laptop_prunes);
+    sh(works, "git gc -q; echo staged >library; git add library");
+    sync_quietly(&pair).await;
+
+    sh(works, script);
+    sync_quietly(&pair).await;
+    sh(prunes, "git prune");
+    pair
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn pruning_leaves_no_index_with_a_missing_object() {
-    // Each script leaves an object that only its own side's index refers to.
-    let scripts = [
-        "git write-tree",
-        "printf '100644 %s 2\\tgone\\n' $(echo gone | git hash-object -w --stdin) |
-            git update-index --index-info; git rm -q --cached gone",
-    ];
-    for script in scripts {
+    for script in INDEX_ONLY_OBJECTS {
         for laptop_prunes in [true, false] {
-            let pair = synced("").await;
-            let (prunes, works) = sides(&pair, laptop_prunes);
-            sh(works, "git gc -q; echo staged >library; git add library");
+            let pair = pruned_on_one_side(script, laptop_prunes).await;
             sync_quietly(&pair).await;
-            sh(works, script);
-            sync_quietly(&pair).await;
-            sh(prunes, "git prune");
-            sync_quietly(&pair).await;
+
+            let (_, works) = sides(&pair, laptop_prunes);
             assert_eq!(sh(works, "git gc -q; git show :library"), "staged\n");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_daemon_killed_at_any_write_of_a_pruning_leaves_no_index_with_a_missing_object() {
+    for (script, laptop_prunes) in [(INDEX_ONLY_OBJECTS[0], false), (INDEX_ONLY_OBJECTS[1], true)] {
+        for writes in 1.. {
+            let pair = pruned_on_one_side(script, laptop_prunes).await;
+            let is_interrupted = pair.kill_after(writes, Direction::Down).await.is_none();
+            // This waits for the guest's lock, which the killed session's last frames may hold.
+            drop(towline_guest_agent::files::close(pair.guest()).await);
+
+            sync_quietly(&pair).await;
+            assert!(!pair.state().join("pruned-repositories.v1").exists());
+            if !is_interrupted {
+                assert!(writes > 2, "the barrier was hardly interrupted");
+                break;
+            }
         }
     }
 }

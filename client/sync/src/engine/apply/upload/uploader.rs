@@ -240,6 +240,9 @@ impl<'a> Uploader<'a> {
                 Ok(Sent::Job(Box::new((job, None))))
             }
             JobKind::Set(now, mode) => {
+                if job.expected.as_ref().is_some_and(|remote| remote.mode != mode) {
+                    self.note_version(&job, &now);
+                }
                 let wanted = Entry { mode, ..now.clone() };
                 self.add(&job, What::Set(wanted.to_wire(&job.path)), Vec::new())?;
                 Ok(Sent::Job(Box::new((job, Some(now)))))
