@@ -6,7 +6,13 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use super::support::{Pair, Random, barrier, first_seeds, number, tree};
+use towline_filesync::TreePath;
+use towline_filesync::wire::{self, FilesKind};
+use towline_proto::frame::Frame;
+use towline_proto::limits::GUEST_PROTOCOL;
+use towline_proto::v1;
+
+use super::support::{Ends, Pair, Random, barrier, first_seeds, number, tree};
 use crate::Direction;
 
 const SEEDS: u64 = 6;
@@ -38,6 +44,46 @@ async fn edits_to_disjoint_files_never_conflict() {
         }
         live.end().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_downloaded_file_that_no_scan_has_seen_is_reported_as_deleted() {
+    let pair = Pair::quick();
+    let open = v1::FilesOpen { protocol: GUEST_PROTOCOL, ..Default::default() };
+    let mut stream = pair.opener()(open).unwrap();
+    ask(&mut stream, FilesKind::Hello, &v1::FilesHello::default(), FilesKind::Ready).await;
+    let scan = v1::FilesScan::default();
+    let frames = ask(&mut stream, FilesKind::Scan, &scan, FilesKind::Scanned).await;
+    let scanned: v1::FilesScanned = frames.last().unwrap().decode().unwrap();
+
+    let path = wire::path(&TreePath::from_bytes(b"brief").unwrap());
+    fs::write(pair.guest().join("brief"), "text").unwrap();
+    let get = v1::FilesGet { paths: vec![path.clone()], ..Default::default() };
+    ask(&mut stream, FilesKind::Get, &get, FilesKind::Contents).await;
+    fs::remove_file(pair.guest().join("brief")).unwrap();
+
+    let scan = v1::FilesScan { known: scanned.index, ..Default::default() };
+    let frames = ask(&mut stream, FilesKind::Scan, &scan, FilesKind::Scanned).await;
+    let pages = frames.iter().filter(|frame| wire::is(frame, FilesKind::Entries));
+    let unlisted: Vec<_> =
+        pages.flat_map(|page| page.decode::<v1::FilesEntries>().unwrap().unlisted).collect();
+    assert_eq!(unlisted, [path]);
+}
+
+/// Sends a request to the guest, and returns its frames up to the first of the kind `last`.
+async fn ask(
+    (reader, writer): &mut Ends,
+    kind: FilesKind,
+    request: &impl prost::Message,
+    last: FilesKind,
+) -> Vec<Frame> {
+    writer.send(&wire::frame(kind, request)).await.unwrap();
+
+    let mut frames = Vec::new();
+    while !frames.last().is_some_and(|frame| wire::is(frame, last)) {
+        frames.push(reader.next().await.unwrap().unwrap());
+    }
+    frames
 }
 
 fn remove(path: &Path) {

@@ -476,6 +476,24 @@ impl Session {
         Ok(())
     }
 
+    /// Has a path reported again if an answer describes a version that the index lacks.
+    ///
+    /// The client believes the answer. If that version is gone before the next scan, the index sees
+    /// no change, and the client would never learn of the deletion.
+    fn note_answer(&mut self, path: &TreePath, answered: Option<&Entry>) -> Result<(), Fault> {
+        // The client takes no answer on a second stream for the state of the tree.
+        if self.is_background {
+            return Ok(());
+        }
+
+        let index = self.tree_lock.index()?;
+        let listed = index.scan().entries.get(path);
+        if listed.map(|entry| entry.stamp) != answered.map(|entry| entry.stamp) {
+            index.note(path.clone());
+        }
+        Ok(())
+    }
+
     /// Moves the partial file from an earlier stream into `stage`, for a transfer that resumes at
     /// `from`.
     pub(super) fn resume_part(
@@ -514,6 +532,10 @@ impl Session {
                 let read =
                     with_keepalive(waiting, FilesKind::News, || content_of(&self.root, &path));
                 entry.learn(read.ok().flatten().filter(|_| self.root.is_unchanged(&path, entry)));
+            }
+
+            if request.contents && !request.deleted_since_restore {
+                self.note_answer(&path, entry.as_ref())?;
             }
             found.entries.push(entry::to_wire(&path, entry.as_ref()));
         }

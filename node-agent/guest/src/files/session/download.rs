@@ -104,6 +104,9 @@ impl Session {
 
             let content = replies.stream(&path, reader, signatures.get(&path))?;
             self.count_download(&content);
+            if let Some(Ok((_, Some(sent)))) = content.entry.clone().map(Entry::from_wire) {
+                self.note_answer(&path, Some(&sent))?;
+            }
             replies.add(content)?;
         }
         replies.send_page()
