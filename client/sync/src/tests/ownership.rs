@@ -117,15 +117,19 @@ async fn random_installs() {
         // The installations that the sandbox may have after the next barrier.
         let mut expected = vec![local.clone()];
         let mut is_uploaded = false;
+        let mut has_synced = false;
+        let mut is_unflushed = false;
         let mut history = Vec::new();
         for serial in 1..40 {
             let step = random.below(12);
             history.push(step);
             match step {
                 0 | 1 => {
+                    // Before the first sync, nothing shows which side's installation is the later one.
+                    expected.retain(|installation| !has_synced && *installation != local);
                     local = packages(&mut random, serial);
                     install(pair.laptop(), &local);
-                    expected = vec![local.clone()];
+                    expected.push(local.clone());
                     is_uploaded = false;
                 }
                 2 | 3 => {
@@ -152,15 +156,24 @@ async fn random_installs() {
                 5 => {
                     end(&mut session).await;
                     pair.restart_guest();
+
+                    // The crash may have undone part of the last upload. A later installation in the
+                    // sandbox can look the same, and sync may then repair the directory.
+                    if is_unflushed {
+                        expected.push(local.clone());
+                        is_uploaded = false;
+                    }
                 }
                 10 | 11 => {
                     end(&mut session).await;
+                    is_unflushed = true;
                     let writes = if step == 10 { u64::MAX } else { 1 + random.below(10) as u64 };
                     if pair.kill_after(writes, Direction::Down).await.is_some() {
                         let found = installed(pair.guest());
                         assert!(expected.contains(&found), "seed {seed}, {history:?}: {found:#?}");
                         expected = vec![found];
                         is_uploaded = true;
+                        has_synced = true;
                     }
                 }
                 _ => {
@@ -175,6 +188,8 @@ async fn random_installs() {
                     assert_eq!(installed(pair.laptop()), local, "seed {seed}, {history:?}");
                     expected = vec![found];
                     is_uploaded = true;
+                    has_synced = true;
+                    is_unflushed = false;
                 }
             }
         }
