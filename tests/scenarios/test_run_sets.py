@@ -1,6 +1,7 @@
 """Run sets: attempts in copies of one sandbox, their checks, and the review of their changes."""
 import functools
 import json
+import re
 import secrets
 import subprocess
 
@@ -72,6 +73,19 @@ class RunSets(Fan):
         self.assertIn(f"{self.name}-2 is removed with changes that were not applied", warnings)
         self.assertNotIn(f"{self.name}-3", warnings)
         self.assertEqual(self.sandboxes(), set())
+
+    @long_only
+    def test_the_results_of_a_removed_attempt_can_be_recovered(self):
+        self.source({".gitignore": "*.pt\n"})
+        self.fan("-n", 2, "--cmd", "[ $TOWLINE_ATTEMPT = 1 ] || echo weights > model.pt")
+        warnings = self.tow("fan", "rm", self.name).err
+        self.assertIn("`model.pt`", warnings)
+        self.assertNotIn(f"{self.name}-1", warnings)
+
+        rescue = unique()
+        self.addCleanup(self.tow, "rm", "--force", rescue, check=False)
+        self.tow("create", "--from", re.search("`tow create --from ([^`]+)`", warnings)[1], "--name", rescue)
+        self.assertEqual(self.tow("exec", rescue, "--", "cat", self.root / "model.pt").out, "weights")
 
     @long_only
     def test_cancellation_leaves_no_sandbox(self):

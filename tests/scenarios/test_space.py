@@ -265,6 +265,21 @@ class Safety(unittest.TestCase):
             wait_for("the spare copy to go", lambda: saved not in fleet.images())
         self.assertEqual(output(operator, "only:1", "cat /note"), "only")
 
+    def test_the_disk_of_a_removed_sandbox_yields_to_a_full_disk(self):
+        fleet = SmallFleet(self, 7940, 512)
+        operator = fleet.operator
+        (operator.root / "work/.gitignore").write_text("*.pt\n")
+        operator.tow("run", "--rm", *operator.flags(), "--", "sh", "-c", "head -c 50000000 /dev/urandom > model.pt")
+        [disk] = wait_for("the kept disk", lambda: list(fleet.data.glob("displaced/*-removed.img")))
+        [checkpoint] = operator.json("checkpoint", "ls")
+
+        (fleet.data / "chunks").mkdir(exist_ok=True)
+        with fleet.full():
+            self.assertFalse(disk.exists())
+        refused = operator.tow("create", "--from", checkpoint["name"], check=False)
+        self.assertNotEqual(refused.returncode, 0)
+        self.assertIn("only while it has space", refused.err)
+
     def test_a_node_deletes_no_image_without_the_control_plane_or_from_a_shared_cache(self):
         fleet = SmallFleet(self, 7860, 1024)
         before = fleet.images()
