@@ -28,6 +28,13 @@ bench-checkpoints: optimized
 	@tests/setup/packages.sh test
 	/usr/bin/python3 benches/checkpoints/durable.py $(OPTIMIZED) $(ARGS)
 
+# Benchmark edits and commands against the binaries of another release in OLD (needs root).
+.PHONY: bench-compare
+bench-compare: release
+	@tests/setup/packages.sh test
+	$(TARGET)/release/towline-node-agent prepare
+	/usr/bin/python3 benches/compare/edits.py $(TARGET)/release $(OLD) $(ARGS)
+
 # Benchmark the console's first paint and search with 10,000 hollow nodes (needs root).
 bench-console: optimized-benches
 	@tests/setup/packages.sh test
