@@ -151,10 +151,16 @@ impl Owners {
         let mut replacing: Vec<TreePath> = ledger.replacing().iter().cloned().collect();
         for (directories, changes) in groups.into_values() {
             let is_resumed = directories.iter().any(|directory| replacing.contains(directory));
-            let treatment =
+            let mut treatment =
                 if is_resumed { Treatment::Replace } else { changes.treatment(moment(mode)) };
             if treatment == Treatment::Leave {
                 continue;
+            }
+
+            // Following the local directories would repair what a crash has lost, but keep the files
+            // that only the sandbox has. That would mix two installations.
+            if directories.iter().any(|directory| self.has_leftover(directory, root, ledger)) {
+                treatment = Treatment::Replace;
             }
 
             for directory in directories {
@@ -172,6 +178,17 @@ impl Owners {
 
         ledger.set_replacing(&replacing.into_iter().collect())?;
         Ok(unsettled)
+    }
+
+    /// Returns whether a crash has left a file of unknown origin in a directory, at a path that the
+    /// local directory lacks.
+    fn has_leftover(&self, directory: &TreePath, root: &Root, ledger: &Ledger) -> bool {
+        let mut paths = self.set_aside.get(directory).into_iter().flat_map(Paths::keys);
+        paths.any(|path| {
+            ledger.gap(path) == Some(Gap::LostInSandbox)
+                && ledger.guest().get(path).is_some_and(|remote| remote.kind != Kind::Directory)
+                && !root.exists(path).unwrap_or(false)
+        })
     }
 
     /// Records the directories in which the sandbox has made changes of its own.

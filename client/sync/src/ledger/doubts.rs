@@ -10,7 +10,7 @@ use towline_filesync::{Entry, TreePath, entry};
 use towline_proto::v1;
 
 use super::base::Base;
-use super::facts::Note;
+use super::facts::{Gap, Note};
 use super::journal::Journal;
 use super::records::{self, base_from_wire, base_to_wire};
 use super::state::{Head, PART, State};
@@ -34,6 +34,8 @@ pub(super) struct Doubts {
     has_sandbox_restarted: bool,
     /// The candidates for the bases that were provisional at that restart, the latest first.
     pub(super) unverified: BTreeMap<TreePath, Vec<Base>>,
+    /// The local entry of each such path when it was last synced, unless it was synced as deleted.
+    last_synced: Versions,
     /// The paths that were synced shortly before this machine restarted.
     pub(super) forgotten: BTreeSet<TreePath>,
     /// Saved bases that the state file has yet to mark as doubtful.
@@ -194,6 +196,9 @@ impl Ledger {
             }
             let candidates = latest.into_iter().chain(self.state.bases.replaced(&path));
             let candidates: Vec<Base> = candidates.cloned().collect();
+            if let Some(base) = latest {
+                self.doubts.last_synced.insert(path.clone(), base.laptop());
+            }
 
             self.state.bases.remove(&path);
             if !candidates.is_empty() {
@@ -211,6 +216,7 @@ impl Ledger {
     /// it is only a candidate.
     pub(crate) fn confirm_download(&mut self, path: &TreePath, laptop: Entry, guest: Entry) {
         if self.doubts.has_sandbox_restarted {
+            self.doubts.last_synced.insert(path.clone(), laptop.clone());
             let candidates = self.doubts.unverified.entry(path.clone()).or_default();
             candidates.insert(0, Base::new(laptop, guest));
         } else {
@@ -218,12 +224,18 @@ impl Ledger {
         }
     }
 
-    /// Ends the verification after a restart of the sandbox. Returns the paths that stay without a
-    /// base.
-    pub(crate) fn end_verification(&mut self) -> Vec<TreePath> {
+    /// Ends the verification after a restart of the sandbox, and records which paths it has lost.
+    pub(crate) fn end_verification(&mut self) {
         self.doubts.has_sandbox_restarted = false;
-        let paths = std::mem::take(&mut self.doubts.unverified).into_keys();
-        paths.filter(|path| !self.state.bases.contains_key(path)).collect()
+        let mut last_synced = std::mem::take(&mut self.doubts.last_synced);
+
+        for path in std::mem::take(&mut self.doubts.unverified).into_keys() {
+            if !self.state.bases.contains_key(&path) && self.gap(&path).is_none() {
+                // The crash casts no doubt on the local side. Its present entry would hide what the
+                // user has changed since the last sync, such as a new installation.
+                self.note_gap(&path, Gap::LostInSandbox, last_synced.remove(&path));
+            }
+        }
     }
 
     /// Takes the versions that an unfinished round may have put into the folder.

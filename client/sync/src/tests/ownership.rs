@@ -198,6 +198,28 @@ async fn random_installs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_local_install_replaces_the_sandboxs_although_the_last_upload_was_never_flushed() {
+    let installation = |files: &[&str], text: &str| -> Installed {
+        files.iter().map(|file| (Path::new("node_modules").join(file), text.to_owned())).collect()
+    };
+
+    // In the first case, the sandbox adds a file and the local install only changes one. In the
+    // second, the sandbox only changes files, and the local install removes one of them.
+    for (in_sandbox, local) in [(&["a", "b", "c"][..], &["a", "b"][..]), (&["a", "b"], &["a"])] {
+        let mut pair = project();
+        install(pair.laptop(), &installation(&["a", "b"], "first"));
+        pair.kill_after(u64::MAX, Direction::Down).await.unwrap();
+
+        install(pair.guest(), &installation(in_sandbox, "the sandbox's"));
+        pair.restart_guest();
+        install(pair.laptop(), &installation(local, "the latest"));
+        pair.push().await;
+
+        assert_eq!(installed(pair.guest()), installation(local, "the latest"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_user_hears_once_of_each_change_of_owner() {
     let pair = project();
     let [laptop, guest] = [pair.laptop(), pair.guest()];

@@ -78,11 +78,7 @@ impl Engine {
             }
         })?;
 
-        for path in self.ledger.end_verification() {
-            if self.ledger.gap(&path).is_none() {
-                self.note_gap(&path, Gap::LostInSandbox);
-            }
-        }
+        self.ledger.end_verification();
         Ok(())
     }
 
