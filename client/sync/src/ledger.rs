@@ -220,7 +220,8 @@ impl Ledger {
         self.settle_doubts(path);
     }
 
-    /// Records why a path's base is missing or outdated. `local` is its present local entry.
+    /// Records why a path's base is missing or outdated. Only a later difference from the entry `local`
+    /// counts as a change by the user.
     pub(crate) fn note_gap(&mut self, path: &TreePath, gap: Gap, local: Option<Entry>) {
         self.state.edit_note(path, |note| {
             note.gap = Some(gap);

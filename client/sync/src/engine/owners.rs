@@ -157,7 +157,7 @@ impl Owners {
                 continue;
             }
 
-            // Following the local directories would repair what a crash has lost, but keep the files
+            // After a crash of the sandbox, `Follow` would upload the lost files again, but keep those
             // that only the sandbox has. That would mix two installations.
             if directories.iter().any(|directory| self.has_leftover(directory, root, ledger)) {
                 treatment = Treatment::Replace;

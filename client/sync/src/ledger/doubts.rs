@@ -231,8 +231,8 @@ impl Ledger {
 
         for path in std::mem::take(&mut self.doubts.unverified).into_keys() {
             if !self.state.bases.contains_key(&path) && self.gap(&path).is_none() {
-                // The crash casts no doubt on the local side. Its present entry would hide what the
-                // user has changed since the last sync, such as a new installation.
+                // Note the local entry as it was last synced. The present one would hide what the user
+                // has changed since then, such as a new installation.
                 self.note_gap(&path, Gap::LostInSandbox, last_synced.remove(&path));
             }
         }

@@ -12,7 +12,8 @@ use super::records::paths;
 pub(crate) struct Note {
     pub(crate) origin: Origin,
     pub(crate) gap: Option<Gap>,
-    /// The local entry when the gap arose. Only a difference from it is a change by the user.
+    /// The local entry when the gap arose, or when a path that the sandbox lost was last synced. Only a
+    /// difference from it is a change by the user.
     pub(crate) local: Option<Entry>,
 }
 
