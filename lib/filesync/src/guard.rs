@@ -4,6 +4,8 @@
 //! Pure. An allowlist applies inside `.git`, a denylist elsewhere. Names are compared as the most
 //! permissive file system would compare them ([`fold`]), and `git~1` is `.git`.
 
+mod tools;
+
 use crate::direction::SyncDirection;
 use crate::names::fold;
 use crate::path::TreePath;
@@ -71,66 +73,6 @@ impl Held {
     }
 }
 
-/// Directories that are guarded recursively, at any depth.
-const DIRECTORIES: &[&str] = &[
-    ".vscode",
-    ".idea",
-    ".husky",
-    ".devcontainer",
-    ".zed",
-    ".nvim",
-    ".githooks",
-    ".direnv",
-    "conda-meta",
-];
-
-/// Files that are guarded at any depth.
-const FILES: &[&str] = &[
-    ".envrc",
-    ".npmrc",
-    ".yarnrc",
-    ".yarnrc.yml",
-    ".pnpmfile.cjs",
-    ".gdbinit",
-    ".lldbinit",
-    ".exrc",
-    ".vimrc",
-    ".nvimrc",
-    ".nvim.lua",
-    ".dir-locals.el",
-    ".bashrc",
-    ".bash_profile",
-    ".bash_login",
-    ".bash_logout",
-    ".bash_aliases",
-    ".profile",
-    ".zshrc",
-    ".zshenv",
-    ".zprofile",
-    ".zlogin",
-    ".zlogout",
-    ".kshrc",
-    ".mkshrc",
-    ".cshrc",
-    ".tcshrc",
-    ".login",
-    ".inputrc",
-    ".tmux.conf",
-    ".screenrc",
-    ".gitconfig",
-    ".mise.toml",
-    "mise.toml",
-    ".pypirc",
-    ".netrc",
-    ".devcontainer.json",
-    ".towignore",
-    "towline.toml",
-    // Selects the interpreter of a virtualenv, and marks a dependency directory.
-    "pyvenv.cfg",
-    // Next to a `HEAD`, this turns a directory into a repository with a config from elsewhere.
-    "commondir",
-];
-
 /// Files that are allowed in a git directory, because git reads them only as data.
 const GIT_FILES: &[&str] = &[
     "head",
@@ -164,19 +106,11 @@ pub fn guarded(path: &TreePath, is_git_dir: impl Fn(&TreePath) -> bool) -> Optio
             }
             return guarded_in_git(&names[at + 1..]);
         }
-        if DIRECTORIES.contains(&name.as_str()) {
-            return Some(Held::Tool);
-        }
-        if name == ".cargo" && names.get(at + 1).is_none_or(|next| next.starts_with("config")) {
-            return names.get(at + 1).map(|_| Held::Tool);
-        }
-        if name == ".config" && names.get(at + 1).is_some_and(|next| next == "fish") {
+        if tools::guards_subtree(name, names.get(at + 1).map(String::as_str)) {
             return Some(Held::Tool);
         }
     }
-    // The user applies a policy file, and with it any edit of the sandbox's.
-    let is_policy = |name: &str| name.ends_with(".policy.toml");
-    if names.last().is_some_and(|name| FILES.contains(&name.as_str()) || is_policy(name)) {
+    if names.last().is_some_and(|name| tools::guards_file(name)) {
         return Some(Held::Tool);
     }
     in_bare_repository(path, &names, is_git_dir)
@@ -284,7 +218,13 @@ pub fn symlink_held(path: &TreePath, target: &[u8]) -> Option<Held> {
     if names.any(|name| is_dot_git(&fold(name))) {
         return Some(Held::Git);
     }
-    leaves(path, target).then_some(Held::Symlink)
+    if leaves(path, target) {
+        return Some(Held::Symlink);
+    }
+
+    // A tool follows a link such as `.claude -> docs`, and then reads files whose own paths are not
+    // guarded.
+    tools::has_guarded_entries(&fold(path.name())).then_some(Held::Tool)
 }
 
 fn guarded_in_git(inside: &[String]) -> Option<Held> {
@@ -545,9 +485,35 @@ mod tests {
             "config",
             "hooks/x",
             ".github/workflows/ci.yml",
+            ".github/copilot-instructions.md",
+            "AGENTS.md",
             ".env",
         ] {
             assert!(!held(path), "{path}");
+        }
+    }
+
+    #[test]
+    fn an_agents_worktrees_pass_but_not_the_settings_in_them() {
+        for path in [".claude", ".claude/worktrees", ".claude/worktrees/fix/src/main.rs"] {
+            assert!(!held(path), "{path}");
+        }
+        for path in [
+            ".claude/worktrees/fix/.claude/settings.json",
+            ".claude/worktrees/fix/.mcp.json",
+            ".cursor/worktrees.json",
+            ".cursor/hooks.json",
+            "web/.Cursor/mcp.json",
+        ] {
+            assert!(held(path), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_symlink_cannot_stand_in_for_a_directory_with_guarded_entries() {
+        for name in [".cargo", ".config", ".github", ".claude", "web/.Codex"] {
+            let path = TreePath::from_bytes(name.as_bytes()).unwrap();
+            assert_eq!(symlink_held(&path, b"docs"), Some(Held::Tool), "{name}");
         }
     }
 

@@ -221,7 +221,46 @@ pub fn load(directory: &Path, name: &str, folder: Option<&Path>) -> Result<Agent
 
 #[cfg(test)]
 mod tests {
+    use towline_filesync::{TreePath, guard};
+
     use super::*;
+
+    /// Returns the files of a project through which a built-in agent runs programs.
+    fn project_settings(agent: &str) -> &'static [&'static str] {
+        match agent {
+            "claude" => &[
+                ".claude/settings.json",
+                ".claude/settings.local.json",
+                ".claude/skills/a/SKILL.md",
+                ".mcp.json",
+            ],
+            "codex" => &[".codex/config.toml", ".codex/hooks.json", ".agents/skills/a/SKILL.md"],
+            "copilot" => &[
+                ".github/hooks/a.json",
+                ".github/copilot/settings.json",
+                ".github/agents/a.agent.md",
+                ".github/extensions/a/extension.mjs",
+                ".github/lsp.json",
+                ".github/mcp.json",
+            ],
+            "gemini" => &[".gemini/settings.json", ".gemini/commands/a.toml"],
+            "opencode" => &["opencode.json", "opencode.jsonc", ".opencode/plugins/a.js"],
+            _ => panic!("list the project settings of `{agent}` here, and have sync guard them"),
+        }
+    }
+
+    #[test]
+    fn sync_guards_the_settings_of_every_built_in_agent() {
+        for (name, text) in BUILT_IN {
+            let agent = Definition::parse(text).unwrap();
+            let home_settings = agent.settings.copy.iter().map(|path| path.to_str().unwrap());
+
+            for file in home_settings.chain(project_settings(name).iter().copied()) {
+                let path = TreePath::from_bytes(file.as_bytes()).unwrap();
+                assert!(guard::guarded(&path, |_| false).is_some(), "{name}: {file}");
+            }
+        }
+    }
 
     #[test]
     fn built_in_agents_are_complete() {
