@@ -190,8 +190,13 @@ impl Config {
 
     /// Returns the program name of the credential helper for a registry.
     pub fn helper(&self, registry: &str) -> Option<String> {
-        let own = self.cred_helpers.iter().find(|(key, _)| match_len(key, registry, "").is_some());
-        let name = own.map_or(&self.creds_store, |(_, name)| name);
+        let matching = self
+            .cred_helpers
+            .iter()
+            .filter_map(|(key, name)| Some((match_key(key, registry, "")?, name)));
+        let best = matching.max_by_key(|(key_match, _)| *key_match);
+        let name = best.map_or(&self.creds_store, |(_, name)| name);
+
         // The name becomes part of a program name that is looked up in `PATH`, so it must not be a
         // path.
         let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
@@ -199,17 +204,17 @@ impl Config {
             .then(|| format!("docker-credential-{name}"))
     }
 
-    /// Returns the credentials stored in the file itself. The longest matching key wins.
+    /// Returns the credentials stored in the file itself. The key that matches best wins.
     pub fn stored(
         &self,
         registry: &str,
         repository: &str,
     ) -> Result<Option<RegistryCredentials>, LoginError> {
         let matching = self.auths.iter().filter_map(|(key, entry)| {
-            let length = match_len(key, registry, repository)?;
-            (!entry.is_empty()).then_some((length, entry))
+            let key_match = match_key(key, registry, repository)?;
+            (!entry.is_empty()).then_some((key_match, entry))
         });
-        let best = matching.max_by_key(|(length, _)| *length);
+        let best = matching.max_by_key(|(key_match, _)| *key_match);
         best.map(|(_, entry)| entry.credentials(registry)).transpose()
     }
 }
@@ -241,24 +246,46 @@ impl Entry {
     }
 }
 
-/// Returns the length of a configuration key if it matches the registry or, in Podman's form, a
-/// prefix of the repository.
-fn match_len(key: &str, registry: &str, repository: &str) -> Option<usize> {
-    let without = key.strip_prefix("https://").or_else(|| key.strip_prefix("http://"));
-    let key = match without {
-        // A URL's path is only the protocol version, such as `/v1/`.
-        Some(url) => url.split('/').next().unwrap_or(url),
-        None => key.trim_end_matches('/'),
-    };
-    let is_hub = |host: &str| ["index.docker.io", "registry-1.docker.io", HUB].contains(&host);
-    let (host, path) = key.split_once('/').unwrap_or((key, ""));
-    if host != registry && !(registry == HUB && is_hub(host)) {
+/// How closely a key of a configuration file matches an image, from the worst match to the best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum KeyMatch {
+    /// The key is a URL of the registry with an unusual path. Docker uses it for want of another.
+    OtherUrl,
+    /// The key is another spelling of the registry, such as a URL with the protocol's version.
+    Host,
+    /// The key is the one that Docker looks up first.
+    Exact,
+    /// The key has Podman's form, and names a prefix of the repository with this length.
+    Namespace(usize),
+}
+
+fn match_key(key: &str, registry: &str, repository: &str) -> Option<KeyMatch> {
+    let exact_key = if registry == HUB { HUB_KEY } else { registry };
+    if key == exact_key {
+        return Some(KeyMatch::Exact);
+    }
+
+    let url = key.strip_prefix("https://").or_else(|| key.strip_prefix("http://"));
+    let location = url.unwrap_or(key).trim_end_matches('/');
+    let (host, path) = location.split_once('/').unwrap_or((location, ""));
+    let is_hub = registry == HUB && ["index.docker.io", "registry-1.docker.io"].contains(&host);
+    if host != registry && !is_hub {
         return None;
     }
-    let inside = repository
-        .strip_prefix(path)
-        .is_some_and(|rest| path.is_empty() || rest.is_empty() || rest.starts_with('/'));
-    (inside || matches!(path, "v1" | "v2")).then_some(key.len())
+
+    if matches!(path, "" | "v1" | "v2") {
+        return Some(KeyMatch::Host);
+    }
+    if url.is_some() {
+        // The web-based `docker login` stores its OAuth tokens under such keys. They give access to
+        // the whole account, and are not meant for the registry.
+        let is_oauth_token = path.ends_with("access-token") || path.ends_with("refresh-token");
+        return if is_oauth_token { None } else { Some(KeyMatch::OtherUrl) };
+    }
+
+    let rest = repository.strip_prefix(path)?;
+    let is_in_namespace = rest.is_empty() || rest.starts_with('/');
+    is_in_namespace.then_some(KeyMatch::Namespace(path.len()))
 }
 
 #[derive(Deserialize)]
@@ -371,6 +398,32 @@ mod tests {
         assert_eq!(stored(config, "quay.io", "teamster/x"), pair("", "t"));
         for other in ["empty.io", "127.0.0.1:5001", "127.0.0.1", "evil-ghcr.io", "io"] {
             assert_eq!(stored(config, other, "x"), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn the_key_that_docker_prefers_wins_and_oauth_tokens_are_never_used() {
+        let hub = [HUB_KEY, "docker.io", "https://index.docker.io/other"];
+        let other = ["r.example", "https://r.example/v1/", "https://r.example/x/api"];
+
+        for (registry, url, keys) in
+            [(HUB, HUB_KEY, hub), ("r.example", "https://r.example/v1/", other)]
+        {
+            let tokens = [format!("{url}access-token"), format!("{url}refresh-token")];
+
+            // The keys are in order of preference. Each round leaves out the best one that is left.
+            for first in 0..=keys.len() {
+                let entries: Vec<String> = keys[first..]
+                    .iter()
+                    .copied()
+                    .chain(tokens.iter().map(String::as_str))
+                    .map(|key| format!(r#""{key}":{{"username":"user","password":"{key}"}}"#))
+                    .collect();
+                let config = format!(r#"{{"auths":{{{}}}}}"#, entries.join(","));
+
+                let expected = keys.get(first).and_then(|key| pair("user", key));
+                assert_eq!(stored(&config, registry, "library/debian"), expected, "{config}");
+            }
         }
     }
 

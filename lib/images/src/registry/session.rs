@@ -404,6 +404,18 @@ impl Session {
                 result => return result,
             }
         }
+
+        // A login that has expired must not prevent the pull of a public image. If the image is
+        // private, the registry refuses this token, and the error still names the login.
+        let is_pull = required[0].ends_with(":pull");
+        if is_pull && credentials.is_some() {
+            let wanted =
+                TokenRequest { realm, service, scopes: required, credentials: None, plain };
+            let token = token::fetch(&self.transport, &self.retry, &self.registry, &wanted).await;
+            if token.is_ok() {
+                return token;
+            }
+        }
         Err(TokenError::Unauthorized(said))
     }
 

@@ -57,6 +57,23 @@ async fn the_placeholder_scope_of_the_first_challenge_is_ignored() {
 }
 
 #[tokio::test]
+async fn a_public_image_is_pulled_although_the_login_is_refused() {
+    needs_mksquashfs!();
+    let tokens = Fake::start(|seen| match seen.header("authorization") {
+        Some(_) => Reply::new(401, ""),
+        None => token(),
+    })
+    .await;
+    let fake = registry(&tokens, "").await;
+    let node = Node::new();
+
+    let imported = node.pull_as(format!("{}/x", fake.address), alice("expired")).await.unwrap();
+
+    assert!(node.has(&imported));
+    assert!(tokens.seen("/token")[0].header("authorization").is_some(), "the login is tried first");
+}
+
+#[tokio::test]
 async fn a_denial_quotes_the_token_service_and_names_each_cause() {
     for (body, said) in [
         (r#"{"errors":[{"message":"no such project"}]}"#, " (no such project)"),
