@@ -65,6 +65,8 @@ fn class_v4(address: Ipv4Addr) -> Option<Class> {
         [127, ..] => Some(Class::Loopback),
         [10, ..] | [192, 168, ..] => Some(Class::Private),
         [172, second, ..] if second & 0xf0 == 16 => Some(Class::Private),
+        // The internal Services of a GKE cluster.
+        [34, 118, 224..=239, _] => Some(Class::Private),
         // Shared address space (RFC 6598), benchmarking (RFC 2544).
         [100, second, ..] if second & 0xc0 == 64 => Some(Class::Private),
         [198, 18 | 19, ..] => Some(Class::Private),
@@ -117,6 +119,8 @@ mod tests {
                     "172.31.255.255",
                     "192.168.1.1",
                     "100.64.0.1",
+                    "34.118.224.0",
+                    "34.118.239.255",
                     "fd00::1",
                 ],
             ),
