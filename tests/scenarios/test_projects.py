@@ -57,6 +57,19 @@ class Projects(unittest.TestCase):
         self.assertLessEqual({"secret.put", "secret.delete", "policy.put", "policy.delete", "ceiling.put",
                               "sandbox.create", "sandbox.delete"}, self.audited())
 
+    def test_an_operator_enters_a_colleagues_sandbox_only_by_name(self) -> None:
+        folder = self.user.root / "work"
+        self.user.tow("run", *self.user.flags(), "--", "sh", "-c", "echo user >/tmp/whose")
+
+        refused = self.operator.tow("exec", ".", "--", "true", cwd=folder, check=False)
+        self.assertIn("belongs to the user", refused.err)
+
+        script = "cat /tmp/whose 2>/dev/null || echo nobody"
+        own = self.operator.tow("run", *self.operator.flags(), "--", "sh", "-c", script, cwd=folder)
+        self.assertEqual(own.out, "nobody")
+        self.operator.tow("rm", "--force", ".", cwd=folder)
+        self.assertEqual(self.user.tow("run", "--", "sh", "-c", script).out, "user")
+
     @long_only
     def test_a_name_means_only_the_object_of_the_selected_project(self) -> None:
         operator, flag = self.operator, self.flag

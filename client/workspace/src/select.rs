@@ -14,7 +14,7 @@ use crate::{sandbox, state, user};
 /// The name that stands for the current folder's sandbox.
 pub const CURRENT: &str = ".";
 
-/// Returns the folder's sandbox with this name, or else its default one.
+/// Returns the folder's sandbox with this name, or else the user's default one.
 pub async fn folder_sandbox(
     cluster: &Cluster,
     folder: &ProjectFolder,
@@ -24,9 +24,15 @@ pub async fn folder_sandbox(
     // A fork is selected only by name.
     let named = |found: &v1::Sandbox| match name {
         Some(name) => found.spec.as_ref().is_some_and(|spec| spec.name == name),
-        None => !state::is_fork(found),
+        None => !state::is_fork(found) && !is_colleagues(cluster, found),
     };
     Ok(all.into_iter().filter(usable).filter(named).max_by_key(rank))
+}
+
+/// Returns whether the user sees a sandbox only as an operator. It is never selected without its name,
+/// even if its owner works in the same folder of the same machine.
+pub(crate) fn is_colleagues(cluster: &Cluster, sandbox: &v1::Sandbox) -> bool {
+    cluster.is_operator() && sandbox.owner != cluster.user()
 }
 
 /// Orders a folder's sandboxes, of which the highest is its default. That is the newest, except that a
@@ -80,7 +86,7 @@ pub async fn running_for_sync(
     }
     let mut running = sandboxes_of(cluster, folder).await?;
     running.retain(|found| found.lifecycle().is_running() || found.wakes_on_use());
-    running.retain(|found| !state::is_fork(found));
+    running.retain(|found| !state::is_fork(found) && !is_colleagues(cluster, found));
     match &running[..] {
         [] => {
             Err(Failure::new("this folder has no running sandbox")
@@ -124,6 +130,13 @@ async fn current(cluster: &Cluster) -> Result<v1::Sandbox> {
     if let Some(found) = folder_sandbox(cluster, &folder, None).await? {
         return Ok(found);
     }
+
+    // If only a colleague has a sandbox here, the error says how to name it.
+    let others = sandboxes_of(cluster, &folder).await?;
+    if let Some(sandbox) = others.into_iter().filter(can_be_default).max_by_key(rank) {
+        return require_own(cluster, sandbox);
+    }
+
     let copies = private_copies(cluster, &folder).await?;
     let hint = if copies.is_empty() {
         "`tow run -- CMD` creates one; `tow ls` lists all".to_owned()

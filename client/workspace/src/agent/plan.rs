@@ -91,6 +91,7 @@ async fn existing(
     let is_suitable = |found: &v1::Sandbox| {
         select::usable(found)
             && !state::is_fork(found)
+            && !select::is_colleagues(cluster, found)
             && state::agent(found).as_ref() == Some(&agent.name)
             && !(wants_login && key_of(agent, found).is_some())
     };
