@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use towline_system::secret_files::{self, Category, Reach};
+
 use crate::direction::DirectionRules;
 use crate::git_index::Tracked;
 use crate::guard::is_lfs_scratch;
@@ -48,6 +50,8 @@ pub enum Class {
 pub struct Rules {
     git: bool,
     secrets_stay: bool,
+    /// The folder's own path with a final slash, because a volume may begin inside a tool's directory.
+    location: Vec<u8>,
     /// By top directory; `None` is the root.
     worktrees: BTreeMap<Option<TreePath>, Worktree>,
     ways: DirectionRules,
@@ -177,7 +181,12 @@ impl Rules {
     /// on the client.
     pub(crate) fn empty(git: bool, secrets_stay: bool) -> Self {
         let (worktrees, ways, levels) = Default::default();
-        Self { git, secrets_stay, worktrees, ways, levels }
+        Self { git, secrets_stay, location: Vec::new(), worktrees, ways, levels }
+    }
+
+    /// Sets the folder's own path.
+    pub(crate) fn set_location(&mut self, folder: &[u8]) {
+        self.location = [folder, b"/"].concat();
     }
 
     /// Adds a working tree; `top` is `None` for the root.
@@ -329,7 +338,7 @@ impl Rules {
             Some(true) => Class::Ignored,
             Some(false) => Class::Sync,
             None if is_attributes => Class::Ignored,
-            None if self.secrets_stay && !is_directory => secret(path),
+            None if self.secrets_stay && !is_directory => secret(&self.location, path),
             None => Class::Sync,
         }
     }
@@ -457,33 +466,22 @@ pub fn is_git_lock(path: &TreePath) -> bool {
 
 /// Returns whether a file's name suggests that it contains a secret.
 pub fn may_be_secret(path: &TreePath) -> bool {
-    secret(path) != Class::Sync
+    secret(b"", path) != Class::Sync
 }
 
 /// Classifies names that usually denote secrets. Examples and templates are exempt.
-fn secret(path: &TreePath) -> Class {
+fn secret(location: &[u8], path: &TreePath) -> Class {
     let name = fold(path.name()).into_bytes();
-    let harmless = [&b"example"[..], b"sample", b"template", b"dist", b"defaults"];
-    if let Some(rest) = name.strip_prefix(b".env") {
-        let is_env = rest.is_empty() || rest[0] == b'.';
-        let is_example = rest.split(|byte| *byte == b'.').any(|word| harmless.contains(&word));
-        return if is_env && !is_example { Class::Secret } else { Class::Sync };
+    let parent = &path.as_bytes()[..path.as_bytes().len() - path.name().len()];
+    let listed = secret_files::find(&[location, parent, &name].concat());
+
+    if let Some(file) = listed.filter(|file| file.reach == Reach::Sync) {
+        let harmless = [&b"example"[..], b"sample", b"template", b"dist", b"defaults"];
+        let is_example = file.category == Category::Environment
+            && name.split(|byte| *byte == b'.').any(|word| harmless.contains(&word));
+        return if is_example { Class::Sync } else { Class::Secret };
     }
-    let secrets = [
-        &b"id_rsa"[..],
-        b"id_dsa",
-        b"id_ecdsa",
-        b"id_ed25519",
-        b"id_ecdsa_sk",
-        b"id_ed25519_sk",
-        b".netrc",
-        b".pgpass",
-        b".git-credentials",
-        b".vault-token",
-    ];
-    if secrets.contains(&&name[..]) {
-        return Class::Secret;
-    }
+
     if name.ends_with(b".pem") || name.ends_with(b".key") {
         Class::SecretIfKey
     } else {

@@ -10,6 +10,8 @@ pub mod descriptors;
 mod platform;
 pub mod process;
 pub mod routes;
+#[doc(hidden)] // internal
+pub mod secret_files;
 pub mod socket;
 #[doc(hidden)] // internal
 pub mod space;

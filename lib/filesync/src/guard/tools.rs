@@ -12,6 +12,8 @@ const DIRECTORIES: &[&str] = &[
     ".nvim",
     ".githooks",
     ".direnv",
+    ".mise",
+    ".helix",
     "conda-meta",
 ];
 
@@ -25,7 +27,7 @@ const AGENT_WORKTREES: &str = "worktrees";
 
 /// Directories in which only some entries are guarded, with those entries.
 const SHARED_DIRECTORIES: &[(&str, &[&str])] = &[
-    (".config", &["fish", "opencode"]),
+    (".config", &["fish", "mise", "mise.toml", "mise.local.toml", "opencode"]),
     // Copilot's project settings.
     (".github", &["agents", "copilot", "extensions", "hooks", "lsp.json", "mcp.json", "skills"]),
 ];
@@ -64,8 +66,12 @@ const FILES: &[&str] = &[
     ".tmux.conf",
     ".screenrc",
     ".gitconfig",
-    ".mise.toml",
-    "mise.toml",
+    // Hooks of git that are already installed read these.
+    ".pre-commit-config.yaml",
+    ".lefthook.yml",
+    "lefthook.yml",
+    "lefthook.yaml",
+    "lefthook-local.yml",
     ".pypirc",
     ".netrc",
     ".devcontainer.json",
@@ -99,7 +105,11 @@ pub(super) fn guards_subtree(name: &str, child: Option<&str>) -> bool {
 /// Returns whether a path is guarded because of its last component.
 pub(super) fn guards_file(name: &str) -> bool {
     // The user applies a policy file, and with it any edit of the sandbox's.
-    FILES.contains(&name) || name.ends_with(".policy.toml")
+    let is_policy = name.ends_with(".policy.toml");
+    // mise also reads `mise.local.toml` and `mise.ENVIRONMENT.toml` when a shell enters the folder.
+    let is_of_mise = name.trim_start_matches('.').starts_with("mise.") && name.ends_with(".toml");
+
+    FILES.contains(&name) || is_policy || is_of_mise
 }
 
 /// Returns whether a directory of this name is not guarded itself, but some of its entries are.

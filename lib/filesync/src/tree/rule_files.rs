@@ -24,6 +24,10 @@ pub(super) fn rules(
 ) -> io::Result<Rules> {
     let dot_git = TreePath::from_bytes(b".git").map_err(io::Error::other)?;
     let mut rules = Rules::empty(options.git || root.exists(&dot_git)?, options.secrets_stay);
+    if options.secrets_stay {
+        rules.set_location(root.canonical_path()?.as_os_str().as_encoded_bytes());
+    }
+
     let name = "git's own excludes".to_owned();
     let text = options.excludes.to_vec();
     let excludes = GitIgnoreFile { name, text, prefix: Vec::new() };

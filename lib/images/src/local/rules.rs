@@ -7,6 +7,8 @@
 
 use std::collections::BTreeMap;
 
+use towline_system::secret_files::{self, Reach};
+
 /// A directory, file or symlink that is included in the image, relative to `/` or to the home
 /// directory.
 #[derive(Debug, Clone, Copy)]
@@ -160,7 +162,8 @@ pub enum Denied {
     EtcSuffix(&'static str),
 }
 
-/// Entries that are never served, even if they are world-readable, each with the reason.
+/// Entries that are never served, even if they are world-readable, each with the reason. They add to
+/// the list of secret files that sync and saves use too.
 pub const DENY: &[(Denied, &str)] = {
     use Denied::{EtcPrefix, EtcSuffix, FileName, HomeName, HomePath, Name, Path, Prefix, Suffix};
     &[
@@ -254,19 +257,13 @@ pub const DENY: &[(Denied, &str)] = {
         (Name(".terraform.d"), "cloud credentials"),
         (HomeName(".config"), "settings of programs: many hold tokens"),
         // Credential files anywhere.
-        (Name(".netrc"), "passwords by host"),
-        (Name("_netrc"), "passwords by host"),
-        (Name(".git-credentials"), "passwords by host"),
         (Name(".npmrc"), "registry tokens"),
         (Name(".yarnrc"), "registry tokens"),
         (Name(".yarnrc.yml"), "registry tokens"),
         (Name(".pypirc"), "registry tokens"),
-        (Name(".pgpass"), "database passwords"),
         (Name(".my.cnf"), "database passwords"),
-        (Name(".mylogin.cnf"), "database passwords"),
         (Name(".s3cfg"), "cloud credentials"),
         (Name(".boto"), "cloud credentials"),
-        (Name(".vault-token"), "token"),
         (Name(".terraformrc"), "token"),
         (Name(".dockercfg"), "registry credentials"),
         (Name(".dockerconfigjson"), "registry credentials"),
@@ -289,26 +286,10 @@ pub const DENY: &[(Denied, &str)] = {
         (FileName("settings-security.xml"), "passwords of Maven"),
         (FileName("fetch_head"), "may hold a URL with a token"),
         // Browser databases.
-        (FileName("logins.json"), "browser passwords"),
-        (FileName("key4.db"), "browser keys"),
         (FileName("key3.db"), "browser keys"),
-        (FileName("cookies.sqlite"), "browser sessions"),
         (FileName("cookies"), "browser sessions"),
-        (FileName("login data"), "browser passwords"),
         // Command and editor history.
-        (FileName(".bash_history"), "typed commands"),
-        (FileName(".zsh_history"), "typed commands"),
-        (FileName(".sh_history"), "typed commands"),
-        (FileName(".history"), "typed commands"),
-        (FileName(".python_history"), "typed commands"),
-        (FileName(".node_repl_history"), "typed commands"),
-        (FileName(".psql_history"), "typed commands"),
-        (FileName(".mysql_history"), "typed commands"),
-        (FileName(".sqlite_history"), "typed commands"),
-        (FileName(".rediscli_history"), "typed commands"),
-        (FileName(".irb_history"), "typed commands"),
         (FileName(".ghci_history"), "typed commands"),
-        (Name(".histfile"), "typed commands"),
         (Name(".viminfo"), "typed text"),
         (Name(".lesshst"), "typed text"),
         // Paths in the home directory.
@@ -429,6 +410,7 @@ impl Rules {
                 && is_under(path, &self.home)
                 && !is_under(path, &self.cargo_git))
             || self.paths.contains_key(path)
+            || (!is_dir && secret_files::find(path).is_some_and(|file| file.reach >= Reach::Images))
     }
 
     /// Returns whether a regular file's content must be scanned before it is served.
