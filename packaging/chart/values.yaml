@@ -114,7 +114,8 @@ nodeDefaults:
   suspendSeconds: 600
   # The time that `kubectl drain` waits for sandboxes. After half of it, those that cannot move are stopped.
   drainSeconds: 1200
-  # Further keys of node-agent.toml, as TOML.
+  # Further keys of node-agent.toml, as TOML. Nodes need KVM unless this has `accel = "auto"`, which
+  # allows emulation. That is not a security boundary.
   config: ""
   env: []
   secrets: []

@@ -113,6 +113,11 @@ readinessProbe:
 {{- $_ := set $pool $key $value }}
 {{- end }}
 {{- $_ := set $pool "hostPath" (list $pool.hostPath $.Release.Namespace $.Release.Name | join "/") }}
+{{- /* A pool needs KVM unless it sets `accel`. One from an earlier chart may lack KVM, and keeps working. */}}
+{{- $installed := lookup "v1" "ConfigMap" $.Release.Namespace (print (include "towline.name" $) "-node-" $name) }}
+{{- $setsAccel := or (regexMatch "(?m)^\\s*accel\\s*=" $pool.config) (contains "__ACCEL" (toJson $pool.env)) }}
+{{- $isEarlier := and $installed (not (dig "metadata" "annotations" "towline/accel" "" $installed)) }}
+{{- $_ := set $pool "accel" (ternary "configured" (ternary "" "kvm" (not (not $isEarlier))) $setsAccel) }}
 {{- $_ := set $pool "uid" (ternary 0 990 $pool.processIsolation) }}
 {{- $_ := set $pools $name $pool }}
 {{- end }}

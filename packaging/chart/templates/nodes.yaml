@@ -14,6 +14,9 @@
 {{- else }}
 {{- $_ := set $agent "link_advertise" (print "$(HOST_IP):" $pool.hostPort) }}
 {{- end }}
+{{- if eq $pool.accel "kvm" }}
+{{- $_ := set $agent "accel" "kvm" }}
+{{- end }}
 {{- if $pool.gpus }}
 {{- $_ := set $agent "gpus.devices" "auto" }}
 {{- end }}
@@ -28,6 +31,8 @@ kind: ConfigMap
 metadata:
   name: {{ $name }}
   labels: {{- $labels | nindent 4 }}
+  annotations:
+    towline/accel: {{ quote $pool.accel }}
 data:
   node-agent.toml: {{ quote $pool.config }}
 ---

@@ -46,10 +46,16 @@ variable "cloud_hypervisor" {
   default     = null
 }
 
+variable "allow_emulation" {
+  description = "Lets the node run without KVM. Its sandboxes are then slow, and not a security boundary."
+  type        = bool
+  default     = false
+}
+
 module "cluster" {
   source            = "../../modules/machines"
   members           = { cp1 = { address = var.address } }
-  nodes             = { node1 = { address = var.address } }
+  nodes             = { node1 = { address = var.address, extra_config = var.allow_emulation ? "accel = \"auto\"" : "" } }
   package_directory = var.package_directory
   cloud_hypervisor  = var.cloud_hypervisor
   secrets           = var.secrets

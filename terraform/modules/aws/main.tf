@@ -36,6 +36,18 @@ module "packages" {
   cloud_hypervisor = var.cloud_hypervisor
 }
 
+locals {
+  # Nodes need KVM, unless their pool has turned it off or sets `accel` itself.
+  may_emulate = [for name, pool in var.pools : name if !pool.nested_virtualization && !can(regex("(?m)^ *accel *=", pool.extra_config))]
+}
+
+check "kvm" {
+  assert {
+    condition     = length(local.may_emulate) == 0
+    error_message = "Unless they are bare metal, the nodes of ${join(", ", local.may_emulate)} emulate their microVMs, which is not a security boundary. In extra_config, set accel = \"kvm\" to forbid that, or accel = \"auto\" to accept it."
+  }
+}
+
 module "core" {
   source = "../core"
 
@@ -52,7 +64,7 @@ module "core" {
     name_command        = ["cloud-init", "query", "v1.instance_id"]
     address_command     = ["cloud-init", "query", var.public ? "ds.meta_data.public_hostname" : "ds.meta_data.local_ipv4"]
     spot_notice         = pool.spot ? "aws" : null
-    extra_config        = pool.extra_config
+    extra_config        = contains(local.may_emulate, name) ? "accel = \"auto\"\n${pool.extra_config}" : pool.extra_config
     gpu_devices         = pool.gpu_devices
     data_device_command = ["sh", "-c", local.find_blank_volume]
   } }

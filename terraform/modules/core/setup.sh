@@ -149,8 +149,17 @@ start_member() {
 
 # start_node CONFIGURATION enable|disable
 start_node() {
+  # A new node needs KVM, unless its configuration sets `accel`.
+  accel='accel = "kvm"'
+  if printf '%s\n' "$1" | grep -q '^ *accel *='; then
+    accel=
+  elif [ -e /var/lib/towline/node/node ] && ! grep -qs '^ *accel *=' /etc/towline/node-agent.toml; then
+    echo 'warning: without KVM this node emulates, which is no security boundary: set accel in extra_config' >&2
+    accel=
+  fi
   run_node "name = \"$name\"
 link_advertise = \"$address\"
+$accel
 $1" "$2"
 }
 

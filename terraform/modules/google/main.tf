@@ -19,6 +19,18 @@ module "packages" {
   cloud_hypervisor = var.cloud_hypervisor
 }
 
+locals {
+  # Nodes need KVM, unless their pool has turned it off or sets `accel` itself.
+  may_emulate = [for name, pool in var.pools : name if !pool.nested_virtualization && !can(regex("(?m)^ *accel *=", pool.extra_config))]
+}
+
+check "kvm" {
+  assert {
+    condition     = length(local.may_emulate) == 0
+    error_message = "Unless they are bare metal, the nodes of ${join(", ", local.may_emulate)} emulate their microVMs, which is not a security boundary. In extra_config, set accel = \"kvm\" to forbid that, or accel = \"auto\" to accept it."
+  }
+}
+
 module "core" {
   source = "../core"
 
@@ -33,7 +45,7 @@ module "core" {
     name_command        = ["hostname", "--short"]
     address_command     = ["sh", "-c", "hostname --all-ip-addresses | cut -d ' ' -f 1"]
     spot_notice         = pool.spot ? "google" : null
-    extra_config        = pool.extra_config
+    extra_config        = contains(local.may_emulate, name) ? "accel = \"auto\"\n${pool.extra_config}" : pool.extra_config
     data_device_command = ["echo", "/dev/disk/by-id/google-towline"]
   } }
 

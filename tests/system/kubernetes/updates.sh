@@ -23,10 +23,10 @@ has_records() {
   echo "all $(wc -l <"$work/records") records are there"
 }
 
-step "the default values work on one machine"
+step "the default values work on one machine, once emulation is allowed"
 start_machine 1
 for number in 0 1 2; do add_volume 1 towline-member-$number; done
-deploy 1
+deploy 1 --set 'nodeDefaults.config=accel = "auto"'
 log_in
 equal "$(tow member ls | grep -c voter)" 3
 tow image import "$work/image" base

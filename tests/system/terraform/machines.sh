@@ -75,7 +75,7 @@ module "packages" {
 module "core" {
   source          = "../modules/core"
   members         = { for i in [1, 2, 3] : "cp\${i}" => { address = "10.74.0.1\${i}", extra_config = local.http } }
-  node_groups     = { any = { name_command = ["hostname"], address_command = ["echo", "10.74.0.20"], pool = "cpu", labels = { zone = "a" } } }
+  node_groups     = { any = { name_command = ["hostname"], address_command = ["echo", "10.74.0.20"], pool = "cpu", labels = { zone = "a" }, extra_config = "accel = 'auto'" } }
   secret_commands = { for role in ["member", "node", "operator"] : role => ["cat", "/opt/\${role}"] }
   packages        = { for key, file in module.packages.files : key => { command = ["cat", "/opt/\${basename(file.path)}"], sha256 = file.sha256 } }
   cloud_hypervisor = module.packages.cloud_hypervisor_download
@@ -165,7 +165,7 @@ agent=$SSH_AGENT_PID
 ssh-add -q "$work/key"
 machine_boot host 10.74.0.30
 secret() { echo "$1 = \"$(cat "$work/secrets/$1")\""; }
-export TF_VAR_address=10.74.0.30 TF_VAR_package_directory="$dist"
+export TF_VAR_address=10.74.0.30 TF_VAR_package_directory="$dist" TF_VAR_allow_emulation=true
 TF_VAR_ssh_host_key=$(cat "$work/host/etc/ssh/ssh_host_ecdsa_key.pub")
 TF_VAR_secrets="{ $(secret member), $(secret node), $(secret operator) }"
 export TF_VAR_ssh_host_key TF_VAR_secrets
