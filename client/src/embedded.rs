@@ -19,6 +19,7 @@ mod ports;
 mod purge;
 mod start;
 mod stop;
+mod store;
 mod supervisor;
 mod support;
 

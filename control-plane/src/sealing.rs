@@ -1,15 +1,18 @@
-//! Encryption of the values of secrets, for the log and snapshots.
+//! Encryption of the values of secrets, for the log and snapshots, and of the rights that nodes store.
 //!
 //! A sealed value is a format byte, a nonce and the ChaCha20-Poly1305 ciphertext. It opens only with
 //! the project, name, header and hosts that it was sealed with. The nonce is a keyed digest of the
 //! whole request, so a retry has the same bytes, and equal values of different requests do not.
 
+use prost::Message as _;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::error::Unspecified;
 use ring::hmac;
-use towline_proto::v1::SecretSpec;
+use towline_proto::v1::{RightsRecord, SecretSpec};
 
 const FORMAT: u8 = 1;
+/// What the encryption of a record of rights authenticates. No secret has only one field.
+const RIGHTS_BINDING: &[u8] = b"rights";
 
 #[derive(Debug)]
 pub(crate) struct Sealer {
@@ -31,12 +34,7 @@ impl Sealer {
         idempotency_key: &[u8],
     ) -> Result<(), Unspecified> {
         let bound = binding(project, name, spec);
-        let mut buffer = std::mem::take(&mut spec.value);
-        let digest = hmac::sign(&self.nonces, &framed([idempotency_key, &bound, &buffer]));
-        let nonce = *digest.as_ref().first_chunk::<NONCE_LEN>().ok_or(Unspecified)?;
-        let unique = Nonce::assume_unique_for_key(nonce);
-        self.cipher.seal_in_place_append_tag(unique, Aad::from(bound), &mut buffer)?;
-        spec.sealed = [[FORMAT].as_slice(), &nonce, &buffer].concat();
+        spec.sealed = self.seal_bytes(std::mem::take(&mut spec.value), &bound, idempotency_key)?;
         Ok(())
     }
 
@@ -46,13 +44,42 @@ impl Sealer {
         (project, name): (&str, &str),
         spec: &mut SecretSpec,
     ) -> Result<(), Unspecified> {
-        let mut sealed = std::mem::take(&mut spec.sealed);
+        let sealed = std::mem::take(&mut spec.sealed);
+        spec.value = self.open_bytes(sealed, &binding(project, name, spec))?;
+        Ok(())
+    }
+
+    /// Encrypts an encoded record of rights, so that a node can store it but neither read nor forge it.
+    pub(crate) fn seal_rights(&self, record: Vec<u8>) -> Result<Vec<u8>, Unspecified> {
+        self.seal_bytes(record, &framed([RIGHTS_BINDING]), &[])
+    }
+
+    /// Decrypts a record of rights that a node returns.
+    pub(crate) fn open_rights(&self, sealed: Vec<u8>) -> Result<RightsRecord, Unspecified> {
+        let record = self.open_bytes(sealed, &framed([RIGHTS_BINDING]))?;
+        RightsRecord::decode(record.as_slice()).map_err(|_| Unspecified)
+    }
+
+    fn seal_bytes(
+        &self,
+        mut buffer: Vec<u8>,
+        bound: &[u8],
+        idempotency_key: &[u8],
+    ) -> Result<Vec<u8>, Unspecified> {
+        let digest = hmac::sign(&self.nonces, &framed([idempotency_key, bound, &buffer]));
+        let nonce = *digest.as_ref().first_chunk::<NONCE_LEN>().ok_or(Unspecified)?;
+
+        let unique = Nonce::assume_unique_for_key(nonce);
+        self.cipher.seal_in_place_append_tag(unique, Aad::from(bound), &mut buffer)?;
+        Ok([[FORMAT].as_slice(), &nonce, &buffer].concat())
+    }
+
+    fn open_bytes(&self, mut sealed: Vec<u8>, bound: &[u8]) -> Result<Vec<u8>, Unspecified> {
         let Some((&mut FORMAT, rest)) = sealed.split_first_mut() else { return Err(Unspecified) };
         let (nonce, buffer) = rest.split_first_chunk_mut::<NONCE_LEN>().ok_or(Unspecified)?;
+
         let nonce = Nonce::assume_unique_for_key(*nonce);
-        let bound = binding(project, name, spec);
-        spec.value = self.cipher.open_in_place(nonce, Aad::from(bound), buffer)?.to_vec();
-        Ok(())
+        Ok(self.cipher.open_in_place(nonce, Aad::from(bound), buffer)?.to_vec())
     }
 }
 
@@ -103,6 +130,27 @@ mod tests {
         let mut stored = SecretSpec { value: Vec::new(), sealed, ..spec() };
         sealer.open(ID, &mut stored).unwrap();
         assert_eq!(stored, spec());
+    }
+
+    #[test]
+    fn a_node_can_neither_read_nor_change_a_record_of_rights() {
+        let sealer = Sealer::new(&[1; 32], &[2; 32]).unwrap();
+        let record =
+            RightsRecord { revision: 7, owners: vec!["alice".into()], ..Default::default() };
+        let stored = sealer.seal_rights(record.encode_to_vec()).unwrap();
+        assert_eq!(sealer.open_rights(stored.clone()), Ok(record.clone()));
+        assert!(!stored.windows(5).any(|bytes| bytes == b"alice"));
+
+        for position in 0..stored.len() {
+            let mut changed = stored.clone();
+            changed[position] ^= 1;
+            assert!(sealer.open_rights(changed).is_err(), "{position}");
+        }
+
+        // A user chooses the value of a secret, and must not get a record of rights in that way.
+        let mut secret = SecretSpec { value: record.encode_to_vec(), ..Default::default() };
+        sealer.seal(("rights", ""), &mut secret, b"").unwrap();
+        assert!(sealer.open_rights(secret.sealed).is_err());
     }
 
     #[test]

@@ -2,8 +2,8 @@
 //! behind its limits.
 //!
 //! The rules are stored in the sandbox's directory, so they hold while the node is cut off. Secret
-//! values stay in memory. Plain `public` and `none` store nothing, like sandboxes that an older node
-//! agent started. Any other sandbox without readable rules may reach nothing.
+//! values stay in memory. A sandbox that has only ever had plain `public` or `none` stores nothing, like
+//! one that an older node agent started. Any other sandbox without readable rules may reach nothing.
 
 pub(crate) mod idle;
 pub(crate) mod meter;
@@ -102,3 +102,15 @@ impl Accesses {
 
 #[cfg(test)]
 mod tests;
+
+impl crate::feed::Owners for Arc<Accesses> {
+    fn current(&self, sandbox: SandboxId) -> Option<String> {
+        let access = self.sandboxes.lock().get(&sandbox).cloned()?;
+        access.current().owner().map(str::to_owned)
+    }
+
+    fn stored(&self, sandbox: SandboxId) -> Option<(String, u64)> {
+        let access = self.of(sandbox).offered().filter(|access| !access.owner.is_empty())?;
+        Some((access.owner, access.revision))
+    }
+}

@@ -3,5 +3,6 @@
 pub mod drain;
 mod image_events;
 pub mod membership;
+pub(crate) mod rights;
 pub(crate) mod spot;
 pub mod uplink;

@@ -238,6 +238,8 @@ struct EgressFile {
     proxy: ProxyMode,
     #[serde(default)]
     proxy_names: Vec<String>,
+    #[serde(default)]
+    private: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -444,7 +446,10 @@ impl Config {
             egress_proxy: ProxyRules::parse(file.egress.proxy, &file.egress.proxy_names)
                 .map_err(|error| value(error.to_string()))?
                 .written_in(edited.clone()),
-            egress: OperatorRules::parse(file.egress.allow).map_err(value)?.written_in(edited),
+            egress: OperatorRules::parse(file.egress.allow)
+                .and_then(|rules| rules.with_private(&file.egress.private))
+                .map_err(value)?
+                .written_in(edited),
             isolation_process: file.isolation_process,
             gc: file.gc.read().map_err(value)?,
             checkpoint_bucket: file

@@ -38,6 +38,7 @@ use file::FeedFile;
 use lane::{Budget, Lane, Repeats};
 use registry::Shared;
 
+pub(crate) use self::registry::Owners;
 #[doc(hidden)]
 pub use otlp::fuzz as fuzz_otlp;
 pub use registry::{Feeds, Origin, Sink};
@@ -299,7 +300,7 @@ impl Feed {
         let entry = FeedEntry { sequence, ..entry };
         state.lanes[lane as usize].0.append(&entry);
         if let (Some(sink), Some(origin)) = (self.shared.sink.get(), &self.origin) {
-            sink(origin, &entry);
+            sink(&self.shared.with_current_owner(origin), &entry);
         }
         if let (Some(What::Alert(alert)), Some(origin)) = (&entry.what, &self.origin) {
             let sandbox = origin.id;

@@ -130,7 +130,7 @@ impl Guest {
     }
 
     /// Opens a stream and returns its first frame, or `None` if the stream failed.
-    async fn request(&self, kind: Kind) -> Option<Frame> {
+    pub(crate) async fn request(&self, kind: Kind) -> Option<Frame> {
         let (send, recv) = self.open(Priority::Bulk).await.ok()?;
         let (mut reader, mut writer) = streams::framed(recv, send);
         let open = StreamOpen { kind: Some(kind), ..StreamOpen::default() };

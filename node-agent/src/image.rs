@@ -196,6 +196,11 @@ impl Images {
         result
     }
 
+    /// Returns the cache of the files that clients have sent for their local images.
+    pub(crate) fn remote_cache(&self) -> &BlockCache {
+        &self.remote_cache
+    }
+
     /// Returns the runner of Syft and Grype.
     pub fn scanner(&self) -> &Scanner {
         &self.scanner

@@ -25,6 +25,7 @@ use towline_proto::v1::Isolation;
 
 use crate::access::Accesses;
 use crate::checkpoint::{self, Checkpoints};
+use crate::cluster::rights::StoredRights;
 use crate::cluster::uplink;
 use crate::config::Config;
 use crate::egress::Egress;
@@ -223,6 +224,7 @@ async fn run_until(
         result = serve_metrics(&config, source) => result,
         result = join.run() => result.context("joining the cluster"),
         never = collector.run() => match never {},
+        never = executor.rights.store_changes() => match never {},
         never = executor.guests.follow_clock() => match never {},
         never = Arc::clone(&executor).watch_disk(config.data_dir.clone()) => match never {},
         never = templates => match never {},
@@ -259,7 +261,10 @@ fn executor(
 ) -> anyhow::Result<Arc<EffectExecutor>> {
     let private = match config.embedded {
         true => PrivateRegistries::Any,
-        false => PrivateRegistries::Only(config.private_registries.clone()),
+        false => PrivateRegistries::OnlyWithRanges {
+            registries: config.private_registries.clone(),
+            ranges: config.egress.private.clone(),
+        },
     };
     let images = Images::open(&config.cache_dir, root, config.embedded, private)?;
     let mut images = images.with_scanner(&config.scanner, &config.data_dir).with_room(store.room());
@@ -277,6 +282,10 @@ fn executor(
         images: Arc::new(images),
         peers: Arc::default(),
     };
+    let access = Accesses::new(Arc::clone(&store));
+    let feeds = Feeds::with_retention(Arc::clone(&store), config.events_retention);
+    feeds.follow_owners(Box::new(Arc::clone(&access)));
+
     Ok(Arc::new(EffectExecutor {
         gpus: Arc::new(gpus),
         images: Arc::clone(&services.images),
@@ -291,8 +300,9 @@ fn executor(
             host::sockets_max(),
             EgressProxy::new(config.egress_proxy.clone(), towline_proxy::Proxies::from_env()),
         ),
-        access: Accesses::new(Arc::clone(&store)),
-        feeds: Feeds::with_retention(Arc::clone(&store), config.events_retention),
+        access,
+        rights: Arc::new(StoredRights::open(&config.data_dir)),
+        feeds,
         forks: Arc::new(Forks::new(&config.data_dir)),
         start_snapshots: StartSnapshots::new(&config.data_dir),
         hibernations: Arc::new(Hibernations::new(&config.data_dir)),

@@ -1,4 +1,4 @@
-//! The node agent's data directory: `<data_dir>/{lock,node,link_port,crashes,sandboxes/<id>/…}`.
+//! The node agent's data directory: `<data_dir>/{lock,node,rights.v1,link_port,crashes,sandboxes/<id>/…}`.
 //!
 //! Files are written atomically: to a temporary file, synced, then renamed. All calls block. Every
 //! path derives from the sandbox's id, so removal is idempotent. A sandbox's directory holds:
@@ -22,7 +22,7 @@
 //! - `repaired`: a notice for the user, from a repair of its disk until its guest has started.
 //! - `saving`: a marker that exists while it is saved for a fork or a hibernation.
 //! - `memory/`: its memory, while it hibernates (see `sandbox/hibernation.rs`).
-//! - `access`: its rules, unless they are plain `public` or `none` (see `access.rs`).
+//! - `access`: its rules, unless they were always plain `public` or `none` (see `access.rs`).
 //! - `ca.pem`: the certificate and key of the CA that its guest trusts, if it has one.
 //! - `egress_bytes`: its egress since its latest start, if that is limited.
 

@@ -8,6 +8,7 @@
 mod answers;
 mod caches;
 pub mod chunks;
+mod commands;
 mod owners;
 mod stalled;
 mod traffic;
@@ -284,6 +285,9 @@ impl Tunnel {
                 let read = move || Ok(Frame::message(FrameKind::ExecList, &log::commands(&path)));
                 return answer_from_disk(stream, read).await;
             }
+            (Some(Kind::Commands(open)), TicketTarget::Sandbox(sandbox)) => {
+                return self.list_commands(sandbox, &checked, *open, stream).await;
+            }
             (Some(Kind::CommandLog(open)), TicketTarget::Sandbox(sandbox)) if open.stored => {
                 let path = self.sandboxes.sandbox(sandbox).log();
                 let open = open.clone();
@@ -310,7 +314,6 @@ impl Tunnel {
                     | Kind::Log(_)
                     | Kind::Stats(_)
                     | Kind::Kill(_)
-                    | Kind::Commands(_)
                     | Kind::CommandLog(_)
                     | Kind::CommandSignal(_)
                     | Kind::Diff(_),

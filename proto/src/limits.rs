@@ -180,3 +180,8 @@ pub fn journal_mib(size_mib: u64) -> u64 {
 
 /// Maximum number of build ids that an image's name keeps.
 pub const BUILD_IDS_MAX: usize = 256;
+
+/// Number of an image's findings that are kept for each severity, both with and without a fix, however
+/// many more severe ones it has.
+#[doc(hidden)] // internal
+pub const FINDINGS_PER_CLASS: usize = 16;

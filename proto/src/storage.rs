@@ -118,6 +118,18 @@ impl crate::v1::NodeInventory {
     }
 }
 
+/// The repository of the cached steps of template builds. No template can have this name.
+#[doc(hidden)] // internal
+pub const BUILD_CACHE: &str = "towline/build-cache";
+
+/// Returns the template whose build has cached a step under this image name. It is empty for the
+/// steps of releases that did not record the template.
+#[doc(hidden)] // internal
+pub fn template_of_cached_step(name: &str) -> Option<&str> {
+    let (template, _key) = name.strip_prefix(BUILD_CACHE)?.split_once(':')?;
+    if template.is_empty() { Some("") } else { template.strip_prefix('/') }
+}
+
 /// Names the first of these objects, such as "disk `team/data`, image `tools:1`, 3 more".
 pub fn describe_last_copies(copies: &[crate::v1::LastCopy]) -> String {
     use crate::v1::LastCopyKind;

@@ -166,7 +166,7 @@ def context_folder(files):
 
 
 def image_names(client):
-    return sorted(image["name"] for image in client.json("image", "ls") if not image["name"].startswith("towline/build-cache:"))
+    return sorted(image["name"] for image in client.json("image", "ls") if not image["name"].startswith("towline/build-cache"))
 
 
 def put(url, content, length=None):
@@ -262,6 +262,29 @@ class Results(unittest.TestCase):
         steps = ["echo kept >/tmp/note", "mv /tmp/note /note", "sleep 3602 >/dev/null 2>&1 &", "killall sleep"]
         for last in ["true", "test -s /note"]:
             self.assertIsNone(Builder(self.api).build("carried", *steps, last).get("reason"))
+
+    def test_a_template_has_temporary_files_and_no_removed_ones(self):
+        builder, marker = Builder(self.api), unique()
+        halves = f"echo {marker[:5]}''{marker[5:]}"
+        builder.build("tidy", "echo kept >/tmp/note", f"{halves} >/removed; {halves} >/replaced", "rm /removed; echo new >/replaced")
+        self.assertEqual(builder.read("tidy", "/tmp/note /replaced"), "kept\nnew")
+
+        layout = harness.root / unique()
+        layout.mkdir()
+        self.api.tow("image", "export", "tidy", "-o", layout / "image.tar")
+        run("tar", "-xf", "image.tar", cwd=layout)
+        contents = [run("zstd", "-dcf", blob).stdout for blob in layout.glob("blobs/sha256/*")]
+        self.assertTrue(any(b"kept\n" in content for content in contents))
+        self.assertFalse(any(marker.encode() in content for content in contents))
+
+        self.assertEqual(builder.rest("DELETE", "/templates/tidy")[0], 204)
+        self.assertEqual([image["name"] for image in self.api.json("image", "ls") if "tidy" in image["name"]], [])
+
+    def test_a_key_with_another_policy_gets_no_cached_result(self):
+        builders = [Builder(self.api, f"--policy={policy}") for policy in ["none", "public"]]
+        for number, builder in enumerate(builders):
+            builder.build(f"keyed-{number}", f"{RANDOM}/keyed")
+        self.assertEqual(len({builders[1].read(f"keyed-{number}", "/keyed") for number in range(2)}), 2)
 
     def test_findings_are_logged_unless_the_project_refuses_them_or_the_secret_is_managed(self):
         api, value = self.api, f"plain words {unique()}"

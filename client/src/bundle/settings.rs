@@ -16,7 +16,7 @@ const KEYS: &str = "\
     collect_until control_plane cpus current devices directory disk_iops domain endpoint group \
     groups_claim grype guest_agent helper initial_members isolation issuer join keep kernel \
     labels landlock link_advertise link_listen listen member_name metrics_listen name pool ports \
-    prefix pressure_below private_registries programs project proxy proxy_names range \
+    prefix pressure_below private private_registries programs project proxy proxy_names range \
     ready_guests region relay role scopes socket spot_notice spot_notice_url syft uids_count \
     uids_first url user_claim vmm";
 /// The endings of keys whose values are shown if they are numbers, or absolute paths.

@@ -357,10 +357,9 @@ fn kvm() -> Check {
     const EMULATED: &str = "microVMs are emulated (TCG): slower, and not a security boundary";
     let open = std::fs::File::options().read(true).write(true).open("/dev/kvm");
     match open {
-        Ok(_) => Check::ok(
-            NAME,
-            "/dev/kvm opens; the node tries it once and falls back to emulation (`tow node ls` shows which)",
-        ),
+        Ok(_) => {
+            Check::ok(NAME, "/dev/kvm opens; the microVM check shows whether a guest runs under it")
+        }
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => Check::note(
             NAME,
             format!("/dev/kvm exists but permission is denied; {EMULATED}"),

@@ -273,7 +273,7 @@ async fn tag(args: TagArgs, env: &Env) -> Outcome {
     let same = v1::ImageImported {
         digest: image.digest.clone(),
         bytes: image.bytes,
-        layers: 0,
+        source: image.source,
         ..Default::default()
     };
     let image =

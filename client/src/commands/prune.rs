@@ -10,6 +10,7 @@ use clap::Args;
 use serde::Serialize;
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, NodeState};
+use towline_sdk::admin::ResourceName;
 use towline_sdk::human;
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::images::names;
@@ -89,6 +90,14 @@ pub(super) async fn run(args: PruneArgs, env: &Env) -> Outcome {
     scope.images = !args.sandboxes;
     scope.all_projects = args.all_projects;
     let mut plan = Plan::new(&cluster, scope, env).await?;
+    for image in &plan.kept_images {
+        let name = human::printable(&image.name);
+        env.printer.note(format!(
+            "image {name} is kept: it may be the only copy of a colleague's work, and \
+             `tow image rm` removes it"
+        ));
+    }
+
     let destroys = !plan.sandboxes.is_empty() || !plan.images.is_empty();
     if destroys && !args.force && !confirm(&plan)? {
         return Ok(Exit::NO);
@@ -170,12 +179,21 @@ async fn remove_image(
     all_projects: bool,
     env: &Env,
 ) -> anyhow::Result<()> {
-    names::delete(cluster, image, all_projects, env).await?;
+    match names::delete(cluster, image, all_projects, env).await {
+        // The cached steps of a template go with its last name.
+        Err(_) if is_gone(cluster, image).await => {}
+        deleted => deleted?,
+    }
     match env.printer.json() {
         true => Pruned::Image { name: &image.name, digest: &image.digest }.print(env)?,
         false => env.printer.answer(format!("removed image {}", human::printable(&image.name)))?,
     }
     Ok(())
+}
+
+async fn is_gone(cluster: &Cluster, image: &v1::Image) -> bool {
+    let name = ResourceName::in_project(&image.project, &image.name);
+    matches!(cluster.admin().get::<v1::ImageSpec>(name).await, Ok(None))
 }
 
 /// Garbage-collects each node's image store. Returns the freed bytes and whether all nodes
@@ -238,7 +256,13 @@ fn describe(plan: &Plan) -> Vec<String> {
     lines.extend(plan.images.iter().map(|image| {
         let name = human::printable(&image.name);
         let size = human::bytes(image.bytes);
-        format!("  image {name} ({size}), which no sandbox uses; project {}", names::owner(image))
+        let copy = match image.source() {
+            _ if !prune::may_be_only_copy(image) => "",
+            v1::ImageSource::Saved => "; it was saved from a sandbox, and this is its only copy",
+            _ => "; this may be its only copy",
+        };
+        let project = names::owner(image);
+        format!("  image {name} ({size}), which no sandbox uses; project {project}{copy}")
     }));
     lines
 }

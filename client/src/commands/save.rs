@@ -151,6 +151,7 @@ pub(super) async fn run(mut args: SaveArgs, env: &Env) -> Outcome {
         digest: saved.digest.clone(),
         bytes: saved.bytes,
         layers: saved.layers,
+        source: towline_proto::v1::ImageSource::Saved.into(),
         ..Default::default()
     };
     let named = Box::pin(name_and_attest(&cluster, &args, &imported, &found.node_id, env));
@@ -296,6 +297,8 @@ impl SaveArgs {
         };
         Ok(SaveOpen {
             accept_findings: false,
+            drop_replaced: false,
+            with_temporary: false,
             git: None,
             timestamp_s: self.timestamp_s()?,
             keep_times: self.keep_times,

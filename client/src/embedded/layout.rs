@@ -16,18 +16,20 @@ pub struct Layout {
     pub data: PathBuf,
     /// `$XDG_CONFIG_HOME/towline/embedded`, which holds the user's certificate and key.
     pub keys: PathBuf,
-    /// The cache of guest kernels and image layers.
+    /// The node's `cache_dir`, with its images and guest kernels. It has the only copy of each saved
+    /// image, so it lies in `data` unless `TOWLINE_CACHE` names another place.
     pub cache: PathBuf,
 }
 
 impl Layout {
     /// Derives the paths from the environment.
     pub fn new() -> anyhow::Result<Self> {
-        Ok(Self {
-            data: env_vars::data_dir()?,
-            keys: env_vars::config_dir()?.join("embedded"),
-            cache: env_vars::cache_dir()?,
-        })
+        let data = env_vars::data_dir()?;
+        let cache = match env_vars::get(env_vars::TOWLINE_CACHE) {
+            Some(_) => env_vars::cache_dir()?,
+            None => data.join("store"),
+        };
+        Ok(Self { data, keys: env_vars::config_dir()?.join("embedded"), cache })
     }
 
     /// Returns the control plane's data directory.

@@ -12,7 +12,7 @@ use towline_sdk::{env_vars, human};
 use towline_workspace::{sandbox, state};
 
 use super::layout::Layout;
-use super::{enroll, start, stop};
+use super::{enroll, start, stop, store};
 use crate::error::Failure;
 use crate::output::Printer;
 use crate::prompt;
@@ -51,7 +51,18 @@ pub(crate) async fn purge(
             .note(format!("`{}` is kept, because TOWLINE_CACHE names it", layout.cache.display()));
         return Ok(());
     }
-    remove(&layout.cache)
+
+    // Another cluster of this user may not have moved its images out of the shared cache yet.
+    let shared = env_vars::cache_dir()?;
+    if let Some(other) = store::other_node(&shared, &layout.node()) {
+        let shared = shared.display();
+        let other = other.display();
+        printer.note(format!(
+            "`{shared}` is kept, because the node in `{other}` has its images there"
+        ));
+        return Ok(());
+    }
+    remove(&shared)
 }
 
 async fn sandboxes(layout: &Layout, printer: &Printer) -> anyhow::Result<Vec<v1::Sandbox>> {

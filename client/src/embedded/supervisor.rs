@@ -16,7 +16,7 @@ use super::child::{self, Spec, Stopping};
 use super::enroll::{self, Admin};
 use super::layout::Layout;
 use super::lock::Lock;
-use super::{configs, health, kernel};
+use super::{configs, health, kernel, store};
 use crate::error::Failure;
 
 /// Timeout for the control plane's first response.
@@ -89,6 +89,7 @@ pub(crate) async fn supervise_with(
         return Ok(false);
     };
     let _ = std::fs::remove_file(layout.down_mark());
+    store::prepare(layout, |step| reporter.step(step))?;
     let listen = configs::write(layout)?;
     let member = spec(layout, "control-plane", "towline-control-plane", verbose)?;
     let node = spec(layout, "node-agent", "towline-node-agent", verbose)?;

@@ -189,6 +189,7 @@ impl<'a> Trial<'a> {
         let image = v1::ImageImported {
             digest: candidate.digest.clone(),
             bytes: candidate.bytes,
+            source: candidate.source,
             ..Default::default()
         };
         Ok((

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use towline_policy::{Decision, Host, Pattern, Request, Rules, Verdict};
 use towline_proto::v1;
+use towline_sdk::config::EMBEDDED;
 use towline_sdk::human;
 
 use crate::cluster::Cluster;
@@ -135,8 +136,20 @@ pub fn allowances(found: &v1::Sandbox) -> impl Iterator<Item = v1::Allowance> {
     created_with.chain(found.allowances.clone()).filter(is_current)
 }
 
-/// Warns about each `--allow` and `--secret` of a new sandbox that has no effect.
+/// Warns if a new sandbox is emulated, and about each of its `--allow` and `--secret` that has no effect.
 pub async fn review(cluster: &Cluster, created: &v1::Sandbox, reporter: &dyn Reporter) {
+    if !created.emulation_reason.is_empty() {
+        let remedy = match cluster.context() {
+            EMBEDDED => "`tow doctor` shows how to get KVM",
+            _ => "ask an operator for a node with KVM",
+        };
+        reporter.warning(format!(
+            "{} is emulated, which is not a security boundary ({}): run only what you trust; {remedy}",
+            sandbox::name(created),
+            human::printable(&created.emulation_reason)
+        ));
+    }
+
     if created.spec.as_ref().is_none_or(|spec| spec.allow.is_empty() && spec.secrets.is_empty()) {
         return;
     }

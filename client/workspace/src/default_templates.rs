@@ -45,7 +45,8 @@ pub async fn build(
     for name in [DEFAULT_TEMPLATE, INTERPRETER] {
         let saved = build_one(cluster, spec.clone(), name, frontend).await?;
         let v1::Saved { digest, bytes, layers, .. } = saved;
-        let imported = v1::ImageImported { digest, bytes, layers, ..Default::default() };
+        let source = v1::ImageSource::Saved.into();
+        let imported = v1::ImageImported { digest, bytes, layers, source, ..Default::default() };
         built.push(names::put(cluster, name, names::Scope::Project, &imported, frontend).await?);
         spec.image = sandboxes::spec(&imported.digest).image;
     }

@@ -2,8 +2,10 @@
 
 use towline_proto::frame::FrameKind;
 use towline_proto::lifecycle::Lifecycle;
+use towline_proto::storage::template_of_cached_step;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{self};
+use towline_sdk::config::EMBEDDED;
 use towline_sdk::{human, views};
 
 use crate::cluster::Cluster;
@@ -33,6 +35,8 @@ pub struct Plan {
     pub sandboxes: Vec<v1::Sandbox>,
     /// The images that no other sandbox uses.
     pub images: Vec<v1::Image>,
+    /// Unused images that stay, because they may be the only copy of a colleague's work.
+    pub kept_images: Vec<v1::Image>,
 }
 
 impl Plan {
@@ -52,6 +56,12 @@ impl Plan {
             plan.images = names::prunable(cluster, scope.all_projects, frontend).await?;
             plan.retain_unused_images();
         }
+
+        if !scope.all_projects && cluster.project().is_none() && cluster.context() != EMBEDDED {
+            let user = cluster.user();
+            let is_kept = |image: &mut v1::Image| may_be_only_copy(image) && image.creator != user;
+            plan.kept_images = plan.images.extract_if(.., is_kept).collect();
+        }
         Ok(plan)
     }
 
@@ -64,6 +74,17 @@ impl Plan {
             let removed = self.sandboxes.iter().filter(counted).map(image_of);
             is_unused(image, &removed.collect::<Vec<_>>())
         });
+    }
+}
+
+/// Returns whether an image may exist nowhere else: it was saved from a sandbox, or its source is not
+/// known.
+#[doc(hidden)] // internal
+pub fn may_be_only_copy(image: &v1::Image) -> bool {
+    let is_cached_step = template_of_cached_step(&image.name).is_some();
+    match image.source() {
+        v1::ImageSource::Pulled | v1::ImageSource::Imported => false,
+        v1::ImageSource::Saved | v1::ImageSource::Unspecified => !is_cached_step,
     }
 }
 

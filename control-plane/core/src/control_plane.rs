@@ -49,6 +49,7 @@ use crate::scheduler::ranking::Ranking;
 use crate::scheduler::run_sets;
 use crate::state::State;
 use crate::watch::node_sessions::Sessions;
+use crate::watch::rights_feed::RightsFeed;
 use crate::watch::sandbox::Watches;
 use crate::watch::watch_cache::WatchCache;
 
@@ -95,6 +96,7 @@ pub struct ControlPlane {
     /// Reads that this member serves from its own replica.
     pub(crate) follower_reads: FollowerReads,
     pub(crate) sessions: Sessions,
+    rights_feed: RightsFeed,
     watches: Watches,
     watch_cache: WatchCache,
     /// Whether images or nodes have changed since images were last reviewed.
@@ -200,6 +202,7 @@ impl ControlPlane {
             reads,
             follower_reads: FollowerReads::default(),
             sessions: Sessions::default(),
+            rights_feed: RightsFeed::default(),
             watches: Watches::default(),
             watch_cache,
             image_review_stale: true,
@@ -269,6 +272,7 @@ impl ControlPlane {
         self.audit_answers(&mut effects);
         self.publish_members(&mut effects);
         self.publish_revocations(&mut effects);
+        effects.extend(self.rights_feed.send(&self.state, &self.sessions));
         self.stamp_messages(&mut effects);
         effects
     }
@@ -353,6 +357,7 @@ impl ControlPlane {
             Input::Observed(id, batch) => self.observed(id, batch, effects),
             Input::Forgotten(id, sandbox) => self.adopt(id, *sandbox),
             Input::OffersEnded(id) => self.offers_ended(id),
+            Input::Rights(id, rights) => self.rights_reported(id, rights.map(|rights| *rights)),
             Input::CloseSession(id) => self.sessions.close(id),
             Input::Watch(id, caller, which) => match self.redirect_to_leader() {
                 None => self.reads.fresh.push(Read::Watch(id, caller, which)),
@@ -401,6 +406,7 @@ impl ControlPlane {
         }
         self.confirm_heartbeats();
         effects.extend(self.sessions.tick(&self.state));
+        self.rights_feed.tick();
         self.advance_recovery();
         if !self.state.is_holding() {
             self.scan_storage();
@@ -632,6 +638,7 @@ impl ControlPlane {
         effects.extend(self.sessions.end_all(&lost));
         effects.extend(self.watches.end_all(&lost));
         effects.extend(self.watch_cache.end_all(&lost));
+        self.rights_feed = RightsFeed::default();
         self.proposals = Proposals::default();
         self.ranking = Ranking::default();
         self.image_placement = ImagePlacement::default();

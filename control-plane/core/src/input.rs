@@ -377,6 +377,9 @@ pub enum Input {
     Forgotten(SessionId, Box<v1::ForgottenSandbox>),
     /// A node has offered all sandboxes that the control plane may have lost.
     OffersEnded(SessionId),
+    /// A node reports the rights that it has stored, if it has any. The driver has verified that a
+    /// member wrote them.
+    Rights(SessionId, Option<Box<v1::RightsRecord>>),
     /// A node's session has ended.
     CloseSession(SessionId),
     /// Starts a watch on one sandbox.
@@ -429,7 +432,8 @@ pub enum Effect {
     Revoked(Vec<v1::Revocation>),
     /// Responds to a request.
     Answer(RequestId, Result<Answer, Refusal>),
-    /// Sends directives to a node, in order. The driver fills in ticket keys and revocations.
+    /// Sends directives to a node, in order. The driver fills in ticket keys and revocations, and
+    /// encrypts the record of rights.
     Directives(SessionId, Vec<v1::NodeDirective>),
     /// Ends a node's session.
     EndSession(SessionId, Refusal),

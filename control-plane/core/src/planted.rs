@@ -72,6 +72,10 @@ pub enum Planted {
     OfferedEpochIgnored,
     /// A recovered control plane keeps its own content of a named disk.
     NewerContentIgnored,
+    /// A recovered control plane keeps the rights of its backup.
+    StoredRightsIgnored,
+    /// A recovered control plane keeps its own record of a sandbox's network.
+    OfferedAccessIgnored,
     /// A node is removed although it has the only copy of something.
     LastCopyIgnored,
 }

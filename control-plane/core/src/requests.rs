@@ -17,6 +17,7 @@ mod membership;
 mod policies;
 mod projects;
 pub(crate) mod reads;
+mod recovery;
 mod resources;
 mod roles;
 mod run_sets;
@@ -79,6 +80,7 @@ impl ControlPlane {
             self.early.push((id, caller, request));
             return Ok(());
         }
+        self.check_rights_are_known(&caller, Some(&request))?;
         self.check_signed_on(&caller)?;
         let Some((caller, request)) = self.narrow(id, caller, request)? else { return Ok(()) };
         self.check_enrollment(&caller)?;

@@ -15,6 +15,7 @@ pub(crate) mod tenants;
 pub(crate) mod workloads;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use towline_proto::ids::{NodeId, SandboxId, TokenId};
 use towline_proto::v1::{self, Command, CommandBatch, command::What};
@@ -80,6 +81,8 @@ pub struct State {
     pub forgotten: Vec<v1::Forgotten>,
     /// The progress of the latest recovery.
     pub recovery: Option<v1::Recovery>,
+    /// The newest rights that this recovery has adopted, against which it compares later reports.
+    pub adopted_rights: Option<Arc<v1::RightsRecord>>,
 }
 
 /// The result of applying one command.
@@ -177,6 +180,7 @@ impl State {
         self.tokens.expire(self.now_ms);
         self.scoped_tokens.expire(self.now_ms, &mut changes);
         self.images.expire_uploads(self.now_ms);
+        self.expire_adopted_rights();
         self.stop_expired(&mut changes);
         self.expire_shares(&mut changes);
         let mut notes = batch.audit.iter().peekable();
@@ -257,6 +261,7 @@ impl State {
             Some(What::DrainNodes(drain)) => self.drain_nodes(drain),
             Some(What::LeaveNode(leave)) => self.leave_node(leave, changes),
             Some(What::AdoptSandbox(adopt)) => self.adopt_sandbox(adopt, changes),
+            Some(What::AdoptRights(adopt)) => self.adopt_rights(adopt, changes),
             Some(What::CreateGang(gang)) => self.create_gang(gang, changes),
             Some(What::PreemptSandbox(preempt)) => self.preempt_sandbox(preempt, changes),
             Some(What::SetQuota(set)) => self.set_quota(set),

@@ -95,6 +95,8 @@ pub(crate) enum Feature {
     RevisedRules,
     /// The disks of removed sandboxes, which their nodes set aside.
     RemovedDisks,
+    /// Recoveries that adopt the rights and the network restrictions that nodes have stored.
+    AdoptedRights,
 }
 
 /// One row of the version table.
@@ -108,7 +110,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::RemovedDisks;
+    pub(crate) const LATEST: Self = Self::AdoptedRights;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -141,7 +143,7 @@ impl Feature {
             Self::Fleet => (26, 25),
             Self::RenamedFolders | Self::Restarts => (27, 25),
             Self::CheckpointContents | Self::Adoption | Self::Evaluations => (27, 26),
-            Self::RevisedRules | Self::RemovedDisks => (28, 27),
+            Self::RevisedRules | Self::RemovedDisks | Self::AdoptedRights => (28, 27),
         };
         Versions { command, snapshot }
     }
@@ -359,6 +361,10 @@ fn of_image(image: &v1::Image) -> Feature {
         holders,
         lost: _,
         build,
+        // No command's effect depends on these two, and clients treat their absence with care. A
+        // version would end the option of a downgrade with the first pull.
+        source: _,
+        creator: _,
     } = image;
     let of_build =
         |v1::TemplateBuild { ids: _, cpus: _, memory_mib: _, key: _ }: &_| Feature::Evaluations;
@@ -480,8 +486,16 @@ fn of_gpu(gpu: &v1::Gpu) -> Feature {
 }
 
 fn of_driver(driver: &v1::Driver) -> Feature {
-    let v1::Driver { name: _, isolation: _, snapshot: _, hotplug: _, gpu: _, accel: _, fork: _ } =
-        driver;
+    let v1::Driver {
+        name: _,
+        isolation: _,
+        snapshot: _,
+        hotplug: _,
+        gpu: _,
+        accel: _,
+        fork: _,
+        accel_reason: _,
+    } = driver;
     Feature::Base
 }
 
@@ -514,7 +528,7 @@ mod tests {
             let gang = v1::CreateGangCommand { sandboxes: vec![create] };
             assert_eq!(version(What::CreateGang(gang)), command.max(9), "{spec:?}");
             let desired = Some(v1::DesiredSandbox { spec: spec.clone(), ..Default::default() });
-            let sandbox = Some(v1::ForgottenSandbox { desired, observed: None });
+            let sandbox = Some(v1::ForgottenSandbox { desired, observed: None, access: None });
             let adopt = v1::AdoptSandboxCommand { sandbox, ..Default::default() };
             assert_eq!(version(What::AdoptSandbox(adopt)), command.max(8), "{spec:?}");
 

@@ -2,5 +2,6 @@
 
 mod access;
 pub(crate) mod node_sessions;
+pub(crate) mod rights_feed;
 pub(crate) mod sandbox;
 pub(crate) mod watch_cache;

@@ -15,7 +15,7 @@ use towline_proto::limits::NODE_LEASE;
 use towline_proto::v1::{self, node_directive::Directive, node_report::Report};
 use towline_rpc::grpc::NodeUplink;
 use towline_rpc::peer::Peer;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use super::operator::internal;
 use super::reports::Reporter;
@@ -24,6 +24,7 @@ use super::status::permission_denied;
 use super::{Service, caller, health, peer, revoked, usage};
 use crate::driver::Handle;
 use crate::rotation::Rotation;
+use crate::sealing::Sealer;
 
 type DirectiveStream = Pin<Box<dyn Stream<Item = Result<v1::NodeDirective, Status>> + Send>>;
 
@@ -31,6 +32,8 @@ type DirectiveStream = Pin<Box<dyn Stream<Item = Result<v1::NodeDirective, Statu
 const GPU_TEXT_MAX: usize = 64;
 /// Maximum length of the description of a GPU's problem. A longer one is truncated.
 const GPU_PROBLEM_MAX: usize = 256;
+/// Maximum length of the reason why a node emulates. A longer one is truncated.
+const ACCEL_REASON_MAX: usize = 256;
 /// Deadline for a new session's registration.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum registrations in progress. All nodes reconnect at once after a failover, and other
@@ -82,7 +85,7 @@ impl NodeUplink for Service {
         let name = node.name.clone();
         let rotation = Arc::clone(&self.rotation);
         let confirmation = Confirmation { name, rotation };
-        let sealer = self.keys.sealer().map_err(internal)?;
+        let sealer = Arc::new(self.keys.sealer().map_err(internal)?);
         let (id, mut directives) = self.core.open_session(node).await?;
         let core = self.core.clone();
         let until = remaining_validity(&peer);
@@ -91,9 +94,10 @@ impl NodeUplink for Service {
             health: Reporter::new(&self.health.monitor.nodes),
         });
         let for_reader = Arc::clone(&reporters);
+        let opener = Arc::clone(&sealer);
         let reader = tokio::spawn(async move {
             tokio::select! {
-                () = read_reports(&core, id, reports, confirmation, &for_reader) => {}
+                () = read_reports(&core, id, reports, confirmation, &for_reader, &opener) => {}
                 () = tokio::time::sleep(until) => info!(session = id.0, "node certificate expired"),
                 () = core.wait_until_revoked(&peer) => info!(session = id.0, "node revoked"),
             }
@@ -120,6 +124,11 @@ impl NodeUplink for Service {
             if let Some(Directive::Access(access)) = &mut directive.directive {
                 held.core.fill_access(access);
                 unseal(&sealer, access);
+            }
+            if let Some(Directive::Rights(rights)) = &mut directive.directive {
+                let sealed = sealer.seal_rights(std::mem::take(&mut rights.record));
+                rights.record =
+                    sealed.map_err(|_| Status::internal("could not encrypt the rights"))?;
             }
             Ok(directive)
         });
@@ -219,6 +228,9 @@ async fn register(
     if node.drivers.len() > 32 || node.link_endpoint.len() > 512 || node.version.len() > 128 {
         return Err(Status::invalid_argument("the node's registration is too large"));
     }
+    for driver in &mut node.drivers {
+        driver.accel_reason.truncate(driver.accel_reason.floor_char_boundary(ACCEL_REASON_MAX));
+    }
     Ok(node)
 }
 
@@ -234,6 +246,7 @@ async fn read_reports(
     mut reports: Streaming<v1::NodeReport>,
     confirmation: Confirmation,
     reporters: &Reporters,
+    sealer: &Sealer,
 ) {
     loop {
         let report = match tokio::time::timeout(IDLE_TIMEOUT, reports.message()).await {
@@ -250,6 +263,17 @@ async fn read_reports(
             Some(Report::Observed(batch)) => Input::Observed(id, batch),
             Some(Report::Forgotten(sandbox)) => Input::Forgotten(id, Box::new(sandbox)),
             Some(Report::OffersEnded(_)) => Input::OffersEnded(id),
+            Some(Report::Rights(sealed)) => {
+                let is_stored = !sealed.is_empty();
+                let rights = sealer.open_rights(sealed).ok();
+                if is_stored && rights.is_none() {
+                    warn!(
+                        node = confirmation.name,
+                        "the rights that a node has stored are damaged"
+                    );
+                }
+                Input::Rights(id, rights.map(Box::new))
+            }
             Some(Report::Usage(report)) => {
                 reporters.usage.report(usage::by_sandbox(report));
                 continue;

@@ -41,6 +41,20 @@ pub(super) fn describe(problem: &RecoveryProblem) -> (String, String) {
             format!("has checkpoint {checkpoint} of a sandbox that no node has"),
             "Its owner continues with `tow create --from`, and then removes the checkpoint.",
         ),
+        RecoveryProblem::UnverifiedRights => (
+            "has the rights of its backup, because no node had stored any".to_owned(),
+            "Repeat every revocation, handover and policy change that was made after the backup.",
+        ),
+        RecoveryProblem::ClosedNetwork(sandbox) => (
+            format!(
+                "has closed the network of sandbox {sandbox}, because no node could say what it allows"
+            ),
+            "Its owner opens it again with `tow policy allow`, or with E2B's `update_network`.",
+        ),
+        RecoveryProblem::LostDocument(document) => (
+            format!("has lost the latest version of policy or ceiling {document}"),
+            "It allows nothing until you run `tow policy apply` or `tow policy ceiling set` again.",
+        ),
         other => (format!("was recovered with a problem: {other:?}"), "Follow the runbook."),
     };
     (text, next_step.to_owned())

@@ -36,7 +36,7 @@ pub(super) fn items(state: &State, now_ms: u64) -> Vec<Value> {
         ("operators", operators, "Operators", "tow access set-role USER user"),
         ("nodes", nodes, "Nodes with access", "tow access revoke --node NODE"),
         ("tokens", tokens, "Usable tokens", "tow token revoke ID"),
-        ("sessions", sessions, "Users with console sessions", "tow access revoke USER"),
+        ("sessions", sessions, "Users whose console sessions end", "tow console"),
         ("secrets", secrets, "Secrets", "tow secret set NAME --project PROJECT"),
         ("signing_keys", signing_keys, "Signing keys", "tow key rotate --project PROJECT"),
         ("policies", policies, "Policies", "tow policy apply NAME FILE --project PROJECT"),
@@ -63,8 +63,8 @@ pub(super) fn items(state: &State, now_ms: u64) -> Vec<Value> {
 pub(super) fn summary(report: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let mut lines = vec![format!(
-        "Once the member runs, repeat every revocation, rotation and restriction made after {}. \
-         The state has:",
+        "Once the member runs, it takes later revocations, handovers and restrictions from the nodes. \
+         If `tow status` says that no node had any, repeat those made after {}. The state has:",
         text(&report["as_of"])
     )];
     for item in report["review"].as_array().into_iter().flatten() {

@@ -16,6 +16,7 @@ mod layer;
 mod managed;
 mod published;
 mod pyc;
+mod replaced;
 mod scan;
 mod scan_thread;
 
@@ -33,7 +34,7 @@ use bytecode::Bytecode;
 use document::Documents;
 use entry::Order;
 use files::Files;
-use layer::Writer;
+use layer::{Layer, Writer};
 use scan::Scan;
 use scan_thread::ScanThread;
 
@@ -201,6 +202,7 @@ pub struct Save {
     /// Path of the current file.
     path: Vec<u8>,
     scan: ScanThread,
+    drops_replaced: bool,
     /// Scratch directory. It also blocks garbage collection until the image is recorded.
     scratch: Scratch,
 }
@@ -259,8 +261,16 @@ impl Save {
             is_deferred: false,
             path: Vec::new(),
             scan,
+            drops_replaced: false,
             scratch,
         })
+    }
+
+    /// Treats the topmost layers that have this save's message as earlier steps of one build. The image
+    /// then lacks the content of their files that a later step has removed or replaced.
+    #[doc(hidden)] // internal
+    pub fn drop_replaced_files(&mut self) {
+        self.drops_replaced = true;
     }
 
     /// Adds an entry. The previous entry's content must be complete.
@@ -338,14 +348,37 @@ impl Save {
         Ok(added)
     }
 
+    /// Returns new versions of the base image's layers that have replaced files, by their position.
+    fn rewrite_steps(&self, newest: Option<&Layer>) -> Result<Vec<(usize, Layer)>, SaveError> {
+        let message = &self.request.settings.message;
+        if !self.drops_replaced || self.request.squash || message.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let (manifest, config) = &self.base_parts;
+        let mut archives = prepare::archives(&self.store, manifest, config);
+        let first = archives.len().saturating_sub(self.base.layers_with_message(message));
+        let create = |position: usize| {
+            let path = self.scratch.path(&format!("step-{position}"));
+            Writer::new(&self.store, path, self.request.compression)
+        };
+
+        let rewritten = replaced::rewrite(archives.split_off(first), newest, create)?;
+        Ok(rewritten.into_iter().map(|(position, layer)| (first + position, layer)).collect())
+    }
+
     /// Finishes the layer and adds the image to the store.
     pub fn finish(mut self) -> Result<SavedImage, SaveError> {
         let entries = self.order.entries() + self.append_bytecode()?;
         let layer = self.layer.take().map(Writer::finish).transpose()?;
+        let rewritten = self.rewrite_steps(layer.as_ref())?;
         let settings = &self.request.settings;
         let allowed = self.scan.join().finish(&self.files, settings)?;
         let mut documents = self.base.clone();
         let set = documents.set(settings)?;
+        for (position, layer) in &rewritten {
+            documents.replace(*position, layer, self.request.compression)?;
+        }
         let same_layers = match &layer {
             None => !self.request.squash,
             // The base may already consist of exactly this squashed layer.
@@ -369,6 +402,9 @@ impl Save {
         let mut layer_bytes = 0;
         if let Some(layer) = layer {
             (unpacked, layer_bytes) = (layer.unpacked, layer.bytes);
+            self.store.publish_file(&layer.path, &self.store.blob(&layer.digest))?;
+        }
+        for (_, layer) in rewritten {
             self.store.publish_file(&layer.path, &self.store.blob(&layer.digest))?;
         }
         let digest = publish(&self.store, &config).and_then(|_| publish(&self.store, &manifest))?;

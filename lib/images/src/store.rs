@@ -205,6 +205,32 @@ impl Store {
         fs::read(self.origin_path(image, project)).ok()
     }
 
+    /// Deletes the origins of projects that were removed. Returns the images that only they had created.
+    #[doc(hidden)] // internal
+    pub fn remove_origins(&self, projects: &[&str]) -> std::io::Result<Vec<Digest>> {
+        let removed: Vec<String> =
+            projects.iter().map(|project| Digest::of(project.as_bytes()).hex()).collect();
+
+        let mut orphans = Vec::new();
+        let mut of_others = Vec::new();
+        for entry in fs::read_dir(self.origins_dir())? {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let Some((image, project)) = name.split_once('.') else { continue };
+            let Ok(image) = Digest::from_hex(image) else { continue };
+
+            if removed.iter().any(|removed| removed == project) {
+                fs::remove_file(entry.path())?;
+                orphans.push(image);
+            } else {
+                of_others.push(image);
+            }
+        }
+
+        orphans.retain(|image| !of_others.contains(image));
+        Ok(orphans)
+    }
+
     fn origin_path(&self, image: &Digest, project: &str) -> PathBuf {
         self.origins_dir().join(format!("{}.{}", image.hex(), Digest::of(project.as_bytes()).hex()))
     }
@@ -218,6 +244,12 @@ impl Store {
         let record = Record { bytes: image.bytes, layers: image.layers };
         let bytes = serde_json::to_vec(&record).map_err(|e| ImageError::document("record", e))?;
         self.publish(&self.image(&image.digest), |file| file.write_all(&bytes))
+    }
+
+    /// Returns whether an image's manifest is stored. Asking does not count as a use of the image.
+    #[doc(hidden)] // internal
+    pub fn has_manifest(&self, digest: &Digest) -> bool {
+        self.blobs_dir().join(digest.hex()).exists()
     }
 
     pub(crate) fn blob(&self, digest: &Digest) -> PathBuf {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use towline_proto::limits::FINDINGS_PER_CLASS;
 use towline_proto::v1::{self, ImageFinding, ScanState, VulnerabilitySeverity as Severity};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -47,10 +48,56 @@ impl PatchClock {
 
     /// Returns the time from which a finding is overdue, if it has a deadline.
     pub fn due_ms(&self, finding: &ImageFinding) -> Option<u64> {
-        let is_ignored =
-            self.ignore.contains(&finding.id) || self.ignore_unfixed && finding.fixed_in.is_empty();
-        let deadline = self.deadline(finding.severity()).filter(|_| !is_ignored)?;
+        let mut ids = std::iter::once(&finding.id).chain(&finding.aliases);
+        if ids.any(|id| self.ignore.contains(id)) {
+            return None;
+        }
+
+        let deadline = self.deadline_of_class(finding.severity(), !finding.fixed_in.is_empty())?;
         Some(finding.first_seen_ms.saturating_add(millis(deadline)))
+    }
+
+    fn deadline_of_class(&self, severity: Severity, has_fix: bool) -> Option<Duration> {
+        if self.ignore_unfixed && !has_fix {
+            return None;
+        }
+        self.deadline(severity)
+    }
+
+    /// Returns a severity of which the scan's record may have left out an overdue finding.
+    ///
+    /// A record keeps the oldest findings of each class, that is, of each severity with and without a
+    /// fix. Those are due first, so the others matter only if all that it has kept are ignored.
+    #[doc(hidden)] // internal
+    pub fn severity_in_doubt(&self, scan: &v1::ScanRecord) -> Option<Severity> {
+        let counts = scan.counts.unwrap_or_default();
+        let totals = [
+            (Severity::Critical, counts.critical),
+            (Severity::High, counts.high),
+            (Severity::Medium, counts.medium),
+            (Severity::Low, counts.low),
+        ];
+
+        for (severity, total) in totals {
+            let kept = scan.findings.iter().filter(|finding| finding.severity() == severity);
+            let (unfixed, fixed): (Vec<_>, Vec<_>) = kept.partition(|it| it.fixed_in.is_empty());
+            if fixed.len() + unfixed.len() >= total as usize {
+                continue;
+            }
+
+            // Beyond the share of each class, those with a fix are kept first.
+            let may_lack_fixed = unfixed.len() <= FINDINGS_PER_CLASS;
+            for (class, has_fix, may_lack) in
+                [(fixed, true, may_lack_fixed), (unfixed, false, true)]
+            {
+                let is_all_ignored = class.iter().all(|finding| self.due_ms(finding).is_none());
+                let has_deadline = self.deadline_of_class(severity, has_fix).is_some();
+                if may_lack && class.len() >= FINDINGS_PER_CLASS && is_all_ignored && has_deadline {
+                    return Some(severity);
+                }
+            }
+        }
+        None
     }
 
     /// Returns whether a finding's deadline has passed.

@@ -1,5 +1,7 @@
-//! Reservations of disk space, so that concurrent writers do not each count on the same free bytes.
+//! Sharing disk space: reservations, so that concurrent writers do not each count on the same free
+//! bytes, and a fair order of eviction.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -80,9 +82,34 @@ impl Drop for Reservation {
     }
 }
 
+/// Returns the order in which a shared cache gives up its entries, as positions in `oldest_first`, which
+/// has the owner and the size of each. The owner who has the most always loses their oldest entry, so
+/// that nobody can evict everybody else.
+#[doc(hidden)] // internal
+pub fn eviction_order<Owner: Ord>(oldest_first: &[(Owner, u64)]) -> Vec<usize> {
+    // An entry's turn comes when its owner is left with that entry and the newer ones.
+    let mut totals: BTreeMap<&Owner, u64> = BTreeMap::new();
+    let mut turns = Vec::new();
+    for (position, (owner, size)) in oldest_first.iter().enumerate().rev() {
+        let total = totals.entry(owner).or_default();
+        *total = total.saturating_add(*size);
+        turns.push((Reverse(*total), position));
+    }
+
+    turns.sort_unstable();
+    turns.into_iter().map(|(_, position)| position).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_owner_with_the_most_loses_their_oldest_entry() {
+        let entries = [("quiet", 2), ("busy", 1), ("busy", 1), ("busy", 1), ("busy", 1)];
+        assert_eq!(eviction_order(&entries), [1, 2, 0, 3, 4]);
+        assert_eq!(eviction_order(&[("one", 5), ("one", 1), ("one", 9)]), [0, 1, 2]);
+    }
 
     #[test]
     fn two_writers_cannot_count_on_the_same_bytes() {

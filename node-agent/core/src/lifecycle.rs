@@ -390,7 +390,8 @@ impl Sandbox {
         let observed = Some(self.observed()?);
         let mut desired = DesiredSandbox::from(&self.record.assignment);
         desired.ran |= self.record.came_up;
-        let sandbox = Box::new(ForgottenSandbox { desired: Some(desired), observed });
+        // The driver knows the access, and adds it.
+        let sandbox = Box::new(ForgottenSandbox { desired: Some(desired), observed, access: None });
         Some(Effect::Offer { session, sandbox })
     }
 

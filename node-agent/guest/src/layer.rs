@@ -150,11 +150,15 @@ impl Trees {
         let below = self.open(&self.below)?;
         let project = open.with_folder.then(|| self.project()).transpose()?;
         let wanted = WalkOptions { whole: open.whole, project, bytecode: true };
-        let own = self.agent_paths()?;
+        let mut own = self.agent_paths()?;
+        if open.with_temporary {
+            own.keep_temporary();
+        }
+
         let mut batcher = Batcher::new(frames);
         let walked = walk_with(&upper, &below, &own, &wanted, &mut batcher);
         walked.and_then(|()| batcher.send()).map_err(|error| refusal(&error))?;
-        Ok(batcher.done)
+        Ok(LayerDone { with_temporary: open.with_temporary, ..batcher.done })
     }
 
     fn project(&self) -> Result<Project, Refusal> {

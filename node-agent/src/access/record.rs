@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use prost::Message;
-use towline_proto::v1::{Allowance, SandboxAccess};
+use towline_proto::v1::{Allowance, OfferedAccess, SandboxAccess};
 
 /// The version of the format on disk.
 const VERSION: u32 = 1;
@@ -103,6 +103,22 @@ impl Record {
             expires_ms,
         };
         SandboxAccess { allowances: self.allowances().map(local).collect(), ..self.access.clone() }
+    }
+
+    /// Returns what a recovered control plane must learn of this access.
+    pub(super) fn offered(&self) -> OfferedAccess {
+        let SandboxAccess { revision, owner, allowances, restriction, .. } = self.access.clone();
+        OfferedAccess { revision, owner, allowances, restriction }
+    }
+
+    /// Returns the sandbox's owner, if the control plane has named one.
+    pub(super) fn owner(&self) -> Option<&str> {
+        Some(self.access.owner.as_str()).filter(|owner| !owner.is_empty())
+    }
+
+    /// Returns the id of the sandbox's project, which a later project of that name does not have.
+    pub(super) fn project_id(&self) -> u64 {
+        self.access.project_id
     }
 
     /// Returns whether this is `public` or `none` with nothing added.

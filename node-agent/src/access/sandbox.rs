@@ -16,7 +16,7 @@ use towline_node_core::{Assignment, Failure};
 use towline_policy::{ImageRules, Rules};
 use towline_proto::ids::SandboxId;
 use towline_proto::limits::FRAME_BODY_MAX;
-use towline_proto::v1::{GuestConfigure, NamedSecret, SandboxAccess, SandboxSpec};
+use towline_proto::v1::{GuestConfigure, NamedSecret, OfferedAccess, SandboxAccess, SandboxSpec};
 
 use super::meter::Meter;
 use super::record::{Record, millis};
@@ -62,6 +62,16 @@ impl Current {
     /// control plane has named the owner, a ticket suffices.
     pub(crate) fn admits_owner(&self, user: &str, purpose: &str) -> bool {
         self.record.as_ref().is_none_or(|record| record.admits_owner(user, purpose))
+    }
+
+    /// Returns the sandbox's owner. An assignment names the owner too, but a handover does not renew it.
+    pub(crate) fn owner(&self) -> Option<&str> {
+        self.record.as_ref()?.owner()
+    }
+
+    /// Returns the id of the sandbox's project, or 0 if it is not known.
+    pub(crate) fn project_id(&self) -> u64 {
+        self.record.as_ref().map_or(0, Record::project_id)
     }
 
     /// Returns the values of the sandbox's secrets.
@@ -177,6 +187,19 @@ impl Access {
         Arc::clone(&self.current.borrow())
     }
 
+    /// Returns what the node offers to a recovered control plane, or `None` if its rules are lost.
+    pub(crate) fn offered(&self) -> Option<OfferedAccess> {
+        match &self.current().record {
+            Some(record) => Some(record.offered()),
+            None if self.is_stored() => None,
+            None => Some(OfferedAccess::default()),
+        }
+    }
+
+    fn is_stored(&self) -> bool {
+        self.dir.as_ref().is_some_and(|dir| dir.access().try_exists().unwrap_or(true))
+    }
+
     pub(crate) fn changes(&self) -> watch::Receiver<Arc<Current>> {
         self.current.subscribe()
     }
@@ -269,8 +292,7 @@ impl Access {
 
     /// Takes plain `public` or `none` from the spec, if no rules were ever received or stored.
     pub(super) fn assume(&self, spec: &SandboxSpec) {
-        let is_stored = |dir: &SandboxDir| dir.access().try_exists().unwrap_or(true);
-        if self.current().record.is_some() || self.dir.as_ref().is_some_and(is_stored) {
+        if self.current().record.is_some() || self.is_stored() {
             return;
         }
         // Admission fills in the default, so a spec without a policy was granted nothing.
@@ -313,7 +335,15 @@ impl Access {
         let _writing = self.writing.lock();
         let current = self.current();
         let (Some(dir), Some(record)) = (&self.dir, &current.record) else { return Ok(()) };
-        let stored = dir.set_access((!record.is_plain()).then(|| record.to_stored()).as_deref());
+
+        // Rules that have become plain again are stored too, so that a recovery from an older backup
+        // can tell that an allowance was revoked. So is an owner whom the assignment does not name.
+        let is_handed_over = || {
+            let assigned = dir.record().map(|record| record.assignment.owner);
+            record.owner().zip(assigned).is_some_and(|(owner, assigned)| owner != assigned)
+        };
+        let is_needed = !record.is_plain() || self.is_stored() || is_handed_over();
+        let stored = dir.set_access(is_needed.then(|| record.to_stored()).as_deref());
         if stored.is_err() {
             // An empty file needs no space, and keeps outdated rules from coming back.
             let _ = File::create(dir.access());

@@ -73,11 +73,11 @@ impl Checkpoints {
             let report = async {
                 let Some(session) = session else { return };
                 let catalog = self.catalog();
-                while self.report_batches(catalog.clone(), false).await.is_err() {
+                while self.report_batches(catalog.clone(), false, session.epoch).await.is_err() {
                     sleep(RETRY_INTERVAL).await;
                 }
                 let has_bucket = self.bucket_config.is_some() && !session.forgotten.is_empty();
-                while has_bucket && !self.report_bucket().await {
+                while has_bucket && !self.report_bucket(session.epoch).await {
                     sleep(2 * RETRY_INTERVAL).await;
                 }
             };
@@ -93,9 +93,10 @@ impl Checkpoints {
         &self,
         catalog: Option<NodeCatalog>,
         from_bucket: bool,
+        node_epoch: u64,
     ) -> Result<(), CheckpointError> {
         for inventory in NodeInventory::batches(catalog, from_bucket, INVENTORY_BATCH_MAX) {
-            let outcome = Some(Outcome::Inventory(inventory));
+            let outcome = Some(Outcome::Inventory(NodeInventory { node_epoch, ..inventory }));
             self.report(ReportCheckpointRequest {
                 checkpoint_id: Vec::new(),
                 outcome,
@@ -107,7 +108,7 @@ impl Checkpoints {
     }
 
     /// Reports the bucket's records if that is this node's duty. Returns whether nobody waits for them.
-    async fn report_bucket(&self) -> bool {
+    async fn report_bucket(&self, node_epoch: u64) -> bool {
         let report = async {
             let duty = self.bucket_roots(Vec::new()).await?;
             let bucket = self.bucket().await?.filter(|_| duty.inventory_since_ms != 0);
@@ -116,7 +117,7 @@ impl Checkpoints {
                 let since = UNIX_EPOCH + Duration::from_millis(duty.inventory_since_ms);
                 let records = bucket.records(&Key::try_from(&duty.records_key[..])?, since).await?;
                 let catalog = NodeCatalog { copies: worth_adopting(records), images: Vec::new() };
-                self.report_batches(Some(catalog), true).await?;
+                self.report_batches(Some(catalog), true, node_epoch).await?;
             }
             Ok::<_, CheckpointError>(!duty.is_other_nodes_duty)
         };

@@ -212,7 +212,7 @@ impl Checkpoints {
             };
             spawn_blocking(update).await?
         };
-        while_space(&self.data_dir, work).await.inspect_err(|_| cancel.cancel())
+        while_space(&self.node.sandboxes, work).await.inspect_err(|_| cancel.cancel())
     }
 
     /// Checks all objects of these parts, after which the damaged ones count as missing.

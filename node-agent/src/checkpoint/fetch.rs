@@ -155,7 +155,8 @@ impl Checkpoints {
                 continue;
             }
             let _fetching = self.fetching.lock(part.lineage).await;
-            while_space(&self.data_dir, Box::pin(self.fetch_part(opened, part, &phase))).await?;
+            while_space(&self.node.sandboxes, Box::pin(self.fetch_part(opened, part, &phase)))
+                .await?;
         }
         Ok(())
     }

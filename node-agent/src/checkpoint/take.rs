@@ -125,7 +125,7 @@ impl Checkpoints {
             is_in_memory: false,
         };
         let permit = self.captures.of(kind).acquire().await;
-        let mut result = while_space(&self.data_dir, Box::pin(self.capture(&job))).await;
+        let mut result = while_space(&self.node.sandboxes, Box::pin(self.capture(&job))).await;
         let is_full = |error: &_| {
             matches!(error, CheckpointError::NoSpace { .. })
                 || check_space(&self.data_dir, 0).is_err()

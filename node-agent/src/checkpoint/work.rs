@@ -129,11 +129,23 @@ pub(super) fn check_space(folder: &Path, bytes: u64) -> Result<(), CheckpointErr
     space::check(bytes, space::free_bytes(folder)?).map_err(no_space)
 }
 
-/// Runs work that writes to `folder`, and drops it as soon as only the spare space is left.
+/// Runs work that writes an unknown amount to the data directory, and drops it as soon as only the spare
+/// space is left. The garbage collector is asked to stay ahead of it.
 pub(super) async fn while_space<T>(
-    folder: &Path,
+    store: &crate::store::Store,
     work: impl Future<Output = Result<T, CheckpointError>>,
 ) -> Result<T, CheckpointError> {
+    const AHEAD_BYTES: u64 = 64 << 20;
+
+    store.make_room(AHEAD_BYTES).await;
+    let collect = async {
+        loop {
+            sleep(SPACE_INTERVAL).await;
+            store.make_room(AHEAD_BYTES).await;
+        }
+    };
+
+    let folder = store.root();
     let watch = async {
         loop {
             check_space(folder, 0)?;
@@ -144,6 +156,7 @@ pub(super) async fn while_space<T>(
         biased;
         full = watch => full,
         result = work => result,
+        never = collect => never,
     }
 }
 

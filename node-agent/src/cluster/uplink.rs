@@ -15,7 +15,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use towline_node_core::{Assignment, Input, Session};
-use towline_proto::ids::NodeId;
+use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::limits::{HEARTBEAT_INTERVAL, NODE_LEASE};
 use towline_proto::v1::node_directive::Directive;
 use towline_proto::v1::node_report::Report;
@@ -33,6 +33,7 @@ use towline_rpc::tls::{self, ALPN_H2, Trust};
 
 use crate::access::Accesses;
 use crate::cluster::membership::Membership;
+use crate::cluster::rights::StoredRights;
 use crate::error::chain;
 use crate::host::boottime;
 use crate::traces::Traces;
@@ -94,6 +95,8 @@ pub struct Uplink {
     pub traces: Arc<Traces>,
     /// Receives a sandbox's rules and secrets, before the core receives its input.
     pub access: Arc<Accesses>,
+    /// Stores the cluster's rights, and returns them to a recovered control plane.
+    pub(crate) rights: Arc<StoredRights>,
     /// Receives the events of the sandboxes' images.
     pub feeds: Arc<crate::feed::Feeds>,
     /// The usage of the running sandboxes. Each change is reported.
@@ -207,7 +210,14 @@ impl Uplink {
         let first =
             timeout(REGISTER_TIMEOUT, down.message()).await.map_err(|_| SessionError::Silent)?;
         match first?.and_then(|message| message.directive) {
-            Some(Directive::Registered(answer)) => self.registered(session, answer).await?,
+            Some(Directive::Registered(answer)) => {
+                // The rights go first, so that they are in force when a sandbox is adopted.
+                if answer.wants_rights {
+                    let report = Some(Report::Rights(self.rights.record()));
+                    up.send(NodeReport { report }).await.map_err(|_| SessionError::Ended)?;
+                }
+                self.registered(session, answer).await?;
+            }
             Some(Directive::MustReset(reset)) => return Err(SessionError::Reset(reset.reason)),
             _ => {
                 return Err(SessionError::Protocol(
@@ -268,7 +278,7 @@ impl Uplink {
                 outgoing = reports.recv() => {
                     let outgoing = outgoing.ok_or(SessionError::Stopping)?;
                     if outgoing.session == session {
-                        let report = Some(outgoing.report);
+                        let report = Some(self.with_access(outgoing.report));
                         timeout(IDLE_TIMEOUT, up.send(NodeReport { report }))
                             .await
                             .map_err(|_| SessionError::Unanswered)?
@@ -277,6 +287,17 @@ impl Uplink {
                 }
             }
         }
+    }
+
+    /// Adds to the offer of a sandbox the owner and the network that this node enforces.
+    fn with_access(&self, mut report: Report) -> Report {
+        if let Report::Forgotten(offer) = &mut report
+            && let Some(desired) = &offer.desired
+            && let Ok(sandbox) = SandboxId::try_from(&desired.sandbox_id[..])
+        {
+            offer.access = self.access.of(sandbox).offered();
+        }
+        report
     }
 
     fn publish_expiry(&self) {
@@ -375,6 +396,10 @@ impl Uplink {
             }
             Some(Directive::Revoked(revoked)) => {
                 self.revoked.send_replace(Revoked::new(&revoked.revocations));
+                Ok(())
+            }
+            Some(Directive::Rights(rights)) => {
+                self.rights.receive(rights);
                 Ok(())
             }
             // A newer control plane may send directives that this node agent does not know.

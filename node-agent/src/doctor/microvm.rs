@@ -67,6 +67,15 @@ pub(super) async fn with_driver(driver: &dyn Hypervisor, cache_dir: &Path) -> Ch
         }
     };
     match save_and_restore(driver, &vm, work.path()).await {
+        Ok(()) if !has.accel_reason.is_empty() => Check::note(
+            NAME,
+            format!(
+                "a guest boots, is saved and is restored under {vmm}, but emulation is not a security \
+                 boundary; KVM is not used: {}",
+                has.accel_reason
+            ),
+            "make KVM work and restart the node; until then, run only what you trust",
+        ),
         Ok(()) => Check::ok(NAME, format!("a guest boots, is saved and is restored under {vmm}")),
         Err(error) => Check::note(
             NAME,

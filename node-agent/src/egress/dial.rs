@@ -117,7 +117,7 @@ impl Dialer {
                 policy::decide_with_proxy(Policy::Public, &self.rules, &own, &of_proxy, wanted)
             });
             if decision.allowed {
-                let is_public = policy::is_public(address, &own, &of_proxy);
+                let is_public = policy::is_public(address, &self.rules, &own, &of_proxy);
                 allowed.push(Allowed { address, is_public });
                 first.get_or_insert((address, decision));
             } else {

@@ -101,7 +101,7 @@ pub(crate) fn decide_with_proxy(
     if policy == Policy::None {
         return closed();
     }
-    let blocks = blocks(wanted.address, own, proxy);
+    let blocks = blocks(wanted.address, rules, own, proxy);
     if let Some(rule) = rules.for_port(wanted.port).find(|rule| admits(rule, &wanted, &blocks)) {
         return Decision { allowed: true, rule: rule.to_string(), hint: String::new() };
     }
@@ -117,18 +117,34 @@ pub(crate) fn decide_with_proxy(
 }
 
 /// Returns whether an address lies outside all blocked ranges.
-pub(crate) fn is_public(address: IpAddr, own: &OwnAddresses, proxy: &[IpAddr]) -> bool {
-    blocks(address, own, proxy).is_empty()
+pub(crate) fn is_public(
+    address: IpAddr,
+    rules: &OperatorRules,
+    own: &OwnAddresses,
+    proxy: &[IpAddr],
+) -> bool {
+    blocks(address, rules, own, proxy).is_empty()
 }
 
 /// Returns every blocked range that contains the address in any of its forms.
-fn blocks(address: IpAddr, own: &OwnAddresses, proxy: &[IpAddr]) -> Vec<Special> {
+fn blocks(
+    address: IpAddr,
+    rules: &OperatorRules,
+    own: &OwnAddresses,
+    proxy: &[IpAddr],
+) -> Vec<Special> {
     let forms = [address].into_iter().chain(carried(address).into_iter().map(IpAddr::V4));
     let of_proxy = |form: IpAddr| {
         let block = Special { name: "the proxy's address", range: form.into(), guarded: false };
         proxy.contains(&form).then_some(block)
     };
-    forms.flat_map(|form| [owned(form, own), special(form), of_proxy(form)]).flatten().collect()
+    let of_operator = |form: IpAddr| {
+        let range = *rules.private.iter().find(|range| range.contains(&form))?;
+        Some(Special { name: "private", range, guarded: false })
+    };
+
+    let all = |form| [owned(form, own), special(form), of_proxy(form), of_operator(form)];
+    forms.flat_map(all).flatten().collect()
 }
 
 fn owned(address: IpAddr, own: &OwnAddresses) -> Option<Special> {

@@ -67,6 +67,8 @@ pub struct Rule {
 #[derive(Debug, Clone, Default)]
 pub struct OperatorRules {
     rules: Vec<Rule>,
+    /// Ranges that count as private although the internet's registry lists them as public.
+    pub(crate) private: Vec<IpNet>,
     /// The file that takes further rules.
     pub(crate) file: SettingsFile,
 }
@@ -79,7 +81,28 @@ impl OperatorRules {
         }
         let rules: Result<_, _> = texts.into_iter().map(Rule::parse).collect();
         let rules = rules.map_err(|error: RuleError| error.to_string())?;
-        Ok(Self { rules, file: SettingsFile::default() })
+        Ok(Self { rules, ..Self::default() })
+    }
+
+    /// Validates and adds the ranges of `egress.private`.
+    pub(crate) fn with_private(mut self, texts: &[String]) -> Result<Self, String> {
+        if texts.len() > RULES_MAX {
+            return Err(format!(
+                "`egress.private` has {} ranges; at most {RULES_MAX}",
+                texts.len()
+            ));
+        }
+
+        for text in texts {
+            let range = range_of(text).map_err(|error| match error {
+                RuleError::HostBits(_, range) => format!(
+                    "`egress.private`: range `{text}`: it has bits beyond its prefix; did you mean `{range}`?"
+                ),
+                _ => format!("`egress.private`: range `{text}`: expected CIDR notation, such as 10.1.0.0/16"),
+            })?;
+            self.private.push(range);
+        }
+        Ok(self)
     }
 
     /// Sets the file that hints name.

@@ -1,5 +1,6 @@
 //! The feeds of all of a node's sandboxes.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,6 +14,15 @@ use towline_telemetry::metrics::Metrics;
 use super::removed::{Removed, Retention};
 use super::{Feed, unix_ms};
 use crate::store::Store;
+
+/// The source of each sandbox's owner, who changes with a handover.
+pub(crate) trait Owners: Send + Sync {
+    /// Returns the owner if it is in memory.
+    fn current(&self, sandbox: SandboxId) -> Option<String>;
+
+    /// Returns the owner and the revision at which it was named. May read the disk.
+    fn stored(&self, sandbox: SandboxId) -> Option<(String, u64)>;
+}
 
 /// The sandbox that an entry belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,9 +45,21 @@ pub type Sink = Arc<dyn Fn(&Origin, &FeedEntry) + Send + Sync>;
 #[derive(Default)]
 pub(super) struct Shared {
     pub(super) sink: OnceLock<Sink>,
+    /// The source of each sandbox's current owner.
+    owners: OnceLock<Box<dyn Owners>>,
     /// The numbers of events that a rate limit dropped, and of alerts.
     pub(super) dropped: AtomicU64,
     pub(super) alerts: AtomicU64,
+}
+
+impl Shared {
+    /// Returns an origin with the sandbox's current owner, who changes with a handover.
+    pub(super) fn with_current_owner<'a>(&self, origin: &'a Origin) -> Cow<'a, Origin> {
+        match self.owners.get().and_then(|owners| owners.current(origin.id)) {
+            Some(owner) if owner != origin.owner => Cow::Owned(Origin { owner, ..origin.clone() }),
+            _ => Cow::Borrowed(origin),
+        }
+    }
 }
 
 impl fmt::Debug for Shared {
@@ -78,6 +100,11 @@ impl Feeds {
     /// Sets the receiver of all entries. Only the first call has an effect.
     pub fn set_sink(&self, sink: Sink) {
         let _ = self.shared.sink.set(sink);
+    }
+
+    /// Sets the source of each sandbox's current owner. Only the first call has an effect.
+    pub(crate) fn follow_owners(&self, owners: Box<dyn Owners>) {
+        let _ = self.shared.owners.set(owners);
     }
 
     /// Returns a sandbox's feed, loading it on first use.
@@ -123,14 +150,22 @@ impl Feeds {
         let Some(it) = dir.record().map(|record| record.assignment) else { return };
         let feed = self.of(sandbox);
         feed.flush();
+
+        // The events go to the last owner. A handover does not renew the assignment.
+        let last = self.shared.owners.get().and_then(|owners| owners.stored(sandbox));
+        let (owner, revision) = match last {
+            Some((owner, revision)) => (owner, revision.max(it.revision)),
+            None => (it.owner, it.revision),
+        };
+
         let removed = RemovedSandbox {
             id: sandbox.to_vec(),
             name: it.spec.name.clone(),
             project: it.project,
-            owner: it.owner,
+            owner,
             folder: it.spec.folder.as_ref().map(|folder| folder.path.clone()).unwrap_or_default(),
             removed_ms: unix_ms(),
-            revision: it.revision,
+            revision,
         };
         if let Err(error) =
             self.removed.add(&format!("{sandbox}-{}", it.epoch), removed, &dir.feed())

@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use towline_images::local::HotSet;
+use towline_system::space;
 
 use super::local_image::LocalImage;
-use crate::store::room::measure;
 use crate::store::{SandboxDir, private_dir};
 
 /// The directory within the data directory.
@@ -107,10 +107,11 @@ impl HotLayers {
             return Ok(());
         };
         private_dir(&self.dir)?;
-        let has_room = !self.is_space_short.load(Ordering::Relaxed)
-            && self.remove_unused() < TOTAL_BYTES_MAX
-            && measure(&self.dir)?.has_room(files.bytes());
+        let has_room =
+            !self.is_space_short.load(Ordering::Relaxed) && self.remove_unused() < TOTAL_BYTES_MAX;
         anyhow::ensure!(has_room, "there is no room for it");
+        let _space = space::reserve(&self.dir, files.bytes())?.map_err(std::io::Error::from)?;
+
         let new = tempfile::NamedTempFile::new_in(&self.dir)?;
         files.build(&image.server, new.path(), &|wanted| image.stored_block(wanted))?;
         // A VMM may run as another user. The directory keeps everybody else out.
@@ -123,7 +124,12 @@ impl HotLayers {
         let mut current = self.current.lock();
         current.retain(|layer| layer.owner != image.owner);
         current.push_front(Arc::new(Layer { owner: image.owner.clone(), path, files, since }));
-        current.truncate(LAYERS_MAX);
+        if current.len() > LAYERS_MAX {
+            let by_project: Vec<_> =
+                current.iter().rev().map(|layer| (&layer.owner.0, 1)).collect();
+            let position = current.len() - 1 - space::eviction_order(&by_project)[0];
+            current.remove(position);
+        }
         tracing::info!(bytes, "hot layer built");
         Ok(())
     }
@@ -132,6 +138,13 @@ impl HotLayers {
     pub(crate) fn set_space_short(&self, is_short: bool) {
         self.is_space_short.store(is_short, Ordering::Relaxed);
         self.current.lock().retain(|_| !is_short);
+    }
+
+    /// Deletes the layers of owners who are gone, after any build in progress. Blocks.
+    pub(crate) fn retain(&self, exists: impl Fn(&Owner) -> bool) {
+        let _changing = self.changing.blocking_lock();
+        self.current.lock().retain(|layer| exists(&layer.owner));
+        self.remove_unused();
     }
 
     /// Deletes the layers that are neither current nor a sandbox's. Blocks.

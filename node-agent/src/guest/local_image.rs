@@ -315,9 +315,12 @@ impl LocalImage {
         let key = self.server.block_key(&remote.owner, wanted);
         let len = self.server.block_len(wanted);
         let cache = remote.cache.clone();
+        let owner = remote.owner.clone();
         let keep = spawn_blocking(move || {
             let bytes = unpack(&content, Some(len)).map_err(BlockError::Content)?;
-            if let Err(error) = cache.put_with_key(&key, &bytes) {
+            if let Err(error) =
+                cache.add_user(&owner).and_then(|()| cache.put_with_key(&key, &bytes))
+            {
                 // The block will be fetched again on the next read.
                 tracing::warn!(%error, "could not cache a block of a local image");
             }

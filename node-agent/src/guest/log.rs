@@ -21,7 +21,7 @@ use crate::crashes;
 use file::LogFile;
 pub(super) use file::replace;
 use store::LogStore;
-pub(crate) use store::{commands, export, import, read_command};
+pub(crate) use store::{commands, export, import, read_command, without_secrets};
 
 /// Minimum interval between requests. An answer also costs a microsecond per byte.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);

@@ -12,7 +12,7 @@ use towline_images::artifact::Descriptor;
 use towline_images::{Imported, Progress, Store};
 use towline_link::stream::LinkStream;
 use towline_proto::frame::{Frame, FrameKind};
-use towline_proto::v1::{ImageImportProgress, ImageImported, StreamErrorCode};
+use towline_proto::v1::{ImageImportProgress, ImageImported, ImageSource, StreamErrorCode};
 
 use crate::error::chain;
 use crate::gates::Refused;
@@ -77,7 +77,7 @@ pub(crate) async fn serve(store: &Store, name: String, access: &ImageAccess, str
         Ok(Ok((imported, referrers))) => {
             let Imported { digest, bytes, layers } = imported;
             tracing::info!(name, %digest, bytes, layers, "image imported");
-            answer(stream, (&imported, Ok(referrers)), store, access).await;
+            answer(stream, (&imported, Ok(referrers)), ImageSource::Imported, store, access).await;
         }
         Ok(Err(error)) => {
             let reason = chain(&error);
@@ -97,12 +97,18 @@ pub(crate) async fn serve(store: &Store, name: String, access: &ImageAccess, str
 pub(crate) async fn answer(
     mut stream: LinkStream,
     (imported, referrers): (&Imported, Result<Vec<Descriptor>, String>),
+    source: ImageSource,
     store: &Store,
     access: &ImageAccess,
 ) {
     let Imported { digest, bytes, layers } = *imported;
-    let mut imported =
-        ImageImported { digest: digest.to_string(), bytes, layers, ..Default::default() };
+    let mut imported = ImageImported {
+        digest: digest.to_string(),
+        bytes,
+        layers,
+        source: source.into(),
+        ..Default::default()
+    };
     if let Err(refused) = access.record_upload(store, &imported.digest, bytes).await {
         return streams::refuse(&mut stream.writer, &refused).await;
     }

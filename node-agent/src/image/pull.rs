@@ -90,7 +90,14 @@ impl Pulls {
             Ok((imported, referrers)) => {
                 tracing::info!(reference, digest = %imported.digest, "image pulled");
                 let pulled = (&imported, referrers.map_err(|error| chain(&error)));
-                import::answer(stream, pulled, store, access).await;
+                import::answer(
+                    stream,
+                    pulled,
+                    towline_proto::v1::ImageSource::Pulled,
+                    store,
+                    access,
+                )
+                .await;
             }
             Err(error) => {
                 let mut stream = stream;

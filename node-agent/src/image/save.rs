@@ -83,13 +83,17 @@ impl Saves {
         let Source { base, base_name, guest, pass, origin: (project, running) } = source;
         let store = self.store.leased();
         let work = async {
-            let layer = LayerOpen { whole: open.squash, with_folder: open.with_folder };
+            let layer = LayerOpen {
+                whole: open.squash,
+                with_folder: open.with_folder,
+                with_temporary: open.with_temporary,
+            };
             let request = request(open.clone(), base, base_name.clone())?;
             let _permit = self.slots.acquire().await;
             let managed = running.access.current().secret_values();
             let terms = ScanTerms { accepts_findings: open.accept_findings, managed };
-            let outcome =
-                Self::save(store.clone(), (request, terms), layer, guest, &mut writer).await?;
+            let parts = (request, terms, open.drop_replaced);
+            let outcome = Self::save(store.clone(), parts, layer, guest, &mut writer).await?;
             // An unchanged sandbox yields its base image, which keeps its own provenance.
             if let Outcome::Saved(saved) = &outcome
                 && saved.digest != base.to_string()
@@ -163,14 +167,16 @@ impl Saves {
 
     async fn save(
         store: Store,
-        (request, terms): (SaveRequest, ScanTerms),
+        (request, terms, drops_replaced): (SaveRequest, ScanTerms, bool),
         layer: LayerOpen,
         (send, recv): (MuxSend, MuxRecv),
         laptop: &mut FrameWriter<LinkSend>,
     ) -> Result<Outcome, Refused> {
         let (mut reader, mut writer) = streams::framed(recv, send);
         let (frames, waiting) = mpsc::channel(QUEUE_CAPACITY);
-        let written = tokio::task::spawn_blocking(move || write(&store, request, &terms, waiting));
+        let written = tokio::task::spawn_blocking(move || {
+            write(&store, request, &terms, drops_replaced, waiting)
+        });
         let open = StreamOpen { kind: Some(Kind::Layer(layer)), ..Default::default() };
         let sent = writer.send_message(FrameKind::Open, &open).await;
         let done = match sent {
@@ -266,9 +272,14 @@ fn write(
     store: &Store,
     request: SaveRequest,
     terms: &ScanTerms,
+    drops_replaced: bool,
     mut items: mpsc::Receiver<Item>,
 ) -> Result<Option<SavedImage>, SaveError> {
     let mut save = Save::begin_with(store, request, terms)?;
+    if drops_replaced {
+        save.drop_replaced_files();
+    }
+
     while let Some(item) = items.blocking_recv() {
         match item {
             Item::Frame(frame) => take(&mut save, &frame)?,
@@ -385,6 +396,7 @@ fn saved(image: &SavedImage, done: &LayerDone) -> Saved {
         sockets: done.sockets,
         volatile: done.volatile,
         one_instant: done.one_instant,
+        with_temporary: done.with_temporary,
         allowed: image.allowed.iter().map(finding).collect(),
     }
 }

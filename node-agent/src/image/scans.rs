@@ -207,6 +207,7 @@ fn parse(digest: &str) -> Result<Digest, Refused> {
 fn finding(found: &v1::ScanMatch) -> v1::ImageFinding {
     v1::ImageFinding {
         id: found.id.clone(),
+        aliases: found.aliases.clone(),
         severity: found.severity,
         package: found.package.clone(),
         version: found.version.clone(),

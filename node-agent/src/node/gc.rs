@@ -4,11 +4,17 @@
 //! A pass lists the node's files (`survey`), asks the control plane about the images (`review`), and
 //! then deletes. That order is what makes it safe: an image that is used after the listing is
 //! protected by the store, and one that was used before is known to the control plane.
+//!
+//! What was removed from the cluster is deleted even if there is plenty of space: images that nothing
+//! refers to, and all that derives from a removed user or project (`tenants`). `kinds` lists
+//! everything that a node stores.
 
 mod caches;
+mod kinds;
 mod review;
 pub(super) mod sharing;
 mod survey;
+mod tenants;
 pub(super) mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,9 +28,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, spawn_blocking};
 use towline_node_core::space::{Marks, Space};
-use towline_proto::v1::{FileSystemSpace, NodeHealth, SpaceKind, SpaceUse};
+use towline_proto::v1::{FileSystemSpace, NodeHealth, NodeRights, SpaceKind, SpaceUse};
 
 use crate::config::Config;
+use crate::error::chain;
 use crate::sandbox::executor::EffectExecutor;
 use crate::store::room::{DEMANDS_MAX, Demand, measure};
 use review::Reviewer;
@@ -40,6 +47,14 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 const BUSY_BYTES: u64 = 1 << 20;
 /// Minimum ratio of the time between routine passes to the time that one spends listing files.
 const REST_FACTOR: u32 = 100;
+/// Time after its last use at which an image that nothing refers to is deleted. Until then, a new
+/// pull or build can reuse its layers.
+const GARBAGE_GRACE: Duration = Duration::from_secs(600);
+/// Time after the removal of a user or a project during which there is no such grace. It lets the
+/// sandboxes that used the images leave the node first.
+const PURGE_DURATION: Duration = Duration::from_secs(60);
+/// Time for the control plane to give up the cached steps of templates.
+const RELEASE_DELAY: Duration = Duration::from_millis(500);
 
 /// The collector's results.
 #[derive(Debug, Clone, Default)]
@@ -70,6 +85,10 @@ pub(super) struct Collector {
     uses: Vec<SpaceUse>,
     last_pass: Option<Instant>,
     listing_time: Duration,
+    /// The cluster's projects and removed users, as they arrive.
+    rights: watch::Receiver<Arc<NodeRights>>,
+    /// The time at which the node has last learned of a removed user or project.
+    last_removal: Option<Instant>,
     /// The last logged reason for which images are not collected.
     obstacle: Option<String>,
     pub(super) published: Published,
@@ -93,6 +112,8 @@ impl Collector {
             uses: Vec::new(),
             last_pass: None,
             listing_time: Duration::ZERO,
+            rights: executor.rights.changes(),
+            last_removal: None,
             obstacle: None,
             published: Published::default(),
         };
@@ -109,6 +130,7 @@ impl Collector {
                 1.. = self.demands.recv_many(&mut demands, DEMANDS_MAX) => {}
                 () = tokio::time::sleep(MEASURE_INTERVAL) => {}
             }
+            self.follow_tenants().await;
             self.measure();
             // Seeds and hot layers are the cheapest data to lose.
             let is_short = !demands.is_empty() || self.marks.is_short(self.file_systems[0].space);
@@ -126,6 +148,33 @@ impl Collector {
             self.last_pass = Some(Instant::now());
             self.publish();
         }
+    }
+
+    /// Deletes the caches of the users and projects that were removed since the last call.
+    async fn follow_tenants(&mut self) {
+        if !self.rights.has_changed().unwrap_or(false) {
+            return;
+        }
+        let Some(current) = self.rights.borrow_and_update().tenants.clone() else { return };
+
+        let executor = Arc::clone(&self.executor);
+        let purged = spawn_blocking(move || tenants::purge(&executor, &current)).await;
+        match purged.unwrap_or_else(|error| Err(error.into())) {
+            Ok(None) => {}
+            Ok(Some(orphans)) => {
+                self.reviewer.orphans.extend(orphans);
+                self.last_removal = Some(Instant::now());
+                self.last_pass = None;
+            }
+            Err(error) => {
+                tracing::debug!(reason = chain(&error), "the caches of removed tenants remain");
+                self.rights.mark_changed();
+            }
+        }
+    }
+
+    fn is_purging(&self) -> bool {
+        self.last_removal.is_some_and(|time| time.elapsed() < PURGE_DURATION)
     }
 
     /// Deletes the disks of removed sandboxes, as far as they would cause disk pressure or keep a
@@ -168,7 +217,7 @@ impl Collector {
             let crossed_a_mark = marks.is_short(*space) && !marks.is_short(*settled)
                 || marks.has_pressure(*space, *has_pressure) != *has_pressure;
             let interval = match space.available.bytes.abs_diff(settled.available.bytes) {
-                _ if *has_pressure => PRESSURE_INTERVAL,
+                _ if *has_pressure || self.is_purging() => PRESSURE_INTERVAL,
                 BUSY_BYTES.. => BUSY_INTERVAL.max(self.listing_time * REST_FACTOR),
                 _ => IDLE_INTERVAL.max(self.listing_time * REST_FACTOR),
             };
@@ -181,28 +230,16 @@ impl Collector {
             spawn_blocking(move || hot.sweep()).await?;
             self.measure();
         }
-        let began = Instant::now();
-        let executor = Arc::clone(&self.executor);
-        let count = self.file_systems.len();
-        let mut survey = spawn_blocking(move || Survey::take(&executor, count)).await?;
-        self.listing_time = began.elapsed();
-        let is_short = |system: &FileSystem| self.marks.is_short(system.space);
-        let plans = if !demands.is_empty() || self.file_systems.iter().any(is_short) {
-            self.plan(&mut survey, &demands).await
-        } else {
-            self.reviewer.estimate(&mut survey, self.executor.images.is_embedded()).await;
-            vec![BTreeSet::new(); count]
-        };
-        let reclaimable = survey.reclaimable_after(&plans);
-        let executor = Arc::clone(&self.executor);
-        let freed = spawn_blocking(move || survey.delete(&executor, &plans)).await?;
-        self.measure();
+
+        // The cached steps of templates have names, so only the control plane can give them up.
+        let mut reclaimable = self.collect(&demands).await?;
+        if self.lacks_room(&demands) && self.reviewer.ask_for_room().await {
+            tokio::time::sleep(RELEASE_DELAY).await;
+            reclaimable = self.collect(&demands).await?;
+        }
         self.update_pressure();
         drop(demands);
-        for (kind, bytes) in freed {
-            tracing::info!(kind = label(kind), bytes, "garbage collected");
-            self.published.collected.send_modify(|all| *all.entry(kind).or_default() += bytes);
-        }
+
         let began = Instant::now();
         let executor = Arc::clone(&self.executor);
         let walk = move || usage::by_kind(executor.store.root(), &executor.cache_dir);
@@ -214,6 +251,55 @@ impl Collector {
         self.uses = uses.collect();
         self.listing_time += began.elapsed();
         Ok(())
+    }
+
+    /// Deletes what is due, and returns the bytes that could still be freed.
+    async fn collect(&mut self, demands: &[Demand]) -> Result<BTreeMap<SpaceKind, u64>, JoinError> {
+        let began = Instant::now();
+        let executor = Arc::clone(&self.executor);
+        let count = self.file_systems.len();
+        let mut survey = spawn_blocking(move || Survey::take(&executor, count)).await?;
+        self.listing_time = began.elapsed();
+
+        let grace = if self.is_purging() { Duration::ZERO } else { GARBAGE_GRACE };
+        self.reviewer.orphans.retain(|image| self.executor.images.store().has_manifest(image));
+        let is_short = |system: &FileSystem| self.marks.is_short(system.space);
+        let mut plans = if !demands.is_empty() || self.file_systems.iter().any(is_short) {
+            self.plan(&mut survey, demands).await
+        } else {
+            // An estimate may rest on an old answer, which is not enough for a deletion.
+            self.reviewer.estimate(&mut survey, self.executor.images.is_embedded()).await;
+            if self.is_purging() || !survey.garbage(grace).is_empty() {
+                survey.pin_images();
+                self.reviewer.review(&mut survey).await;
+            }
+            vec![BTreeSet::new(); count]
+        };
+        plans[count - 1].extend(survey.garbage(grace));
+
+        let reclaimable = survey.reclaimable_after(&plans);
+        let executor = Arc::clone(&self.executor);
+        let delete = move || {
+            let freed = survey.delete(&executor, &plans);
+            tenants::drop_snapshots_without_image(&executor);
+            freed
+        };
+        for (kind, bytes) in spawn_blocking(delete).await? {
+            tracing::info!(kind = label(kind), bytes, "garbage collected");
+            self.published.collected.send_modify(|all| *all.entry(kind).or_default() += bytes);
+        }
+        self.measure();
+        Ok(reclaimable)
+    }
+
+    /// Returns whether the file system of the images is under pressure, or too full for a waiting write.
+    fn lacks_room(&self, demands: &[Demand]) -> bool {
+        let Some(system) = self.file_systems.last() else { return false };
+        let here = demands.iter().filter(|demand| device(&demand.dir) == device(&system.path));
+        let demanded_bytes = here.map(|demand| demand.bytes).reduce(u64::saturating_add);
+
+        self.marks.has_pressure(system.space, system.has_pressure)
+            || demanded_bytes.is_some_and(|bytes| !system.space.has_room(bytes))
     }
 
     /// Returns the items to delete on each file system.

@@ -83,6 +83,7 @@ impl Join<'_> {
             revoked: tunnel.revoked(),
             traces: Arc::clone(&executor.traces),
             access: Arc::clone(&executor.access),
+            rights: Arc::clone(&executor.rights),
             usage: executor.guests.usage.reports(),
         };
         tokio::select! {
@@ -146,6 +147,7 @@ fn registration(
             NodeFeature::Inventory,
             NodeFeature::Restrictions,
             NodeFeature::RemovedDisks,
+            NodeFeature::Rights,
         ]
         .into_iter()
         .chain(config.checkpoint_bucket.as_ref().map(|_| NodeFeature::Bucket))
@@ -213,5 +215,6 @@ fn driver_info(hypervisor: &dyn Hypervisor, gpu_isolation: Option<Isolation>) ->
         gpu: capabilities.gpu && gpu_isolation == Some(capabilities.isolation),
         fork: hypervisor.snapshot_compat_key().is_some(),
         accel: capabilities.accel.as_str().into(),
+        accel_reason: capabilities.accel_reason.clone(),
     }
 }

@@ -41,6 +41,7 @@ use towline_telemetry::metrics::Outcomes;
 
 use crate::access::Accesses;
 use crate::checkpoint::Checkpoints;
+use crate::cluster::rights::StoredRights;
 use crate::egress::Egress;
 use crate::error::{chain, permanent};
 use crate::feed::Feeds;
@@ -119,6 +120,8 @@ pub struct EffectExecutor {
     pub egress: Arc<Egress>,
     /// The sandboxes' rules and secrets.
     pub access: Arc<Accesses>,
+    /// The cluster's rights and tenants.
+    pub(crate) rights: Arc<StoredRights>,
     /// The sandboxes' event logs.
     pub feeds: Arc<Feeds>,
     /// Fork snapshots.

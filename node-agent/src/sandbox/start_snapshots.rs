@@ -2,7 +2,8 @@
 //! They have the format of a fork's snapshot, in `<data_dir>/starts/<id>`.
 //!
 //! A snapshot holds nothing of a sandbox. Its guest has only the image's variables, and neither a CA
-//! nor a network. Projects do not share one, because its processes may have generated keys.
+//! nor a network. Projects do not share one, because its processes may have generated keys. Its
+//! file `source.json` names its project and its image, and it is deleted with either.
 
 mod record;
 
@@ -13,13 +14,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use towline_node_core::Assignment;
 use towline_proto::ids::ForkId;
 use towline_proto::start_command::{
     READY_VARIABLE, SNAPSHOT_VARIABLE, START_VARIABLE, TEMPLATE_KEY,
 };
+use towline_system::space::eviction_order;
 
+use super::cleanup::is_temporary;
 use super::forks::{ForkSnapshot, Forks};
 use crate::error::chain;
 use crate::image::Image;
@@ -28,7 +32,9 @@ pub(super) use record::Origin;
 
 /// The folder in the data directory.
 pub(crate) const FOLDER: &str = "starts";
-/// Number of most recently used snapshots to retain.
+/// The file in a snapshot that has its [`Source`].
+const SOURCE: &str = "source.json";
+/// Number of snapshots to retain.
 const SNAPSHOTS_MAX: usize = 16;
 /// Largest guest that gets a snapshot.
 const MEMORY_MAX_MIB: u64 = 16 << 10;
@@ -37,6 +43,21 @@ const RETRY_DELAY: Duration = Duration::from_secs(3600);
 
 /// The time of a snapshot's last failure. It is locked while the snapshot is being recorded.
 type Attempt = Arc<tokio::sync::Mutex<Option<Instant>>>;
+
+/// What a snapshot derives from.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Source {
+    pub(crate) project: String,
+    pub(crate) project_id: u64,
+    /// The manifest digest.
+    pub(crate) image: String,
+}
+
+impl Source {
+    fn read(snapshot: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(snapshot.join(SOURCE)).ok()?).ok()
+    }
+}
 
 /// The start snapshots of this node.
 #[derive(Debug)]
@@ -50,6 +71,7 @@ pub(crate) struct StartSnapshots {
 pub(super) fn id_for(
     assignment: &Assignment,
     image: &Image,
+    project_id: u64,
     driver: &dyn Hypervisor,
 ) -> Option<ForkId> {
     let spec = &assignment.spec;
@@ -69,7 +91,7 @@ pub(super) fn id_for(
     }
     let compat_key = driver.snapshot_compat_key().filter(|_| driver.capabilities().snapshot)?;
     let size = [shape.cpus.into(), shape.memory_mib, shape.disk_mib, shape.processes_max.into()];
-    let key = serde_json::json!([assignment.project, image.digest, size, compat_key]);
+    let key = serde_json::json!([assignment.project, project_id, image.digest, size, compat_key]);
     Sha256::digest(key.to_string()).first_chunk().copied().map(ForkId::from_bytes)
 }
 
@@ -135,14 +157,32 @@ impl StartSnapshots {
         Arc::clone(attempts.entry(id).or_default())
     }
 
-    fn evict(&self) {
-        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let mut snapshots: Vec<_> =
-            entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect();
-        snapshots.sort_by_cached_key(|path| path.metadata().and_then(|meta| meta.modified()).ok());
-        for path in snapshots.iter().rev().skip(SNAPSHOTS_MAX) {
-            let _ = fs::remove_dir_all(path);
+    /// Deletes the snapshots whose source is gone, or is not known. Blocks.
+    pub(crate) fn retain(&self, exists: impl Fn(&Source) -> bool) {
+        for path in self.snapshots() {
+            if Source::read(&path).is_none_or(|source| !exists(&source)) {
+                let _ = fs::remove_dir_all(path);
+            }
         }
+    }
+
+    /// Deletes the snapshots beyond the limit: the least recently used of the project that has most.
+    fn evict(&self) {
+        let mut snapshots = self.snapshots();
+        snapshots.sort_by_cached_key(|path| path.metadata().and_then(|meta| meta.modified()).ok());
+        let project_of = |path: &PathBuf| Source::read(path).map(|source| source.project);
+        let by_project: Vec<_> = snapshots.iter().map(|path| (project_of(path), 1)).collect();
+
+        let excess = snapshots.len().saturating_sub(SNAPSHOTS_MAX);
+        for position in eviction_order(&by_project).into_iter().take(excess) {
+            let _ = fs::remove_dir_all(&snapshots[position]);
+        }
+    }
+
+    fn snapshots(&self) -> Vec<PathBuf> {
+        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let finished = entries.filter(|entry| !is_temporary(&entry.file_name().to_string_lossy()));
+        finished.map(|entry| entry.path()).filter(|path| path.is_dir()).collect()
     }
 }
 

@@ -1,7 +1,8 @@
 //! Probes whether KVM can run the guest kernel on this host. An accessible /dev/kvm proves nothing,
 //! so the probe boots a guest and waits, with a timeout, for its hello.
 //!
-//! The result is cached per kernel, VMM and host boot.
+//! A success is cached per kernel, VMM and host boot. A failure is not: its cause, such as another
+//! hypervisor or a busy host, may be gone at the next start, and emulation is no security boundary.
 
 use std::fs;
 use std::io::Write;
@@ -12,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::{HypervisorError, Starter, Vm, VmExit, VmSpec};
-use crate::error::chain;
 use crate::host::boot_id;
 use crate::vm::guest_link::GuestLink;
 use crate::vm::kernel::Kernel;
@@ -35,7 +35,7 @@ struct Verdict {
     boot_id: String,
     #[serde(default)]
     timeout_s: u64,
-    /// The reason for the failure; `None` if KVM works.
+    /// The reason for a failure that an earlier release has cached.
     refused: Option<String>,
 }
 
@@ -58,8 +58,6 @@ pub(super) enum KvmError {
     Exited(VmExit),
     #[error("a guest under KVM did not answer within {} s", .0.as_secs())]
     TimedOut(Duration),
-    #[error("{0}")]
-    Cached(String),
 }
 
 /// The combination that a probe tests.
@@ -81,7 +79,7 @@ pub(super) async fn verdict(
 ) -> Result<(), KvmError> {
     opens(subject.starter)?;
     let path = subject.cache_dir.join(format!("kvm-verdict-{}.json", subject.driver));
-    let mut new = Verdict {
+    let new = Verdict {
         kernel: subject.kernel.digest.clone(),
         initramfs: subject.initramfs.file_name().unwrap_or_default().to_string_lossy().into_owned(),
         vmm: subject.version.to_owned(),
@@ -89,14 +87,14 @@ pub(super) async fn verdict(
         timeout_s: subject.timeout.as_secs(),
         refused: None,
     };
-    if let Some(known) = read(&path).into_iter().find(|known| same(known, &new)) {
-        return known.refused.map_or(Ok(()), |reason| Err(KvmError::Cached(reason)));
+    if read(&path).iter().any(|known| same(known, &new) && known.refused.is_none()) {
+        return Ok(());
     }
-    let result = probe(subject.cache_dir, subject.timeout, boot).await;
-    new.refused = result.as_ref().err().map(|error| chain(error));
+
+    probe(subject.cache_dir, subject.timeout, boot).await?;
     // If the result cannot be cached, the probe runs again next time.
     let _ = remember(&path, new);
-    result
+    Ok(())
 }
 
 /// Checks that a VMM can open /dev/kvm. One started by the helper always can, if the device exists.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use towline_filesync::TreePath;
 use towline_proto::ids::SandboxId;
+use towline_system::space::eviction_order;
 
 use super::ext4::Content;
 
@@ -91,7 +92,7 @@ impl SeedSlot {
         cost(bytes, files) <= self.bytes_max
     }
 
-    /// Replaces the seed, and drops the oldest of those beyond the limit.
+    /// Replaces the seed, and drops those beyond the limit: the oldest of the project that has most.
     pub(crate) fn put(&self, seed: Seed) {
         let State { holders, seeds } = &mut *self.all.0.lock();
         // The sandbox may have been removed during its upload.
@@ -100,11 +101,18 @@ impl SeedSlot {
         }
         seeds.retain(|(key, _)| *key != self.key);
         seeds.push_front((self.key.clone(), Arc::new(seed)));
-        let mut total = 0;
-        seeds.retain(|(_, seed)| {
-            total += cost(seed.bytes, seed.files.len());
-            total <= self.bytes_max
-        });
+
+        loop {
+            let oldest_first = seeds.iter().rev();
+            let costs: Vec<_> = oldest_first
+                .map(|(key, seed)| (&key.project, cost(seed.bytes, seed.files.len())))
+                .collect();
+            if costs.iter().map(|(_, cost)| cost).sum::<u64>() <= self.bytes_max {
+                return;
+            }
+            let position = seeds.len() - 1 - eviction_order(&costs)[0];
+            seeds.remove(position);
+        }
     }
 }
 

@@ -504,6 +504,12 @@ pub struct SandboxAccess {
     /// `SandboxSpec.restriction`.
     #[prost(message, optional, tag = "12")]
     pub restriction: ::core::option::Option<NetworkRestriction>,
+    /// `Sandbox.revision`. After a recovery it shows whether the node or the backup knows better.
+    #[prost(uint64, tag = "13")]
+    pub revision: u64,
+    /// The project's `Tenant.id`.
+    #[prost(uint64, tag = "14")]
+    pub project_id: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NamedSecret {
@@ -1410,6 +1416,10 @@ pub struct Sandbox {
     /// Oldest first. A fork does not inherit them, and a change of owner ends them.
     #[prost(message, repeated, tag = "23")]
     pub shares: ::prost::alloc::vec::Vec<Share>,
+    /// Only in the response to a creation: its node emulates the microVM, which is then not a security
+    /// boundary. This is the reason, and empty otherwise.
+    #[prost(string, tag = "71")]
+    pub emulation_reason: ::prost::alloc::string::String,
 }
 /// A sandbox's allocation of one GPU.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1649,6 +1659,9 @@ pub struct Driver {
     /// The driver supports forking.
     #[prost(bool, tag = "7")]
     pub fork: bool,
+    /// With `tcg`: the reason why the node does not use KVM.
+    #[prost(string, tag = "8")]
+    pub accel_reason: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -1909,6 +1922,42 @@ impl Cause {
         }
     }
 }
+/// The origin of an image's content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ImageSource {
+    Unspecified = 0,
+    /// A registry, from which it can be pulled again.
+    Pulled = 1,
+    /// An archive, a layout or another cluster.
+    Imported = 2,
+    /// A sandbox. The cluster has the only copy, unless somebody has pushed or exported it.
+    Saved = 3,
+}
+impl ImageSource {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "IMAGE_SOURCE_UNSPECIFIED",
+            Self::Pulled => "IMAGE_SOURCE_PULLED",
+            Self::Imported => "IMAGE_SOURCE_IMPORTED",
+            Self::Saved => "IMAGE_SOURCE_SAVED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "IMAGE_SOURCE_UNSPECIFIED" => Some(Self::Unspecified),
+            "IMAGE_SOURCE_PULLED" => Some(Self::Pulled),
+            "IMAGE_SOURCE_IMPORTED" => Some(Self::Imported),
+            "IMAGE_SOURCE_SAVED" => Some(Self::Saved),
+            _ => None,
+        }
+    }
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum NodeState {
@@ -2001,6 +2050,8 @@ pub enum NodeFeature {
     Restrictions = 10,
     /// `DesiredStorage.keep_disk` and `CheckpointDuties.removed_disks`.
     RemovedDisks = 11,
+    /// `NodeRights` and `OfferedAccess`.
+    Rights = 12,
 }
 impl NodeFeature {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2023,6 +2074,7 @@ impl NodeFeature {
             Self::Bucket => "NODE_FEATURE_BUCKET",
             Self::Restrictions => "NODE_FEATURE_RESTRICTIONS",
             Self::RemovedDisks => "NODE_FEATURE_REMOVED_DISKS",
+            Self::Rights => "NODE_FEATURE_RIGHTS",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2042,6 +2094,7 @@ impl NodeFeature {
             "NODE_FEATURE_BUCKET" => Some(Self::Bucket),
             "NODE_FEATURE_RESTRICTIONS" => Some(Self::Restrictions),
             "NODE_FEATURE_REMOVED_DISKS" => Some(Self::RemovedDisks),
+            "NODE_FEATURE_RIGHTS" => Some(Self::Rights),
             _ => None,
         }
     }
@@ -2427,6 +2480,10 @@ pub struct NodeInventory {
     /// With `is_last`. Absent: the node has no catalog, and its copies are unknown.
     #[prost(message, optional, tag = "5")]
     pub held: ::core::option::Option<HeldCheckpoints>,
+    /// The epoch of the session that asked for the inventory. 0 is not checked. In the log from
+    /// version 28 on.
+    #[prost(uint64, tag = "6")]
+    pub node_epoch: u64,
 }
 /// The ids of all checkpoints that a node holds or fetches.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2449,6 +2506,10 @@ pub struct ImageName {
     pub created_ms: u64,
     #[prost(message, optional, tag = "6")]
     pub build: ::core::option::Option<TemplateBuild>,
+    #[prost(enumeration = "ImageSource", tag = "7")]
+    pub source: i32,
+    #[prost(string, tag = "8")]
+    pub creator: ::prost::alloc::string::String,
 }
 /// The digests of the images in a node's store that were saved from a sandbox.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2836,6 +2897,15 @@ pub struct Recovery {
     /// The ids of the sandboxes that were offered, but stay withheld until the end of the hold.
     #[prost(bytes = "vec", repeated, tag = "9")]
     pub offered: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// The ids of the nodes that have yet to report the rights that they have stored.
+    #[prost(bytes = "vec", repeated, tag = "10")]
+    pub awaited_rights: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// The revision of the backup. 0: an older release began the recovery.
+    #[prost(uint64, tag = "11")]
+    pub backup_revision: u64,
+    /// Whether any node has reported rights, even older ones than the backup's.
+    #[prost(bool, tag = "12")]
+    pub has_reported_rights: bool,
 }
 /// Something that a recovery could not adopt as it was.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3000,6 +3070,8 @@ pub enum RecoveryNoteKind {
     NoLongerWriter = 4,
     /// An automatic checkpoint became a manual one, because no node has offered its sandbox.
     KeptCheckpoint = 5,
+    /// The sandbox's network was closed, because its node could not say whether it had been restricted.
+    NetworkClosed = 6,
 }
 impl RecoveryNoteKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3014,6 +3086,7 @@ impl RecoveryNoteKind {
             Self::WithoutSecrets => "RECOVERY_NOTE_KIND_WITHOUT_SECRETS",
             Self::NoLongerWriter => "RECOVERY_NOTE_KIND_NO_LONGER_WRITER",
             Self::KeptCheckpoint => "RECOVERY_NOTE_KIND_KEPT_CHECKPOINT",
+            Self::NetworkClosed => "RECOVERY_NOTE_KIND_NETWORK_CLOSED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3025,6 +3098,7 @@ impl RecoveryNoteKind {
             "RECOVERY_NOTE_KIND_WITHOUT_SECRETS" => Some(Self::WithoutSecrets),
             "RECOVERY_NOTE_KIND_NO_LONGER_WRITER" => Some(Self::NoLongerWriter),
             "RECOVERY_NOTE_KIND_KEPT_CHECKPOINT" => Some(Self::KeptCheckpoint),
+            "RECOVERY_NOTE_KIND_NETWORK_CLOSED" => Some(Self::NetworkClosed),
             _ => None,
         }
     }
@@ -3693,6 +3767,9 @@ pub struct ImageFinding {
     /// Responses only: the deadline. 0: there is none.
     #[prost(uint64, tag = "8")]
     pub due_ms: u64,
+    /// Other ids of the vulnerability, such as the CVE of a GitHub advisory.
+    #[prost(string, repeated, tag = "9")]
+    pub aliases: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FindingCounts {
@@ -4856,6 +4933,12 @@ pub struct Image {
     /// Set if a template build of the E2B API made it. Only a project's own names have it.
     #[prost(message, optional, tag = "9")]
     pub build: ::core::option::Option<TemplateBuild>,
+    /// Where the content came from. Unspecified if an older release has set the name.
+    #[prost(enumeration = "ImageSource", tag = "10")]
+    pub source: i32,
+    /// The user who set the name. Ignored in requests, and empty if it is not known.
+    #[prost(string, tag = "11")]
+    pub creator: ::prost::alloc::string::String,
 }
 /// Names an image in the caller's project. A user may name only a digest that the project can already use or
 /// has uploaded within the last hour. When an operator updates a shared name, it stays shared.
@@ -4915,6 +4998,10 @@ pub struct ReviewImagesRequest {
     /// The digests of up to 1,024 images and artifacts that the node has.
     #[prost(string, repeated, tag = "1")]
     pub digests: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The node has collected all that it could, and still lacks space. The cluster then gives up those
+    /// of the images that only the cache of template builds needs.
+    #[prost(bool, tag = "2")]
+    pub lacks_room: bool,
 }
 /// The node must keep whatever is in neither list.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4924,6 +5011,9 @@ pub struct ReviewImagesResponse {
     pub unused: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, repeated, tag = "2")]
     pub spare: ::prost::alloc::vec::Vec<SpareImage>,
+    /// With `lacks_room`: some images are being given up, so the node should ask again shortly.
+    #[prost(bool, tag = "3")]
+    pub is_releasing: bool,
 }
 /// An image that the cluster needs, but not on this node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7899,6 +7989,9 @@ pub struct LayerOpen {
     /// Include the workspace folder at its mount point.
     #[prost(bool, tag = "2")]
     pub with_folder: bool,
+    /// Include `/tmp` and `/run`.
+    #[prost(bool, tag = "3")]
+    pub with_temporary: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LayerPart {
@@ -7969,6 +8062,9 @@ pub struct LayerDone {
     /// The workload was frozen for the whole scan, so the layer is a consistent snapshot.
     #[prost(bool, tag = "4")]
     pub one_instant: bool,
+    /// The guest agent has followed `LayerOpen.with_temporary`. An older one ignores it.
+    #[prost(bool, tag = "5")]
+    pub with_temporary: bool,
 }
 /// ---- save (client to node) ----
 /// Answered by IMPORT_PROGRESS frames, then SAVED, SAVE_SECRETS or ERROR.
@@ -7999,6 +8095,13 @@ pub struct SaveOpen {
     /// Accept every finding of the secret scan, except for the value of one of the sandbox's secrets.
     #[prost(bool, tag = "8")]
     pub accept_findings: bool,
+    /// Include `/tmp` and `/run`, as a Docker build does.
+    #[prost(bool, tag = "9")]
+    pub with_temporary: bool,
+    /// The topmost layers that were saved with the same `settings.message` are steps of one build. Leave
+    /// out the content of their files that a later step has removed or replaced.
+    #[prost(bool, tag = "10")]
+    pub drop_replaced: bool,
 }
 /// Overrides of the base image's configuration. Absent or empty fields are inherited.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -8060,6 +8163,9 @@ pub struct Saved {
     /// Findings that the request allowed.
     #[prost(message, repeated, tag = "10")]
     pub allowed: ::prost::alloc::vec::Vec<SecretFinding>,
+    /// The node and its guest have followed `SaveOpen.with_temporary`.
+    #[prost(bool, tag = "11")]
+    pub with_temporary: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SecretFinding {
@@ -8694,6 +8800,8 @@ pub struct ImageImported {
     pub bytes: u64,
     #[prost(uint32, tag = "3")]
     pub layers: u32,
+    #[prost(enumeration = "ImageSource", tag = "4")]
+    pub source: i32,
     /// The number of attestations that came with the image.
     #[prost(uint32, tag = "60")]
     pub attestations: u32,
@@ -9467,7 +9575,7 @@ pub struct DaemonError {
 pub struct DaemonLeaving {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeReport {
-    #[prost(oneof = "node_report::Report", tags = "1, 2, 3, 4, 5, 6, 95")]
+    #[prost(oneof = "node_report::Report", tags = "1, 2, 3, 4, 5, 6, 7, 95")]
     pub report: ::core::option::Option<node_report::Report>,
 }
 /// Nested message and enum types in `NodeReport`.
@@ -9487,6 +9595,10 @@ pub mod node_report {
         /// The node has sent all of its `forgotten` reports in this session.
         #[prost(bool, tag = "6")]
         OffersEnded(bool),
+        /// The stored `NodeRights.record`, or empty if the node has none. It is the first report of a
+        /// session with `wants_rights`.
+        #[prost(bytes, tag = "7")]
+        Rights(::prost::alloc::vec::Vec<u8>),
         #[prost(message, tag = "95")]
         Usage(super::UsageReport),
     }
@@ -9555,6 +9667,23 @@ pub struct ForgottenSandbox {
     pub desired: ::core::option::Option<DesiredSandbox>,
     #[prost(message, optional, tag = "2")]
     pub observed: ::core::option::Option<Observed>,
+    /// Absent: the node agent is too old to report it, or cannot read what it has stored.
+    #[prost(message, optional, tag = "3")]
+    pub access: ::core::option::Option<OfferedAccess>,
+}
+/// The parts of a node's latest `SandboxAccess` that can change without a new `DesiredSandbox`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OfferedAccess {
+    /// `SandboxAccess.revision`. 0: the sandbox has never had anything but a built-in policy, or the
+    /// node has not been told the revision.
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    #[prost(string, tag = "2")]
+    pub owner: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub allowances: ::prost::alloc::vec::Vec<Allowance>,
+    #[prost(message, optional, tag = "4")]
+    pub restriction: ::core::option::Option<NetworkRestriction>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeDirective {
@@ -9563,7 +9692,7 @@ pub struct NodeDirective {
     pub traceparent: ::prost::alloc::string::String,
     #[prost(
         oneof = "node_directive::Directive",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 65, 66, 10"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 65, 66, 10, 11"
     )]
     pub directive: ::core::option::Option<node_directive::Directive>,
 }
@@ -9597,7 +9726,36 @@ pub mod node_directive {
         ImageEvent(super::ImageEvent),
         #[prost(message, tag = "10")]
         CheckpointDuties(super::CheckpointDuties),
+        #[prost(message, tag = "11")]
+        Rights(super::NodeRights),
     }
+}
+/// What a node keeps of the cluster's rights, in its file `rights.v1`. It replaces the previous one.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeRights {
+    /// An encrypted `RightsRecord`, which only members can read or forge. A control plane that was
+    /// restored from a backup learns from it what has been revoked since.
+    #[prost(bytes = "vec", tag = "1")]
+    pub record: ::prost::alloc::vec::Vec<u8>,
+    /// The node deletes what it has cached for projects and users that no longer exist.
+    #[prost(message, optional, tag = "2")]
+    pub tenants: ::core::option::Option<Tenants>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Tenants {
+    /// The creation time of each project, by name. It tells a project from an earlier one of that name.
+    #[prost(message, repeated, tag = "1")]
+    pub projects: ::prost::alloc::vec::Vec<Tenant>,
+    /// The revision of each user name's latest removal.
+    #[prost(message, repeated, tag = "2")]
+    pub removed_users: ::prost::alloc::vec::Vec<Tenant>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Tenant {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub id: u64,
 }
 /// The complete revocation list, replacing the previous one. The node closes the links of revoked
 /// peers.
@@ -9638,6 +9796,9 @@ pub struct NodeRegistered {
     /// The node gets no checkpoint duties and no held images until it has reported its inventory.
     #[prost(bool, tag = "8")]
     pub wants_inventory: bool,
+    /// The node gets no revocations and no rights until it has reported the rights that it has stored.
+    #[prost(bool, tag = "9")]
+    pub wants_rights: bool,
 }
 /// A data loss window, in Unix milliseconds. Writes acknowledged in it may be lost, because the
 /// control plane was recovered from a backup or from a single member.
@@ -9916,6 +10077,63 @@ pub struct StateSnapshot {
     pub storage: ::core::option::Option<StorageSnapshot>,
     #[prost(message, optional, tag = "111")]
     pub recovery: ::core::option::Option<Recovery>,
+    /// During a recovery: the newest rights that it has adopted, at first those of the backup. The
+    /// sealed values are left out.
+    #[prost(message, optional, tag = "112")]
+    pub adopted_rights: ::core::option::Option<RightsRecord>,
+}
+/// All that decides who may do what, at one revision of the state. Nodes keep an encrypted copy.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RightsRecord {
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    #[prost(uint64, tag = "2")]
+    pub now_ms: u64,
+    /// As in `StateSnapshot`, like the fields up to `signing_keys`.
+    #[prost(message, repeated, tag = "3")]
+    pub forgotten: ::prost::alloc::vec::Vec<Forgotten>,
+    #[prost(message, repeated, tag = "4")]
+    pub projects: ::prost::alloc::vec::Vec<ProjectRecord>,
+    #[prost(message, repeated, tag = "5")]
+    pub users: ::prost::alloc::vec::Vec<MembershipRecord>,
+    #[prost(message, repeated, tag = "6")]
+    pub roles: ::prost::alloc::vec::Vec<RoleRecord>,
+    #[prost(message, repeated, tag = "7")]
+    pub removed_users: ::prost::alloc::vec::Vec<RemovedUser>,
+    #[prost(message, repeated, tag = "8")]
+    pub revoked: ::prost::alloc::vec::Vec<Revocation>,
+    #[prost(message, repeated, tag = "9")]
+    pub sign_ons: ::prost::alloc::vec::Vec<SignOnRecord>,
+    #[prost(message, repeated, tag = "10")]
+    pub tokens: ::prost::alloc::vec::Vec<TokenRecord>,
+    #[prost(message, repeated, tag = "11")]
+    pub scoped_tokens: ::prost::alloc::vec::Vec<ScopedTokenRecord>,
+    /// A policy or a secret has no spec if the record had no room for it.
+    #[prost(message, repeated, tag = "12")]
+    pub policies: ::prost::alloc::vec::Vec<PolicyRecord>,
+    #[prost(message, repeated, tag = "13")]
+    pub secrets: ::prost::alloc::vec::Vec<SecretRecord>,
+    #[prost(message, repeated, tag = "14")]
+    pub signing_keys: ::prost::alloc::vec::Vec<SigningKey>,
+    /// The fingerprints of all sandboxes, run sets, checkpoints, named disks and image names, ascending.
+    #[prost(fixed64, repeated, tag = "15")]
+    pub objects: ::prost::alloc::vec::Vec<u64>,
+    /// For each of `objects`, the position of its owner in `owners`.
+    #[prost(uint32, repeated, tag = "16")]
+    pub object_owners: ::prost::alloc::vec::Vec<u32>,
+    #[prost(string, repeated, tag = "17")]
+    pub owners: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Adopts the rights that a node has stored.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AdoptRightsCommand {
+    #[prost(bytes = "vec", tag = "1")]
+    pub node_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    pub node_epoch: u64,
+    /// Absent: the node has none. Only `revision` is set if it is not newer than what has been adopted.
+    #[prost(message, optional, tag = "3")]
+    pub rights: ::core::option::Option<RightsRecord>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RunSetRecord {
@@ -10163,7 +10381,7 @@ pub struct Command {
     pub idempotency: ::core::option::Option<Idempotency>,
     #[prost(
         oneof = "command::What",
-        tags = "2, 3, 90, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72, 65, 85, 86, 87, 100, 101, 102, 110, 120, 121, 130, 131"
+        tags = "2, 3, 90, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72, 65, 85, 86, 87, 100, 101, 102, 110, 120, 121, 130, 131, 132"
     )]
     pub what: ::core::option::Option<command::What>,
 }
@@ -10308,6 +10526,9 @@ pub mod command {
         /// Resizes a sandbox that does not run, discards its saved memory and starts it.
         #[prost(message, tag = "131")]
         BootSandbox(super::ResizeSandboxCommand),
+        /// From version 28 on.
+        #[prost(message, tag = "132")]
+        AdoptRights(super::AdoptRightsCommand),
     }
 }
 /// As in `SignOnRequest`.

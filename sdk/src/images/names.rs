@@ -98,7 +98,9 @@ async fn put(
 ) -> Result<v1::Image> {
     let digest = image.digest.clone();
     let bytes = image.bytes;
-    let image = Some(v1::Image { name: name.to_owned(), digest, bytes, ..Default::default() });
+    let source = image.source;
+    let image =
+        Some(v1::Image { name: name.to_owned(), digest, bytes, source, ..Default::default() });
     let request = v1::PutImageRequest { idempotency_key: new_key(), image, shared };
     call!(control_plane, put_image, request).await
 }

@@ -179,7 +179,13 @@ impl<W: Workspace> Server<W> {
         client
             .tag_image(
                 &image,
-                &v1::ImageImported { digest: digest.clone(), bytes, layers, ..Default::default() },
+                &v1::ImageImported {
+                    digest: digest.clone(),
+                    bytes,
+                    layers,
+                    source: v1::ImageSource::Saved.into(),
+                    ..Default::default()
+                },
             )
             .await?;
         Ok(results::Save { image, digest, bytes })

@@ -288,6 +288,7 @@ pub(super) fn of_command(state: &State, command: &v1::Command) -> Option<AuditEv
         },
         // Observations, and steps of something that has an entry already.
         What::RegisterNode(_)
+        | What::AdoptRights(_)
         | What::ReportObserved(_)
         | What::SetNodeState(_)
         | What::SetMember(_)

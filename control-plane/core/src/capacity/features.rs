@@ -37,6 +37,7 @@ pub(crate) fn name(feature: NodeFeature) -> &'static str {
         NodeFeature::Sleep => "sleep",
         NodeFeature::Inventory => "displaced disks",
         NodeFeature::RemovedDisks => "the disks of removed sandboxes",
+        NodeFeature::Rights => "the recovery of rights",
         NodeFeature::Restrictions => "a restricted network",
         NodeFeature::Bucket => "a bucket",
         NodeFeature::ProjectSelection => "images of a selected project",

@@ -18,6 +18,7 @@ use crate::requests::document_features::DocumentFeatures;
 use crate::scheduler::ranking::Ranking;
 use crate::state::ApplyResult;
 use crate::watch::node_sessions::{Session, directive, must_reset};
+use crate::watch::rights_feed::affects_rights;
 
 impl ControlPlane {
     pub(super) fn drive(&mut self, effects: &mut Vec<Effect>) -> Result<(), Halt> {
@@ -100,6 +101,10 @@ impl ControlPlane {
             self.may_drain = true;
         }
         self.revocations_changed |= changes.revoked;
+        let mut applied = batch.commands.iter().zip(&results).filter(|(_, result)| result.is_ok());
+        if changes.revoked || applied.any(|(command, _)| affects_rights(command)) {
+            self.rights_feed.note_change(&self.sessions);
+        }
         for key in &changes.policies {
             self.memory_limits.remove(key);
             self.document_features.update(&self.state, key);
@@ -168,7 +173,10 @@ impl ControlPlane {
                             effects.push(Effect::Answer(id, Err(refusal)));
                         }
                     }
-                    result => effects.push(Effect::Answer(id, result.map(to_answer))),
+                    result => {
+                        let answer = result.map(|created| self.with_emulation(to_answer(created)));
+                        effects.push(Effect::Answer(id, answer));
+                    }
                 }
             }
             Waiter::Observed(session, sequence) => match result {
@@ -192,6 +200,30 @@ impl ControlPlane {
         }
     }
 
+    /// Marks the new sandboxes whose node emulates them, so that the client can warn its user.
+    fn with_emulation(&self, mut answer: Answer) -> Answer {
+        let created = match &mut answer {
+            Answer::Sandbox(sandbox) => std::slice::from_mut(&mut **sandbox),
+            Answer::Several(sandboxes) => sandboxes.as_mut_slice(),
+            _ => &mut [],
+        };
+
+        for sandbox in created {
+            if sandbox.spec.iter().any(|spec| spec.isolation() == v1::Isolation::Process) {
+                continue;
+            }
+            let node = self.state.node_record(&sandbox.node_id).and_then(|it| it.node.as_ref());
+            let mut drivers = node.into_iter().flat_map(|node| &node.drivers);
+            if let Some(driver) = drivers.find(|driver| driver.accel == "tcg") {
+                sandbox.emulation_reason = match driver.accel_reason.as_str() {
+                    "" => "its node does not use KVM".to_owned(),
+                    reason => reason.to_owned(),
+                };
+            }
+        }
+        answer
+    }
+
     fn opened(
         &mut self,
         session: crate::input::SessionId,
@@ -202,6 +234,7 @@ impl ControlPlane {
             Ok(ApplyResult::Node { id, epoch }) => {
                 self.liveness.record_heartbeat(id, self.now.mono_ms);
                 self.image_placement.note_session(id);
+                self.rights_feed.note_session(id);
                 let opened = Session { node: id, epoch };
                 effects.extend(self.sessions.open(session, opened, &self.state));
             }

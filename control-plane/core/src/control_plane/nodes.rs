@@ -5,7 +5,7 @@ use towline_proto::v1::{self, command::What, node_directive::Directive};
 
 use super::{ControlPlane, Read};
 use crate::admission::check_spec;
-use crate::formats::command::{UNRESPONSIVE_GUESTS, internal};
+use crate::formats::command::{ADOPTED_RIGHTS, UNRESPONSIVE_GUESTS, internal};
 use crate::input::{Effect, SessionId};
 use crate::planted::{Planted, is_planted};
 use crate::proposals::Waiter;
@@ -124,9 +124,17 @@ impl ControlPlane {
         }
         let node_id = session.node.to_vec();
         let node_epoch = session.epoch;
-        if let Some(desired) = &sandbox.desired {
+        if self.cluster_version() < ADOPTED_RIGHTS {
+            sandbox.access = None;
+        }
+
+        // A node that keeps rights has already reported the owner's enrollment, if it still holds.
+        if let Some(desired) = &sandbox.desired
+            && !self.state.node_has(&node_id, v1::NodeFeature::Rights)
+        {
             self.restore_owner(desired);
         }
+
         let command = v1::AdoptSandboxCommand { node_id, node_epoch, sandbox: Some(sandbox) };
         self.pending.push((Waiter::Internal, internal(What::AdoptSandbox(command))));
     }

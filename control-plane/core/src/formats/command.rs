@@ -47,6 +47,8 @@ pub(crate) const ADOPTION: u32 = Feature::Adoption.versions().command;
 pub(crate) const REVISED_RULES: u32 = Feature::RevisedRules.versions().command;
 /// The first version that keeps the disks of removed sandboxes.
 pub(crate) const REMOVED_DISKS: u32 = Feature::RemovedDisks.versions().command;
+/// The first version in which a recovery adopts the rights that nodes have stored.
+pub(crate) const ADOPTED_RIGHTS: u32 = Feature::AdoptedRights.versions().command;
 
 /// Maximum number of commands in one log entry.
 pub const BATCH_COMMANDS_MAX: usize = 1000;

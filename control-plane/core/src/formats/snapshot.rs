@@ -1,6 +1,8 @@
 //! The versioned snapshot format of the replicated state. A format change needs a new version in
 //! `versions.rs` and a golden file in the tests. A reader refuses newer versions.
 
+use std::sync::Arc;
+
 use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, message, skip_field};
 use towline_proto::ids::{CheckpointId, DiskId, NodeId, RunSetId, SandboxId};
@@ -98,6 +100,7 @@ impl SmallTables {
             members: state.members.iter().cloned().collect(),
             forgotten: state.forgotten.clone(),
             recovery: state.recovery.clone(),
+            adopted_rights: state.adopted_rights.as_deref().cloned(),
             key_ring: state.key_ring.clone(),
             pools: state.pools.by_name.values().cloned().collect(),
             sign_ons: state.sign_ons.values().cloned().collect(),
@@ -289,6 +292,7 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
         now_ms: snapshot.now_ms,
         forgotten: snapshot.forgotten,
         recovery: snapshot.recovery,
+        adopted_rights: snapshot.adopted_rights.map(Arc::new),
         key_ring: snapshot.key_ring,
         supply_chain: SupplyChain::from_snapshot(snapshot.supply_chain.unwrap_or_default()),
         audit: snapshot.audit.map(AuditLog::from_record).transpose()?.unwrap_or_default(),

@@ -98,7 +98,7 @@ impl ControlPlane {
             return;
         }
         let revocations = self.state.revocations();
-        effects.extend(self.sessions.publish_revocations());
+        effects.extend(self.sessions.publish_revocations(&self.state));
         effects.insert(0, Effect::Revoked(revocations));
     }
 

@@ -4,15 +4,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use towline_proto::ids::NodeId;
 use towline_proto::remedy::Remedy;
+use towline_proto::storage::template_of_cached_step;
 use towline_proto::v1;
 
-use super::images::check_digest;
+use super::images::{check_digest, deletion_of};
 use crate::caller::Caller;
 use crate::control_plane::ControlPlane;
 use crate::input::Answer;
 use crate::refusal::Refusal;
 use crate::scheduler::image_placement::{COPIES, Holders};
 use crate::state::State;
+use crate::state::catalog::images::SHARED;
 use crate::state::fleet::nodes::{has_disk_pressure, no_node};
 use crate::state::workloads::sandboxes::node_id;
 
@@ -53,8 +55,9 @@ impl ControlPlane {
     pub(super) fn review_store(
         &mut self,
         caller: &Caller,
-        digests: &[String],
+        request: &v1::ReviewImagesRequest,
     ) -> Result<Answer, Refusal> {
+        let digests = &request.digests;
         if digests.len() > REVIEW_MAX {
             return Err(Refusal::invalid(format!("a review has at most {REVIEW_MAX} digests")));
         }
@@ -86,7 +89,25 @@ impl ControlPlane {
                 review.spare.push(v1::SpareImage { digest: digest.to_owned(), holders });
             }
         }
+
+        if request.lacks_room {
+            review.is_releasing = self.release_cached_steps(digests);
+        }
         Ok(Answer::ImageReview(review))
+    }
+
+    /// Queues the deletion of the cached template steps that have these images. Returns whether there
+    /// are any.
+    fn release_cached_steps(&mut self, digests: &[String]) -> bool {
+        let names = digests.iter().flat_map(|digest| self.state.images.names_of(digest));
+        let steps = names.filter(|image| {
+            image.project != SHARED && template_of_cached_step(&image.name).is_some()
+        });
+        let deletions: Vec<_> = steps.map(deletion_of).collect();
+
+        let is_releasing = !deletions.is_empty();
+        self.pending.extend(deletions);
+        is_releasing
     }
 
     /// Chooses the ready node that most likely has an image, of those that the caller has not tried.

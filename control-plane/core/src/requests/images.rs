@@ -4,12 +4,14 @@
 //! until every member is upgraded, operators write shared names and users cannot write any.
 
 use towline_proto::limits::BUILD_IDS_MAX;
+use towline_proto::storage::template_of_cached_step;
 use towline_proto::v1::{self, command::What};
 
 use crate::caller::{Caller, Role, idempotency_for};
 use crate::control_plane::ControlPlane;
-use crate::formats::command::FLEET;
+use crate::formats::command::{FLEET, internal};
 use crate::input::{Answer, RequestId};
+use crate::proposals::Waiter;
 use crate::refusal::Refusal;
 use crate::requests::writes::check_name;
 use crate::scheduler::image_placement::Holders;
@@ -25,6 +27,18 @@ pub(crate) enum ImageScope {
     AllProjects,
 }
 
+/// Returns an image name without its tag.
+fn repository(name: &str) -> &str {
+    name.rsplit_once(':').map_or(name, |(repository, _)| repository)
+}
+
+/// Returns the command with which the leader itself deletes a project's name.
+pub(super) fn deletion_of(image: &v1::Image) -> (Waiter, v1::Command) {
+    let delete =
+        v1::DeleteProjectImageCommand { project: image.project.clone(), name: image.name.clone() };
+    (Waiter::Internal, internal(What::DeleteProjectImage(delete)))
+}
+
 impl ControlPlane {
     pub(crate) fn put_image(
         &mut self,
@@ -33,13 +47,24 @@ impl ControlPlane {
         put: &v1::PutImageRequest,
     ) -> Result<(), Refusal> {
         let key = idempotency_for(caller, &put.idempotency_key, put)?;
-        let v1::Image { name, digest, bytes, build, .. } = put.image.clone().unwrap_or_default();
+        let v1::Image { name, digest, bytes, build, source, .. } =
+            put.image.clone().unwrap_or_default();
         check_digest(&digest)?;
         check_name("an image", &name)?;
         let project = self.owner_of(caller, &name, put.shared.then_some(SHARED))?;
         build.iter().try_for_each(check_build)?;
         let build = build.filter(|_| project != SHARED);
-        let image = v1::Image { name, digest, bytes, project, build, ..Default::default() };
+        let creator = caller.name.clone();
+        let image = v1::Image {
+            name,
+            digest,
+            bytes,
+            project,
+            build,
+            source,
+            creator,
+            ..Default::default()
+        };
         let what = match image.project.as_str() {
             SHARED => What::PutImage(image),
             _ => What::PutProjectImage(v1::PutProjectImageCommand {
@@ -61,12 +86,35 @@ impl ControlPlane {
         let name = delete.name;
         check_name("an image", &name)?;
         let project = self.owner_of(caller, &name, delete.project.as_deref())?;
+        self.delete_cached_steps(&project, &name);
+
         let what = match project.as_str() {
             SHARED => What::DeleteImage(name),
             _ => What::DeleteProjectImage(v1::DeleteProjectImageCommand { project, name }),
         };
         self.queue_proposal(id, Some(key), what);
         Ok(())
+    }
+
+    /// Queues the deletion of a template's cached steps, if `name` is the last name of that template.
+    /// They have files that the template itself may lack.
+    pub(super) fn delete_cached_steps(&mut self, project: &str, name: &str) {
+        let images = &self.state.images;
+        let template = repository(name);
+        let is_template = images.get(project, name).is_some_and(|image| image.build.is_some());
+        let has_other_name = images
+            .owned_by(project)
+            .any(|image| image.name != name && repository(&image.name) == template);
+        if !is_template || has_other_name {
+            return;
+        }
+
+        // A step that does not name its template may be of this one, and no build uses it any more.
+        let steps = images.owned_by(project).filter(|image| {
+            template_of_cached_step(&image.name).is_some_and(|of| of == template || of.is_empty())
+        });
+        let deletions: Vec<_> = steps.map(deletion_of).collect();
+        self.pending.extend(deletions);
     }
 
     /// Returns the project that owns the name a request changes, or [`SHARED`]. `requested` is the

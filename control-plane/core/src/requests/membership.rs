@@ -77,9 +77,9 @@ impl ControlPlane {
     /// the revocation may have been applied while the request waited.
     pub(super) fn check_not_revoked(&self, caller: &Caller) -> Result<(), Refusal> {
         let user = &caller.name;
-        // A recovery may have lost the user's return, so then only the certificate decides.
+        // This also refuses the newer certificate of a user whose return was lost in a recovery,
+        // because their project is not known.
         let is_revoked = matches!(caller.role, Role::User | Role::Operator)
-            && self.state.forgotten.is_empty()
             && !is_local(user)
             && self.state.revoked.has(TokenRole::User, user);
         if !is_revoked {
@@ -167,6 +167,9 @@ impl ControlPlane {
         let transfer = request.transfer.unwrap_or_default();
         check_name("the current owner", &transfer.from)?;
         check_name("the new owner", &transfer.to)?;
+        if let Some(v1::transfer::Object::SandboxId(sandbox)) = &transfer.object {
+            self.state.check_access_is_settled(sandbox, "")?;
+        }
         self.queue_proposal(id, Some(key), What::Transfer(transfer));
         Ok(())
     }

@@ -63,6 +63,7 @@ impl ControlPlane {
     ) -> Result<(), Refusal> {
         let key = idempotency_for(caller, &set.idempotency_key, set)?;
         check_timeout(set.ttl_s)?;
+        self.state.check_access_is_settled(&set.id, &required_owner(caller))?;
         let mut restriction = set.restriction.clone();
         restriction.iter_mut().flat_map(|change| &mut change.to).try_for_each(check_restriction)?;
         let pattern = match restriction {

@@ -33,6 +33,7 @@ impl ControlPlane {
     pub(crate) fn answer(&mut self, caller: &Caller, request: &Request) -> Result<Answer, Refusal> {
         // A follower may have applied a change of role since it admitted the request.
         let caller = &self.state.with_assigned_role(caller.clone());
+        self.check_rights_are_known(caller, Some(request))?;
         self.check_signed_on(caller)?;
         match self.answer_holder(caller, request)? {
             Some(answer) => Ok(answer),
@@ -65,7 +66,7 @@ impl ControlPlane {
             Request::ListImages => Ok(self.list_images(caller, ImageScope::OwnProject)),
             Request::ListAllImages => Ok(self.list_images(caller, ImageScope::AllProjects)),
             Request::AuthorizeImageRead(read) => self.authorize_image_read(read),
-            Request::ReviewImages(review) => self.review_store(caller, &review.digests),
+            Request::ReviewImages(review) => self.review_store(caller, review),
             Request::SupplyChain(read) => self.read_supply_chain(caller, read),
             Request::ListNodes => {
                 let nodes = self.state.nodes.iter().filter_map(|(_, record)| record.node.clone());

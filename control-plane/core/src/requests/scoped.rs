@@ -120,6 +120,7 @@ impl ControlPlane {
 
     /// Refuses the holder of a token that has ended, and a user whose single sign-on has.
     pub(crate) fn check_holder(&self, caller: &Caller) -> Result<(), Refusal> {
+        self.check_rights_are_known(caller, None)?;
         self.check_signed_on(caller)?;
         held_by(caller).map_or(Ok(()), |id| self.valid_token(id).map(drop))
     }

@@ -49,7 +49,7 @@ impl ControlPlane {
                 (Some(key), What::SetDatabase(v1::SetScanDatabaseCommand { database, allow_older }))
             }
             SupplyChainRequest::ReportScan(report) => {
-                (None, What::RecordScan(findings::bounded(report)?))
+                (None, What::RecordScan(findings::bounded(report, &self.state.supply_chain)?))
             }
             read @ (SupplyChainRequest::ListKeys(_)
             | SupplyChainRequest::KeyFor(..)

@@ -199,8 +199,9 @@ impl ControlPlane {
 }
 
 fn name_of(image: &v1::Image) -> v1::ImageName {
-    let v1::Image { project, name, digest, bytes, created_ms, build, .. } = image.clone();
-    v1::ImageName { project, name, digest, bytes, created_ms, build }
+    let v1::Image { project, name, digest, bytes, created_ms, build, source, creator, .. } =
+        image.clone();
+    v1::ImageName { project, name, digest, bytes, created_ms, build, source, creator }
 }
 
 #[cfg(test)]

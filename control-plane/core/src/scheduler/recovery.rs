@@ -1,10 +1,11 @@
 //! The leader's steps after a recovery: it ends the hold, and completes the recovery.
 
+use prost::Message as _;
 use towline_proto::v1::advance_recovery_command::Step;
 use towline_proto::v1::{self, storage_command::What};
 
 use crate::control_plane::ControlPlane;
-use crate::formats::command::REVISED_RULES;
+use crate::formats::command::{COMMAND_BYTES_MAX, REVISED_RULES, internal};
 use crate::input::SessionId;
 use crate::proposals::Waiter;
 use crate::scheduler::storage::storage_command;
@@ -44,6 +45,28 @@ impl ControlPlane {
 
         let node_epoch = if self.cluster_version() >= REVISED_RULES { session.epoch } else { 0 };
         self.propose_recovery_step(Step::OffersEnded(node), node_epoch);
+    }
+
+    /// Proposes to adopt the rights that a node has stored.
+    pub(crate) fn rights_reported(&mut self, id: SessionId, mut rights: Option<v1::RightsRecord>) {
+        let Some(session) = self.sessions.get(id) else { return };
+        if !self.state.awaits_rights(session.node) {
+            return;
+        }
+
+        // Most nodes have the same record, and the log needs it only once.
+        if let Some(record) = &mut rights
+            && record.revision <= self.state.adopted_revision()
+        {
+            *record = v1::RightsRecord { revision: record.revision, ..Default::default() };
+        }
+
+        // The log would refuse a larger command, and the recovery would wait for this node forever.
+        rights.take_if(|record| record.encoded_len() > COMMAND_BYTES_MAX - 1024);
+
+        let node_id = session.node.to_vec();
+        let command = v1::AdoptRightsCommand { node_id, node_epoch: session.epoch, rights };
+        self.pending.push((Waiter::Internal, internal(v1::command::What::AdoptRights(command))));
     }
 
     fn propose_recovery_step(&mut self, step: Step, node_epoch: u64) {

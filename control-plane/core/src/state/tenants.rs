@@ -6,6 +6,7 @@ pub mod policies;
 pub mod projects;
 pub mod quotas;
 mod removed_users;
+pub(in crate::state) mod rights;
 pub mod scoped_tokens;
 pub mod sessions;
 mod sign_ons;

@@ -133,6 +133,9 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
         What::AdoptSandbox(v1::AdoptSandboxCommand { node_id: _, node_epoch: _, sandbox }) => {
             Feature::Recovery.max(newest(sandbox.iter().map(of_forgotten)))
         }
+        What::AdoptRights(v1::AdoptRightsCommand { node_id: _, node_epoch: _, rights }) => {
+            Feature::AdoptedRights.max(newest(rights.iter().map(super::records::of_rights)))
+        }
         What::CreateGang(v1::CreateGangCommand { sandboxes }) => {
             Feature::Scheduling.max(newest(sandboxes.iter().map(of_create)))
         }
@@ -213,8 +216,17 @@ fn of_registration(node: &v1::RegisterNode) -> Feature {
     ])
 }
 
-fn of_forgotten(v1::ForgottenSandbox { desired, observed }: &v1::ForgottenSandbox) -> Feature {
-    newest(desired.iter().map(of_desired_sandbox).chain(observed.iter().map(of_observed)))
+fn of_forgotten(sandbox: &v1::ForgottenSandbox) -> Feature {
+    let v1::ForgottenSandbox { desired, observed, access } = sandbox;
+    let of_access =
+        |v1::OfferedAccess { revision: _, owner: _, allowances: _, restriction: _ }: &_| {
+            Feature::AdoptedRights
+        };
+    newest([
+        newest(desired.iter().map(of_desired_sandbox)),
+        newest(observed.iter().map(of_observed)),
+        newest(access.iter().map(of_access)),
+    ])
 }
 
 fn of_desired_sandbox(sandbox: &v1::DesiredSandbox) -> Feature {

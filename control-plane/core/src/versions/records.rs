@@ -40,8 +40,10 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         removed_users,
         storage,
         recovery,
+        adopted_rights,
     } = snapshot;
     newest([
+        newest(adopted_rights.iter().map(of_rights)),
         newest(recovery.iter().map(super::storage::of_recovery)),
         newest(storage.iter().map(super::storage::of_snapshot)),
         newest(removed_users.iter().map(of_removed_user)),
@@ -73,6 +75,40 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
                 .iter()
                 .map(|v1::RoleRecord { user: _, enrolled: _, assigned: _ }| Feature::Resources),
         ),
+    ])
+}
+
+pub(super) fn of_rights(rights: &v1::RightsRecord) -> Feature {
+    let v1::RightsRecord {
+        revision: _,
+        now_ms: _,
+        forgotten: _,
+        projects,
+        users: _,
+        roles: _,
+        removed_users,
+        revoked,
+        sign_ons,
+        tokens,
+        scoped_tokens,
+        policies,
+        secrets,
+        signing_keys,
+        objects: _,
+        object_owners: _,
+        owners: _,
+    } = rights;
+    newest([
+        Feature::AdoptedRights,
+        newest(projects.iter().map(of_project_record)),
+        newest(removed_users.iter().map(of_removed_user)),
+        newest(revoked.iter().map(of_revocation)),
+        newest(sign_ons.iter().map(super::audit::of_sign_on_record)),
+        newest(tokens.iter().map(of_token)),
+        newest(scoped_tokens.iter().map(of_scoped_token)),
+        newest(policies.iter().map(of_policy_record)),
+        newest(secrets.iter().map(of_secret_record)),
+        newest(signing_keys.iter().map(super::supply_chain::of_key)),
     ])
 }
 
@@ -144,6 +180,7 @@ fn of_sandbox(sandbox: &v1::Sandbox) -> Feature {
         sleep,
         memory_id,
         shares,
+        emulation_reason: _,
     } = sandbox;
     newest([
         newest(storage.as_deref().map(super::storage::of_status)),

@@ -45,7 +45,10 @@ pub(super) fn of_command(command: &v1::StorageCommand) -> Feature {
         })) => Feature::Adoption.when(!displaced_node.is_empty()),
         Some(What::Adopt(v1::AdoptInventoryCommand { node: _, inventory })) => {
             let copies = inventory.iter().flat_map(|inventory| &inventory.copies);
-            Feature::Adoption.max(newest(copies.flat_map(|copy| &copy.record).map(of_checkpoint)))
+            let is_fenced = inventory.iter().any(|inventory| inventory.node_epoch != 0);
+            Feature::Adoption
+                .max(Feature::AdoptedRights.when(is_fenced))
+                .max(newest(copies.flat_map(|copy| &copy.record).map(of_checkpoint)))
         }
         Some(What::AdvanceRecovery(v1::AdvanceRecoveryCommand { step: _, node_epoch })) => {
             Feature::Adoption.max(Feature::RevisedRules.when(*node_epoch != 0))
@@ -220,7 +223,12 @@ pub(super) fn of_recovery(recovery: &v1::Recovery) -> Feature {
         awaited_inventories: _,
         offered: _,
         notes,
+        awaited_rights: _,
+        backup_revision,
+        has_reported_rights: _,
     } = recovery;
     let of_note = |v1::RecoveryNote { kind: _, id: _, node: _, since_ms: _ }: &_| Feature::Adoption;
-    Feature::Adoption.max(newest(notes.iter().map(of_note)))
+    Feature::Adoption
+        .max(Feature::AdoptedRights.when(*backup_revision != 0))
+        .max(newest(notes.iter().map(of_note)))
 }

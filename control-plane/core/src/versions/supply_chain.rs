@@ -43,7 +43,7 @@ pub(super) fn of_snapshot(snapshot: &v1::SupplyChainSnapshot) -> Feature {
     Feature::SupplyChain.max(newest(parts.chain(images.iter().map(of_record))))
 }
 
-fn of_key(key: &v1::SigningKey) -> Feature {
+pub(super) fn of_key(key: &v1::SigningKey) -> Feature {
     let v1::SigningKey {
         project: _,
         id: _,
@@ -93,6 +93,8 @@ fn of_finding(finding: &v1::ImageFinding) -> Feature {
         first_seen_ms: _,
         overdue: _,
         due_ms: _,
+        // Only the leader's exceptions read them. Without them, a finding is overdue at worst.
+        aliases: _,
     } = finding;
     Feature::SupplyChain
 }

@@ -74,11 +74,19 @@ pub(super) fn access(state: &State, node: NodeId, id: SandboxId) -> Option<v1::S
     let record = state.sandboxes.get(id)?;
     let sandbox = record.sandbox.as_ref().filter(|it| it.node_id == node.as_bytes())?;
     let spec = sandbox.spec.as_ref()?;
+
+    // After a recovery the node may know of a handover or a restriction that the record lacks.
+    if state.is_withheld(sandbox) {
+        return None;
+    }
+
     let own = v1::SandboxAccess {
         sandbox_id: sandbox.id.clone(),
         now_ms: state.now_ms,
         project: sandbox.project.clone(),
         owner: sandbox.owner.clone(),
+        revision: sandbox.revision,
+        project_id: state.projects.created_ms(&sandbox.project),
         owner_left: !state.is_member(&sandbox.owner, &sandbox.project),
         ..Default::default()
     };

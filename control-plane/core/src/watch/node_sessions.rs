@@ -59,6 +59,7 @@ impl Sessions {
         let wants_inventory = state.node_has(session.node.as_bytes(), v1::NodeFeature::Inventory);
         self.without_inventory.remove(&session.node);
         self.without_inventory.extend(wants_inventory.then_some(session.node));
+        let wants_rights = state.awaits_rights(session.node);
         let registered = v1::NodeRegistered {
             node_id: session.node.to_vec(),
             epoch: session.epoch,
@@ -69,11 +70,12 @@ impl Sessions {
             members: state.members.present().map(|member| member.address.clone()).collect(),
             forgotten: state.forgotten.clone(),
             wants_inventory,
+            wants_rights,
         };
         let mut directives = vec![directive(Directive::Registered(registered))];
-        if state.revoked.iter().next().is_some()
-            || state.scoped_tokens.revocations().next().is_some()
-        {
+        let has_revocations = state.revoked.iter().next().is_some()
+            || state.scoped_tokens.revocations().next().is_some();
+        if has_revocations && !wants_rights {
             directives.push(revoked());
         }
         let placed = state.sandboxes.on_node(session.node);
@@ -105,10 +107,10 @@ impl Sessions {
         }
     }
 
-    /// Sends the revocation list to all nodes.
-    pub(crate) fn publish_revocations(&self) -> Vec<Effect> {
-        let sessions = self.by_id.keys();
-        sessions.map(|session| Effect::Directives(*session, vec![revoked()])).collect()
+    /// Sends the revocation list to all nodes, except those that may know of later revocations.
+    pub(crate) fn publish_revocations(&self, state: &State) -> Vec<Effect> {
+        let sessions = self.by_id.iter().filter(|(_, session)| !state.awaits_rights(session.node));
+        sessions.map(|(id, _)| Effect::Directives(*id, vec![revoked()])).collect()
     }
 
     /// Sends changed rules and secrets to the affected nodes, or queues them.

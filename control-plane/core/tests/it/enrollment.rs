@@ -113,7 +113,8 @@ fn a_user_lost_in_a_recovery_is_restored_with_her_sandbox() {
     recover(&mut world, backup);
 
     let observed = Some(v1::Observed { phase: Phase::Running.into(), ..sandbox.observed.unwrap() });
-    world.input(Input::Forgotten(SESSION, Box::new(v1::ForgottenSandbox { desired, observed })));
+    let offer = v1::ForgottenSandbox { desired, observed, access: None };
+    world.input(Input::Forgotten(SESSION, Box::new(offer)));
     assert_eq!(project_of(&mut world, "ada").unwrap(), "web");
     assert_eq!(world.create("two", 500).unwrap_err().kind, RefusalKind::Exhausted);
     let Answer::Tokens(tokens) = world.ask("root", Request::ListTokens).unwrap() else {

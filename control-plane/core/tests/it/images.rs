@@ -120,7 +120,7 @@ impl Tenants {
     }
 
     fn review(&mut self, node: &str, number: u32) -> v1::ReviewImagesResponse {
-        let request = v1::ReviewImagesRequest { digests: vec![digest(number)] };
+        let request = v1::ReviewImagesRequest { digests: vec![digest(number)], lacks_room: false };
         match self.0.ask_as(Role::Node, node, Request::ReviewImages(request)) {
             Ok(Answer::ImageReview(review)) => review,
             other => panic!("not a review: {other:?}"),

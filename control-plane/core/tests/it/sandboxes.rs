@@ -665,7 +665,8 @@ fn recovered_control_plane_adopts_lost_sandboxes() {
         phase: Phase::Running.into(),
         ..Default::default()
     };
-    let offered = v1::ForgottenSandbox { desired: Some(sent), observed: Some(observed) };
+    let offered =
+        v1::ForgottenSandbox { desired: Some(sent), observed: Some(observed), access: None };
     let namesake = world.create("new", 500).unwrap();
     for _ in 0..2 {
         world.input(Input::Forgotten(SESSION, Box::new(offered.clone())));

@@ -454,6 +454,7 @@ fn a_recovery_keeps_sandboxes_asleep_with_the_memory_that_nodes_offer_and_withou
     world.report_idle(&idle);
     world.sleep_as("ada", &paused, UNTIL_STARTED).unwrap();
     let offers = [&idle, &paused].map(|sandbox| v1::ForgottenSandbox {
+        access: None,
         desired: Some(world.last_order(sandbox).1),
         observed: world.settle(sandbox).observed,
     });

@@ -20,6 +20,7 @@ use axum::{Extension, Json, Router};
 use http::{HeaderMap, StatusCode, header};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use towline_proto::storage::template_of_cached_step;
 use towline_proto::v1::{self, Verb};
 
 use self::builds::{Builds, Target};
@@ -251,6 +252,12 @@ pub(super) async fn delete(caller: &Caller, name: &str) -> Result<bool> {
     let found: Vec<_> = names::matching(&images, name).collect();
     let exists = !found.is_empty();
     remove(caller, found).await?;
+
+    // The cluster deletes the cached steps with the last tag. A build that failed has left no tag.
+    if !exists {
+        let is_step = |image: &&v1::Image| template_of_cached_step(&image.name) == Some(name);
+        remove(caller, images.iter().filter(is_step).collect()).await?;
+    }
     Ok(exists)
 }
 

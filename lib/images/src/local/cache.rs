@@ -3,8 +3,10 @@
 //!
 //! `content/DIGEST` holds the data. `known/KEY` is a symlink from a block's
 //! [`Server::block_key`](super::Server::block_key) to its content. The cache never holds the only
-//! copy: corrupt content counts as a miss, and the least recently used content is evicted.
+//! copy: corrupt content counts as a miss, and the least recently used content of the project that has
+//! the most is evicted. `users/HASH` marks each user whose files may be among the content.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, symlink};
@@ -13,10 +15,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
+use towline_system::space::eviction_order;
+
 use crate::Digest;
 
 const CONTENT: &str = "content";
 const KEYS: &str = "known";
+const USERS: &str = "users";
 /// Cache capacity per key. Keys are limited separately, because many can refer to the same content.
 const BYTES_PER_KEY: u64 = 16 << 10;
 /// Minimum interval between updates of a file's mtime, which records its last use.
@@ -48,8 +53,27 @@ impl BlockCache {
 
     /// Returns a project's part of the cache.
     pub fn for_project(self: &Arc<Self>, project: &str) -> ProjectCache {
-        let dir = self.dir.join(Digest::of(project.as_bytes()).hex());
-        ProjectCache { cache: Arc::clone(self), dir }
+        ProjectCache { cache: Arc::clone(self), dir: self.dir.join(file_name(project)) }
+    }
+
+    /// Deletes the parts of all projects but these, and each part that may have files of a removed
+    /// user. Content is shared within a project, so that user's colleagues fetch theirs again.
+    #[doc(hidden)] // internal
+    pub fn retain<'a>(
+        &self,
+        projects: impl Iterator<Item = &'a str>,
+        removed_users: &[&str],
+    ) -> io::Result<()> {
+        let kept: BTreeSet<PathBuf> = projects.map(|name| self.dir.join(file_name(name))).collect();
+        for part in entries(&self.dir) {
+            // Earlier releases did not mark the users.
+            let users = part.join(USERS);
+            let may_have = |user: &&str| !users.exists() || users.join(file_name(user)).exists();
+            if !kept.contains(&part) || removed_users.iter().any(may_have) {
+                fs::remove_dir_all(&part)?;
+            }
+        }
+        Ok(())
     }
 
     fn record_write(&self, bytes: u64) {
@@ -71,7 +95,10 @@ impl BlockCache {
         let mut total: u64 = found.iter().map(|(_, bytes, _)| bytes).sum();
         if total > self.bytes_max {
             found.sort_unstable();
-            for (_, bytes, path) in found {
+            let by_project: Vec<_> =
+                found.iter().map(|(_, bytes, path)| (path.parent(), *bytes)).collect();
+            for position in eviction_order(&by_project) {
+                let (_, bytes, path) = &found[position];
                 if total <= self.bytes_max / 10 * 9 {
                     break;
                 }
@@ -127,6 +154,18 @@ impl ProjectCache {
         self.get(&digest)
     }
 
+    /// Records that a user's files are about to be stored, so that their removal deletes those.
+    #[doc(hidden)] // internal
+    pub fn add_user(&self, user: &str) -> io::Result<()> {
+        let users = self.dir.join(USERS);
+        let mark = users.join(file_name(user));
+        if !mark.exists() {
+            create_private_dir(&users)?;
+            File::create(mark)?;
+        }
+        Ok(())
+    }
+
     /// Stores content and returns its digest.
     pub fn put(&self, bytes: &[u8]) -> io::Result<Digest> {
         let digest = Digest::of(bytes);
@@ -156,6 +195,10 @@ impl ProjectCache {
         }
         Ok(())
     }
+}
+
+fn file_name(name: &str) -> String {
+    Digest::of(name.as_bytes()).hex()
 }
 
 fn create_private_dir(dir: &Path) -> io::Result<()> {
@@ -189,6 +232,24 @@ mod tests {
         assert!(ours.get_by_key(&key).is_none());
         ours.put_with_key(&key, b"content").unwrap();
         assert_eq!(ours.get_by_key(&other).unwrap(), b"content", "it is the same content");
+    }
+
+    #[test]
+    fn content_ends_with_its_project_or_its_user() {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = Arc::new(BlockCache::new(dir.path().to_owned(), 1 << 30));
+        let parts = [("web", "ada"), ("ml", "bob"), ("gone", "bob")].map(|(project, user)| {
+            let part = cache.for_project(project);
+            part.add_user(user).unwrap();
+            part.put(b"source").unwrap();
+            part
+        });
+        let present = || parts.each_ref().map(|part| part.get(&Digest::of(b"source")).is_some());
+
+        cache.retain(["web", "ml"].into_iter(), &[]).unwrap();
+        assert_eq!(present(), [true, true, false]);
+        cache.retain(["web", "ml"].into_iter(), &["ada"]).unwrap();
+        assert_eq!(present(), [false, true, false]);
     }
 
     #[test]

@@ -8,6 +8,8 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use ipnet::IpNet;
+
 /// Class of an address, ordered from public to most private.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Class {
@@ -26,6 +28,13 @@ pub enum PrivateRegistries {
     Any,
     /// Only the listed ones, as `host` or `host:port`, are allowed. For a shared node.
     Only(Vec<String>),
+    /// Like `Only`, with further ranges that count as private.
+    OnlyWithRanges {
+        /// As in `Only`.
+        registries: Vec<String>,
+        /// The ranges.
+        ranges: Vec<IpNet>,
+    },
 }
 
 impl PrivateRegistries {
@@ -33,10 +42,25 @@ impl PrivateRegistries {
     pub(crate) fn allows(&self, host: &str, port: u16) -> bool {
         match self {
             PrivateRegistries::Any => true,
-            PrivateRegistries::Only(list) => {
+            PrivateRegistries::Only(list)
+            | PrivateRegistries::OnlyWithRanges { registries: list, .. } => {
                 list.iter().any(|known| known == host || *known == format!("{host}:{port}"))
             }
         }
+    }
+
+    /// Like [`class`], with the operator's ranges.
+    pub(crate) fn class(&self, address: IpAddr) -> Option<Class> {
+        let class = class(address)?;
+        let PrivateRegistries::OnlyWithRanges { ranges, .. } = self else { return Some(class) };
+
+        let embedded = match address {
+            IpAddr::V6(v6) => embedded_v4(v6).map(IpAddr::V4),
+            IpAddr::V4(_) => None,
+        };
+        let mut forms = std::iter::once(address).chain(embedded);
+        let is_named = forms.any(|form| ranges.iter().any(|range| range.contains(&form)));
+        Some(if is_named { class.max(Class::Private) } else { class })
     }
 }
 
@@ -82,18 +106,27 @@ fn class_v6(address: Ipv6Addr) -> Option<Class> {
     if address == Ipv6Addr::LOCALHOST {
         return Some(Class::Loopback);
     }
-    let s = address.segments();
-    let v4 = |high: u16, low: u16| class_v4(Ipv4Addr::from(u32::from(high) << 16 | u32::from(low)));
-    match s {
-        // IPv4 embedded in IPv6: mapped, translated (RFC 6052, RFC 8215), 6to4.
-        [0, 0, 0, 0, 0, 0xffff, high, low] | [0x64, 0xff9b, 0, 0, 0, 0, high, low] => v4(high, low),
+    if let Some(embedded) = embedded_v4(address) {
+        return class_v4(embedded);
+    }
+
+    match address.segments() {
         [0x64, 0xff9b, 1, ..] => None,
-        [0x2002, high, low, ..] => v4(high, low),
         // Amazon's metadata service; Teredo and other IETF assignments; documentation.
         [0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254] => None,
         [0x2001, 0..0x200, ..] | [0x2001, 0xdb8, ..] | [0x3fff, 0..0x1000, ..] => None,
         [first, ..] if first & 0xfe00 == 0xfc00 => Some(Class::Private),
         [first, ..] if first & 0xe000 == 0x2000 => Some(Class::Public),
+        _ => None,
+    }
+}
+
+/// Returns the IPv4 address in an IPv6 one that is mapped, translated (RFC 6052) or 6to4.
+fn embedded_v4(address: Ipv6Addr) -> Option<Ipv4Addr> {
+    match address.segments() {
+        [0, 0, 0, 0, 0, 0xffff, high, low]
+        | [0x64, 0xff9b, 0, 0, 0, 0, high, low]
+        | [0x2002, high, low, ..] => Some(Ipv4Addr::from(u32::from(high) << 16 | u32::from(low))),
         _ => None,
     }
 }
@@ -106,6 +139,18 @@ pub(crate) fn is_local_name(host: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_operators_range_is_private_in_every_form() {
+        let ranges = vec!["8.8.0.0/16".parse().unwrap(), "169.254.0.0/16".parse().unwrap()];
+        let policy = PrivateRegistries::OnlyWithRanges { registries: Vec::new(), ranges };
+        let class = |text: &str| policy.class(text.parse().unwrap());
+
+        for text in ["8.8.8.8", "::ffff:8.8.8.8", "64:ff9b::808:808", "2002:808:808::1"] {
+            assert_eq!(class(text), Some(Class::Private), "{text}");
+        }
+        assert_eq!((class("8.9.0.1"), class("169.254.0.1")), (Some(Class::Public), None));
+    }
 
     #[test]
     fn classifies_address_ranges() {

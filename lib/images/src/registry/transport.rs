@@ -42,6 +42,7 @@ pub(crate) struct Transport {
     uploads: Client,
     most: Class,
     proxies: Proxies,
+    private: PrivateRegistries,
     /// Names that `check_name` has allowed.
     checked: Mutex<BTreeSet<String>>,
 }
@@ -57,7 +58,7 @@ impl Transport {
         let host = reference.host.as_str();
         let port = reference.port.unwrap_or(443);
         let proxies = Proxies::from_env();
-        let most = class_of(host, port, &proxies, insecure).await?;
+        let most = class_of(host, port, &proxies, insecure, private).await?;
         if most > Class::Public && !private.allows(host, port) {
             let hint = "; the node's operator can list it in `private_registries`";
             let what = format!("{most}");
@@ -77,7 +78,11 @@ impl Transport {
                 .proxy(proxy)
                 .user_agent(concat!("towline/", env!("CARGO_PKG_VERSION")))
                 .tls_backend_preconfigured(tls.clone())
-                .dns_resolver(Arc::new(Resolver { most, proxies: proxies.clone() }))
+                .dns_resolver(Arc::new(Resolver {
+                    most,
+                    private: private.clone(),
+                    proxies: proxies.clone(),
+                }))
                 .redirect(Policy::none())
                 .referer(false)
                 .retry(reqwest::retry::never())
@@ -89,7 +94,14 @@ impl Transport {
             |builder: ClientBuilder| builder.build().map_err(|error| unreachable(host, error));
         let client = made(builder().read_timeout(retry.read))?;
         let uploads = made(builder())?;
-        Ok(Transport { client, uploads, most, proxies, checked: Mutex::default() })
+        Ok(Transport {
+            private: private.clone(),
+            client,
+            uploads,
+            most,
+            proxies,
+            checked: Mutex::default(),
+        })
     }
 
     /// Returns whether the registry runs on this machine.
@@ -183,7 +195,7 @@ impl Transport {
         }
         let limit = if is_proxy { RESOLVE_TIMEOUT } else { PROXIED_RESOLVE_TIMEOUT };
         for address in resolve(name, limit).await.unwrap_or_default() {
-            let class = address_policy::class(address.ip());
+            let class = self.private.class(address.ip());
             if class.is_none_or(|class| class > self.most) {
                 return Err(PullError::blocked(&display_host(url), class, ""));
             }
@@ -207,7 +219,7 @@ impl Transport {
                 return Err(PullError::Protocol { host: display_host(url), why });
             }
         };
-        match address_policy::class(address) {
+        match self.private.class(address) {
             Some(class) if class <= self.most => Ok(()),
             class => Err(PullError::blocked(&display_host(url), class, "")),
         }
@@ -226,10 +238,11 @@ async fn class_of(
     port: u16,
     proxies: &Proxies,
     insecure: bool,
+    private: &PrivateRegistries,
 ) -> Result<Class, PullError> {
     let blocked = || PullError::blocked(host, None, "");
     if let Ok(address) = host.parse::<IpAddr>() {
-        return address_policy::class(address).ok_or_else(blocked);
+        return private.class(address).ok_or_else(blocked);
     }
     if address_policy::is_local_name(host) {
         return Ok(Class::Loopback);
@@ -239,7 +252,7 @@ async fn class_of(
         is_set(proxies.for_https(host, port)) || (insecure && is_set(proxies.for_http(host, port)));
     match resolve(host, if is_proxied { PROXIED_RESOLVE_TIMEOUT } else { RESOLVE_TIMEOUT }).await {
         Ok(addresses) => {
-            addresses.iter().filter_map(|a| address_policy::class(a.ip())).min().ok_or_else(blocked)
+            addresses.iter().filter_map(|a| private.class(a.ip())).min().ok_or_else(blocked)
         }
         // A machine behind a proxy often has no DNS. The proxy then enforces access.
         Err(_) if is_proxied => Ok(Class::Public),
@@ -268,19 +281,20 @@ fn proxy_for<'p>(proxies: &'p Proxies, url: &Url) -> Result<Option<&'p Proxy>, P
 /// DNS resolver that returns only allowed addresses, and those of the proxies.
 struct Resolver {
     most: Class,
+    private: PrivateRegistries,
     proxies: Proxies,
 }
 
 impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
         let most = self.most;
+        let private = self.private.clone();
         let is_proxy = self.proxies.is_proxy_host(name.as_str());
         Box::pin(async move {
             let mut found = resolve(name.as_str(), RESOLVE_TIMEOUT).await?;
             if !is_proxy {
-                let fits =
-                    |a: &SocketAddr| address_policy::class(a.ip()).is_some_and(|c| c <= most);
-                let first = found.first().and_then(|a| address_policy::class(a.ip()));
+                let fits = |a: &SocketAddr| private.class(a.ip()).is_some_and(|c| c <= most);
+                let first = found.first().and_then(|a| private.class(a.ip()));
                 found.retain(fits);
                 if found.is_empty() {
                     return Err(PullError::blocked(name.as_str(), first, "").into());

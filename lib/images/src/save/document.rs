@@ -24,6 +24,8 @@ const ALLOWED: &str = "towline.allowed-secrets";
 pub(super) struct Documents {
     pub(super) manifest: Map<String, Value>,
     pub(super) config: Map<String, Value>,
+    /// Whether a layer of the base has been replaced.
+    is_rewritten: bool,
 }
 
 fn object(bytes: &[u8], what: &str) -> Result<Map<String, Value>, ImageError> {
@@ -32,7 +34,11 @@ fn object(bytes: &[u8], what: &str) -> Result<Map<String, Value>, ImageError> {
 
 impl Documents {
     pub(super) fn parse(manifest: &[u8], config: &[u8]) -> Result<Self, ImageError> {
-        Ok(Self { manifest: object(manifest, "manifest")?, config: object(config, "config")? })
+        Ok(Self {
+            manifest: object(manifest, "manifest")?,
+            config: object(config, "config")?,
+            is_rewritten: false,
+        })
     }
 
     /// Returns the config's creation time in seconds since the Unix epoch, if it has one.
@@ -102,6 +108,31 @@ impl Documents {
         })
     }
 
+    /// Returns the number of topmost layers that were saved with this message.
+    pub(super) fn layers_with_message(&self, message: &str) -> usize {
+        let history = self.config.get("history").and_then(Value::as_array);
+        let newest_first = history.into_iter().flatten().rev();
+        let own = newest_first.take_while(|event| event["comment"] == message);
+        own.filter(|event| event["empty_layer"] != true).count()
+    }
+
+    /// Replaces one of the base image's layers.
+    pub(super) fn replace(
+        &mut self,
+        position: usize,
+        layer: &Layer,
+        compression: Compression,
+    ) -> Result<(), ImageError> {
+        let missing = || ImageError::document("manifest", "it has fewer layers than its history");
+        let diff_ids = list(self.rootfs()?, "diff_ids", "config")?;
+        *diff_ids.get_mut(position).ok_or_else(missing)? = json!(layer.diff_id.to_string());
+        let layers = list(&mut self.manifest, "layers", "manifest")?;
+        *layers.get_mut(position).ok_or_else(missing)? = descriptor(layer, compression);
+
+        self.is_rewritten = true;
+        Ok(())
+    }
+
     /// Removes all layers. Their history entries remain, marked as `empty_layer`.
     pub(super) fn squash(&mut self) -> Result<(), ImageError> {
         list(&mut self.manifest, "layers", "manifest")?.clear();
@@ -141,15 +172,7 @@ impl Documents {
         list(&mut self.config, "history", "config")?.push(event);
         let Some(layer) = layer else { return Ok(()) };
         list(self.rootfs()?, "diff_ids", "config")?.push(json!(layer.diff_id.to_string()));
-        let suffix = match compression {
-            Compression::Zstd | Compression::ZstdFrames => "zstd",
-            Compression::Gzip => "gzip",
-        };
-        list(&mut self.manifest, "layers", "manifest")?.push(json!({
-            "mediaType": format!("{LAYER}+{suffix}"),
-            "digest": layer.digest.to_string(),
-            "size": layer.bytes,
-        }));
+        list(&mut self.manifest, "layers", "manifest")?.push(descriptor(layer, compression));
         Ok(())
     }
 
@@ -171,7 +194,7 @@ impl Documents {
             }
         }
         let mut annotations = json!({ "org.opencontainers.image.created": created });
-        if !request.squash {
+        if !request.squash && !self.is_rewritten {
             // The specification defines a base as an image whose layers this one starts with.
             annotations["org.opencontainers.image.base.digest"] = json!(request.base.to_string());
             annotations["org.opencontainers.image.base.name"] = json!(request.base_name);
@@ -194,6 +217,18 @@ impl Documents {
             serde_json::to_vec(&manifest).map_err(|e| ImageError::document("manifest", e))?;
         Ok((config, manifest))
     }
+}
+
+fn descriptor(layer: &Layer, compression: Compression) -> Value {
+    let suffix = match compression {
+        Compression::Zstd | Compression::ZstdFrames => "zstd",
+        Compression::Gzip => "gzip",
+    };
+    json!({
+        "mediaType": format!("{LAYER}+{suffix}"),
+        "digest": layer.digest.to_string(),
+        "size": layer.bytes,
+    })
 }
 
 /// Formats a time as RFC 3339.

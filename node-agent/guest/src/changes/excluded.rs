@@ -39,6 +39,9 @@ const VOLATILE: [&[u8]; 10] = [
     // The Filesystem Hierarchy Standard lets programs assume nothing about its content.
     b"tmp",
 ];
+/// The volatile directories that a build keeps, and the guest agent's own directory in them.
+const TEMPORARY: [&[u8]; 2] = [b"run", b"tmp"];
+const RUN_TOWLINE: &[u8] = b"run/towline";
 /// Other mount points that the guest agent creates.
 const MADE: [&[u8]; 6] =
     [b"etc", b"etc/gitconfig", b"lib", b"lib/modules", b"usr/lib", b"usr/lib/modules"];
@@ -48,6 +51,7 @@ const MADE: [&[u8]; 6] =
 pub(crate) struct AgentPaths {
     made: BTreeSet<Vec<u8>>,
     generated: BTreeMap<Vec<u8>, Generated>,
+    keeps_temporary: bool,
 }
 
 impl AgentPaths {
@@ -65,7 +69,7 @@ impl AgentPaths {
                 made.insert(path.clone());
             }
         }
-        Self { made, generated: BTreeMap::new() }
+        Self { made, generated: BTreeMap::new(), keeps_temporary: false }
     }
 
     /// Adds the states of generated files, by path.
@@ -73,8 +77,18 @@ impl AgentPaths {
         Self { generated, ..self }
     }
 
+    /// Makes `/tmp` and `/run` count like other directories.
+    pub(crate) fn keep_temporary(&mut self) {
+        self.keeps_temporary = true;
+        self.made.insert(b"run".to_vec());
+    }
+
     /// Returns whether this path is volatile, or a generated file without changes.
     pub(crate) fn is_excluded(&self, path: &[u8]) -> bool {
+        if self.keeps_temporary && (TEMPORARY.contains(&path) || path == RUN_TOWLINE) {
+            return path == RUN_TOWLINE;
+        }
+
         let state = self.generated.get(path);
         state.map_or_else(|| Self::is_volatile(path), |state| *state == Generated::Unchanged)
     }

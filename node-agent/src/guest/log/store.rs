@@ -11,6 +11,7 @@ use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use prost::Message as _;
+use towline_images::secrets::redact_arguments;
 use towline_proto::command_log::{CommandLog, Share, next_to_shorten};
 use towline_proto::ids::ExecId;
 use towline_proto::limits::{COMMANDS_KEPT_MAX, LOGS_MOVED_MAX, LOGS_TOTAL_MAX};
@@ -49,7 +50,15 @@ impl Entry {
 
 /// Returns the stored commands.
 pub(crate) fn commands(newest: &Path) -> ExecList {
-    ExecList { execs: read_index(newest).into_iter().filter(|info| info.logged).collect() }
+    // An earlier release stored the arguments as they were.
+    let logged = read_index(newest).into_iter().filter(|info| info.logged);
+    ExecList { execs: logged.map(without_secrets).collect() }
+}
+
+/// Redacts a command's arguments as its event is, because the list outlasts a handover too.
+pub(crate) fn without_secrets(mut info: ExecInfo) -> ExecInfo {
+    redact_arguments(&mut info.argv);
+    info
 }
 
 /// Returns a command's stored log from `offset` on, if there is one.
@@ -160,6 +169,7 @@ impl LogStore {
     fn store(&mut self, update: CommandUpdate) -> io::Result<()> {
         let invalid = || io::Error::from(io::ErrorKind::InvalidData);
         let info = update.info.filter(|info| info.encoded_len() <= INFO_MAX).ok_or_else(invalid)?;
+        let info = without_secrets(info);
         let part = update.part.filter(|part| part.exec_id == info.exec_id).ok_or_else(invalid)?;
         let id = ExecId::try_from(&info.exec_id[..]).map_err(|_| invalid())?;
         // Not recursively: the sandbox's directory may just have been removed.

@@ -146,6 +146,13 @@ fn has_nothing_overdue(clock: &PatchClock, facts: &Facts) -> Result<(), String> 
             describe_finding(worst)
         ));
     }
+    if let Some(severity) = scan.and_then(|scan| clock.severity_in_doubt(scan)) {
+        let severity = severity.as_str_name().rsplit('_').next().unwrap_or_default().to_lowercase();
+        return Err(format!(
+            "it has more {severity} findings than the cluster records, and the recorded ones are \
+             ignored, so the others may be overdue (move it to a patched base with `tow image rebase`)"
+        ));
+    }
     if scan.is_some_and(|scan| !clock.is_stale(scan.database_built_ms, *now_ms)) {
         return Ok(());
     }

@@ -42,6 +42,8 @@ pub(super) struct Reviewer {
     peers: Arc<Peers>,
     started: SystemTime,
     last: Option<Review>,
+    /// The images that only removed projects had created. No recovery can have lost their names.
+    pub(super) orphans: BTreeSet<Digest>,
 }
 
 /// An answer of the control plane, and its circumstances.
@@ -62,14 +64,14 @@ pub(super) struct Spares {
 
 impl Reviewer {
     pub(super) fn new(peers: Arc<Peers>) -> Self {
-        Self { peers, started: SystemTime::now(), last: None }
+        Self { peers, started: SystemTime::now(), last: None, orphans: BTreeSet::new() }
     }
 
     /// Classifies the survey's images by a new answer of the control plane.
     pub(super) async fn review(&mut self, survey: &mut Survey) -> Spares {
         let asked = digests(survey);
         let held = self.peers.held.borrow().clone();
-        self.last = match self.ask(&asked).await {
+        self.last = match self.ask(&asked, false).await {
             Ok(answer) => Some(Review { time: Instant::now(), asked, held, answer }),
             Err(error) => {
                 survey.obstacle = Some(format!("the control plane has not reviewed them: {error}"));
@@ -93,18 +95,30 @@ impl Reviewer {
         }
     }
 
-    async fn ask(&self, digests: &[String]) -> anyhow::Result<ReviewImagesResponse> {
+    /// Tells the control plane that the node lacks space although it has collected all it could.
+    /// Returns whether some of the images that it was last asked about will soon be unused.
+    pub(super) async fn ask_for_room(&self) -> bool {
+        let Some(last) = &self.last else { return false };
+        self.ask(&last.asked, true).await.is_ok_and(|answer| answer.is_releasing)
+    }
+
+    async fn ask(
+        &self,
+        digests: &[String],
+        lacks_room: bool,
+    ) -> anyhow::Result<ReviewImagesResponse> {
         let mut all = ReviewImagesResponse::default();
         for digests in digests.chunks(DIGESTS_MAX) {
             anyhow::ensure!(self.peers.session.borrow().is_some(), "this node has no session");
             let call = |channel| {
-                let request = ReviewImagesRequest { digests: digests.to_vec() };
+                let request = ReviewImagesRequest { digests: digests.to_vec(), lacks_room };
                 async move { grpc::control_plane(channel).review_images(request).await }
             };
             let answer = Box::pin(self.peers.call_control_plane(call));
             let answer = timeout(ANSWER_TIMEOUT, answer).await??;
             all.unused.extend(answer.unused);
             all.spare.extend(answer.spare);
+            all.is_releasing |= answer.is_releasing;
         }
         Ok(all)
     }
@@ -125,7 +139,8 @@ impl Reviewer {
                 spares.unconfirmed.insert(index, (entry.digest, holders.to_vec()));
                 classes.push((index, Class::Cache));
             } else if unused.contains(&digest)
-                && !may_be_unknown(entry, &session.forgotten, self.started, now)
+                && (self.orphans.contains(&entry.digest)
+                    || !may_be_unknown(entry, &session.forgotten, self.started, now))
             {
                 classes.push((index, Class::Garbage));
             }

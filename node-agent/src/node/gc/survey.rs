@@ -1,7 +1,7 @@
 //! Lists everything that a collection could delete, and deletes the chosen items.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use towline_images::Digest;
 use towline_images::evict::{Entry, Eviction, Kind, digest_of};
@@ -100,6 +100,21 @@ impl Survey {
                 entry.kind != Kind::Unreferenced && !eviction.is_protected(&entry.digest)
             })
         })
+    }
+
+    /// Returns the images that nothing refers to, and that have not been used for some time.
+    pub(super) fn garbage(&self, idle_at_least: Duration) -> BTreeSet<usize> {
+        let items = self.inventories.last().into_iter().flat_map(|inventory| &inventory.items);
+        let is_garbage = |item: &Item| item.class == Class::Garbage && item.idle >= idle_at_least;
+        items.enumerate().filter(|(_, item)| is_garbage(item)).map(|(index, _)| index).collect()
+    }
+
+    /// Pins all images again, before a newer answer classifies them.
+    pub(super) fn pin_images(&mut self) {
+        let indexes: Vec<usize> = self.idle_images().map(|(index, _)| index).collect();
+        for index in indexes {
+            self.classify(index, Class::Pinned);
+        }
     }
 
     /// Sets the class of one of those.

@@ -7,22 +7,11 @@ use std::path::Path;
 use towline_node_core::space::Amount;
 use towline_proto::v1::SpaceKind;
 
+use super::kinds::KINDS;
 use super::{device, paths_in};
 
 /// Maximum depth of a walk. A VMM can create directories in its own.
 const DEPTH_MAX: u32 = 8;
-
-/// The folders of each kind, in the data directory and in the cache.
-const FOLDERS: &[(SpaceKind, &[&str], &[&str])] = &[
-    (SpaceKind::Logs, &["events"], &[]),
-    (SpaceKind::Images, &[crate::guest::hot_layers::FOLDER], &["images"]),
-    (SpaceKind::Sandboxes, &["sandboxes", "ready", "forks"], &[]),
-    (SpaceKind::Kernels, &[], &["kernels", "initramfs"]),
-    (SpaceKind::Templates, &[crate::sandbox::start_snapshots::FOLDER], &["templates", "disks"]),
-    (SpaceKind::Chunks, &[crate::tunnel::chunks::FOLDER], &[]),
-    (SpaceKind::Checkpoints, &["checkpoints", "standby", "displaced"], &[]),
-    (SpaceKind::Other, &["."], &["."]),
-];
 
 /// A measurement that counts each file once, however many paths lead to it.
 #[derive(Debug, Default)]
@@ -59,11 +48,14 @@ pub(super) fn by_kind(data_dir: &Path, cache_dir: &Path) -> BTreeMap<SpaceKind, 
     });
     let logs = logs.map(|path| walk.size(&path).bytes).sum();
     let mut bytes = BTreeMap::from([(SpaceKind::Logs, logs)]);
-    for (kind, in_data, in_cache) in FOLDERS {
-        let in_data = in_data.iter().map(|name| data_dir.join(name));
-        for folder in in_data.chain(in_cache.iter().map(|name| cache_dir.join(name))) {
-            *bytes.entry(*kind).or_default() += walk.size(&folder).bytes;
+    for kind in KINDS {
+        let in_data = kind.in_data_dir.iter().map(|name| data_dir.join(name));
+        for folder in in_data.chain(kind.in_cache_dir.iter().map(|name| cache_dir.join(name))) {
+            *bytes.entry(kind.counts_as).or_default() += walk.size(&folder).bytes;
         }
+    }
+    for folder in [data_dir, cache_dir] {
+        *bytes.entry(SpaceKind::Other).or_default() += walk.size(folder).bytes;
     }
     bytes
 }

@@ -30,13 +30,15 @@ impl EffectExecutor {
         }
         let driver = self.driver(assignment)?.as_ref();
         let (image, spec) = self.spec(assignment, None).await?;
-        let Some(id) = id_for(assignment, &image, driver) else { return Ok(()) };
+        let project_id = self.access.of(sandbox).current().project_id();
+        let Some(id) = id_for(assignment, &image, project_id, driver) else { return Ok(()) };
         if self.start_snapshots.open(id, driver).is_none() {
             let text = "running the template's start command".to_owned();
             let _ = self.inputs.try_send(Input::PrepareProgress { sandbox, run, text });
             let memory = self.ready.wait_for_memory().await;
             memory.map_err(|reason| Failure { reason, transient: true })?;
-            let origin = Origin { assignment, image: &image, driver, dir: &dir, spec: &spec };
+            let origin =
+                Origin { assignment, project_id, image: &image, driver, dir: &dir, spec: &spec };
             self.start_snapshots.ensure(id, origin).await;
         }
         Ok(())
@@ -51,7 +53,8 @@ impl EffectExecutor {
         secret: [u8; 32],
     ) -> Result<bool, Failure> {
         let driver = self.driver(assignment)?.as_ref();
-        let Some(id) = id_for(assignment, image, driver).filter(|_| self.warm) else {
+        let project_id = self.access.of(assignment.sandbox).current().project_id();
+        let Some(id) = id_for(assignment, image, project_id, driver).filter(|_| self.warm) else {
             return Ok(false);
         };
         let Some(snapshot) = self.start_snapshots.open(id, driver) else { return Ok(false) };

@@ -18,6 +18,7 @@ use towline_proto::v1::{
 };
 use towline_streams::{MuxHandle, Priority};
 
+use super::{SOURCE, Source};
 use crate::guest::{ControlEvent, parse_event};
 use crate::image::Image;
 use crate::sandbox::forks::{Forks, SAVED, space};
@@ -38,6 +39,7 @@ const READY: &[u8] = b"HTTP/1.1 204";
 /// The sandbox that first needs a snapshot.
 pub(in crate::sandbox) struct Origin<'a> {
     pub(in crate::sandbox) assignment: &'a Assignment,
+    pub(in crate::sandbox) project_id: u64,
     pub(in crate::sandbox) image: &'a Image,
     pub(in crate::sandbox) driver: &'a dyn Hypervisor,
     /// Its directory, whose disk is still blank.
@@ -113,6 +115,13 @@ pub(super) async fn record(
     if let Err(error) = driver.share(&snapshot.join(SAVED)).await {
         tracing::warn!(%error, "the template's sandboxes get their own copies of the memory");
     }
+
+    let source = Source {
+        project: origin.assignment.project.clone(),
+        project_id: origin.project_id,
+        image: origin.image.digest.clone(),
+    };
+    store::write(&snapshot, SOURCE, &serde_json::to_vec(&source).map_err(io::Error::from)?)?;
     Ok(files.insert(id, &snapshot, &secret, driver.snapshot_compat_key().unwrap_or_default())?)
 }
 

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use towline_filesync::{TreePath, initial};
+use towline_system::space;
 
 use super::IndexId;
-use crate::store::room::measure;
 use crate::vm::ext4::{Content, copy_range};
 use crate::vm::seeds::{Seed, SeedFiles, SeedSlot};
 
@@ -48,7 +48,7 @@ impl Seeding {
         let directory = self.disk.parent().ok_or(io::ErrorKind::InvalidInput)?;
         if initial::becomes_seed(self.bytes, self.reused_bytes)
             && self.slot.fits(bytes.max(self.bytes), self.files.len())
-            && measure(directory)?.has_room(bytes)
+            && let Ok(_space) = space::reserve(directory, bytes)?
         {
             let copy = tempfile::tempfile_in(directory)?;
             copy_range(&File::open(&self.disk)?, self.start..end, &copy, self.start)?;

@@ -210,6 +210,7 @@ type Down = mpsc::Sender<Result<NodeDirective, Status>>;
 async fn session(shared: Arc<Shared>, mut up: Streaming<NodeReport>, down: Down) -> Option<()> {
     let Some(Report::Register(register)) = up.message().await.ok()??.report else { return None };
     let registered = NodeRegistered {
+        wants_rights: false,
         wants_inventory: false,
         node_id: NODE.to_vec(),
         epoch: 1,
@@ -239,7 +240,7 @@ async fn session(shared: Arc<Shared>, mut up: Streaming<NodeReport>, down: Down)
                 send(&down, Directive::Revoked(Revoked { revocations })).await?;
             }
             report = up.message() => match report.ok()??.report? {
-                Report::Register(_) | Report::OffersEnded(_) | Report::Forgotten(_) => return None,
+                Report::Register(_) | Report::OffersEnded(_) | Report::Forgotten(_) | Report::Rights(_) => return None,
                 Report::Usage(_) | Report::Health(_) => {}
                 Report::Heartbeat(beat) => {
                     let sent_boottime_ms = beat.sent_boottime_ms;

@@ -6,7 +6,7 @@ use towline_proto::v1::{self, StorageCommand, command::What};
 
 use super::is_well_formed;
 use crate::control_plane::ControlPlane;
-use crate::formats::command::CHECKPOINT_CONTENTS;
+use crate::formats::command::{ADOPTED_RIGHTS, CHECKPOINT_CONTENTS};
 use crate::input::{Answer, Effect, RequestId};
 use crate::names;
 use crate::refusal::Refusal;
@@ -59,6 +59,11 @@ impl ControlPlane {
             copies,
             images: images.cloned().collect(),
             held: inventory.held.clone().filter(|_| is_awaited),
+            node_epoch: if self.cluster_version() >= ADOPTED_RIGHTS {
+                inventory.node_epoch
+            } else {
+                0
+            },
             ..*inventory
         };
         let adopt = v1::AdoptInventoryCommand { node: name.to_owned(), inventory: Some(inventory) };

@@ -105,10 +105,7 @@ impl Images {
         self.names.get(&key(project, name))
     }
 
-    pub(in crate::state) fn owned_by<'a>(
-        &'a self,
-        project: &'a str,
-    ) -> impl Iterator<Item = &'a Image> {
+    pub(crate) fn owned_by<'a>(&'a self, project: &'a str) -> impl Iterator<Item = &'a Image> {
         let from_first = self.names.range(key(project, "")..).map(|(_, image)| image);
         from_first.take_while(move |image| image.project == project)
     }

@@ -100,6 +100,14 @@ impl SupplyChain {
         keys.iter().for_each(|key| drop(self.records.remove(key)));
     }
 
+    /// Replaces all keys. Those of one project are adjacent, newest first.
+    pub(in crate::state) fn set_keys(&mut self, keys: &[SigningKey]) {
+        self.keys = Table::default();
+        for keys in keys.chunk_by(|a, b| a.project == b.project) {
+            self.keys.insert(keys[0].project.clone(), keys.to_vec());
+        }
+    }
+
     pub(crate) fn to_snapshot(&self) -> Option<v1::SupplyChainSnapshot> {
         let snapshot = v1::SupplyChainSnapshot {
             keys: self.keys.values().flatten().cloned().collect(),
@@ -111,9 +119,7 @@ impl SupplyChain {
 
     pub(crate) fn from_snapshot(snapshot: v1::SupplyChainSnapshot) -> Self {
         let mut tables = Self { database: snapshot.database, ..Self::default() };
-        for keys in snapshot.keys.chunk_by(|a, b| a.project == b.project) {
-            tables.keys.insert(keys[0].project.clone(), keys.to_vec());
-        }
+        tables.set_keys(&snapshot.keys);
         snapshot.images.into_iter().for_each(|record| tables.insert(record));
         tables
     }

@@ -3,13 +3,17 @@
 //!
 //! All counters leap beyond any that were lost. Each sandbox is then withheld from its node until a
 //! node offers it (`sandboxes`), and nodes report the records of what they store (`inventory` and
-//! `holders`). During the hold, which is the first minute at most, nothing is decided that a later offer
+//! `holders`). They also report who may do what (`rights`), and nobody is served before that is
+//! known. During the hold, which is the first minute at most, nothing is decided that a later offer
 //! could contradict. `problems` lists what is left over.
 
 mod grants;
 mod holders;
 mod inventory;
+mod objects;
+mod offered_access;
 mod problems;
+mod rights;
 mod sandboxes;
 
 use towline_proto::ids::{NodeId, SandboxId};
@@ -29,6 +33,7 @@ use crate::refusal::Refusal;
 use crate::state::data::checkpoints::{created_ms, is_pending};
 use crate::state::data::storage::name_of;
 use crate::state::fleet::nodes::is_declared_lost;
+use crate::state::tenants::sessions::Sessions;
 use crate::state::workloads::sandboxes::{DesiredState, node_id, write_desired};
 use crate::state::{ApplyResult, Changes, State};
 
@@ -51,6 +56,9 @@ impl State {
     pub fn recovered(mut self, now_ms: u64, own: MemberRecord) -> (Self, u64) {
         let now_ms = now_ms.max(self.now_ms);
         let changes = &mut Changes::default();
+        let backup_revision = self.begin_adoption_of_rights();
+        // Any session may have been ended since.
+        self.sessions = Sessions::default();
         self.revise_rules(changes);
         let ids: Vec<SandboxId> = self.sandboxes.after(None).map(|(id, _)| id).collect();
         let floor = now_ms.saturating_mul(CHANGES_PER_MS_MAX);
@@ -81,7 +89,9 @@ impl State {
             since_ms: now_ms,
             is_holding: true,
             awaited_offers: nodes.clone(),
-            awaited_inventories: nodes,
+            awaited_inventories: nodes.clone(),
+            awaited_rights: nodes,
+            backup_revision,
             ..Default::default()
         });
         let members = &mut self.members.by_id;
@@ -176,6 +186,10 @@ impl State {
         if !may_be_undone {
             return Ok(());
         }
+        self.check_offers_have_ended(sandbox)
+    }
+
+    fn check_offers_have_ended(&self, sandbox: &v1::Sandbox) -> Result<(), Refusal> {
         self.check_not_holding()?;
 
         let own = self.awaited_nodes().find(|node| node.id == sandbox.node_id);
@@ -187,6 +201,15 @@ impl State {
             name_of(sandbox)
         ));
         Err(refusal.with_remedy(Remedy::ListNodes))
+    }
+
+    /// Refuses to change the owner or the network of a sandbox while its node's offer would undo that.
+    pub(crate) fn check_access_is_settled(&self, id: &[u8], owner: &str) -> Result<(), Refusal> {
+        let Ok((_, record)) = self.sandboxes.owned(id, owner) else { return Ok(()) };
+        match &record.sandbox {
+            Some(sandbox) if self.is_withheld(sandbox) => self.check_offers_have_ended(sandbox),
+            _ => Ok(()),
+        }
     }
 
     /// Returns whether no node has offered a sandbox so far, and the recovery is still open.
@@ -208,10 +231,12 @@ impl State {
         open.is_some_and(|recovery| created_ms(checkpoint) <= recovery.since_ms)
     }
 
-    /// Iterates over the nodes whose reports a recovery waits for. A node may occur twice.
+    /// Iterates over the nodes whose reports a recovery waits for. A node may occur repeatedly.
     pub(crate) fn awaited_nodes(&self) -> impl Iterator<Item = &v1::Node> {
         let recovery = self.recovery.iter();
-        let ids = recovery.flat_map(|it| it.awaited_offers.iter().chain(&it.awaited_inventories));
+        let ids = recovery.flat_map(|it| {
+            it.awaited_offers.iter().chain(&it.awaited_inventories).chain(&it.awaited_rights)
+        });
         let records = ids.filter_map(|id| self.node_record(id));
         records.filter(|record| !is_declared_lost(record)).filter_map(|record| record.node.as_ref())
     }
@@ -231,8 +256,16 @@ impl State {
     /// Notes a registration. A node that the state does not know may have joined in the window.
     pub(in crate::state) fn await_node(&mut self, node: NodeId, is_new: bool) {
         let can_report = self.node_has(node.as_bytes(), NodeFeature::Inventory);
+        let keeps_rights = self.node_has(node.as_bytes(), NodeFeature::Rights);
         let now_ms = self.now_ms;
         let Some(recovery) = &mut self.recovery else { return };
+
+        if !keeps_rights {
+            recovery.awaited_rights.retain(|id| id != node.as_bytes());
+        } else if is_new && self.adopted_rights.is_some() {
+            recovery.awaited_rights.push(node.to_vec());
+        }
+
         if !can_report {
             recovery.awaited_inventories.retain(|id| id != node.as_bytes());
             recovery.awaited_offers.retain(|id| id != node.as_bytes());

@@ -80,6 +80,12 @@ impl Disks {
         let _ = self.insert(Disk { name, ..disk });
     }
 
+    pub(in crate::state) fn set_owner(&mut self, id: &[u8], owner: String) {
+        if let Some(disk) = self.find_mut(id) {
+            disk.owner = owner;
+        }
+    }
+
     pub(in crate::state) fn set_writer(&mut self, id: &[u8], writer: &[u8]) {
         if let Some(disk) = self.find_mut(id) {
             disk.writer_id = writer.to_vec();
@@ -167,15 +173,20 @@ impl State {
                 format!("`{}` has disk `{name}` mounted: remove that sandbox first", name_of(user));
             return Err(Refusal::in_use(message));
         }
+        self.drop_disk(id, changes);
+        Ok(ApplyResult::Nothing)
+    }
+
+    /// Deletes a disk with its contents.
+    pub(in crate::state) fn drop_disk(&mut self, id: DiskId, changes: &mut Changes) {
         // A writer that is being removed no longer has to save the disk.
-        let writer = sandbox_id(&disk.writer_id).ok();
+        let writer = self.disks.get(id).and_then(|disk| sandbox_id(&disk.writer_id).ok());
         self.disks.remove(id);
         self.revision += 1;
         if let Some(writer) = writer {
             self.renew_desired(writer, changes);
         }
         self.prune_subject(id.as_bytes(), changes);
-        Ok(ApplyResult::Nothing)
     }
 
     /// Returns a disk as the API shows it.

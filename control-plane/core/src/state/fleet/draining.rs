@@ -257,7 +257,8 @@ impl State {
         let Some(mut record) = self.sandboxes.remove(id) else { return };
         let held = held_by(&record);
         self.revision += 1;
-        let before = record.sandbox.take().unwrap_or_default();
+        let mut before = record.sandbox.take().unwrap_or_default();
+        self.close_unverified_network(&mut before);
         if let Some(from) = node_id(&before.node_id).ok().filter(|from| *from != to) {
             self.nodes.release(from, held);
         }

@@ -245,7 +245,7 @@ impl State {
         Ok(())
     }
 
-    fn note_created(&mut self, id: TokenId, new: Vec<Vec<u8>>) {
+    pub(in crate::state) fn note_created(&mut self, id: TokenId, new: Vec<Vec<u8>>) {
         for id in self.scoped_tokens.lineage(id).collect::<Vec<_>>() {
             let Some(token) = self.scoped_tokens.get(id) else { continue };
             let created = self.created_with(token).chain(&new).cloned().collect();
@@ -263,7 +263,7 @@ impl State {
             || self.projects.of_user(&token.user) != token.project
     }
 
-    fn end_orphaned_tokens(&mut self, changes: &mut Changes) {
+    pub(in crate::state) fn end_orphaned_tokens(&mut self, changes: &mut Changes) {
         let tokens = &self.scoped_tokens;
         let is_orphaned = |id: &TokenId| tokens.get(*id).is_some_and(|it| self.is_orphaned(it));
         for id in tokens.ids().filter(is_orphaned).collect::<Vec<_>>() {

@@ -90,7 +90,7 @@ impl State {
     }
 
     /// Gives a sandbox and its services to a user, unless it is gone.
-    fn set_owner(&mut self, id: &[u8], owner: &str, changes: &mut Changes) {
+    pub(in crate::state) fn set_owner(&mut self, id: &[u8], owner: &str, changes: &mut Changes) {
         let Ok(id) = sandbox_id(id) else { return };
         let record = self.sandboxes.by_id.get_mut(&id);
         let Some(sandbox) = record.and_then(|record| record.sandbox.as_mut()) else { return };

@@ -53,12 +53,14 @@ pub(super) struct Builder<'a> {
     directory: String,
     /// Whether the working directory was chosen. Otherwise it is the current user's home.
     has_workdir: bool,
-    /// The files that no image holds, before the first step.
-    volatile: String,
+    /// The processes that ran before the first step.
+    processes: String,
+    /// The message of each save. It marks the layers that this build's steps have added to the base.
+    message: String,
 }
 
 impl<'a> Builder<'a> {
-    pub(super) fn new(sandbox: DirectTransport, log: &'a Log) -> Self {
+    pub(super) fn new(sandbox: DirectTransport, log: &'a Log, base_digest: &str) -> Self {
         Self {
             sandbox,
             log,
@@ -67,7 +69,8 @@ impl<'a> Builder<'a> {
             image_user: String::new(),
             directory: String::new(),
             has_workdir: false,
-            volatile: String::new(),
+            processes: String::new(),
+            message: format!("E2B template from {base_digest}"),
         }
     }
 
@@ -89,13 +92,13 @@ impl<'a> Builder<'a> {
         } else {
             self.has_workdir = is_chosen || self.directory != home;
         }
-        self.volatile = self.ask(helper(&["volatile"])).await?;
+        self.processes = self.ask(helper(&["processes"])).await?;
         Ok(())
     }
 
     /// Returns whether an image would hold everything that the steps have left.
     pub(super) async fn is_whole(&self) -> Result<bool> {
-        Ok(self.ask(helper(&["volatile"])).await? == self.volatile)
+        Ok(self.ask(helper(&["processes"])).await? == self.processes)
     }
 
     pub(super) async fn apply(&mut self, step: &Step) -> Result<()> {
@@ -215,7 +218,7 @@ impl<'a> Builder<'a> {
             env: self.variables.pairs().collect(),
             workdir,
             user: self.user.clone(),
-            message: "E2B template".to_owned(),
+            message: self.message.clone(),
             ..Default::default()
         });
         // Tools such as make compare the times of a template's files.
@@ -223,17 +226,19 @@ impl<'a> Builder<'a> {
         v1::SaveOpen {
             compression,
             keep_times: true,
+            with_temporary: true,
             settings,
             accept_findings,
             ..Default::default()
         }
     }
 
-    /// Saves the steps so far, unless they have left a secret: a later step may remove it, but could
-    /// not remove it from this layer.
+    /// Saves the steps so far, unless they have left a secret: a later step may remove it, but the
+    /// project could read it in the cache.
     pub(super) async fn save_step(&self) -> Result<Option<v1::Saved>> {
         match images::save(&self.sandbox, self.save_request(false), &()).await {
-            Ok(SaveOutcome::Saved(saved)) => Ok(Some(saved)),
+            // The next step would miss the files that an older node agent has left out.
+            Ok(SaveOutcome::Saved(saved)) => Ok(Some(saved).filter(|saved| saved.with_temporary)),
             Ok(SaveOutcome::Secrets(_)) => Ok(None),
             // The project may have room only for the result.
             Err(error) if matches!(error.kind(), ErrorKind::Stream(_)) => Ok(None),
@@ -250,10 +255,14 @@ impl<'a> Builder<'a> {
                 excerpt(&finding.rule)
             )
         };
-        let secrets = match images::save(&self.sandbox, self.save_request(accept_findings), &())
-            .await?
-        {
+        let request = v1::SaveOpen { drop_replaced: true, ..self.save_request(accept_findings) };
+        let secrets = match images::save(&self.sandbox, request, &()).await? {
             SaveOutcome::Saved(saved) => {
+                if !saved.with_temporary {
+                    self.log.note(
+                        "Warning: the node agent is too old to keep /tmp and /run: ask an operator to upgrade it",
+                    );
+                }
                 for finding in saved.allowed.iter().take(FINDINGS_MAX) {
                     self.log.note(&format!(
                         "Warning: the image may expose a secret in {}",

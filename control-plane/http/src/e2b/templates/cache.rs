@@ -1,17 +1,20 @@
 //! The keys under which a project finds the results of earlier builds.
 //!
-//! The key of a step covers the base image and all steps so far. Its result is the image
-//! `towline/build-cache:KEY`. The result of a whole build has its key in its record.
+//! The key of a step covers the base image, the build's network and secrets, and all steps so far. Its
+//! result is the image `towline/build-cache/TEMPLATE:KEY`, which builds of other templates find too,
+//! and which is deleted with that template. The result of a whole build has its key in its record.
 
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
+use towline_proto::storage::{BUILD_CACHE, template_of_cached_step};
 use towline_proto::v1;
+use towline_sdk::Client;
 
 use super::plan::{Base, Plan};
-use super::records::STEPS;
+use crate::e2b::error::Result;
 
 /// Changing it discards all results, as a change to the effect of a step must.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
 /// An image in which the first steps of a build are done.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,10 +36,39 @@ fn key_of(value: &Value) -> Vec<u8> {
     digest(&SHA256, value.to_string().as_bytes()).as_ref().to_vec()
 }
 
+/// Returns all that a build's key decides about its steps: what they can reach, and which secrets they
+/// have. The secrets also decide whether the result may be saved.
+pub(super) async fn rights_of(
+    client: &Client,
+    project: &str,
+    scope: &v1::TokenScope,
+) -> Result<Value> {
+    let access = client.policy_access(project, &scope.policy).await?;
+    let documents = [access.document, access.cluster_ceiling, access.project_ceiling];
+
+    let mut allowed = scope.allow.clone();
+    allowed.sort_unstable();
+
+    // The time of its last change stands for a secret's value.
+    let mut secrets = Vec::new();
+    for name in &scope.secrets {
+        let secret = client.admin().get::<v1::SecretSpec>(name).await?;
+        secrets.push((name, secret.map(|secret| secret.status.updated_ms)));
+    }
+    secrets.sort_unstable();
+
+    Ok(json!([access.policy, documents, allowed, secrets]))
+}
+
 impl Keys {
-    pub(super) fn new(base_digest: &str, plan: &Plan, refuses_secrets: bool) -> Self {
+    pub(super) fn new(
+        base_digest: &str,
+        rights: &Value,
+        plan: &Plan,
+        refuses_secrets: bool,
+    ) -> Self {
         let is_template = matches!(plan.base, Base::Template(_));
-        let mut key = hex::encode(key_of(&json!([VERSION, base_digest, is_template])));
+        let mut key = hex::encode(key_of(&json!([VERSION, base_digest, is_template, rights])));
         let mut steps = vec![key.clone()];
         for step in &plan.steps {
             key = hex::encode(key_of(&json!([key, step.identity])));
@@ -46,9 +78,13 @@ impl Keys {
         Self { steps, result, forced: plan.forced }
     }
 
-    /// Returns the name of the image after this many steps.
-    pub(super) fn name(&self, steps: usize) -> String {
-        format!("{STEPS}:{}", &self.steps[steps][..32])
+    /// Returns the name of the image after this many steps of a template's build.
+    pub(super) fn name(&self, template: &str, steps: usize) -> String {
+        format!("{BUILD_CACHE}/{template}:{}", self.tag(steps))
+    }
+
+    fn tag(&self, steps: usize) -> &str {
+        &self.steps[steps][..32]
     }
 
     /// Returns the result of an identical build.
@@ -61,9 +97,14 @@ impl Keys {
     /// Returns the cached point with the most steps. `own` is the last one that this build has saved.
     pub(super) fn latest(&self, images: &[v1::Image], own: Option<&Point>) -> Option<Point> {
         (1..self.steps.len()).rev().find_map(|steps| {
-            let name = self.name(steps);
-            let image = images.iter().find(|image| image.name == name && !image.lost)?;
-            let point = Point { steps, digest: image.digest.clone() };
+            let is_of_step = |image: &&v1::Image| {
+                template_of_cached_step(&image.name).is_some()
+                    && image.name.ends_with(self.tag(steps))
+            };
+            let usable = images.iter().filter(is_of_step).filter(|image| !image.lost);
+            let newest = usable.max_by_key(|image| image.created_ms)?;
+
+            let point = Point { steps, digest: newest.digest.clone() };
             let is_usable = self.forced.is_none_or(|forced| steps <= forced) || own == Some(&point);
             is_usable.then_some(point)
         })
@@ -82,6 +123,7 @@ mod tests {
         let uploads = Uploads::new(String::new(), Budget::default());
         Keys::new(
             base,
+            &Value::Null,
             &Plan::new(serde_json::from_value(request).unwrap(), &uploads).unwrap(),
             false,
         )
@@ -93,7 +135,8 @@ mod tests {
         let build = Some(v1::TemplateBuild { key: first.result.clone(), ..Default::default() });
         let mut images = vec![v1::Image { build, ..Default::default() }];
         images.extend(
-            [1, 2, 3].map(|steps| v1::Image { name: first.name(steps), ..Default::default() }),
+            [1, 2, 3]
+                .map(|steps| v1::Image { name: first.name("web", steps), ..Default::default() }),
         );
         let reused = |base, commands: &[&str]| {
             let keys = keys(base, commands);

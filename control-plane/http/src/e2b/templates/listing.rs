@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use axum::response::Response;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use towline_proto::storage::template_of_cached_step;
 use towline_proto::v1;
 
 use super::{names, records};
@@ -26,10 +27,9 @@ pub(super) async fn list(caller: Caller, Query(query): Query<ListQuery>) -> Resu
     let last = query.next_token.map(hex::decode).transpose().map_err(|_| pages::invalid_token())?;
     let images = caller.client().list_images().await?;
     let mut templates: BTreeMap<&str, Vec<&v1::Image>> = BTreeMap::new();
-    for image in &images {
+    for image in images.iter().filter(|image| template_of_cached_step(&image.name).is_none()) {
         templates.entry(names::template_of(&image.name)).or_default().push(image);
     }
-    templates.remove(records::STEPS);
     templates.retain(|name, _| last.as_deref().is_none_or(|last| name.as_bytes() > last));
     let config = &caller.ingress.config;
     let items = templates

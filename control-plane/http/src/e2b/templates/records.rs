@@ -4,6 +4,7 @@
 //! kept as `TEMPLATE:BUILD_ID`, so that a job which names the build continues to get it.
 
 use http::StatusCode;
+use towline_proto::storage::template_of_cached_step;
 use towline_proto::v1;
 use towline_sdk::images::ImageName;
 use towline_sdk::{Client, human, sandboxes};
@@ -11,14 +12,14 @@ use towline_sdk::{Client, human, sandboxes};
 use super::names;
 use crate::e2b::error::{Error, Result};
 
-/// The repository of cached steps. No template can have this name.
-pub(super) const STEPS: &str = "towline/build-cache";
 /// Number of superseded builds that a template keeps.
 const SUPERSEDED_MAX: usize = 8;
 /// Number of cached steps and superseded builds that a project keeps.
 const SPARE_MAX: usize = 512;
 /// These take at most this fraction of the project's disk quota.
 const QUOTA_DIVISOR: u64 = 10;
+/// Their size in a project without a disk quota.
+const DEFAULT_BYTES_MAX: u64 = 100 << 30;
 /// Age below which none is evicted, because a build may be about to use it.
 const EVICTION_AGE_MS: u64 = 600_000;
 
@@ -134,7 +135,8 @@ async fn supersede(client: &Client, template: &str, earlier: &v1::Image) -> Resu
 pub(super) async fn make_room(client: &Client, bytes: u64) -> Result<bool> {
     let (images, project) = tokio::try_join!(client.list_images(), client.current_project())?;
     let quota_mib = project.quota.and_then(|quota| quota.disk_mib);
-    let bytes_max = quota_mib.map_or(u64::MAX, |mib| mib.saturating_mul(1 << 20) / QUOTA_DIVISOR);
+    let bytes_max =
+        quota_mib.map_or(DEFAULT_BYTES_MAX, |mib| mib.saturating_mul(1 << 20) / QUOTA_DIVISOR);
     let Some(victims) = victims(&images, bytes, bytes_max, human::now_ms()) else {
         return Ok(false);
     };
@@ -152,7 +154,7 @@ fn victims(
     now_ms: u64,
 ) -> Option<Vec<&v1::Image>> {
     let is_spare =
-        |image: &&v1::Image| names::template_of(&image.name) == STEPS || is_superseded(image);
+        |image: &&v1::Image| template_of_cached_step(&image.name).is_some() || is_superseded(image);
     let mut spare: Vec<_> =
         images.iter().filter(|image| !image.project.is_empty()).filter(is_spare).collect();
     spare.sort_by_key(|image| (is_superseded(image), image.created_ms));
@@ -208,8 +210,8 @@ mod tests {
         let images = [
             image("web:latest", &[1], 0),
             image(&format!("web:{}", uuid(&[2; 16])), &[2], 1),
-            image(&format!("{STEPS}:old"), &[], 2),
-            image(&format!("{STEPS}:new"), &[], EVICTION_AGE_MS),
+            image("towline/build-cache:old", &[], 2),
+            image("towline/build-cache/web:new", &[], EVICTION_AGE_MS),
         ];
         let evicted = |bytes| {
             let victims = victims(&images, bytes, 40, EVICTION_AGE_MS + 2)?;

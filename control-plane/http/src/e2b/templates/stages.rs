@@ -13,7 +13,7 @@ use towline_sdk::{Client, ErrorKind, Reason, images, sandboxes};
 
 use super::builder::{Builder, failed};
 use super::builds::Build;
-use super::cache::{Keys, Point};
+use super::cache::{self, Keys, Point};
 use super::log::Log;
 use super::plan::{Base, Plan, Step};
 use super::{names, records};
@@ -41,6 +41,8 @@ struct Job<'a> {
     base: v1::Image,
     keys: Keys,
     refuses_secrets: bool,
+    /// Whether steps are still cached. A build whose last step was evicted would repeat it forever.
+    may_cache: bool,
     deadline: Instant,
 }
 
@@ -54,13 +56,18 @@ enum Outcome {
 
 pub(super) async fn run(caller: &Caller, build: &Build, plan: &Plan) -> Result<()> {
     let client = caller.client();
-    let base = timeout(BUILD_TIMEOUT, base_image(client, &plan.base, &build.log)).await;
+    let base = timeout(BUILD_TIMEOUT, base_image(client, plan, &build.log)).await;
     let base = base.map_err(|_| too_late())??;
-    let refuses_secrets = client.current_project().await?.refuse_template_secrets;
-    let keys = Keys::new(&base.digest, plan, refuses_secrets);
+
+    let project = client.current_project().await?;
+    let refuses_secrets = project.refuse_template_secrets;
+    let rights = cache::rights_of(client, &project.name, &caller.scope().await?).await?;
+    let keys = Keys::new(&base.digest, &rights, plan, refuses_secrets);
+
     let deadline = Instant::now() + BUILD_TIMEOUT;
-    let job = Job { caller, build, plan, base, keys, refuses_secrets, deadline };
-    let mut own = None;
+    let mut job =
+        Job { caller, build, plan, base, keys, refuses_secrets, may_cache: true, deadline };
+    let mut own: Option<Point> = None;
     while Instant::now() < deadline {
         let images = client.list_images().await?;
         if let Some(result) = job.keys.result(&images) {
@@ -68,6 +75,10 @@ pub(super) async fn run(caller: &Caller, build: &Build, plan: &Plan) -> Result<(
             return job.publish(&result.digest, result.bytes).await;
         }
         let from = job.keys.latest(&images, own.as_ref());
+        if own.as_ref().is_some_and(|own| from.as_ref().is_none_or(|from| from.steps < own.steps)) {
+            job.may_cache = false;
+        }
+
         let Some(sandbox) = job.create(from.as_ref()).await? else {
             sleep(WAIT_INTERVAL).await;
             continue;
@@ -108,12 +119,18 @@ impl Job<'_> {
         };
         if error.kind() == ErrorKind::Refused(Reason::AlreadyExists) {
             self.build.log.note("Waiting for an identical build");
+        } else if from.is_some() && self.is_evicted(image).await? {
+            self.build.log.note("A cached step has just been evicted");
         } else if capacity::is_full(self.client(), &error, &spec).await {
             self.build.log.note(&format!("Waiting for room: {}", Error::from(error)));
         } else {
             return Err(error.into());
         }
         Ok(None)
+    }
+
+    async fn is_evicted(&self, digest: &str) -> Result<bool> {
+        Ok(self.client().list_images().await?.iter().all(|image| image.digest != digest))
     }
 
     /// Runs a stage, and removes its sandbox.
@@ -159,10 +176,10 @@ impl Job<'_> {
         }
         let running = self.client().wait_running(sandbox, &()).await?;
         let transport = self.client().connect(&running).await?;
-        let mut builder = Builder::new(transport, log);
+        let mut builder = Builder::new(transport, log, &self.base.digest);
         builder.prepare(&plan.base, &plan.steps[..done]).await?;
         let has_commands = plan.start.is_some() || plan.ready.is_some();
-        let mut may_cache = true;
+        let mut may_cache = self.may_cache;
         let mut is_last_step_whole = false;
         for (planned, number) in numbered().skip(done) {
             log.begin(&number.to_string(), &planned.line);
@@ -191,7 +208,7 @@ impl Job<'_> {
             builder.try_start().await?;
         }
         self.publish(&saved.digest, saved.bytes).await?;
-        if is_last_step_whole && saved.allowed.is_empty() {
+        if is_last_step_whole && saved.allowed.is_empty() && saved.with_temporary {
             self.cache(plan.steps.len(), Some(saved)).await?;
         }
         Ok(Outcome::Built)
@@ -207,7 +224,7 @@ impl Job<'_> {
         match self
             .client()
             .put_image(v1::Image {
-                name: self.keys.name(steps),
+                name: self.keys.name(&self.build.target.template, steps),
                 digest,
                 bytes,
                 ..Default::default()
@@ -226,7 +243,9 @@ impl Job<'_> {
         let ids = records::parse_id(id).into_iter().collect();
         let build =
             Some(v1::TemplateBuild { ids, cpus, memory_mib, key: self.keys.result.clone() });
-        let image = v1::Image { digest: digest.to_owned(), bytes, build, ..Default::default() };
+        let source = v1::ImageSource::Saved.into();
+        let image =
+            v1::Image { digest: digest.to_owned(), bytes, build, source, ..Default::default() };
         records::put(self.client(), &target.template, &target.tags, &image).await?;
         log.begin("finalize", &format!("Built {} as {digest}", target.template));
         Ok(())
@@ -244,12 +263,21 @@ async fn renew_timeout(client: &Client, sandbox: &v1::Sandbox) -> Error {
     }
 }
 
-/// Returns the image to start from, which it pulls if the build names a missing one.
-async fn base_image(client: &Client, base: &Base, log: &Log) -> Result<v1::Image> {
+/// Returns the image to start from, which it pulls if it is missing or the build skips the cache.
+async fn base_image(client: &Client, plan: &Plan, log: &Log) -> Result<v1::Image> {
+    let base = &plan.base;
     let (Base::Template(name) | Base::Image(name, _)) = base;
     log.begin("base", &format!("FROM {name}"));
     if let Some(image) = records::find(&client.list_images().await?, name) {
-        return Ok(image.clone());
+        // An image that was imported or saved under this name is not the registry's.
+        let is_outdated = plan.forced == Some(0)
+            && matches!(base, Base::Image(..))
+            && image.source() == v1::ImageSource::Pulled
+            && name.contains([':', '/'])
+            && !name.starts_with("sha256:");
+        if !is_outdated {
+            return Ok(image.clone());
+        }
     }
     let Base::Image(_, credentials) = base else { return Err(names::missing(name)) };
     // A bare word may be a template with a typing error, which anybody could have published.

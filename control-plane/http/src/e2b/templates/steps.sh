@@ -53,15 +53,10 @@ default_user() {
   user user
 }
 
-# Prints what a saved image would lack: other processes, and the files in /tmp and /run. Empty files
-# and directories in /run are locks, or are made again by their service.
-volatile() {
+# Prints what a saved image would lack: the other processes.
+processes() {
   local path
-  shopt -s globstar
   for path in /proc/[0-9]*; do [[ $path = /proc/1 || $path = "/proc/$$" ]] || echo "$path"; done
-  local temporary=(/tmp/*)
-  echo "${#temporary[@]} in /tmp"
-  for path in /run/**; do [[ $path = /run/towline/* || ! -f $path || ! -s $path ]] || echo "$path"; done
 }
 
 # place FROM TO: moves a file, or merges a directory into an existing one, which may be behind a link.

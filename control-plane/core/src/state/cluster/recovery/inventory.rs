@@ -8,12 +8,14 @@ use towline_proto::ids::SandboxId;
 use towline_proto::ids::{DiskId, NodeId};
 use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, RecoveryNoteKind};
 
+use super::objects::is_users_checkpoint;
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
 use crate::state::catalog::images::SHARED;
 use crate::state::data::checkpoints::{checkpoint_id, created_ms, is_complete, subject_of};
 use crate::state::data::storage::{id_bytes, source_ids};
 use crate::state::fleet::nodes::no_node;
+use crate::state::tenants::rights::{of_id, of_image};
 use crate::state::{ApplyResult, Changes, State};
 
 /// Length of a name that leaves room for a suffix.
@@ -33,6 +35,10 @@ impl State {
     ) -> Result<ApplyResult, Refusal> {
         let node = self.nodes.id_of(&command.node).ok_or_else(|| no_node(&command.node))?;
         let inventory = command.inventory.clone().unwrap_or_default();
+        if inventory.node_epoch != 0 {
+            self.nodes.check_epoch(node, inventory.node_epoch)?;
+        }
+
         let is_awaited = match inventory.from_bucket {
             true => self.awaits_bucket(),
             false => self.awaits_inventory(node),
@@ -121,6 +127,15 @@ impl State {
         if checkpoint_id(&record.id).is_err() || !is_wanted {
             return;
         }
+        if is_users_checkpoint(&record)
+            && self.is_known_as_removed(of_id(&record.id), created_ms(&record))
+        {
+            return;
+        }
+
+        if let Some(owner) = self.owner_of_adopted(&record) {
+            record.owner = owner;
+        }
         self.projects.ensure(&record.project, self.now_ms);
         if let Some(other) = self.checkpoints.named(&record.project, &record.name).cloned() {
             let spare_name = self.spare_name(&record.name);
@@ -136,8 +151,7 @@ impl State {
     /// Returns whether a node's placement may need a checkpoint to build its disk. The backup has
     /// pruned that checkpoint if it has a later placement, which an earlier recovery has abandoned.
     fn may_be_source(&self, record: &Checkpoint) -> bool {
-        let is_users =
-            matches!(record.kind(), CheckpointKind::Manual | CheckpointKind::BeforeRestore);
+        let is_users = is_users_checkpoint(record);
         self.sandbox(&record.sandbox_id).is_some_and(|sandbox| {
             // The offer of a withheld sandbox may arrive after this inventory.
             source_ids(sandbox).contains(&record.id) || (self.is_withheld(sandbox) && !is_users)
@@ -171,7 +185,12 @@ impl State {
         if self.disks.get(id).is_some() || !self.is_in_data_loss_window(id.unix_ms()) {
             return;
         }
+        if self.is_known_as_removed(of_id(&offered.id), id.unix_ms()) {
+            return;
+        }
+
         let v1::Disk { mut name, project, owner, size_mib, .. } = offered;
+        let owner = self.known_owner(&offered.id).map_or(owner, str::to_owned);
         self.projects.ensure(&project, self.now_ms);
         if let Some(other) = self.disks.named(&project, &name).cloned() {
             let spare_name = self.spare_name(&name);
@@ -206,11 +225,16 @@ impl State {
     }
 
     fn adopt_image(&mut self, offered: v1::ImageName) {
-        let v1::ImageName { project, name, digest, bytes, created_ms, build } = offered;
+        let v1::ImageName { project, name, digest, bytes, created_ms, build, source, creator } =
+            offered;
         let is_newer = self.images.get(&project, &name).is_none_or(|it| it.created_ms < created_ms);
         if !is_newer || !self.is_in_data_loss_window(created_ms) {
             return;
         }
+        if self.is_known_as_removed(of_image(&project, &name), created_ms) {
+            return;
+        }
+
         if project != SHARED {
             self.projects.ensure(&project, self.now_ms);
         }
@@ -221,6 +245,8 @@ impl State {
             bytes,
             created_ms,
             build,
+            source,
+            creator,
             ..Default::default()
         });
     }

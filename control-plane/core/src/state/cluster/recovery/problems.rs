@@ -5,9 +5,11 @@ use std::collections::BTreeSet;
 use towline_proto::v1::{self, CheckpointKind, RecoveryNoteKind};
 
 use super::RECOVERY_LIFE_MS;
+use super::rights::LOST_DOCUMENT;
 use crate::state::State;
 use crate::state::data::checkpoints::{created_ms, is_complete};
 use crate::state::data::storage::{mounts_of, name_of};
+use crate::state::tenants::scoped_tokens::E2B_TOKEN_KEY;
 
 /// Time for which a node keeps a displaced disk.
 const DISPLACED_LIFE_MS: u64 = 24 * 3600 * 1000;
@@ -39,6 +41,12 @@ pub enum RecoveryProblem {
     NoLongerWriter(String),
     /// This checkpoint is all that is left of its sandbox.
     KeptCheckpoint(String),
+    /// No node has reported rights, so the backup's are in force.
+    UnverifiedRights,
+    /// This sandbox's network was closed, because it may have been restricted.
+    ClosedNetwork(String),
+    /// This policy or ceiling allows nothing, because its latest document is not known.
+    LostDocument(String),
 }
 
 impl State {
@@ -54,6 +62,19 @@ impl State {
         if recovery.is_holding {
             return problems;
         }
+
+        if recovery.backup_revision != 0
+            && !recovery.has_reported_rights
+            && !self.awaits_any_rights()
+        {
+            problems.push(RecoveryProblem::UnverifiedRights);
+        }
+        for (key, _) in self.policies.documents.iter() {
+            if self.policies.document(key) == LOST_DOCUMENT {
+                problems.push(RecoveryProblem::LostDocument(path(&key.0, &key.1)));
+            }
+        }
+
         let lost = self.disks.iter().filter(|disk| self.is_disk_lost(disk));
         problems
             .extend(lost.map(|disk| RecoveryProblem::LostDisk(path(&disk.project, &disk.name))));
@@ -85,6 +106,9 @@ impl State {
             RecoveryNoteKind::Displaced if now_ms < note.since_ms + DISPLACED_LIFE_MS => {
                 Some(RecoveryProblem::Displaced { sandbox, node: note.node.clone() })
             }
+            RecoveryNoteKind::NetworkClosed if is_closed(record) => {
+                Some(RecoveryProblem::ClosedNetwork(sandbox))
+            }
             RecoveryNoteKind::WithoutSecrets => Some(RecoveryProblem::WithoutSecrets(sandbox)),
             // A node that reports late can make a missing sandbox the writer again.
             RecoveryNoteKind::NoLongerWriter
@@ -94,6 +118,15 @@ impl State {
             }
             _ => None,
         }
+    }
+}
+
+/// Returns whether a sandbox's owner has not opened again what a recovery has closed.
+fn is_closed(sandbox: &v1::Sandbox) -> bool {
+    let Some(spec) = &sandbox.spec else { return false };
+    match &spec.restriction {
+        Some(restriction) => restriction.allow.is_empty(),
+        None => !spec.metadata.contains_key(E2B_TOKEN_KEY) && sandbox.allowances.is_empty(),
     }
 }
 

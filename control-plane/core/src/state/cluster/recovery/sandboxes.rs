@@ -1,8 +1,8 @@
 //! The adoption of the sandboxes that nodes offer after a recovery. The highest epoch wins.
 //!
 //! A node's record is at least as new as the recovered one, so the node says where a sandbox is and
-//! whether it runs. What grants access, such as the owner and the secrets, comes from the recovered
-//! record if there is one.
+//! whether it runs. Its policy and its secrets come from the recovered record if there is one, and
+//! `offered_access` decides its owner and its network.
 
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::lifecycle::Action;
@@ -24,11 +24,12 @@ use crate::state::{ApplyResult, Changes, State};
 const UNKNOWN_DRIVER: &str = "unknown";
 
 /// A sandbox as its node has it.
-struct Offer {
-    id: SandboxId,
-    node: NodeId,
-    desired: v1::DesiredSandbox,
+pub(super) struct Offer {
+    pub(super) id: SandboxId,
+    pub(super) node: NodeId,
+    pub(super) desired: v1::DesiredSandbox,
     observed: v1::Observed,
+    pub(super) access: Option<v1::OfferedAccess>,
 }
 
 impl Offer {
@@ -63,7 +64,8 @@ impl State {
         let offered = adopt.sandbox.clone().unwrap_or_default();
         let desired = offered.desired.unwrap_or_default();
         let id = sandbox_id(&desired.sandbox_id)?;
-        let offer = Offer { id, node, desired, observed: offered.observed.unwrap_or_default() };
+        let observed = offered.observed.unwrap_or_default();
+        let offer = Offer { id, node, desired, observed, access: offered.access };
         let is_deleted = offer.desired.desired().action() == Some(Action::Delete)
             || offer.observed.phase().is_deletion();
         // A recovery by an earlier release has no progress, and adopts only new sandboxes.
@@ -115,7 +117,9 @@ impl State {
             gpus: Vec::new(),
         });
         sandbox.created_ms = id.unix_ms();
+        self.adopt_network(offer, &mut sandbox, true);
         self.insert_offered(offer, sandbox.clone(), desired.image_digest.clone(), changes)?;
+        self.adopt_owner(offer, true, changes);
         if self.recovery.is_some() {
             self.link_service(&sandbox, changes);
             let on_node = self.sandboxes.on_node(offer.node);
@@ -235,7 +239,13 @@ impl State {
         self.revision += 1;
         sandbox.revision = self.revision;
         sandbox.node_id = offer.node.to_vec();
-        self.insert_offered(offer, sandbox, record.image_digest, changes)
+
+        // Once a sandbox is no longer withheld, its users may have changed it since the recovery.
+        let is_untouched = self.is_withheld(known);
+        self.adopt_network(offer, &mut sandbox, is_untouched);
+        self.insert_offered(offer, sandbox, record.image_digest, changes)?;
+        self.adopt_owner(offer, is_untouched, changes);
+        Ok(())
     }
 
     /// Completes a record with the state of an offer, and inserts it.
@@ -419,7 +429,7 @@ impl State {
     }
 
     /// Turns a sandbox's mount of a disk into a clone.
-    fn demote_writer(&mut self, id: &[u8], disk: &[u8], changes: &mut Changes) {
+    pub(super) fn demote_writer(&mut self, id: &[u8], disk: &[u8], changes: &mut Changes) {
         if self.is_writer(id, disk) {
             self.disks.set_writer(disk, &[]);
         }
@@ -473,6 +483,12 @@ impl State {
 
             if is_missing && has_run(&sandbox) && !sandbox.is_deleted() {
                 self.add_note(RecoveryNoteKind::Missing, &sandbox.id, "");
+                let mut closed = sandbox.clone();
+                self.close_unverified_network(&mut closed);
+                if let Some(recorded) = self.sandboxes.sandbox_mut(id) {
+                    *recorded = closed;
+                }
+
                 let reason = format!("no node has had `{}` since the recovery", name_of(&sandbox));
                 self.update_desired(id, Desired::Stopped, v1::Cause::Other, &reason, changes);
                 if self.stays_withheld(id, v1::Cause::Other) {

@@ -96,6 +96,7 @@ impl State {
             ..Default::default()
         };
         let mut sandbox = v1::Sandbox {
+            emulation_reason: String::new(),
             storage: new.spec.storage.as_ref().map(|_| Box::default()),
             id: new.id.to_vec(),
             project: new.project,

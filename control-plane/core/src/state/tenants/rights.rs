@@ -1,0 +1,156 @@
+//! The record of rights: a copy of all that decides who may do what.
+//!
+//! A backup cannot know what was revoked after it was taken. The leader therefore gives this record to
+//! the nodes whenever it changes, and a recovery adopts the newest one that a node returns.
+
+use std::collections::BTreeMap;
+
+use prost::Message as _;
+use towline_proto::v1::{self, RightsRecord};
+
+use crate::random::fingerprint;
+use crate::state::State;
+
+/// Size beyond which a record leaves out documents and secrets. It must fit into one command.
+const RECORD_BYTES_MAX: usize = 7 << 20;
+/// Allowance for the tag and the length of one field.
+const FIELD_OVERHEAD: usize = 8;
+
+/// Returns the fingerprint of an object that has an id.
+pub(in crate::state) fn of_id(id: &[u8]) -> u64 {
+    fingerprint(id)
+}
+
+/// Returns the fingerprint of an image name.
+pub(in crate::state) fn of_image(project: &str, name: &str) -> u64 {
+    fingerprint(format!("{project}\0{name}").as_bytes())
+}
+
+/// Returns the owner of an object, if the record has the object. An image name has an empty one.
+pub(in crate::state) fn owner_in(record: &RightsRecord, object: u64) -> Option<&str> {
+    let position = record.objects.binary_search(&object).ok()?;
+    let owner = usize::try_from(*record.object_owners.get(position)?).ok()?;
+    record.owners.get(owner).map(String::as_str)
+}
+
+/// Removes the values of secrets and signing keys, so that a copy does not outlive their deletion.
+pub(in crate::state) fn without_sealed_values(mut record: RightsRecord) -> RightsRecord {
+    for spec in record.secrets.iter_mut().flat_map(|secret| &mut secret.spec) {
+        spec.sealed.clear();
+    }
+    for key in &mut record.signing_keys {
+        key.sealed.clear();
+    }
+    record
+}
+
+impl State {
+    /// Returns the record of the current rights.
+    #[doc(hidden)] // internal
+    pub fn rights(&self) -> RightsRecord {
+        let projects = &self.projects;
+        let users = projects.users.iter().map(|(user, project)| v1::MembershipRecord {
+            user: user.clone(),
+            project: project.clone(),
+        });
+        let mut record = RightsRecord {
+            revision: self.revision,
+            now_ms: self.now_ms,
+            forgotten: self.forgotten.clone(),
+            projects: projects.by_name.values().cloned().collect(),
+            users: users.collect(),
+            roles: projects.roles.values().cloned().collect(),
+            removed_users: projects.removed.values().cloned().collect(),
+            revoked: self.revoked.iter().cloned().collect(),
+            sign_ons: self.sign_ons.values().cloned().collect(),
+            tokens: self.tokens.by_id.values().cloned().collect(),
+            scoped_tokens: self.scoped_tokens.records().cloned().collect(),
+            signing_keys: self.supply_chain.key_lists().flatten().cloned().collect(),
+            ..RightsRecord::default()
+        };
+
+        self.add_objects(&mut record);
+        self.add_policies_and_secrets(&mut record);
+        record
+    }
+
+    /// Returns the projects and the removed users, as nodes are told.
+    pub(crate) fn tenants(&self) -> v1::Tenants {
+        let projects = self.projects.by_name.keys();
+        let projects = projects
+            .map(|name| v1::Tenant { name: name.clone(), id: self.projects.created_ms(name) });
+        let removed = self.projects.removed.values();
+        let removed = removed.map(|user| v1::Tenant { name: user.name.clone(), id: user.revision });
+
+        v1::Tenants { projects: projects.collect(), removed_users: removed.collect() }
+    }
+
+    fn add_objects(&self, record: &mut RightsRecord) {
+        let mut objects: BTreeMap<u64, &str> = BTreeMap::new();
+        for sandbox in self.sandboxes.after(None).flat_map(|(_, record)| &record.sandbox) {
+            objects.insert(of_id(&sandbox.id), &sandbox.owner);
+        }
+        for set in self.run_sets.iter() {
+            objects.insert(of_id(&set.id), &set.owner);
+        }
+        for checkpoint in self.checkpoints.after(None) {
+            objects.insert(of_id(&checkpoint.id), &checkpoint.owner);
+        }
+        for disk in self.disks.iter() {
+            objects.insert(of_id(&disk.id), &disk.owner);
+        }
+        for image in self.images.iter() {
+            objects.insert(of_image(&image.project, &image.name), "");
+        }
+
+        let mut positions: BTreeMap<&str, u32> = BTreeMap::new();
+        for (object, owner) in objects {
+            let next = u32::try_from(positions.len()).unwrap_or(u32::MAX);
+            let position = *positions.entry(owner).or_insert(next);
+            if position == next {
+                record.owners.push(owner.to_owned());
+            }
+            record.objects.push(object);
+            record.object_owners.push(position);
+        }
+    }
+
+    /// Lists every policy and secret, and includes the contents of as many as fit. The latest changes
+    /// come first, because a backup is most likely to lack those.
+    fn add_policies_and_secrets(&self, record: &mut RightsRecord) {
+        let documents: Vec<&v1::PolicyRecord> = self.policies.documents.values().collect();
+        let secrets: Vec<&v1::SecretRecord> = self.policies.secrets.values().collect();
+
+        let mut changes: Vec<(u64, usize)> = Vec::new();
+        for v1::PolicyRecord { project, name, spec, updated_ms } in &documents {
+            changes.push((*updated_ms, spec.as_ref().map_or(0, v1::PolicySpec::encoded_len)));
+            let project = project.clone();
+            let name = name.clone();
+            let updated_ms = *updated_ms;
+            record.policies.push(v1::PolicyRecord { project, name, spec: None, updated_ms });
+        }
+        for v1::SecretRecord { project, name, spec, updated_ms } in &secrets {
+            changes.push((*updated_ms, spec.as_ref().map_or(0, v1::SecretSpec::encoded_len)));
+            let project = project.clone();
+            let name = name.clone();
+            let updated_ms = *updated_ms;
+            record.secrets.push(v1::SecretRecord { project, name, spec: None, updated_ms });
+        }
+
+        let mut newest_first: Vec<usize> = (0..changes.len()).collect();
+        newest_first.sort_by_key(|position| std::cmp::Reverse(changes[*position].0));
+
+        let mut room = RECORD_BYTES_MAX.saturating_sub(record.encoded_len());
+        for position in newest_first {
+            let Some(rest) = room.checked_sub(changes[position].1 + FIELD_OVERHEAD) else {
+                continue;
+            };
+            room = rest;
+
+            match position.checked_sub(documents.len()) {
+                None => record.policies[position].spec.clone_from(&documents[position].spec),
+                Some(position) => record.secrets[position].spec.clone_from(&secrets[position].spec),
+            }
+        }
+    }
+}
