@@ -84,4 +84,6 @@ pub const KNOWN_BUGS: &[KnownBug] = &[
     core(Planted::StopKeepsSleep, Theme::Sleep, &["after its owner stopped it"]),
     core(Planted::OfferedEpochIgnored, Theme::Recovery, &["adopted"]),
     core(Planted::NewerContentIgnored, Theme::Recovery, &["was not adopted"]),
+    core(Planted::StoredRightsIgnored, Theme::Recovery, &["a rollback has widened"]),
+    core(Planted::OfferedAccessIgnored, Theme::Recovery, &["a rollback has widened"]),
 ];

@@ -2,7 +2,7 @@
 //! the plan into a request about the committed state, and ignores the response: whatever the cluster
 //! accepts, the ledger checks.
 
-use towline_control_core::{Request, State, StorageRequest};
+use towline_control_core::{E2B_TOKEN_KEY, Request, State, StorageRequest};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, CheckpointState, Desired, TransitAction, TransitState};
 
@@ -14,6 +14,8 @@ use crate::plan::{Action, Content, NewSandbox, Setup, Use};
 use crate::rng::Rng;
 
 pub(crate) const KEEPER: &str = "keeper";
+/// The colleague to whom the keeper hands sandboxes over, and who then does the keeper's steps.
+pub(crate) const HEIR: &str = "heir";
 pub(crate) const DISK_NAMES: [&str; 2] = ["data", "cache"];
 /// Bound on the numbers of the keeper's sandboxes.
 const NUMBERS_MAX: usize = 6;
@@ -24,6 +26,8 @@ pub(crate) struct Keeper {
     rng: Rng,
     requests: u64,
     uses_sleep: bool,
+    /// Whether its sandboxes are those of the E2B API, which is what restricts networks.
+    uses_e2b: bool,
 }
 
 /// The next step of a move between clusters.
@@ -55,7 +59,12 @@ fn of_age<'a>(
 
 impl Keeper {
     pub(crate) fn new(setup: &Setup) -> Self {
-        Self { rng: Rng::new(setup.seed ^ 0x6b65_6570), requests: 0, uses_sleep: setup.has_sleep }
+        Self {
+            rng: Rng::new(setup.seed ^ 0x6b65_6570),
+            requests: 0,
+            uses_sleep: setup.has_sleep,
+            uses_e2b: setup.has_rights,
+        }
     }
 
     /// Returns 16 bytes that no other request has.
@@ -72,7 +81,10 @@ impl Keeper {
                 if sandbox_numbered(state, number).is_some() {
                     return None;
                 }
-                let (spec, description) = new_spec(sandbox_name(number), new, state)?;
+                let (mut spec, description) = new_spec(sandbox_name(number), new, state)?;
+                if self.uses_e2b {
+                    spec.metadata.insert(E2B_TOKEN_KEY.to_owned(), "key".to_owned());
+                }
                 let create = v1::CreateSandboxRequest { idempotency_key, spec: Some(spec) };
                 Some((Request::CreateSandbox(create), description))
             }
@@ -103,7 +115,7 @@ impl Keeper {
                 let request = Request::Storage(StorageRequest::DeleteDisk(delete));
                 Some((request, format!("remove disk {}", disk.name)))
             }
-            Action::Member(..) | Action::Node(..) | Action::Operator(_) => None,
+            Action::Member(..) | Action::Node(..) | Action::Operator(_) | Action::Rights(_) => None,
         }
     }
 

@@ -99,6 +99,11 @@ pub(crate) struct Node {
     /// Whether the node agent reports an inventory, and the records that it has stored for that.
     has_inventory: bool,
     pub(crate) catalog: Option<v1::NodeCatalog>,
+    /// Whether the node agent keeps the record of rights, and the one that it has stored.
+    has_rights: bool,
+    pub(crate) rights: Option<v1::RightsRecord>,
+    /// The log index up to which the node must have learned of all changes of rights.
+    pub(crate) informed_index: u64,
     /// Whether the node agent supports sleep. Otherwise the following stay empty.
     has_sleep: bool,
     pub(crate) idle_timers: BTreeMap<SandboxId, Run>,
@@ -140,6 +145,9 @@ impl Node {
             store: BTreeSet::new(),
             has_inventory: setup.has_inventory,
             catalog: None,
+            has_rights: setup.has_rights,
+            rights: None,
+            informed_index: 0,
             has_sleep: setup.has_sleep,
             idle_timers: BTreeMap::new(),
             images: BTreeMap::new(),
@@ -211,6 +219,8 @@ impl Node {
         self.disks.clear();
         self.store.clear();
         self.catalog = None;
+        self.rights = None;
+        self.informed_index = 0;
         self.images.clear();
     }
 
@@ -255,6 +265,10 @@ impl Node {
         }
         if self.has_inventory {
             features.push(v1::NodeFeature::Inventory.into());
+        }
+        if self.has_rights {
+            features.push(v1::NodeFeature::Rights.into());
+            features.push(v1::NodeFeature::Restrictions.into());
         }
         if self.has_sleep {
             features.push(v1::NodeFeature::Sleep.into());

@@ -11,6 +11,9 @@ pub use self::swarm::Theme;
 use crate::bugs::Bug;
 use crate::client::ClientOperation;
 
+/// The users whose access changes. The keeper and the heir keep theirs, so that their work ends.
+pub(crate) const COLLEAGUES: [&str; 2] = ["ann", "ben"];
+
 /// Everything that determines a run.
 #[derive(Debug, Clone)]
 pub struct Plan {
@@ -43,6 +46,8 @@ pub(crate) struct Setup {
     pub(crate) has_storage: bool,
     /// Whether nodes report what they store, which those of release 0.3.0 do not.
     pub(crate) has_inventory: bool,
+    /// Whether nodes store the cluster's rights, which those of release 0.4.0 do not.
+    pub(crate) has_rights: bool,
     /// Whether the nodes have a bucket. Otherwise they copy checkpoints to each other.
     pub(crate) has_bucket: bool,
     pub(crate) has_sleep: bool,
@@ -71,6 +76,7 @@ impl Setup {
             is_remote: false,
             has_storage: false,
             has_inventory: false,
+            has_rights: false,
             has_bucket: false,
             has_sleep: false,
             reads_anywhere: false,
@@ -127,6 +133,46 @@ pub(crate) enum Action {
     /// The keeper creates the named disk with this number, or removes it.
     CreateDisk(usize),
     DeleteDisk(usize),
+    Rights(RightsChange),
+}
+
+/// A change of who may do what. A number selects one of the users, projects or keys that exist.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RightsChange {
+    /// Creates a join token for a user.
+    Invite {
+        user: &'static str,
+        project: &'static str,
+    },
+    /// The user enrolls with one of their join tokens.
+    Join {
+        user: &'static str,
+    },
+    RevokeInvitation(usize),
+    SetUser {
+        user: &'static str,
+        project: &'static str,
+        is_operator: bool,
+    },
+    RevokeUser {
+        user: &'static str,
+    },
+    RemoveUser {
+        user: &'static str,
+    },
+    CreateKey {
+        user: &'static str,
+    },
+    RevokeKey(usize),
+    ReplacePolicy,
+    ReplaceSecret,
+    DeleteSecret,
+    /// The keeper's sandbox with this number goes to the heir, or back.
+    HandOver(usize),
+    /// That sandbox is allowed to reach the host with this number, or no longer.
+    ToggleAllowance(usize, usize),
+    /// Its network is restricted, or opened again.
+    ToggleRestriction(usize),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

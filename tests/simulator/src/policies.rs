@@ -6,9 +6,14 @@ use towline_proto::v1::{self, ResourceKind, resource_spec::Kind};
 pub(crate) const POLICY: &str = "shared";
 pub(crate) const SECRET: &str = "SHARED";
 
+/// Returns the policy's document for a mark.
+pub(crate) fn document(mark: &str) -> String {
+    format!("[egress]\nallow = [\"{mark}.example\"]\n")
+}
+
 /// Returns a request that gives the policy a document that no other request has.
 pub(crate) fn put_policy(key: Vec<u8>, mark: &str) -> Request {
-    let document = format!("[egress]\nallow = [\"{mark}.example\"]\n");
+    let document = document(mark);
     put(key, ResourceKind::Policy, POLICY, Kind::Policy(v1::PolicySpec { document }))
 }
 
@@ -30,7 +35,8 @@ pub(crate) fn rotate_key(idempotency_key: Vec<u8>, mark: &str) -> Request {
     Request::SupplyChain(SupplyChainRequest::RotateKey(request, key))
 }
 
-fn put(idempotency_key: Vec<u8>, kind: ResourceKind, name: &str, spec: Kind) -> Request {
+/// Returns a request that creates or replaces a resource of the caller's project.
+pub(crate) fn put(idempotency_key: Vec<u8>, kind: ResourceKind, name: &str, spec: Kind) -> Request {
     Request::PutResource(v1::PutResourceRequest {
         idempotency_key,
         id: Some(v1::ResourceId { kind: kind.into(), name: name.into(), project: String::new() }),

@@ -78,6 +78,9 @@ situations! {
     RollbackPastCheckpoint: "a restored backup lacks a checkpoint or a disk's content",
     RollbackPastRemoval: "a restored backup has a sandbox that was removed",
     RollbackOfSleeper: "a backup is restored while a sandbox is hibernated",
+    RollbackPastRevocation: "a restored backup grants a right that a node knows to be withdrawn",
+    RollbackPastNetworkChange: "a restored backup has a wider network than a node enforces",
+    RightsFromLateNode: "a node reports its rights after a recovery has begun to serve users",
 }
 
 /// The number of times that each situation was reached.

@@ -10,6 +10,7 @@ mod machines;
 mod nodes;
 mod outcome;
 mod pressure;
+mod rights;
 mod rollbacks;
 #[cfg(test)]
 mod scenarios;
@@ -106,6 +107,7 @@ struct World {
     work: duties::Work,
     sleep: sleep::SleepHistory,
     rollbacks: rollbacks::Rollbacks,
+    rights: rights::Rights,
     losses: losses::Losses,
     situations: Situations,
     history: History,
@@ -179,6 +181,7 @@ impl World {
             work: duties::Work::default(),
             sleep: sleep::SleepHistory::default(),
             rollbacks: rollbacks::Rollbacks::default(),
+            rights: rights::Rights::default(),
             losses: losses::Losses::default(),
             situations: Situations::default(),
             history: History::new(detail),
@@ -385,7 +388,9 @@ impl World {
 
     fn member_input(&mut self, member: usize, input: Input) -> Result<(), String> {
         let full = self.known_full(member);
+        let informed_index = self.index_to_inform_of(member);
         let effects = self.members[member].step(self.now, input);
+        self.note_heartbeats(informed_index, &effects);
         self.situations.reach_if(!full.is_empty(), Situation::NodeFull);
         self.check_targets(member, &full, &effects)?;
         let core = self.members[member].core.as_ref();
@@ -434,7 +439,7 @@ impl World {
             self.ledger.follow(index, core.state())?;
             self.rollbacks.follow(&self.ledger.state, &mut self.situations)?;
         }
-        Ok(())
+        self.check_rights(member, index)
     }
 
     fn member_effect(&mut self, member: usize, effect: Effect) -> Result<(), String> {

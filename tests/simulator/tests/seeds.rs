@@ -115,6 +115,8 @@ fn a_restored_backup_and_a_removed_node_destroy_nothing() {
             Situation::RollbackDuringMove,
             Situation::RollbackPastPlacement,
             Situation::RollbackPastCheckpoint,
+            Situation::RollbackPastRevocation,
+            Situation::RollbackPastNetworkChange,
             Situation::NodeMissesHold,
             Situation::HolderRetired,
         ],

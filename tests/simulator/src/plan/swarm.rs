@@ -5,6 +5,8 @@
 //! plan therefore has only a few kinds, at high rates. Faults also tend to follow an operation closely,
 //! and to hit the nodes that take part in it.
 
+mod rights;
+
 use towline_proto::v1::{self, Desired, OnNodeLoss};
 
 use super::{
@@ -320,6 +322,10 @@ impl Swarm {
                 self.add(operation.at_ms + 60_000, operation.action);
             }
             self.setup.end_ms += 60_000;
+        }
+
+        if self.rng.percent(75) {
+            self.add_rights();
         }
     }
 

@@ -11,7 +11,7 @@ use towline_proto::v1::{self, Desired, Phase};
 
 use super::World;
 use crate::client::{mark_of, was_stopped_by_control_plane};
-use crate::keeper::KEEPER;
+use crate::keeper::{HEIR, KEEPER};
 use crate::node::Node;
 
 /// Returns a sandbox that is still on a drained node, although it can move and another node has
@@ -63,7 +63,9 @@ impl World {
         let mut found: BTreeMap<String, &v1::Sandbox> = BTreeMap::new();
         for (_, record) in state.sandboxes.after(None) {
             let sandbox = record.sandbox.as_ref().filter(|sandbox| sandbox.run_set.is_empty());
-            let Some(sandbox) = sandbox.filter(|sandbox| sandbox.owner != KEEPER) else { continue };
+            let Some(sandbox) = sandbox.filter(|it| it.owner != KEEPER && it.owner != HEIR) else {
+                continue;
+            };
             if found.insert(mark_of(sandbox), sandbox).is_some() {
                 return Err(format!("{} was created twice", mark_of(sandbox)));
             }

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use prost::Message as _;
 use towline_control_core::{Input, SessionId};
 use towline_node_core::{Assignment, DutyInput, Effect as NodeEffect, Input as NodeInput};
 use towline_proto::ids::SandboxId;
@@ -108,9 +109,16 @@ impl World {
                     if std::mem::take(&mut self.nodes[node].registers_twice) {
                         self.register_late(node, member);
                     }
+                    if registered.wants_rights {
+                        self.report_rights(node, session);
+                    }
                     if registered.wants_inventory {
                         let catalog = self.nodes[node].catalog.clone();
-                        let batches = v1::NodeInventory::batches(catalog, false, INVENTORY_BATCH);
+                        let mut batches =
+                            v1::NodeInventory::batches(catalog, false, INVENTORY_BATCH);
+                        for batch in batches.iter_mut().filter(|_| self.setup.has_rights) {
+                            batch.node_epoch = registered.epoch;
+                        }
                         self.report_inventory(node, session, batches);
                     }
                     NodeInput::Registered {
@@ -146,6 +154,7 @@ impl World {
                 Some(Directive::MustReset(_)) => return self.cut_session(session),
                 Some(Directive::Heartbeat(answer)) => {
                     self.nodes[node].answered = answer.sent_boottime_ms;
+                    self.note_informed(node, session, answer.sent_boottime_ms);
                     let until = answer.sent_boottime_ms + answer.lease_ms;
                     NodeInput::Lease { session, until: Duration::from_millis(until) }
                 }
@@ -153,6 +162,11 @@ impl World {
                     let copies = duties.hold.clone();
                     self.nodes[node].catalog = Some(v1::NodeCatalog { copies, images: Vec::new() });
                     self.duty_input(node, DutyInput::Listed(duties));
+                    continue;
+                }
+                Some(Directive::Rights(rights)) => {
+                    let record = v1::RightsRecord::decode(&rights.record[..]).map_err(wrong)?;
+                    self.nodes[node].rights = Some(record);
                     continue;
                 }
                 Some(Directive::ImageDuties(_) | Directive::ImageEvent(_)) => continue,
@@ -212,7 +226,8 @@ impl World {
             if let NodeEffect::Report { session, sequence, observed } = effect {
                 let batch = v1::ObservedBatch { sequence, observed };
                 self.send_to_member(session, Input::Observed(SessionId(session), batch));
-            } else if let NodeEffect::Offer { session, sandbox } = effect {
+            } else if let NodeEffect::Offer { session, mut sandbox } = effect {
+                sandbox.access = self.offered_access(node, &sandbox);
                 self.send_to_member(session, Input::Forgotten(SessionId(session), sandbox));
             } else if let NodeEffect::EndOffers { session } = effect {
                 self.send_to_member(session, Input::OffersEnded(SessionId(session)));

@@ -18,12 +18,12 @@ use crate::member::{CLOCK_SKEW_MS, Member, true_ms};
 use crate::situations::{Situation, Situations};
 
 /// Longest time for which a recovery holds sandboxes back until their nodes have reported.
-const HOLD_MS: u64 = 60_000;
+pub(super) const HOLD_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Rollbacks {
-    /// Each backup and its time, the oldest first.
-    backups: Vec<(u64, State)>,
+    /// Each backup with its time and its log index, the oldest first.
+    backups: Vec<(u64, u64, State)>,
     restored_backups: u64,
     /// The objects that the current recovery has to adopt.
     owed: Option<Owed>,
@@ -176,10 +176,10 @@ impl World {
         // A user who enrolled only after the backup is refused until a node offers one of their
         // sandboxes. Some runs cover that, and the others let the keeper act during the whole recovery.
         let mut backup = self.ledger.state.clone();
-        if !self.setup.seed.is_multiple_of(4) {
+        if !self.setup.has_rights && !self.setup.seed.is_multiple_of(4) {
             enroll_keeper(&mut backup, self.keeper.key());
         }
-        self.rollbacks.backups.push((self.now, backup));
+        self.rollbacks.backups.push((self.now, self.rights.latest_index, backup));
         Some("a backup is taken".to_owned())
     }
 
@@ -189,7 +189,8 @@ impl World {
         if backups.is_empty() || !self.may_roll_back() {
             return Ok(None);
         }
-        let (backup_ms, backup) = backups[backups.len() - 1 - age % backups.len()].clone();
+        let (backup_ms, backup_index, backup) =
+            backups[backups.len() - 1 - age % backups.len()].clone();
 
         let cores = self.members.iter().filter_map(|member| member.core.as_ref());
         let newest_term = cores.map(ControlPlane::term).chain(self.led.keys().copied()).max();
@@ -214,6 +215,7 @@ impl World {
         self.count_rollback(&state, &owed);
         self.note_revived(&state, &owed);
 
+        self.note_rollback_of_rights(backup_index);
         self.forget_undelivered_stops();
         self.operator.follow_rollback(&state);
         let index = self.ledger.roll_back(state.clone(), &owed.epochs);

@@ -3,7 +3,7 @@
 use towline_control_core::{Answer, Caller, ControlPlane, Refusal, Request, Role, StorageRequest};
 
 use super::{Event, TIMEOUT_MS, World};
-use crate::keeper::KEEPER;
+use crate::keeper::{HEIR, KEEPER};
 use crate::member::Member;
 use crate::plan::{Action, Operate, Use};
 use crate::situations::Situation;
@@ -22,6 +22,7 @@ impl World {
             Action::Sandbox(..) | Action::CreateDisk(_) | Action::DeleteDisk(_) => {
                 self.use_storage(action)
             }
+            Action::Rights(change) => self.change_rights(change),
         };
         if let Some(description) = &description {
             self.history.step(self.now, description);
@@ -49,6 +50,15 @@ impl World {
             self.ledger.requested.insert(restore.checkpoint_id.clone());
         }
         self.tell_leader(&Caller { role: Role::User, name: KEEPER.to_owned() }, request);
+
+        // Only the one of the two who owns the object succeeds.
+        let creates = matches!(
+            request,
+            Request::CreateSandbox(_) | Request::Storage(StorageRequest::CreateDisk(_))
+        );
+        if self.rights.has_handover && !creates {
+            self.tell_leader(&Caller { role: Role::User, name: HEIR.to_owned() }, request);
+        }
     }
 
     /// Sends a request to each member that believes that it leads, sometimes twice and sometimes late.
