@@ -83,7 +83,7 @@ class Generated(unittest.TestCase):
     seed = int(os.environ.get("TOWLINE_SEED", "1"))
 
     def test_a_restored_backup_undoes_no_handover_revocation_or_removal(self) -> None:
-        script = ("create_token", "build", "back_up", "hand_over", "revoke", "remove", "restore")
+        script = ("create_token", "build", "back_up", "hand_over", "revoke", "remove", "restore", "admit", "hand_over", "remove")
         play(self.seed, len(script), script)
 
     @long_only
