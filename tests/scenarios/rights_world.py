@@ -252,7 +252,8 @@ class World:
 
         folders = [self.fleet.root / name for name in ["node", "node-cache", "n2", "n2-cache"]]
         try:
-            wait_for("the end of the project's data", lambda: not files_with(project.markers, folders))
+            # A node keeps all images for two minutes after its start.
+            wait_for("the end of the project's data", lambda: not files_with(project.markers, folders), 150)
         except AssertionError:
             raise AssertionError(f"nodes keep data of a removed project: {files_with(project.markers, folders)}") from None
 

@@ -27,6 +27,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, spawn_blocking};
+use towline_images::Digest;
 use towline_node_core::space::{Marks, Space};
 use towline_proto::v1::{FileSystemSpace, NodeHealth, NodeRights, SpaceKind, SpaceUse};
 
@@ -51,8 +52,8 @@ const REST_FACTOR: u32 = 100;
 /// pull or build can reuse its layers.
 const GARBAGE_GRACE: Duration = Duration::from_secs(600);
 /// Time after the removal of a user or a project during which there is no such grace. It lets the
-/// sandboxes that used the images leave the node first.
-const PURGE_DURATION: Duration = Duration::from_secs(60);
+/// sandboxes that used the images leave the node first, and outlasts the grace after a restart.
+const PURGE_DURATION: Duration = Duration::from_secs(180);
 /// Time for the control plane to give up the cached steps of templates.
 const RELEASE_DELAY: Duration = Duration::from_millis(500);
 
@@ -173,6 +174,22 @@ impl Collector {
         }
     }
 
+    /// Returns the images that no existing project has created on this node, if one was just removed.
+    /// A second copy does not say whose it is, so any of them may be the removed project's.
+    fn possible_copies_of_removed(&self, survey: &Survey) -> BTreeSet<Digest> {
+        if !self.is_purging() {
+            return BTreeSet::new();
+        }
+
+        let rights = Arc::clone(&self.rights.borrow());
+        let projects = rights.tenants.as_ref().map_or(&[][..], |tenants| &tenants.projects);
+        let store = self.executor.images.store();
+        let images = survey.idle_images().map(|(_, entry)| entry.digest);
+        images
+            .filter(|image| projects.iter().all(|it| store.origin(image, &it.name).is_none()))
+            .collect()
+    }
+
     fn is_purging(&self) -> bool {
         self.last_removal.is_some_and(|time| time.elapsed() < PURGE_DURATION)
     }
@@ -263,6 +280,7 @@ impl Collector {
 
         let grace = if self.is_purging() { Duration::ZERO } else { GARBAGE_GRACE };
         self.reviewer.orphans.retain(|image| self.executor.images.store().has_manifest(image));
+        self.reviewer.copies = self.possible_copies_of_removed(&survey);
         let is_short = |system: &FileSystem| self.marks.is_short(system.space);
         let mut plans = if !demands.is_empty() || self.file_systems.iter().any(is_short) {
             self.plan(&mut survey, demands).await

@@ -44,6 +44,8 @@ pub(super) struct Reviewer {
     last: Option<Review>,
     /// The images that only removed projects had created. No recovery can have lost their names.
     pub(super) orphans: BTreeSet<Digest>,
+    /// The images that are not kept for a name that a recovery may have lost.
+    pub(super) copies: BTreeSet<Digest>,
 }
 
 /// An answer of the control plane, and its circumstances.
@@ -64,7 +66,13 @@ pub(super) struct Spares {
 
 impl Reviewer {
     pub(super) fn new(peers: Arc<Peers>) -> Self {
-        Self { peers, started: SystemTime::now(), last: None, orphans: BTreeSet::new() }
+        Self {
+            peers,
+            started: SystemTime::now(),
+            last: None,
+            orphans: BTreeSet::new(),
+            copies: BTreeSet::new(),
+        }
     }
 
     /// Classifies the survey's images by a new answer of the control plane.
@@ -135,12 +143,14 @@ impl Reviewer {
         let mut classes = Vec::new();
         for (index, entry) in survey.idle_images() {
             let digest = entry.digest.to_string();
+            let is_copy = self.copies.contains(&entry.digest);
+            let forgotten = if is_copy { &[][..] } else { &session.forgotten[..] };
             if let Some(holders) = held.get(&digest) {
                 spares.unconfirmed.insert(index, (entry.digest, holders.to_vec()));
                 classes.push((index, Class::Cache));
             } else if unused.contains(&digest)
                 && (self.orphans.contains(&entry.digest)
-                    || !may_be_unknown(entry, &session.forgotten, self.started, now))
+                    || !may_be_unknown(entry, forgotten, self.started, now))
             {
                 classes.push((index, Class::Garbage));
             }
