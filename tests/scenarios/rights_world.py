@@ -9,7 +9,15 @@ import harness
 from clusters import Client
 from harness import wait_for
 from network import INSIDE, network, unique
-from rights_model import Credential, Person, Project, Thing, may_use, must_work, readable_markers
+from rights_model import (
+    Credential,
+    Person,
+    Project,
+    Thing,
+    may_use,
+    must_work,
+    readable_markers,
+)
 from rights_probes import REGISTRY, Holder, files_with
 
 PORT = 7620

@@ -40,6 +40,8 @@ struct Rollback {
     lost_index: u64,
     /// The index that each node was informed of, and the sandboxes that it had.
     informed: Vec<(u64, BTreeSet<SandboxId>)>,
+    /// All that a sandbox's network has ever allowed.
+    networks: Vec<Grant>,
     /// The nodes that have sent their record, and those whose report was applied.
     reporting: BTreeSet<usize>,
     reported: BTreeSet<usize>,
@@ -51,6 +53,12 @@ struct Rollback {
 
 fn awaits(state: &State, node: NodeId) -> bool {
     state.recovery.iter().flat_map(|it| &it.awaited_rights).any(|id| id == node.as_bytes())
+}
+
+/// Returns whether a sandbox's record has no effect on its network, because no node has offered it.
+fn is_withheld(state: &State, id: SandboxId) -> bool {
+    let Some(sandbox) = sandbox_in(state, id) else { return false };
+    state.recovery.iter().any(|recovery| recovery.generation == sandbox.generation)
 }
 
 impl Rights {
@@ -132,8 +140,11 @@ impl World {
     pub(super) fn note_rollback_of_rights(&mut self, backup_index: u64) {
         let informed = self.nodes.iter().map(|node| (node.informed_index, node.has())).collect();
         let lost_index = self.rights.latest_index;
+        let ever = self.rights.granted(0, lost_index).all.into_iter();
+        let networks = ever.filter(|grant| grant.network_of().is_some()).collect();
+
         self.rights.rollback =
-            Some(Rollback { backup_index, lost_index, informed, ..Rollback::default() });
+            Some(Rollback { backup_index, lost_index, informed, networks, ..Rollback::default() });
     }
 
     /// Checks the state of a member that is the first to reach an index, and adds it to the history.
@@ -148,7 +159,7 @@ impl World {
             return self.check_nobody_is_served(state);
         }
 
-        let grants = Grants::of(state);
+        let mut grants = Grants::of(state);
         let previous = self.rights.history.last_key_value().map(|(_, grants)| grants);
         if let Some(rollback) = &mut self.rights.rollback {
             let is_reported = |node: &&usize| {
@@ -168,6 +179,13 @@ impl World {
                 }
             }
             rollback.reported = reported;
+
+            // A withheld sandbox has whatever network its node was last told of.
+            for grant in &rollback.networks {
+                if grant.network_of().is_some_and(|id| is_withheld(state, id)) {
+                    grants.all.insert(grant.clone());
+                }
+            }
         }
 
         let is_changed = previous != Some(&grants);
@@ -258,14 +276,13 @@ impl World {
             return !granted.has_sandbox(id) || granted.all.contains(grant);
         }
 
-        // The record of a sandbox has no effect on its network until a node has offered it.
-        let is_withheld = sandbox_in(state, id).is_none_or(|sandbox| {
-            state.recovery.iter().any(|it| it.generation == sandbox.generation)
-        });
+        if sandbox_in(state, id).is_none() {
+            return true;
+        }
         let holders = rollback.informed.iter().zip(&self.nodes);
         let holders = holders.filter(|((_, had), _)| had.contains(&id));
         let informed = holders.map(|((index, _), node)| node.informed_index.min(*index)).min();
-        let Some(informed) = informed.filter(|_| !is_withheld) else { return true };
+        let Some(informed) = informed.filter(|_| !is_withheld(state, id)) else { return true };
 
         let granted = self.rights.granted(informed.max(rollback.backup_index), rollback.lost_index);
         !granted.has_sandbox(id) || granted.all.contains(grant)
