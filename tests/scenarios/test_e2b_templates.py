@@ -271,7 +271,8 @@ class Results(unittest.TestCase):
 
         layout = harness.root / unique()
         layout.mkdir()
-        self.api.tow("image", "export", "tidy", "-o", layout / "image.tar")
+        [name] = [name for name in image_names(self.api) if "tidy" in name]
+        self.api.tow("image", "export", name, layout / "image.tar")
         run("tar", "-xf", "image.tar", cwd=layout)
         contents = [run("zstd", "-dcf", blob).stdout for blob in layout.glob("blobs/sha256/*")]
         self.assertTrue(any(b"kept\n" in content for content in contents))

@@ -300,7 +300,8 @@ class MicroVm(unittest.TestCase):
     def test_the_doctor_restores_a_guest_and_a_wrong_clock_is_corrected(self):
         client = Embedded(unique(), node="guest_ping_s = 5\n")
         checks = {check["name"]: check for check in client.json("doctor")}
-        self.assertEqual(checks["microVM"]["grade"], "ok", checks["microVM"])
+        self.assertEqual(checks["microVM"]["grade"], "note", checks["microVM"])
+        self.assertRegex(checks["microVM"]["found"], "is saved and is restored .* emulation is not a security boundary")
 
         box = client.create(isolation="vm")
         box.sh("busybox date -s 2001-01-01 >/dev/null")

@@ -1,5 +1,6 @@
 //! Scenarios in which the control plane is restored from a backup.
 
+use towline_control_core::state::recovery::RecoveryProblem;
 use towline_proto::v1::{self, Desired};
 
 use super::{Outcome, Scenario, disk_content, passes, record};
@@ -229,7 +230,9 @@ fn missing_writer() -> Outcome {
     scenario.wait(2000)?;
     assert_eq!(scenario.sandbox(0).1.desired(), Desired::Stopped, "the start must be refused");
 
+    // These nodes store no rights, which is all that remains to be told.
     scenario.finish()?;
-    assert_eq!(scenario.state().recovery_problems(scenario.state().now_ms), []);
+    let problems = scenario.state().recovery_problems(scenario.state().now_ms);
+    assert_eq!(problems, [RecoveryProblem::UnverifiedRights]);
     Ok(())
 }
