@@ -11,7 +11,8 @@ use ring::hmac;
 use towline_proto::v1::{RightsRecord, SecretSpec};
 
 const FORMAT: u8 = 1;
-/// What the encryption of a record of rights authenticates. No secret has only one field.
+/// The associated data of an encrypted record of rights. That of a secret always has several fields, so
+/// neither can be decrypted as the other.
 const RIGHTS_BINDING: &[u8] = b"rights";
 
 #[derive(Debug)]

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 
 use Pattern::{At, Begins, Ends, In, Name};
 
-/// What a file holds.
+/// The kind of secret in a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Category {
     /// A private key of SSH.
@@ -52,9 +52,9 @@ pub enum Reach {
 /// A file's entry in the list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SecretFile {
-    /// What it holds.
+    /// The kind of secret in the file.
     pub category: Category,
-    /// Who treats it as a secret.
+    /// The mechanisms that treat the file as a secret.
     pub reach: Reach,
 }
 

@@ -5,7 +5,7 @@
 //! then deletes. That order is what makes it safe: an image that is used after the listing is
 //! protected by the store, and one that was used before is known to the control plane.
 //!
-//! What was removed from the cluster is deleted even if there is plenty of space: images that nothing
+//! The data of removed objects is deleted even if there is plenty of space: images that nothing
 //! refers to, and all that derives from a removed user or project (`tenants`). `kinds` lists
 //! everything that a node stores.
 

@@ -44,7 +44,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(3600);
 /// The time of a snapshot's last failure. It is locked while the snapshot is being recorded.
 type Attempt = Arc<tokio::sync::Mutex<Option<Instant>>>;
 
-/// What a snapshot derives from.
+/// The project and the image of a snapshot. The snapshot is deleted with either.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Source {
     pub(crate) project: String,

@@ -9730,7 +9730,7 @@ pub mod node_directive {
         Rights(super::NodeRights),
     }
 }
-/// What a node keeps of the cluster's rights, in its file `rights.v1`. It replaces the previous one.
+/// The cluster's rights, which a node stores in `rights.v1`. Each message replaces the previous one.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeRights {
     /// An encrypted `RightsRecord`, which only members can read or forge. A control plane that was

@@ -1,4 +1,4 @@
-//! Who is served while a recovered control plane does not know yet what was revoked after its backup.
+//! Refuses requests until a recovered control plane has learned of the revocations since its backup.
 
 use towline_proto::v1::TokenRole;
 

@@ -23,7 +23,7 @@ use crate::situations::Situation;
 
 #[derive(Debug, Default)]
 pub(super) struct Rights {
-    /// What was granted from each log index on. States that served nobody are left out.
+    /// The grants that held from each log index on. States that served nobody are left out.
     history: BTreeMap<u64, Grants>,
     pub(super) latest_index: u64,
     pub(super) has_handover: bool,

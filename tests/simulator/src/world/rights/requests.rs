@@ -72,6 +72,7 @@ pub(super) fn request(change: RightsChange, number: u64, state: &State) -> Optio
             let revoke = v1::RevokeTokenRequest { idempotency_key, token_id };
             by_operator(Request::RevokeToken(revoke), Vec::new())
         }
+
         RightsChange::SetUser { user, project, is_operator } => {
             let role = if is_operator { TokenRole::Operator } else { TokenRole::User };
             let spec = Kind::User(v1::UserSpec { project: project.to_owned(), role: role.into() });
@@ -86,6 +87,7 @@ pub(super) fn request(change: RightsChange, number: u64, state: &State) -> Optio
             by_operator(Request::RevokeAccess(revoke), Vec::new())
         }
         RightsChange::RemoveUser { user } => deletion(idempotency_key, ResourceKind::User, user),
+
         RightsChange::CreateKey { user } => {
             let verbs = vec![v1::Verb::Create.into()];
             let scope = Some(v1::TokenScope { verbs, sandboxes_max: 1, ..Default::default() });
@@ -100,6 +102,7 @@ pub(super) fn request(change: RightsChange, number: u64, state: &State) -> Optio
             let revoke = v1::RevokeTokenRequest { idempotency_key, token_id };
             by_operator(Request::RevokeScopedToken(revoke), Vec::new())
         }
+
         RightsChange::ReplacePolicy => {
             let grant = Grant::Policy { document: crate::policies::document(&mark) };
             by_operator(put_policy(idempotency_key, &mark), vec![grant])
@@ -109,6 +112,7 @@ pub(super) fn request(change: RightsChange, number: u64, state: &State) -> Optio
             by_operator(put_secret(idempotency_key, &mark), vec![grant])
         }
         RightsChange::DeleteSecret => deletion(idempotency_key, ResourceKind::Secret, SECRET),
+
         RightsChange::HandOver(number) => handover(idempotency_key, number, state)?,
         RightsChange::ToggleAllowance(number, host) => {
             network_change(idempotency_key, number, Some(host), state)?

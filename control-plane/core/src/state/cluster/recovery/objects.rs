@@ -1,4 +1,4 @@
-//! What a record of rights says about objects: who owns each, and which have been removed.
+//! Applies the handovers and the removals of objects that a record of rights shows.
 //!
 //! An object that is older than a record, and is not in it, was removed. A removed image name, named
 //! disk or checkpoint is removed again, because nodes may still have its data. A removed sandbox has
