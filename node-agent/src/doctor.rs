@@ -19,6 +19,7 @@ use towline_node_helper::client::Helper;
 use crate::config::{Config, VmmChoice, cache_of_environment};
 use crate::error::chain;
 use crate::node::drivers::vm_driver;
+use crate::node::store_dir;
 use crate::node::{capacity, prepare};
 use crate::vm::disks;
 use crate::vm::{Hypervisor, Vmm, cloud_hypervisor, confine, qemu};
@@ -126,6 +127,7 @@ pub async fn check(config: Option<&Config>) -> Vec<Check> {
             checks.push(guest_kernel(&config.cache_dir, config.kernel.as_deref()));
             checks.push(disk_space("data_dir", &config.data_dir));
             checks.push(disk_space("cache_dir", &config.cache_dir));
+            checks.extend(images_in_cache(config));
             checks.push(reflinks(&config.data_dir));
             checks.push(offered_capacity(config));
             let (check, driver) = driver(config).await;
@@ -294,6 +296,17 @@ fn guest_agent(path: &Path) -> Check {
 /// Returns the path, or its nearest ancestor that exists.
 fn existing(path: &Path) -> &Path {
     path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"))
+}
+
+fn images_in_cache(config: &Config) -> Option<Check> {
+    if !store_dir::stays_in_cache(config) {
+        return None;
+    }
+    Some(Check::note(
+        "saved images",
+        format!("`{}` is a cache directory, but has their only copy", config.cache_dir.display()),
+        "stop the node agent, move the directory to a place that nothing clears, and set `cache_dir`",
+    ))
 }
 
 fn disk_space(name: &'static str, path: &Path) -> Check {

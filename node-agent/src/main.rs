@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use towline_node_agent::cluster::drain;
 use towline_node_agent::config::{Config, ScannerSettings, cache_of_environment};
 use towline_node_agent::doctor::{self, Check, Grade};
-use towline_node_agent::node::{Exit, start_until};
+use towline_node_agent::node::{Exit, start_until, store_dir};
 use towline_node_agent::vm::kernel;
 use towline_node_agent::{gpu_driver, kubernetes, memory, prepare, supervisor};
 use towline_telemetry::logging;
@@ -157,7 +157,15 @@ fn report(error: &anyhow::Error) {
 
 async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let telemetry = logging::init("towline-node-agent");
-    let config = arguments.config.as_deref().map(Config::load).transpose()?;
+    let mut config = arguments.config.as_deref().map(Config::load).transpose()?;
+
+    // The node agent itself needs the configured directory, from which it may have images to move.
+    if let Some(config) = &mut config
+        && arguments.verb.is_some()
+    {
+        config.cache_dir = store_dir::current(config);
+    }
+
     let result = match arguments.verb {
         Some(Verb::Prepare) => {
             tokio::task::spawn_blocking(move || match config {

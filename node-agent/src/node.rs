@@ -7,6 +7,8 @@ mod join;
 mod lease;
 pub mod metrics;
 mod otlp;
+#[doc(hidden)] // internal
+pub mod store_dir;
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -114,6 +116,14 @@ async fn start_on(
     config: Config,
     stop: impl Future<Output = Exit>,
 ) -> anyhow::Result<()> {
+    // Copying the images can take minutes, during which the helper's lease must be renewed.
+    let sandboxes = Arc::clone(&store);
+    let with_store_dir = move || {
+        let cache_dir = store_dir::prepare(&config, &sandboxes);
+        Config { cache_dir, ..config }
+    };
+    let config = tokio::task::spawn_blocking(with_store_dir).await?;
+
     // A node must start even with a full disk.
     if let Err(error) = gc::sharing::register(&config.data_dir, &config.cache_dir) {
         tracing::warn!(reason = chain(&error), "could not mark the cache as used by this node");
@@ -158,7 +168,7 @@ async fn run_until(
     if let Err(error) = tokio::task::spawn_blocking(move || gpus.refresh()).await? {
         tracing::error!(reason = chain(&error), "could not list the gpus");
     }
-    let tunnel = tunnel(&config, &executor);
+    let tunnel = tunnel(&executor);
     let (reports, outgoing) = uplink::channel();
     let (registered, on_registered) = watch::channel(None);
     let (stats, askers) = mpsc::channel(1);
@@ -305,6 +315,7 @@ fn executor(
         feeds,
         forks: Arc::new(Forks::new(&config.data_dir)),
         start_snapshots: StartSnapshots::new(&config.data_dir),
+        chunks: Chunks::open(&config.data_dir, config.chunk_store_mib),
         hibernations: Arc::new(Hibernations::new(&config.data_dir)),
         gates: Arc::default(),
         inputs,
@@ -320,14 +331,14 @@ fn executor(
     }))
 }
 
-fn tunnel(config: &Config, executor: &EffectExecutor) -> Arc<Tunnel> {
+fn tunnel(executor: &EffectExecutor) -> Arc<Tunnel> {
     let tunnel = Tunnel::new(
         Arc::clone(&executor.gates),
         Arc::clone(&executor.guests),
         Arc::clone(&executor.images),
         Arc::clone(&executor.feeds),
         Arc::clone(&executor.store),
-        Chunks::open(&config.data_dir, config.chunk_store_mib),
+        executor.chunks.clone(),
         Arc::clone(&executor.neighbours),
     );
     tunnel.follow_owners(Arc::clone(&executor.access));

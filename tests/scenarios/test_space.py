@@ -300,6 +300,39 @@ class Safety(unittest.TestCase):
         other.rmdir()
         wait_for("the unused image to go", lambda: fleet.images() == before)
 
+    def test_images_leave_a_cache_directory_and_survive_its_clearing(self):
+        fleet = Fleet("cleared", 7960)
+        operator, cache = fleet.operator, fleet.root / "node-cache"
+        sleeper = operator.create(isolation="vm")
+        sleeper.sh("echo only > /note")
+        operator.tow("save", sleeper.name, "only:1")
+        boot = sleeper.sh("cat /proc/sys/kernel/random/boot_id")
+        operator.tow("sleep", sleeper.name)
+
+        # From now on the node's directory counts as a cache, as that of an upgraded package does.
+        fleet.node_env["XDG_CACHE_HOME"] = str(cache)
+        fleet.restart("node")
+        wait_for("the move", (cache / "images").is_symlink)
+        self.assertEqual(sleeper.sh("cat /proc/sys/kernel/random/boot_id"), boot)
+
+        shutil.rmtree(cache)
+        self.assertEqual(operator.create(image="only:1", isolation="vm").sh("cat /note"), "only")
+        fleet.restart("node")
+        self.assertEqual(output(operator, "only:1", "cat /note"), "only")
+
+    def test_a_removed_users_chunks_are_deleted(self):
+        fleet = Fleet("chunks", 7980)
+        chunks = fleet.root / "node/chunks"
+        user = fleet.user("default")
+        user.tow("run", "--name", "uploads", *user.flags(), "--", "true")
+        (user.root / "work/data").write_bytes(os.urandom(4 * MIB))
+        user.tow("exec", "uploads", "--", "test", "-s", "data")
+        self.assertTrue(any(chunks.glob("*.data")))
+
+        user.remove_all()
+        wait_for("the removal", lambda: not fleet.operator.tow("access", "rm", user.root.name, check=False).returncode)
+        wait_for("the chunks to go", lambda: not any(chunks.iterdir()), 90)
+
     def test_an_embedded_node_leaves_what_an_older_release_stored(self):
         owner = Embedded("upgraded", node=ALWAYS)
         names = [pull(owner, 2) for _ in range(2)]

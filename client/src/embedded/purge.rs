@@ -12,7 +12,7 @@ use towline_sdk::{env_vars, human};
 use towline_workspace::{sandbox, state};
 
 use super::layout::Layout;
-use super::{enroll, start, stop, store};
+use super::{enroll, start, stop};
 use crate::error::Failure;
 use crate::output::Printer;
 use crate::prompt;
@@ -54,7 +54,7 @@ pub(crate) async fn purge(
 
     // Another cluster of this user may not have moved its images out of the shared cache yet.
     let shared = env_vars::cache_dir()?;
-    if let Some(other) = store::other_node(&shared, &layout.node()) {
+    if let Some(other) = towline_images::relocate::other_node(&shared, &layout.node()) {
         let shared = shared.display();
         let other = other.display();
         printer.note(format!(

@@ -114,10 +114,15 @@ impl Writer {
 
     /// Stores a blob. Its descriptor has the media type `application/octet-stream`.
     pub fn add(&mut self, content: &mut dyn Read) -> Result<Descriptor, ImageError> {
-        self.store.check_space(0)?;
+        self.add_sized(content, 0)
+    }
+
+    /// Like [`Self::add`], for content whose size is known.
+    fn add_sized(&mut self, content: &mut dyn Read, size: u64) -> Result<Descriptor, ImageError> {
+        let space = self.store.reserve(size)?;
         self.added += 1;
         let path = self.scratch.path(&format!("blob-{}", self.added));
-        let (digest, size) = copy_blob(content, &path, |_| {})?;
+        let (digest, size) = copy_blob(content, &path, space, |_| {})?;
         let to = self.store.blob(&digest);
         File::open(&path)
             .and_then(|file| file.sync_all())
@@ -184,9 +189,8 @@ pub fn import(store: &Store, digest: &Digest, archive: impl Read) -> Result<(), 
         if writer.added >= limits::BLOBS_MAX as u64 {
             return Err(too_many_blobs());
         }
-        store.check_space(header.size)?;
         // A blob is stored under its actual digest, so `finish` misses one that was altered.
-        writer.add(&mut reader)?;
+        writer.add_sized(&mut reader, header.size)?;
     }
     writer.finish(*digest)
 }

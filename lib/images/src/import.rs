@@ -193,12 +193,13 @@ impl<'s> Staged<'s> {
         if self.blobs.contains_key(&digest) || self.store.has_blob(&digest) {
             return Ok(());
         }
-        self.store.check_space(size)?;
+        let space = self.store.reserve(size)?;
         let path = self.scratch.path(&digest.hex());
-        let (found, bytes) = copy_blob(input, &path, copied).map_err(|error| match error {
-            ImageError::Input(error) => input_error(error),
-            other => other,
-        })?;
+        let (found, bytes) =
+            copy_blob(input, &path, space, copied).map_err(|error| match error {
+                ImageError::Input(error) => input_error(error),
+                other => other,
+            })?;
         if found != digest {
             let what = format!("blob {}", digest.hex());
             return Err(ImageError::WrongDigest { what, expected: digest, found });
@@ -216,12 +217,13 @@ impl<'s> Staged<'s> {
         input: &mut dyn Read,
         copied: &mut dyn FnMut(u64),
     ) -> Result<(), ImageError> {
-        self.store.check_space(size)?;
+        let space = self.store.reserve(size)?;
         let scratch = self.scratch.path(&format!("part-{number}"));
-        let (digest, size) = copy_blob(input, &scratch, copied).map_err(|error| match error {
-            ImageError::Input(error) => input_error(error),
-            other => other,
-        })?;
+        let (digest, size) =
+            copy_blob(input, &scratch, space, copied).map_err(|error| match error {
+                ImageError::Input(error) => input_error(error),
+                other => other,
+            })?;
         self.docker.add_part(path, Blob { digest, size });
         let known = self.blobs.contains_key(&digest) || self.store.has_blob(&digest);
         if known {

@@ -32,6 +32,8 @@ pub mod local;
 mod prepare;
 pub mod referrers;
 pub mod registry;
+#[doc(hidden)] // internal
+pub mod relocate;
 pub mod rootfs;
 pub mod save;
 pub mod secrets;

@@ -296,7 +296,8 @@ fn write_disk(
 ) -> Result<(), ImageError> {
     let is_empty = outcome.is_empty();
     if !is_empty {
-        store.check_space(disk.layers.iter().map(|(_, blob, _)| disk_bytes(blob)).sum())?;
+        let _space =
+            store.reserve(disk.layers.iter().map(|(_, blob, _)| disk_bytes(blob)).sum())?;
         let scratch = store.scratch()?;
         let made = scratch.path("disk");
         squashfs::make(&made, &outcome.root, |mut out| {

@@ -15,10 +15,11 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
+use towline_system::space::{self, NoSpace, Reservation};
 use towline_system::time::Poll;
 
 use crate::digest::{Digest, Hashing};
-use crate::error::{ImageError, free_mib};
+use crate::error::ImageError;
 use crate::lease::{Lease, Leases};
 use crate::limits;
 
@@ -365,15 +366,19 @@ impl Store {
         }
     }
 
-    /// Fails unless there is disk space for `bytes` more bytes, after a collection if necessary.
-    pub(crate) fn check_space(&self, bytes: u64) -> Result<(), ImageError> {
-        self.reclaim(bytes);
-        let free_mib = free_mib(&self.root);
-        let need_mib = (bytes >> 20) + limits::SPACE_LEFT_MIB;
-        if need_mib > free_mib {
-            return Err(ImageError::NoSpace { at: self.root.clone(), need_mib, free_mib });
-        }
-        Ok(())
+    /// Reserves disk space for `bytes` more bytes, after a collection if necessary. Blocks.
+    pub(crate) fn reserve(&self, bytes: u64) -> Result<Reservation, ImageError> {
+        let failed = |error| ImageError::io("measure", &self.root, error);
+        let of_other_writers = space::reserved_bytes(&self.root).map_err(failed)?;
+        self.reclaim(bytes.saturating_add(of_other_writers));
+
+        space::reserve_leaving(&self.root, bytes, limits::SPACE_LEFT_MIB << 20)
+            .map_err(failed)?
+            .map_err(|NoSpace { needed_mib, free_mib }| ImageError::NoSpace {
+                at: self.root.clone(),
+                need_mib: needed_mib,
+                free_mib,
+            })
     }
 
     /// Takes the lock for building one layer disk, waiting for any current holder.
@@ -500,6 +505,7 @@ pub(crate) fn is_same_file(file: &File, path: &Path) -> bool {
 pub(crate) fn copy_blob(
     input: &mut dyn Read,
     to: &Path,
+    _space: Reservation,
     mut copied: impl FnMut(u64),
 ) -> Result<(Digest, u64), ImageError> {
     let failed = |e| ImageError::io("write", to, e);

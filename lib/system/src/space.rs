@@ -55,7 +55,10 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
 
 /// Checks that `bytes` and [`SPARE_BYTES`] fit into `free_bytes`.
 pub fn check(bytes: u64, free_bytes: u64) -> Result<(), NoSpace> {
-    let needed = bytes.saturating_add(SPARE_BYTES);
+    fits(bytes.saturating_add(SPARE_BYTES), free_bytes)
+}
+
+fn fits(needed: u64, free_bytes: u64) -> Result<(), NoSpace> {
     if needed <= free_bytes {
         return Ok(());
     }
@@ -65,12 +68,30 @@ pub fn check(bytes: u64, free_bytes: u64) -> Result<(), NoSpace> {
 /// Reserves `bytes` on the file system of `path`. What the holder has written so far counts twice, so
 /// a refusal errs on the safe side.
 pub fn reserve(path: &Path, bytes: u64) -> io::Result<Result<Reservation, NoSpace>> {
+    reserve_leaving(path, bytes, SPARE_BYTES)
+}
+
+/// Returns the bytes that are reserved on the file system of `path`.
+#[doc(hidden)] // internal
+pub fn reserved_bytes(path: &Path) -> io::Result<u64> {
     let device = fs::metadata(path)?.dev();
+    Ok(reserved().get(&device).copied().unwrap_or_default())
+}
+
+/// Like [`reserve`], but leaves `spare_bytes` free in place of [`SPARE_BYTES`].
+#[doc(hidden)] // internal
+pub fn reserve_leaving(
+    path: &Path,
+    bytes: u64,
+    spare_bytes: u64,
+) -> io::Result<Result<Reservation, NoSpace>> {
+    let device = fs::metadata(path)?.dev();
+
     // A write that ends between the measurement and the lock would be counted in neither.
     let mut reserved = reserved();
     let free = free_bytes(path)?;
     let others = reserved.entry(device).or_default();
-    Ok(check(bytes, free.saturating_sub(*others)).map(|()| {
+    Ok(fits(bytes.saturating_add(spare_bytes), free.saturating_sub(*others)).map(|()| {
         *others += bytes;
         Reservation { device, bytes }
     }))

@@ -58,6 +58,7 @@ use crate::sandbox::start_snapshots::StartSnapshots;
 use crate::store::{State, Store, StoreError};
 use crate::streams;
 use crate::traces::Traces;
+use crate::tunnel::chunks::Chunks;
 use crate::vm::template_queue::TemplateQueue;
 use crate::vm::{Hypervisor, HypervisorError, Hypervisors, Vm, ext4};
 
@@ -128,6 +129,8 @@ pub struct EffectExecutor {
     pub forks: Arc<Forks>,
     /// Snapshots of running start commands.
     pub(crate) start_snapshots: StartSnapshots,
+    /// The cache of uploaded files, unless it is disabled.
+    pub(crate) chunks: Option<Chunks>,
     /// Memory images of sleeping sandboxes.
     pub(crate) hibernations: Arc<Hibernations>,
     /// Checkpoints, from which disks are built.

@@ -262,6 +262,11 @@ fn durations() -> Histogram {
     histogram(Duration::from_millis(10), 15)
 }
 
+/// Returns whether a sandbox has a complete image.
+pub(crate) fn exists(dir: &SandboxDir) -> bool {
+    dir.file(MEMORY).join(METADATA).exists()
+}
+
 /// Deletes a sandbox's image, if it has one. No start finds it once this returns.
 pub(crate) fn discard(dir: &SandboxDir) {
     if Claimed::rename(dir).is_err() {

@@ -12,7 +12,8 @@ use crate::vm::seeds::{SeedKey, SeedSlot};
 impl Tunnel {
     /// Returns a stream's handle on the chunk store.
     pub(super) fn chunks_of(&self, sandbox: SandboxId, ticket: &CheckedTicket) -> Option<Access> {
-        self.chunks.as_ref()?.access(sandbox, &self.with_project(sandbox)?.project, &user(ticket))
+        let project = self.with_project(sandbox)?.project;
+        self.chunks.as_ref()?.access_as(sandbox, &project, ticket.identity.name(), &user(ticket))
     }
 
     /// Returns an initial upload's handle on its seed. Seeds may take as much space as the chunk store.

@@ -43,11 +43,11 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const QUEUE: usize = 16;
 
 /// A node's chunk store.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Chunks {
     pub(super) bytes_max: u64,
     segments: Arc<Segments>,
-    streams: Mutex<BTreeMap<SandboxId, Weak<Semaphore>>>,
+    streams: Arc<Mutex<BTreeMap<SandboxId, Weak<Semaphore>>>>,
 }
 
 /// One files stream's handle on the chunk store.
@@ -64,22 +64,44 @@ impl Chunks {
     pub fn open(data: &Path, mib: u64) -> Option<Self> {
         let bytes_max = mib.saturating_mul(1 << 20);
         let segments = Arc::new(Segments::open(data.join(FOLDER), bytes_max));
-        (mib > 0).then(|| Self { bytes_max, segments, streams: Mutex::default() })
+        (mib > 0).then(|| Self { bytes_max, segments, streams: Arc::default() })
     }
 
     /// Returns a handle for one stream, or `None` if the sandbox has too many. Chunks are scoped to
     /// the user and the project: no other user or project can find them.
     pub fn access(&self, sandbox: SandboxId, project: &str, user: &str) -> Option<Access> {
+        self.access_as(sandbox, project, user, user)
+    }
+
+    /// Like [`Self::access`]. The chunks are found under `unique_name`, which a later user of the same
+    /// name does not get, and are deleted when `user` is removed.
+    pub(super) fn access_as(
+        &self,
+        sandbox: SandboxId,
+        project: &str,
+        user: &str,
+        unique_name: &str,
+    ) -> Option<Access> {
         let mut all = self.streams.lock();
         all.retain(|_, slots| slots.strong_count() > 0);
         let slots = all.get(&sandbox).and_then(Weak::upgrade);
         let slots = slots.unwrap_or_else(|| Arc::new(Semaphore::new(STREAMS_MAX)));
         all.insert(sandbox, Arc::downgrade(&slots));
+
         Some(Access {
-            scope: Scope::new(Arc::clone(&self.segments), project, user),
+            scope: Scope::new(Arc::clone(&self.segments), project, user, unique_name),
             assembler: Assembler::default(),
             _slot: slots.try_acquire_owned().ok()?,
         })
+    }
+
+    /// Deletes the chunks of all projects but these, and those of the removed users. Blocks.
+    pub(crate) fn retain<'a>(
+        &self,
+        projects: impl Iterator<Item = &'a str>,
+        removed_users: &[&str],
+    ) {
+        self.segments.retain(projects, removed_users);
     }
 }
 

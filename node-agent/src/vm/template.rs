@@ -20,6 +20,7 @@ use rustix::fs::{FlockOperation, flock};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
+use towline_system::space;
 
 use super::{Hypervisor, HypervisorError, Vm, VmShape, VmSpec};
 use crate::error::chain;
@@ -28,6 +29,8 @@ use crate::vm::guest_link::{GuestLink, GuestLinkError};
 use crate::vm::kernel::{Kernel, digest};
 use crate::vm::seal::{Key, Seal};
 
+/// The most memory that a guest touches before it is configured. The rest takes no space in a template.
+const TOUCHED_MIB_MAX: u64 = 512;
 /// Largest guest that gets a template. The kernel's per-page metadata makes larger templates too
 /// big.
 const MEMORY_MAX_MIB: u64 = 16 << 10;
@@ -254,6 +257,8 @@ impl Templates {
             .prefix(TEMP_PREFIX)
             .tempdir_in(&self.dir)
             .map_err(TemplateError::WorkDir)?;
+        let bytes = shape.memory_mib.min(TOUCHED_MIB_MAX) << 20;
+        let _space = space::reserve(&self.dir, bytes)?.map_err(io::Error::from)?;
         let saved = save(vmm, shape, &work).await?;
         verify(vmm, shape, &work, &saved).await?;
         let path = self.path(shape);

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use towline_system::space::eviction_order;
+use towline_system::space::{self, eviction_order};
 
-use crate::Digest;
+use crate::{Digest, limits};
 
 const CONTENT: &str = "content";
 const KEYS: &str = "known";
@@ -172,6 +172,9 @@ impl ProjectCache {
         if self.get(&digest).is_none() {
             let dir = self.dir.join(CONTENT);
             create_private_dir(&dir)?;
+            let spare_bytes = limits::SPACE_LEFT_MIB << 20;
+            let _space = space::reserve_leaving(&dir, bytes.len() as u64, spare_bytes)??;
+
             // No fsync is needed, because every read verifies the digest.
             let mut file = tempfile::NamedTempFile::new_in(&dir)?;
             file.write_all(bytes)?;

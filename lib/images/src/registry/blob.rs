@@ -48,7 +48,7 @@ pub(crate) async fn fetch(
     };
     let begun = file.metadata().map_or(0, |meta| meta.len()).min(blob.size);
     let checked = store.clone();
-    blocking(move || checked.check_space(blob.size - begun)).await?;
+    let _space = blocking(move || checked.reserve(blob.size - begun)).await?;
     let mut sink = Sink::open(file, begun);
     let resumed = begun > 0;
     layer_progress.set(begun);

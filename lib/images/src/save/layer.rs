@@ -5,6 +5,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use towline_system::space::Reservation;
+
 use super::encoder::Encoder;
 use super::{Compression, SaveError};
 use crate::Digest;
@@ -26,6 +28,8 @@ pub(super) struct Writer {
     size: u64,
     rest: u64,
     space_checked_at: u64,
+    /// Space for the bytes up to the next check.
+    _space: Reservation,
 }
 
 /// A finished layer.
@@ -44,11 +48,11 @@ impl Writer {
         path: PathBuf,
         compression: Compression,
     ) -> Result<Self, SaveError> {
-        store.check_space(SPACE_CHECK_BYTES)?;
+        let _space = store.reserve(SPACE_CHECK_BYTES)?;
         let made = File::create_new(&path).and_then(|file| Encoder::new(file, compression));
         let encoder = made.map_err(|e| ImageError::io("create", &path, e))?;
         let tar = tar::Writer::new(Hashing::new(encoder));
-        Ok(Self { tar, path, store: store.clone(), size: 0, rest: 0, space_checked_at: 0 })
+        Ok(Self { tar, path, store: store.clone(), size: 0, rest: 0, space_checked_at: 0, _space })
     }
 
     /// Starts an entry. The previous entry's content must be complete.
@@ -121,7 +125,7 @@ impl Writer {
         }
         if packed - self.space_checked_at >= SPACE_CHECK_BYTES {
             self.space_checked_at = packed;
-            self.store.check_space(SPACE_CHECK_BYTES)?;
+            self._space = self.store.reserve(SPACE_CHECK_BYTES)?;
         }
         Ok(())
     }

@@ -12,7 +12,6 @@ use super::paths_in;
 use super::usage::Walk;
 use crate::sandbox::cleanup::is_temporary;
 use crate::sandbox::executor::EffectExecutor;
-use crate::sandbox::start_snapshots;
 use crate::vm::{BootFiles, kernel};
 
 /// Time after its last use for which a file is spared, because its user may be about to open it.
@@ -57,47 +56,73 @@ fn last_use(paths: &[PathBuf]) -> Option<SystemTime> {
     paths.iter().filter_map(|path| path.symlink_metadata().ok()?.modified().ok()).max()
 }
 
-/// Lists the segments of the chunk store, and the start snapshots.
-pub(super) fn in_data_dir(data_dir: &Path) -> Vec<Cached> {
-    let segments = list(&data_dir.join(crate::tunnel::chunks::FOLDER), Some("data"));
-    let cached =
-        |data: PathBuf| Cached::new(SpaceKind::Chunks, vec![data.with_extension("index"), data]);
-    let snapshots =
-        list(&data_dir.join(start_snapshots::FOLDER), None).filter(|path| path.is_dir());
-    let snapshots = snapshots.filter_map(|dir| Cached::new(SpaceKind::Templates, vec![dir]));
-    segments.filter_map(cached).chain(snapshots).collect()
+pub(super) fn chunk_segments(_: &EffectExecutor, dir: &Path) -> Vec<Cached> {
+    list(dir, Some("data"))
+        .map(|data| vec![data.with_extension("index"), data.with_extension("owner"), data])
+        .filter_map(|files| Cached::new(SpaceKind::Chunks, files))
+        .collect()
 }
 
-/// Lists templates, the files of local images, and the kernels that nothing uses.
-pub(super) fn in_cache_dir(executor: &EffectExecutor) -> Vec<Cached> {
-    let folder = |name: &str, extension| list(&executor.cache_dir.join(name), extension);
-    let mut all = Vec::new();
-    let mut add = |kind, paths| all.extend(Cached::new(kind, paths));
-    for template in folder("templates", Some("template")) {
-        add(SpaceKind::Templates, vec![template.with_extension("seal"), template]);
-    }
-    for disk in folder("disks", Some("img")) {
-        add(SpaceKind::Templates, vec![disk]);
-    }
-    let blocks = folder("images/laptops", None).flat_map(|dir| list(&dir.join("content"), None));
-    for file in blocks.chain(folder("images/local", Some("manifest"))) {
-        // A sandbox has a hard link to its manifest.
-        if rustix::fs::stat(&file).is_ok_and(|stat| stat.st_nlink == 1) {
-            add(SpaceKind::Images, vec![file]);
-        }
-    }
-    if let Some(in_use) = boot_files_in_use(executor) {
-        let is_unused =
-            |path: &PathBuf| path.canonicalize().is_ok_and(|real| !in_use.contains(&real));
-        for dir in folder("kernels", None).filter(|path| path.is_dir()).filter(is_unused) {
-            // Without this file, a partly deleted kernel does not count as cached.
-            add(SpaceKind::Kernels, vec![dir.join("vmlinux"), dir]);
-        }
-        for initramfs in folder("initramfs", Some("cpio")).filter(is_unused) {
-            add(SpaceKind::Kernels, vec![initramfs]);
-        }
-    }
-    all
+pub(super) fn start_snapshots(_: &EffectExecutor, dir: &Path) -> Vec<Cached> {
+    list(dir, None)
+        .filter(|path| path.is_dir())
+        .filter_map(|snapshot| Cached::new(SpaceKind::Templates, vec![snapshot]))
+        .collect()
+}
+
+pub(super) fn boot_templates(_: &EffectExecutor, dir: &Path) -> Vec<Cached> {
+    list(dir, Some("template"))
+        .map(|template| vec![template.with_extension("seal"), template])
+        .filter_map(|files| Cached::new(SpaceKind::Templates, files))
+        .collect()
+}
+
+pub(super) fn empty_disks(_: &EffectExecutor, dir: &Path) -> Vec<Cached> {
+    list(dir, Some("img"))
+        .filter_map(|disk| Cached::new(SpaceKind::Templates, vec![disk]))
+        .collect()
+}
+
+pub(super) fn local_image_blocks(_: &EffectExecutor, dir: &Path) -> Vec<Cached> {
+    without_other_links(list(dir, None).flat_map(|project| list(&project.join("content"), None)))
+}
+
+pub(super) fn local_image_manifests(_: &EffectExecutor, dir: &Path) -> Vec<Cached> {
+    without_other_links(list(dir, Some("manifest")))
+}
+
+/// Leaves out the manifests that are in use, to which a sandbox has a hard link.
+fn without_other_links(files: impl Iterator<Item = PathBuf>) -> Vec<Cached> {
+    files
+        .filter(|file| rustix::fs::stat(file).is_ok_and(|stat| stat.st_nlink == 1))
+        .filter_map(|file| Cached::new(SpaceKind::Images, vec![file]))
+        .collect()
+}
+
+pub(super) fn unused_kernels(executor: &EffectExecutor, dir: &Path) -> Vec<Cached> {
+    // `vmlinux` is deleted first, so that a partly deleted kernel does not count as cached.
+    unused(executor, list(dir, None).filter(|path| path.is_dir()))
+        .map(|kernel| vec![kernel.join("vmlinux"), kernel])
+        .filter_map(|files| Cached::new(SpaceKind::Kernels, files))
+        .collect()
+}
+
+pub(super) fn unused_initramfs(executor: &EffectExecutor, dir: &Path) -> Vec<Cached> {
+    unused(executor, list(dir, Some("cpio")))
+        .filter_map(|initramfs| Cached::new(SpaceKind::Kernels, vec![initramfs]))
+        .collect()
+}
+
+/// Keeps the boot files that are known to be unused.
+fn unused(
+    executor: &EffectExecutor,
+    boot_files: impl Iterator<Item = PathBuf>,
+) -> impl Iterator<Item = PathBuf> {
+    let in_use = boot_files_in_use(executor);
+    boot_files.filter(move |path| match (&in_use, path.canonicalize()) {
+        (Some(in_use), Ok(real)) => !in_use.contains(&real),
+        _ => false,
+    })
 }
 
 /// Lists a folder's finished entries. A folder behind a symlink may be another node's, and has none.

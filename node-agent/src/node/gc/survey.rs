@@ -8,7 +8,8 @@ use towline_images::evict::{Entry, Eviction, Kind, digest_of};
 use towline_node_core::space::{Amount, Class, Inventory, Item};
 use towline_proto::v1::SpaceKind;
 
-use super::caches::{self, Cached};
+use super::caches::Cached;
+use super::kinds::{self, Root};
 use super::sharing;
 use crate::error::chain;
 use crate::sandbox::executor::EffectExecutor;
@@ -39,9 +40,9 @@ impl Survey {
             ));
         } else {
             survey.obstacle = survey.add_images(executor).err().map(|error| format!("{error:#}"));
-            survey.add_cached(file_systems - 1, caches::in_cache_dir(executor));
+            survey.add_cached(file_systems - 1, kinds::evictable(executor, Root::Cache));
         }
-        survey.add_cached(0, caches::in_data_dir(data_dir));
+        survey.add_cached(0, kinds::evictable(executor, Root::Data));
         survey
     }
 

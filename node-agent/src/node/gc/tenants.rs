@@ -10,6 +10,7 @@ use prost::Message as _;
 use towline_images::Digest;
 use towline_proto::v1::{Tenant, Tenants};
 
+use super::kinds::{KINDS, Owner};
 use crate::sandbox::executor::EffectExecutor;
 use crate::store;
 
@@ -17,7 +18,7 @@ const FILE: &str = "tenants.v1";
 
 /// The differences between two lists.
 #[derive(Debug, PartialEq, Eq)]
-struct Removals<'a> {
+pub(super) struct Removals<'a> {
     /// The ids of the projects that exist, and are not the successor of one in the earlier list.
     kept_projects: BTreeMap<&'a str, u64>,
     projects: Vec<&'a str>,
@@ -40,6 +41,10 @@ impl<'a> Removals<'a> {
 
         Self { kept_projects, projects, users: removals.into_keys().collect() }
     }
+
+    fn is_empty(&self) -> bool {
+        self.projects.is_empty() && self.users.is_empty()
+    }
 }
 
 fn by_name(tenants: &[Tenant]) -> BTreeMap<&str, u64> {
@@ -59,27 +64,63 @@ pub(super) fn purge(
         return Ok(None);
     }
 
-    let Removals { kept_projects, projects: removed_projects, users } =
-        Removals::between(&earlier, current);
-    let has_removals = !removed_projects.is_empty() || !users.is_empty();
-    if has_removals {
+    let removals = Removals::between(&earlier, current);
+    for kind in KINDS {
+        if let Owner::Tenant(delete) = kind.owner {
+            delete(executor, &removals)?;
+        }
+    }
+    if !removals.is_empty() {
         executor.gates.seeds.clear();
     }
+    let orphans = executor.images.store().remove_origins(&removals.projects)?;
+
+    // The list is stored last, so that a purge that failed or was interrupted is repeated.
+    store::write(data_dir, FILE, &current.encode_to_vec()).map_err(io::Error::other)?;
+    Ok((!removals.is_empty()).then_some(orphans))
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "the signature of `Owner::Tenant`")]
+pub(super) fn delete_hot_layers(
+    executor: &EffectExecutor,
+    removals: &Removals<'_>,
+) -> io::Result<()> {
     if let Some(hot) = &executor.images.hot {
         hot.retain(|(project, user)| {
-            kept_projects.contains_key(project.as_str()) && !users.contains(&user.as_str())
+            removals.kept_projects.contains_key(project.as_str())
+                && !removals.users.contains(&user.as_str())
         });
     }
-    executor.images.remote_cache().retain(kept_projects.keys().copied(), &users)?;
+    Ok(())
+}
 
-    let projects = by_name(&current.projects);
-    executor
-        .start_snapshots
-        .retain(|source| projects.get(source.project.as_str()) == Some(&source.project_id));
+pub(super) fn delete_local_images(
+    executor: &EffectExecutor,
+    removals: &Removals<'_>,
+) -> io::Result<()> {
+    executor.images.remote_cache().retain(removals.kept_projects.keys().copied(), &removals.users)
+}
 
-    let orphans = executor.images.store().remove_origins(&removed_projects)?;
-    store::write(data_dir, FILE, &current.encode_to_vec()).map_err(io::Error::other)?;
-    Ok(has_removals.then_some(orphans))
+#[expect(clippy::unnecessary_wraps, reason = "the signature of `Owner::Tenant`")]
+pub(super) fn delete_chunks(executor: &EffectExecutor, removals: &Removals<'_>) -> io::Result<()> {
+    // The segments of an earlier release have no owner. They stay until somebody is removed.
+    if let Some(chunks) = &executor.chunks
+        && !removals.is_empty()
+    {
+        chunks.retain(removals.kept_projects.keys().copied(), &removals.users);
+    }
+    Ok(())
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "the signature of `Owner::Tenant`")]
+pub(super) fn delete_start_snapshots(
+    executor: &EffectExecutor,
+    removals: &Removals<'_>,
+) -> io::Result<()> {
+    executor.start_snapshots.retain(|source| {
+        removals.kept_projects.get(source.project.as_str()) == Some(&source.project_id)
+    });
+    Ok(())
 }
 
 /// Deletes the start snapshots whose image has been deleted. Blocks.

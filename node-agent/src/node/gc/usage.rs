@@ -49,10 +49,8 @@ pub(super) fn by_kind(data_dir: &Path, cache_dir: &Path) -> BTreeMap<SpaceKind, 
     let logs = logs.map(|path| walk.size(&path).bytes).sum();
     let mut bytes = BTreeMap::from([(SpaceKind::Logs, logs)]);
     for kind in KINDS {
-        let in_data = kind.in_data_dir.iter().map(|name| data_dir.join(name));
-        for folder in in_data.chain(kind.in_cache_dir.iter().map(|name| cache_dir.join(name))) {
-            *bytes.entry(kind.counts_as).or_default() += walk.size(&folder).bytes;
-        }
+        let folder = kind.path(data_dir, cache_dir);
+        *bytes.entry(kind.counts_as).or_default() += walk.size(&folder).bytes;
     }
     for folder in [data_dir, cache_dir] {
         *bytes.entry(SpaceKind::Other).or_default() += walk.size(folder).bytes;

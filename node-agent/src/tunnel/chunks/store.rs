@@ -1,5 +1,6 @@
-//! On-disk chunk storage: an append-only log of numbered segments, evicted oldest first. `N.data`
-//! holds the chunks and `N.index` their offsets.
+//! On-disk chunk storage: an append-only log of numbered segments. `N.data` holds the chunks and
+//! `N.index` their offsets. A segment has the chunks of one user in one project, whose hashed names
+//! are in `N.owner`. When the store is full, the project that has the most loses its oldest segment.
 //!
 //! Each chunk is encrypted with a key derived from its digest (convergent encryption: Douceur et
 //! al., ICDCS 2002), and digests are not stored. Data that outlives a sandbox can therefore be read
@@ -10,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use blake3::Hash;
@@ -18,6 +19,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use towline_filesync::chunks::ChunkStore;
+use towline_system::space::{self, eviction_order};
 
 /// The unit of eviction is one segment: `1 / SEGMENTS` of the store, and at most `SEGMENT_MAX`
 /// bytes.
@@ -34,6 +36,7 @@ const RECORD_LEN: usize = NAME_LEN + 4;
 
 const DATA: &str = "data";
 const INDEX: &str = "index";
+const OWNER: &str = "owner";
 
 type Name = [u8; NAME_LEN];
 
@@ -48,8 +51,31 @@ pub(super) struct Segments {
 #[derive(Debug, Default)]
 struct Index {
     locations: HashMap<Name, Location>,
-    /// Segments by number. Appends go to the last one.
     segments: BTreeMap<u32, Segment>,
+    /// The segment to which each owner appends.
+    appending: HashMap<Owner, u32>,
+    next_number: u32,
+}
+
+/// The hashed names of a project and a user. `N.owner` has one after the other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct Owner {
+    project: Name,
+    user: Name,
+}
+
+impl Owner {
+    fn read(path: &Path) -> Option<Self> {
+        let bytes = fs::read(path).ok()?;
+        let (&[project, user], []) = bytes.as_chunks::<NAME_LEN>() else { return None };
+        Some(Self { project, user })
+    }
+}
+
+fn hashed(name: &str) -> Name {
+    let mut hash = [0; NAME_LEN];
+    blake3::Hasher::new().update(name.as_bytes()).finalize_xof().fill(&mut hash);
+    hash
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -62,6 +88,8 @@ struct Location {
 struct Segment {
     bytes: u64,
     chunks: u64,
+    /// A segment of an earlier release has no owner, and may have anybody's chunks.
+    owner: Option<Owner>,
 }
 
 impl Segment {
@@ -86,9 +114,11 @@ impl Segments {
                 index.locations.insert(name, Location { segment, offset });
             }
             let bytes = all.path(segment, DATA).metadata().map_or(0, |data| data.len());
-            index.segments.insert(segment, Segment { bytes, chunks: records.len() as u64 });
+            let owner = Owner::read(&all.path(segment, OWNER));
+            index.segments.insert(segment, Segment { bytes, chunks: records.len() as u64, owner });
+            index.next_number = segment.saturating_add(1);
         }
-        index.begin_segment();
+
         all.make_room(&mut index);
         drop(index);
         all
@@ -107,9 +137,12 @@ impl Segments {
     }
 
     /// Appends encrypted chunks. `names` gives the offset of each in `data`.
-    fn append(&self, names: &[(Name, u64)], data: &[u8]) -> io::Result<()> {
+    fn append(&self, owner: Owner, names: &[(Name, u64)], data: &[u8]) -> io::Result<()> {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
+        let _space = space::reserve(&self.folder, data.len() as u64)??;
+
         let mut index = self.lock();
-        let Some((&segment, &before)) = index.segments.last_key_value() else { return Ok(()) };
+        let (segment, before) = index.segment_of(owner);
         let mut records = Vec::with_capacity(names.len() * RECORD_LEN);
         let mut locations = Vec::with_capacity(names.len());
         for (name, at) in names {
@@ -117,47 +150,110 @@ impl Segments {
             records.extend(name.iter().chain(&offset.to_le_bytes()));
             locations.push((*name, Location { segment, offset }));
         }
+
+        // Account for the bytes before writing: a failed write may be partial.
         let bytes = before.bytes + data.len() as u64;
         let chunks = before.chunks + names.len() as u64;
-        let after = Segment { bytes, chunks };
-        // Account for the bytes before writing: a failed write may be partial.
+        let after = Segment { bytes, chunks, owner: Some(owner) };
         index.segments.insert(segment, after);
-        let written = self.write(segment, before.bytes, data, &records);
+        let written = self.write(segment, owner, before.bytes, data, &records);
         if written.is_ok() {
             index.locations.extend(locations);
         }
+
         if after.weight() >= self.segment_max() {
-            index.begin_segment();
+            index.appending.remove(&owner);
         }
         self.make_room(&mut index);
         written
     }
 
-    fn write(&self, segment: u32, offset: u64, data: &[u8], records: &[u8]) -> io::Result<()> {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
+    fn write(
+        &self,
+        segment: u32,
+        owner: Owner,
+        offset: u64,
+        data: &[u8],
+        records: &[u8],
+    ) -> io::Result<()> {
+        // The garbage collector may have deleted the segment's files since the last write.
+        let owner_path = self.path(segment, OWNER);
+        if !owner_path.exists() {
+            fs::write(owner_path, [owner.project, owner.user].concat())?;
+        }
+
         let mut options = File::options();
         options.write(true).create(true).truncate(false);
         options.open(self.path(segment, DATA))?.write_all_at(data, offset)?;
         options.append(true).open(self.path(segment, INDEX))?.write_all(records)
     }
 
+    /// Deletes the segments of all projects but these, of the removed users, and of unknown owners.
+    pub(super) fn retain<'a>(
+        &self,
+        projects: impl Iterator<Item = &'a str>,
+        removed_users: &[&str],
+    ) {
+        let projects: BTreeSet<Name> = projects.map(hashed).collect();
+        let removed_users: BTreeSet<Name> = removed_users.iter().map(|name| hashed(name)).collect();
+
+        let mut index = self.lock();
+        let mut unwanted = BTreeSet::new();
+        for (number, segment) in &index.segments {
+            let has_owner = segment.owner.is_some_and(|owner| {
+                projects.contains(&owner.project) && !removed_users.contains(&owner.user)
+            });
+            if !has_owner {
+                unwanted.insert(*number);
+            }
+        }
+        self.delete(&mut index, &unwanted);
+    }
+
     fn make_room(&self, index: &mut Index) {
-        while index.segments.values().map(Segment::weight).sum::<u64>() > self.bytes_max
-            && let Some((oldest, _)) = index.segments.pop_first()
-        {
-            index.locations.retain(|_, location| location.segment != oldest);
-            for what in [DATA, INDEX] {
+        let mut weight: u64 = index.segments.values().map(Segment::weight).sum();
+        if weight <= self.bytes_max {
+            return;
+        }
+
+        let numbers: Vec<u32> = index.segments.keys().copied().collect();
+        let by_project: Vec<_> = index
+            .segments
+            .values()
+            .map(|segment| (segment.owner.map(|owner| owner.project), segment.weight()))
+            .collect();
+
+        let mut evicted = BTreeSet::new();
+        for position in eviction_order(&by_project) {
+            if weight <= self.bytes_max {
+                break;
+            }
+            weight -= by_project[position].1;
+            evicted.insert(numbers[position]);
+        }
+        self.delete(index, &evicted);
+    }
+
+    fn delete(&self, index: &mut Index, numbers: &BTreeSet<u32>) {
+        index.segments.retain(|number, _| !numbers.contains(number));
+        index.appending.retain(|_, number| !numbers.contains(number));
+        index.locations.retain(|_, location| !numbers.contains(&location.segment));
+
+        for number in numbers {
+            for what in [DATA, INDEX, OWNER] {
                 // The file may already have been deleted.
-                let _ = fs::remove_file(self.path(oldest, what));
+                let _ = fs::remove_file(self.path(*number, what));
             }
         }
     }
 }
 
 impl Index {
-    fn begin_segment(&mut self) {
-        let last = self.segments.keys().next_back();
-        self.segments.insert(last.map_or(0, |last| last.saturating_add(1)), Segment::default());
+    /// Returns the segment to which an owner appends, and begins one if they have none.
+    fn segment_of(&mut self, owner: Owner) -> (u32, Segment) {
+        let number = *self.appending.entry(owner).or_insert(self.next_number);
+        self.next_number = self.next_number.max(number.saturating_add(1));
+        (number, self.segments.get(&number).copied().unwrap_or_default())
     }
 }
 
@@ -165,6 +261,7 @@ impl Index {
 #[derive(Debug)]
 pub(super) struct Scope {
     segments: Arc<Segments>,
+    owner: Owner,
     key: [u8; 32],
 }
 
@@ -176,9 +273,16 @@ pub(super) struct Reader<'a> {
 }
 
 impl Scope {
-    pub(super) fn new(segments: Arc<Segments>, project: &str, user: &str) -> Self {
-        let context = format!("{}:{project}{user}", project.len());
-        Self { segments, key: blake3::derive_key("towline chunk store 1", context.as_bytes()) }
+    pub(super) fn new(
+        segments: Arc<Segments>,
+        project: &str,
+        user: &str,
+        unique_name: &str,
+    ) -> Self {
+        let owner = Owner { project: hashed(project), user: hashed(user) };
+        let context = format!("{}:{project}{unique_name}", project.len());
+        let key = blake3::derive_key("towline chunk store 1", context.as_bytes());
+        Self { segments, owner, key }
     }
 
     pub(super) fn reader(&self) -> Reader<'_> {
@@ -238,7 +342,7 @@ impl ChunkStore for Reader<'_> {
             names.push((name, at as u64));
         }
         if !names.is_empty()
-            && let Err(error) = self.scope.segments.append(&names, &data)
+            && let Err(error) = self.scope.segments.append(self.scope.owner, &names, &data)
         {
             tracing::debug!(%error, "could not store chunks");
         }
@@ -247,14 +351,16 @@ impl ChunkStore for Reader<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use super::*;
 
     const MIB: u64 = 1 << 20;
 
     fn scope(folder: &Path, bytes_max: u64) -> Scope {
-        Scope::new(Arc::new(Segments::open(folder.to_owned(), bytes_max)), "shop", "ann")
+        Scope::new(Arc::new(Segments::open(folder.to_owned(), bytes_max)), "shop", "ann", "ann")
+    }
+
+    fn beside(other: &Scope, project: &str, user: &str) -> Scope {
+        Scope::new(Arc::clone(&other.segments), project, user, user)
     }
 
     fn put(scope: &Scope, bytes: &[u8]) {
@@ -279,7 +385,7 @@ mod tests {
         let again = scope(folder.path(), MIB);
         assert!(has(&again, secret));
         for (project, user) in [("shop", "bob"), ("bank", "ann"), ("shopa", "nn")] {
-            assert!(!has(&Scope::new(Arc::clone(&again.segments), project, user), secret));
+            assert!(!has(&beside(&again, project, user), secret));
         }
         let shown = [&secret[..8], &blake3::hash(secret).as_bytes()[..8]].map(<[u8]>::to_vec);
         assert!(!on_disk(folder.path()).windows(8).any(|bytes| shown.contains(&bytes.to_vec())));
@@ -316,6 +422,41 @@ mod tests {
         }
         scope(folder.path(), 0);
         assert!(on_disk(folder.path()).is_empty());
+    }
+
+    #[test]
+    fn a_busy_project_evicts_only_its_own_chunks() {
+        let folder = tempfile::tempdir().unwrap();
+        let quiet = scope(folder.path(), MIB);
+        let busy = beside(&quiet, "bank", "bob");
+
+        put(&quiet, b"oldest");
+        (0..500u32).for_each(|number| put(&busy, &number.to_le_bytes().repeat(2500)));
+
+        assert!(has(&quiet, b"oldest") && !has(&busy, &[0; 10_000]));
+    }
+
+    #[test]
+    fn a_removal_deletes_its_owners_chunks_and_those_of_an_earlier_release() {
+        let folder = tempfile::tempdir().unwrap();
+        let owners = [("shop", "old"), ("shop", "ann"), ("shop", "bob"), ("bank", "ann")];
+        let first = scope(folder.path(), MIB);
+        for (project, user) in owners {
+            put(&beside(&first, project, user), b"content");
+        }
+        fs::remove_file(folder.path().join("0.owner")).unwrap();
+        let golden = [hashed("shop"), hashed("ann")].concat();
+        assert_eq!(golden, include_bytes!("../../../tests/golden/chunk-owner-1.bin"));
+        assert_eq!(fs::read(folder.path().join("1.owner")).unwrap(), golden);
+
+        let restarted = scope(folder.path(), MIB);
+        let survivors =
+            || owners.map(|(project, user)| has(&beside(&restarted, project, user), b"content"));
+        assert_eq!(survivors(), [true; 4]);
+
+        restarted.segments.retain(["shop"].into_iter(), &["bob"]);
+        assert_eq!(survivors(), [false, true, false, false]);
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 3);
     }
 
     #[test]

@@ -6,5 +6,6 @@ mod docs;
 mod generated;
 mod imports;
 mod signals;
+mod space;
 mod style;
 mod suites;
