@@ -346,6 +346,9 @@ class Limits(Test):
             sandbox.kill()
         """)
 
+    def test_the_creator_of_a_key_is_warned_of_emulation(self):
+        self.assertIn("not a security boundary", cluster().tow("e2b", "env").err)
+
     def test_a_missing_template_or_ingress_is_explained(self):
         api = Fleet("plain")
         self.assertIn("[ingress]", api.operator.tow("e2b", "env", check=False).err)

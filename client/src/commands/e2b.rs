@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use towline_proto::v1;
 use towline_sdk::e2b::{self, DEFAULT_TEMPLATE};
+use towline_sdk::human;
 use towline_sdk::images::ImageName;
 use towline_sdk::sandboxes;
 use towline_sdk::scoped::ScopedTokenOptions;
@@ -136,5 +137,24 @@ async fn print_variables(args: E2bEnvArgs, env: &Env) -> Outcome {
         ));
         env.printer.hint("`tow e2b setup` builds it");
     }
+    warn_of_emulation(&cluster, env).await;
     Ok(Exit::OK)
+}
+
+/// E2B's SDKs have no way to show a warning when they create a sandbox, so the key's creator gets it.
+async fn warn_of_emulation(cluster: &Cluster, env: &Env) {
+    let nodes = cluster.list_nodes().await.unwrap_or_default();
+    let emulating: Vec<&str> = nodes
+        .iter()
+        .filter(|node| node.drivers.iter().any(|driver| driver.accel == "tcg"))
+        .map(|node| node.name.as_str())
+        .collect();
+
+    if !emulating.is_empty() {
+        env.printer.warning(format!(
+            "sandboxes on {} are emulated, which is not a security boundary: run only what you trust, \
+             or ask an operator for nodes with KVM",
+            human::printable(&emulating.join(", "))
+        ));
+    }
 }
