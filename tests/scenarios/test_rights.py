@@ -87,6 +87,19 @@ class Generated(unittest.TestCase):
         play(self.seed, len(script), script)
 
     @long_only
+    def test_what_an_earlier_recovery_has_adopted_goes_to_no_later_user_of_its_owners_name(self) -> None:
+        world = World()
+        owner = world.people[0]
+        world.back_up()
+        world.create(owner)
+        world.restore(world.backups[0])
+
+        world.back_up()
+        world.reuse_project_name(owner.project, False)
+        world.restore(world.backups[1])
+        world.finish()
+
+    @long_only
     def test_histories_follow_the_model(self) -> None:
         for seed in range(self.seed, self.seed + int(os.environ.get("TOWLINE_HISTORIES", "2"))):
             play(seed, 25)

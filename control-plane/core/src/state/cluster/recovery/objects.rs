@@ -51,12 +51,16 @@ impl State {
                 && self.forgotten.contains(window);
             (window.from_ms..=window.until_ms).contains(&created_ms) && !is_from_afterwards
         });
-        let is_older = self.recovery.iter().all(|recovery| created_ms < recovery.since_ms);
 
-        is_older
-            && created_ms < record.now_ms
-            && !was_forgotten
-            && owner_in(record, object).is_none()
+        // An earlier recovery may have lost the object and then adopted it again. A record that has seen
+        // no recovery but this state's own continues the history of the backup, so it has known every
+        // object that the backup has.
+        let is_in_backup = self.adopted_rights.iter().any(|base| owner_in(base, object).is_some());
+        let continues_backup = record.forgotten.iter().all(|it| self.forgotten.contains(it));
+        let was_known = !was_forgotten || (is_in_backup && continues_backup);
+
+        let is_older = self.recovery.iter().all(|recovery| created_ms < recovery.since_ms);
+        is_older && created_ms < record.now_ms && was_known && owner_in(record, object).is_none()
     }
 
     /// Applies the handovers and the removals between two records.
@@ -160,10 +164,13 @@ impl State {
             return (owner != current).then(|| owner.to_owned());
         }
 
-        // The object was removed. If its owner was too, the next user of that name must not get it.
+        // The object was removed, or another recovery has lost it. If its owner has been removed since,
+        // the next user of that name must not get it.
         let created_ms = SandboxId::try_from(id).map_or(0, |id| id.unix_ms());
         let is_owner_removed = self.identity_revision(current) > owners.base.revision;
-        (is_owner_removed && self.was_removed(owners.newer, object, created_ms)).then(String::new)
+        let is_of_earlier_user =
+            created_ms <= owners.base.now_ms || self.was_removed(owners.newer, object, created_ms);
+        (is_owner_removed && is_of_earlier_user).then(String::new)
     }
 }
 
