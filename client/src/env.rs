@@ -11,6 +11,7 @@ use towline_workspace::frontend::{Frontend, Reporter};
 use crate::embedded::{self, Holder, Layout, Unsupported};
 use crate::error::{Failure, to_failure};
 use crate::output::Printer;
+use crate::prompt;
 use crate::tunnel::exec::reconnect_timeout;
 use crate::tunnel::terminal;
 
@@ -78,7 +79,27 @@ impl Frontend for Env {
     }
 
     fn ask(&self, question: &str) -> Option<bool> {
-        crate::prompt::can_ask().then(|| crate::prompt::ask(question).unwrap_or(false))
+        prompt::can_ask().then(|| prompt::ask(question).unwrap_or(false))
+    }
+}
+
+impl towline_host::Dialog for Env {
+    fn logs_steps(&self) -> bool {
+        !self.printer.quiet() && !self.printer.json()
+    }
+
+    fn can_ask(&self) -> bool {
+        prompt::can_ask()
+    }
+
+    fn ask_password<'a>(&'a self, label: &'a str) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
+        Box::pin(
+            async move { prompt::hidden(label, "nothing was changed").await.map_err(to_failure) },
+        )
+    }
+
+    fn confirm(&self, question: &str) -> Result<(), Failure> {
+        prompt::confirm(question)
     }
 }
 

@@ -4,7 +4,8 @@
 //! Reading order: `cli.rs` (the command tree), `commands/` (one file per command), `args/` (flags
 //! that commands share), `foreground.rs` and `tunnel/` (a command's terminal), `embedded.rs` (the
 //! cluster on this machine). The rules about a folder and its sandboxes are in `towline-workspace`,
-//! API access in `towline-sdk`, and the background process in `towline-daemon`.
+//! API access in `towline-sdk`, and the background process in `towline-daemon`. `towline-host` sets up
+//! other machines, and `towline-diagnosis` has the checks of `tow doctor` and `tow why`.
 
 mod allowances;
 mod args;
@@ -20,7 +21,6 @@ pub mod env;
 pub mod error;
 mod foreground;
 mod gateway;
-mod host;
 mod logs;
 mod mcp;
 pub mod operator;

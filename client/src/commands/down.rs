@@ -7,7 +7,6 @@ use towline_sdk::ssh_routes::SshDestination;
 use crate::embedded::{self, Layout};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::host;
 
 /// Arguments of `tow down`.
 #[derive(Debug, Args)]
@@ -28,11 +27,12 @@ pub struct DownArgs {
 
 pub(super) async fn run(args: DownArgs, env: &Env) -> Outcome {
     if !args.host.is_empty() {
-        let down = host::down(&args.host, args.purge, args.yes, env.printer, |view| {
+        let down = towline_host::down(&args.host, args.purge, args.yes, env, |view| {
             let data = if view.purged { "deleted" } else { "kept for the next `tow up --host`" };
             env.printer.result(view, format!("{} is down, and its data is {data}", view.host))
         });
-        return down.await.map(|()| Exit::OK);
+        down.await?;
+        return Ok(Exit::OK);
     }
     if args.purge {
         embedded::purge(&Layout::new()?, args.yes, &env.printer).await?;

@@ -10,7 +10,6 @@ use towline_sdk::ssh_routes::SshDestination;
 use crate::embedded::{self, Holder, Layout, Reporter, Stopped};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::host;
 
 /// Arguments of `tow up`.
 #[derive(Debug, Args)]
@@ -66,8 +65,9 @@ async fn on_hosts(args: &UpArgs, env: &Env) -> Outcome {
         login::check_context_name(name)
             .map_err(|error| Failure::usage(error.to_string()).hint("choose a name with --name"))?;
     }
-    let options = host::Options { hosts: &args.host, context, packages: args.packages.as_deref() };
-    host::up(&options, env.printer, |view| {
+    let options =
+        towline_host::Options { hosts: &args.host, context, packages: args.packages.as_deref() };
+    towline_host::up(&options, env, |view| {
         let route = if view.route == "ssh" { "through SSH" } else { "directly" };
         let line = format!(
             "{} is up as node `{}` of context `{}`, and is reached {route}",

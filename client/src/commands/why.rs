@@ -7,17 +7,15 @@
 mod node_choice;
 mod placement;
 
-use std::time::Duration;
-
 use clap::Args;
 use serde::Serialize;
+use towline_diagnosis::why::Why;
 use towline_proto::ids::ExecId;
 use towline_proto::v1::{self, EgressDecision};
+use towline_sdk::human;
 use towline_sdk::sleep;
 use towline_sdk::views::{AllowanceView, EgressView, SandboxView};
-use towline_sdk::{feed, human};
 use towline_workspace::cluster::{Cluster, Start};
-use towline_workspace::guest::Guest;
 use towline_workspace::select::named_or_current;
 use towline_workspace::{access, sandbox};
 
@@ -27,8 +25,6 @@ use crate::error::{Exit, Failure, Outcome};
 use crate::output::lines::exec_line;
 use crate::output::{events, json};
 
-/// Timeout for listing the guest's commands.
-const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of blocked connections in the text output, newest first.
 const MAX_BLOCKED_SHOWN: usize = 20;
 
@@ -49,20 +45,6 @@ pub struct WhyArgs {
     pub spec: SpecArgs,
 }
 
-/// The collected information on one sandbox.
-#[derive(Debug)]
-struct Why {
-    sandbox: v1::Sandbox,
-    /// The sandbox's node; `None` if the control plane did not return it.
-    node: Option<v1::Node>,
-    /// Running commands; `None` if the guest did not respond.
-    execs: Option<Vec<v1::ExecInfo>>,
-    /// Blocked connections, newest last; `None` if the node did not respond.
-    blocked: Option<Vec<(u64, EgressDecision)>>,
-    /// Connections that wait for approval.
-    held: Vec<(u64, EgressDecision)>,
-}
-
 pub(super) async fn run(args: WhyArgs, env: &Env) -> Outcome {
     let has_spec_flags = args.spec != SpecArgs::default();
     if args.placement || has_spec_flags {
@@ -74,41 +56,12 @@ pub(super) async fn run(args: WhyArgs, env: &Env) -> Outcome {
     }
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = named_or_current(&cluster, args.sandbox.as_deref()).await?;
-    let node = node_of(&cluster, &found).await;
-    let guest = Guest::of(env, cluster, &found)?;
-    let execs = async {
-        if !found.guest_runs() {
-            return Some(Vec::new());
-        }
-        let listed = tokio::time::timeout(LIST_TIMEOUT, execs(&guest)).await;
-        listed.map_err(anyhow::Error::from).and_then(|listed| listed).map_err(logged).ok()
-    };
-    let entries = async { feed::read(&guest, 0).await.map_err(|error| logged(error.into())).ok() };
-    let (execs, entries) = tokio::join!(execs, entries);
-    let held = events::held(entries.as_deref().unwrap_or_default(), human::now_ms());
-    let blocked = entries.map(|entries| events::blocked(&entries));
-    let why = Why { sandbox: found, node, execs, blocked, held };
+    let why = Why::collect(env, cluster, found).await?;
     match env.printer.json() {
         true => env.printer.view(&view(&why))?,
         false => lines(&why).iter().try_for_each(|line| env.printer.answer(line))?,
     }
     Ok(Exit::OK)
-}
-
-fn logged(error: anyhow::Error) -> anyhow::Error {
-    tracing::debug!(%error, "lookup failed");
-    error
-}
-
-async fn node_of(cluster: &Cluster, found: &v1::Sandbox) -> Option<v1::Node> {
-    let nodes = cluster.list_nodes().await.map_err(|error| logged(error.into())).ok()?;
-    nodes.into_iter().find(|node| node.id == found.node_id)
-}
-
-/// Returns the running commands.
-async fn execs(guest: &Guest<'_>) -> anyhow::Result<Vec<v1::ExecInfo>> {
-    let all = towline_sdk::processes::commands(guest).await?;
-    Ok(all.into_iter().filter(|exec| exec.exited.is_none()).collect())
 }
 
 #[derive(Serialize)]

@@ -179,6 +179,33 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
             "towline-proto",
         ],
     ),
+    (
+        "towline-host",
+        "client/host",
+        &[
+            "towline-system",
+            "towline-workspace",
+            "towline-sdk",
+            "towline-link",
+            "towline-rpc",
+            "towline-proto",
+        ],
+    ),
+    (
+        "towline-diagnosis",
+        "client/diagnosis",
+        &[
+            "towline-system",
+            "towline-workspace",
+            "towline-daemon",
+            "towline-sdk",
+            "towline-link",
+            "towline-rpc",
+            "towline-filesync",
+            "towline-images",
+            "towline-proto",
+        ],
+    ),
     ("towline-ssh", "client/ssh", &["towline-sdk", "towline-proto"]),
     (
         "towline-daemon",
@@ -211,6 +238,8 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
             "towline-sync",
             "towline-mcp",
             "towline-ssh",
+            "towline-host",
+            "towline-diagnosis",
             "towline-supply-chain",
             "towline-workspace",
             "towline-sdk",
@@ -257,8 +286,15 @@ pub const FOLDERS: &[(&str, &[&str])] = &[
 ];
 
 /// Libraries that return typed results, and leave arguments, output and error reports to a program.
-pub const LIBRARIES: &[&str] =
-    &["towline-sdk", "towline-harden", "towline-supply-chain", "towline-workspace", "towline-mcp"];
+pub const LIBRARIES: &[&str] = &[
+    "towline-sdk",
+    "towline-harden",
+    "towline-supply-chain",
+    "towline-workspace",
+    "towline-mcp",
+    "towline-host",
+    "towline-diagnosis",
+];
 /// The crates that those libraries may not depend on directly.
 pub const FORBIDDEN_IN_LIBRARIES: &[&str] = &["anyhow", "clap", "indicatif"];
 

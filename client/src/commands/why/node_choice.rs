@@ -1,8 +1,9 @@
 //! Explains why the scheduler placed a sandbox on its node.
 
 use serde::Serialize;
+use towline_diagnosis::why::placement_reason;
 use towline_proto::labels;
-use towline_proto::v1::{self, image_ref::Source};
+use towline_proto::v1;
 use towline_sdk::human::printable;
 
 /// Formats the node and the reason as one line.
@@ -11,7 +12,7 @@ pub(super) fn line(node: &v1::Node, sandbox: &v1::Sandbox) -> String {
         "" => String::new(),
         pool => format!(" of pool `{}`", printable(pool)),
     };
-    format!("placed on node `{}`{pool}: {}", printable(&node.name), because(node, sandbox))
+    format!("placed on node `{}`{pool}: {}", printable(&node.name), placement_reason(node, sandbox))
 }
 
 #[derive(Serialize)]
@@ -27,46 +28,14 @@ pub(super) fn view(node: &v1::Node, sandbox: &v1::Sandbox) -> ChoiceView {
         name: node.name.clone(),
         pool: node.pool.clone(),
         labels: labels::of(node).map(str::to_owned).collect(),
-        because: because(node, sandbox),
-    }
-}
-
-fn because(node: &v1::Node, sandbox: &v1::Sandbox) -> String {
-    let spec = sandbox.spec.clone().unwrap_or_default();
-    if sandbox.forked_from.is_some() {
-        return "it was forked from a sandbox on that node".into();
-    }
-    let is_local = matches!(spec.image.and_then(|image| image.source), Some(Source::Local(_)));
-    if is_local && node.embedded {
-        return "it uses the local image of that machine".into();
-    }
-    let gpus = spec.gpus.as_ref().map(gpus);
-    let labels = spec.node_labels.iter().map(|label| format!("the label `{}`", printable(label)));
-    let asked: Vec<String> = gpus.into_iter().chain(labels).collect();
-    match asked.as_slice() {
-        [] => "chosen among the nodes with capacity by image locality and bin packing".into(),
-        asked => format!(
-            "it requested {}; chosen among the matching nodes with capacity to minimise \
-             fragmentation",
-            asked.join(" and ")
-        ),
-    }
-}
-
-fn gpus(request: &v1::GpuRequest) -> String {
-    let models = match request.models.as_slice() {
-        [] => String::new(),
-        models => format!(" ({})", printable(&models.join(" or "))),
-    };
-    match request.share_milli {
-        _ if request.all => format!("all GPUs{models}"),
-        0 => format!("{} × GPU{models}", request.count.max(1)),
-        milli => format!("{milli}/1000 of a GPU{models}"),
+        because: placement_reason(node, sandbox),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use towline_proto::v1::image_ref::Source;
+
     use super::*;
 
     #[test]

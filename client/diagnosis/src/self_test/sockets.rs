@@ -6,7 +6,6 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context as _, ensure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt as _};
 use tokio::runtime::Handle;
 use towline_link::endpoint::{LinkClient, LinkServer};
@@ -16,12 +15,15 @@ use towline_rpc::identity::{Identity, LeafKey, Role};
 use towline_rpc::tls::CertStore;
 use towline_system::routes::RouteMonitor;
 use towline_system::socket;
+use towline_workspace::error::Context as _;
+
+use super::ProbeResult;
 
 /// The number of bytes to send over QUIC.
 const TRANSFER: usize = 1 << 20;
 
 /// Checks that the daemon can tell a command that has exited from one whose input has ended.
-pub(super) fn hang_up(_: &Path) -> anyhow::Result<String> {
+pub(super) fn hang_up(_: &Path) -> ProbeResult<String> {
     let (mut ours, theirs) = UnixStream::pair()?;
     theirs.shutdown(Shutdown::Write)?;
     ensure!(ours.read(&mut [0])? == 0, "a shutdown is not the end of the input");
@@ -32,7 +34,7 @@ pub(super) fn hang_up(_: &Path) -> anyhow::Result<String> {
 }
 
 /// Connects to a socket with the longest path, and reads the peer's credentials.
-pub(super) fn daemon_socket(scratch: &Path) -> anyhow::Result<String> {
+pub(super) fn daemon_socket(scratch: &Path) -> ProbeResult<String> {
     let longest = socket::path_max();
     let is_short = scratch.as_os_str().len() < longest - 16;
     let folder = tempfile::tempdir_in(if is_short { scratch } else { Path::new("/tmp") })?;
@@ -42,7 +44,7 @@ pub(super) fn daemon_socket(scratch: &Path) -> anyhow::Result<String> {
         let client = tokio::net::UnixStream::connect(&path).await.context("connecting")?;
         // A client asks before the daemon has accepted it.
         let server = client.peer_cred().context("reading the server's credentials")?;
-        anyhow::Ok([server.uid(), listener.accept().await?.0.peer_cred()?.uid()])
+        ProbeResult::Ok([server.uid(), listener.accept().await?.0.peer_cred()?.uid()])
     })?;
     let uid = rustix::process::geteuid().as_raw();
     ensure!(peer == [uid; 2], "the peers have the uids {peer:?} instead of {uid}");
@@ -50,7 +52,7 @@ pub(super) fn daemon_socket(scratch: &Path) -> anyhow::Result<String> {
 }
 
 /// Sets the option of a link over TCP.
-pub(super) fn tcp(_: &Path) -> anyhow::Result<String> {
+pub(super) fn tcp(_: &Path) -> ProbeResult<String> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let stream = TcpStream::connect(listener.local_addr()?)?;
     socket::limit_unsent(&stream, 128 << 10).context("setting TCP_NOTSENT_LOWAT")?;
@@ -58,7 +60,7 @@ pub(super) fn tcp(_: &Path) -> anyhow::Result<String> {
 }
 
 /// Sends data over a link on loopback, with the certificates of a cluster that exists only here.
-pub(super) fn quic(_: &Path) -> anyhow::Result<String> {
+pub(super) fn quic(_: &Path) -> ProbeResult<String> {
     let authority = CertificateAuthority::create("test", SystemTime::now())?;
     let node = issue(&authority, Role::Node)?;
     let user = issue(&authority, Role::User)?;
@@ -72,14 +74,14 @@ pub(super) fn quic(_: &Path) -> anyhow::Result<String> {
             let (mut stream, ..) = link.accept().await?.into_io();
             let mut bytes = Vec::new();
             AsyncReadExt::read_to_end(&mut stream, &mut bytes).await?;
-            anyhow::Ok(bytes)
+            ProbeResult::Ok(bytes)
         };
         let send = async {
             let link = client.connect(&address.to_string(), None).await?;
             let (.., mut stream) = link.open(Priority::Bulk).await?.into_io();
             stream.write_all(&vec![7; TRANSFER]).await?;
             stream.shutdown().await?;
-            anyhow::Ok(link)
+            ProbeResult::Ok(link)
         };
         let (bytes, link) = tokio::try_join!(receive, send)?;
         ensure!(bytes == vec![7; TRANSFER], "{} of {TRANSFER} bytes arrived", bytes.len());
@@ -89,7 +91,7 @@ pub(super) fn quic(_: &Path) -> anyhow::Result<String> {
     }))
 }
 
-fn issue(authority: &CertificateAuthority, role: Role) -> anyhow::Result<CertStore> {
+fn issue(authority: &CertificateAuthority, role: Role) -> ProbeResult<CertStore> {
     let key = LeafKey::generate()?;
     let identity = Identity::new(authority.certificate().cluster(), role, "test")?;
     let life = Duration::from_secs(3600);
@@ -98,12 +100,12 @@ fn issue(authority: &CertificateAuthority, role: Role) -> anyhow::Result<CertSto
 }
 
 /// Subscribes to changes of the network. Only root could cause one.
-pub(super) fn network_monitor(_: &Path) -> anyhow::Result<String> {
+pub(super) fn network_monitor(_: &Path) -> ProbeResult<String> {
     RouteMonitor::open().context("subscribing")?.drain().context("reading")?;
     Ok("subscribed to changes of addresses and routes".into())
 }
 
-pub(super) fn certificates(_: &Path) -> anyhow::Result<String> {
+pub(super) fn certificates(_: &Path) -> ProbeResult<String> {
     let (roots, errors) = towline_images::registry::system_roots();
     let cause = errors.first().map_or("install them, or set SSL_CERT_FILE", String::as_str);
     ensure!(!roots.is_empty(), "the system has no trusted CAs: {cause}");

@@ -4,19 +4,19 @@ use std::ffi::OsString;
 
 use super::Check;
 use super::kernel::{Answer, ask};
-use crate::embedded::{self, Layout};
+use crate::embedded::EmbeddedCluster;
 
 const NAMES: [&str; 2] = ["syft", "grype"];
 
-pub(super) async fn check(layout: &Layout) -> Vec<Check> {
+pub(super) async fn check(embedded: &dyn EmbeddedCluster) -> Vec<Check> {
     let answers = async {
         let mut args = vec![OsString::from("scanners"), "--json".into()];
-        for (name, path) in NAMES.iter().zip(embedded::configured_scanners(layout)?) {
+        for (name, path) in NAMES.iter().zip(embedded.configured_scanners()?) {
             if let Some(path) = path {
                 args.extend([OsString::from(format!("--{name}")), path.into_os_string()]);
             }
         }
-        ask(layout, args).await
+        ask(embedded, args).await
     };
     match answers.await {
         Ok(answers) => {

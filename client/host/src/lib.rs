@@ -6,6 +6,7 @@
 
 mod configs;
 mod contexts;
+mod dialog;
 mod down;
 mod facts;
 mod machine;
@@ -13,5 +14,9 @@ mod packages;
 mod plan;
 mod up;
 
-pub(crate) use down::down;
-pub(crate) use up::{Options, up};
+#[doc(hidden)] // internal
+pub use dialog::Dialog;
+#[doc(hidden)] // internal
+pub use down::{DownView, down};
+#[doc(hidden)] // internal
+pub use up::{HostView, Options, up};

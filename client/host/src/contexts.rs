@@ -2,14 +2,14 @@
 
 use std::io;
 
-use anyhow::Context as _;
 use towline_sdk::config::{self, Config, Context};
 use towline_sdk::ssh_routes::SshRoutes;
+use towline_workspace::error::{Context as _, Result};
 
-use super::plan::Known;
+use crate::plan::Known;
 
 /// Describes all contexts.
-pub(super) fn list() -> anyhow::Result<Vec<Known>> {
+pub(crate) fn list() -> Result<Vec<Known>> {
     let config = Config::load()?;
     let selected = config.selected(None).ok().flatten().map(|(name, _)| name);
     let describe = |(name, context): (&String, &Context)| Known {
@@ -22,13 +22,13 @@ pub(super) fn list() -> anyhow::Result<Vec<Known>> {
 }
 
 /// Returns a context and its routes, if it has any.
-pub(super) fn load(name: &str) -> anyhow::Result<Option<(Context, SshRoutes)>> {
+pub(crate) fn load(name: &str) -> Result<Option<(Context, SshRoutes)>> {
     let Some(context) = Config::load()?.context.remove(name) else { return Ok(None) };
     Ok(SshRoutes::load(&context).ok().flatten().map(|routes| (context, routes)))
 }
 
 /// Stores the routes of an existing context, and selects it.
-pub(super) fn select(name: &str, routes: &SshRoutes) -> anyhow::Result<()> {
+pub(crate) fn select(name: &str, routes: &SshRoutes) -> Result<()> {
     let mut config = Config::load()?;
     let context =
         config.context.get_mut(name).with_context(|| format!("context `{name}` was removed"))?;
@@ -47,6 +47,6 @@ pub(super) fn select(name: &str, routes: &SshRoutes) -> anyhow::Result<()> {
 }
 
 /// Returns the `host:port` that the context of a cluster shows.
-pub(super) fn endpoint(routes: &SshRoutes) -> String {
+pub(crate) fn endpoint(routes: &SshRoutes) -> String {
     routes.member.direct.clone().unwrap_or_else(|| routes.advertised.clone())
 }

@@ -5,13 +5,13 @@ use std::ffi::OsString;
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use serde::Deserialize;
 use towline_images::distribution::{UnsupportedArchitecture, check_architecture};
 use towline_sdk::env_vars;
+use towline_workspace::error::{Context as _, Result};
 
 use super::{Check, Grade};
-use crate::embedded::{self, Layout};
+use crate::embedded::EmbeddedCluster;
 
 /// Timeout for the node agent's answer. It may have to unpack a large package.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(300);
@@ -34,12 +34,12 @@ pub(super) fn architecture() -> Check {
     }
 }
 
-pub(super) async fn guest_kernel(layout: &Layout) -> Check {
+pub(super) async fn guest_kernel(embedded: &dyn EmbeddedCluster) -> Check {
     const NAME: &str = "guest kernel";
     let answer = async {
         let mut args = Vec::from(["kernel", "check", "--json", "--"].map(OsString::from));
-        args.extend(embedded::configured_kernel(layout)?.map(OsString::from));
-        ask(layout, args).await?.pop().context("the node agent printed no check")
+        args.extend(embedded.configured_kernel()?.map(OsString::from));
+        ask(embedded, args).await?.pop().context("the node agent printed no check")
     };
     match answer.await {
         Ok(Answer { grade, found, todo }) => Check { name: NAME, grade, found, todo, fix: None },
@@ -50,14 +50,14 @@ pub(super) async fn guest_kernel(layout: &Layout) -> Check {
 }
 
 /// Boots, saves and restores a guest with the embedded node's settings.
-pub(super) async fn microvm(layout: &Layout) -> Check {
+pub(super) async fn microvm(embedded: &dyn EmbeddedCluster) -> Check {
     const NAME: &str = "microVM";
     let answer = async {
         let work = tempfile::tempdir()?;
         let config = work.path().join("node-agent.toml");
-        embedded::write_node_config(layout, config.clone())?;
+        embedded.write_node_config(config.clone())?;
         let args = vec!["--config".into(), config.into_os_string(), "microvm".into()];
-        ask(layout, args).await?.pop().context("the node agent printed no check")
+        ask(embedded, args).await?.pop().context("the node agent printed no check")
     };
     match answer.await {
         Ok(Answer { grade, found, todo }) => Check { name: NAME, grade, found, todo, fix: None },
@@ -66,10 +66,16 @@ pub(super) async fn microvm(layout: &Layout) -> Check {
 }
 
 /// Runs the node agent, and returns the checks that it prints.
-pub(super) async fn ask(layout: &Layout, args: Vec<OsString>) -> anyhow::Result<Vec<Answer>> {
-    let mut command = tokio::process::Command::new(Layout::binary("towline-node-agent")?);
+pub(super) async fn ask(
+    embedded: &dyn EmbeddedCluster,
+    args: Vec<OsString>,
+) -> Result<Vec<Answer>> {
+    let mut command = tokio::process::Command::new(embedded.binary("towline-node-agent")?);
     command.args(args);
-    command.env(env_vars::TOWLINE_CACHE, &layout.cache).stdin(Stdio::null()).kill_on_drop(true);
+    command
+        .env(env_vars::TOWLINE_CACHE, embedded.cache_dir())
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
     let output = tokio::time::timeout(ANSWER_TIMEOUT, command.output()).await;
     let output = output.context("the node agent did not answer")?;
     let output = output.context("could not run the node agent")?;

@@ -7,7 +7,6 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::Signal;
@@ -17,13 +16,16 @@ use tokio::runtime::Handle;
 use towline_proto::signal as wire;
 use towline_proto::v1::exit_status::How;
 use towline_system::descriptors::{self, Operation};
+use towline_workspace::error::Context as _;
 use towline_workspace::signal::{Listener, how_it_ended};
+
+use super::ProbeResult;
 
 /// The number of descriptors to open at once, which is above the initial limit of macOS.
 const DESCRIPTORS: usize = 300;
 
 /// Passes keys through a pseudo-terminal in raw mode, with the waits of a running command.
-pub(super) fn terminal(_: &Path) -> anyhow::Result<String> {
+pub(super) fn terminal(_: &Path) -> ProbeResult<String> {
     const KEYS: &[u8] = b"\x03\x1a\r";
     let keyboard = pty::openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).context("opening one")?;
     fcntl_setfd(&keyboard, FdFlags::CLOEXEC)?;
@@ -55,7 +57,7 @@ pub(super) fn terminal(_: &Path) -> anyhow::Result<String> {
 }
 
 /// Lets the system's shell send signals by name, and compares the names that the wire would carry.
-pub(super) fn signals(_: &Path) -> anyhow::Result<String> {
+pub(super) fn signals(_: &Path) -> ProbeResult<String> {
     let received = [("USR1", Signal::USR1), ("USR2", Signal::USR2), ("CONT", Signal::CONT)];
     for (name, signal) in received {
         let mut listener = Listener::new(signal)?;
@@ -71,7 +73,7 @@ pub(super) fn signals(_: &Path) -> anyhow::Result<String> {
 }
 
 /// Checks that a child, such as the daemon, does not get a descriptor that `tow` inherited.
-pub(super) fn descriptor_list(_: &Path) -> anyhow::Result<String> {
+pub(super) fn descriptor_list(_: &Path) -> ProbeResult<String> {
     let (_reader, writer) = io::pipe()?;
     fcntl_setfd(&writer, FdFlags::empty())?;
     let script = format!("echo >/dev/fd/{}", writer.as_raw_fd());
@@ -83,14 +85,14 @@ pub(super) fn descriptor_list(_: &Path) -> anyhow::Result<String> {
 }
 
 /// Raises the limit as the daemon does, and uses it.
-pub(super) fn descriptor_limit(scratch: &Path) -> anyhow::Result<String> {
+pub(super) fn descriptor_limit(scratch: &Path) -> ProbeResult<String> {
     let limit = descriptors::raise_limit(u64::MAX).context("raising it")?;
     let opened: io::Result<Vec<_>> = (0..DESCRIPTORS).map(|_| File::open(scratch)).collect();
     opened.with_context(|| format!("opening {DESCRIPTORS} files with a limit of {limit}"))?;
     Ok(limit.to_string())
 }
 
-pub(super) fn user(_: &Path) -> anyhow::Result<String> {
+pub(super) fn user(_: &Path) -> ProbeResult<String> {
     let user = towline_workspace::user::current()?;
     let printed = shell("id -run").stdout(Stdio::piped()).output()?.stdout;
     let printed = String::from_utf8_lossy(printed.trim_ascii());

@@ -5,43 +5,42 @@ use std::net::IpAddr;
 use towline_rpc::identity::NAME_MAX;
 use towline_sdk::config::EMBEDDED;
 use towline_sdk::ssh_routes::SshDestination;
-
-use crate::error::Failure;
+use towline_workspace::error::Failure;
 
 /// A machine on the command line.
 #[derive(Debug, Clone)]
-pub(super) struct Host {
-    pub(super) destination: SshDestination,
-    pub(super) has_member: bool,
+pub(crate) struct Host {
+    pub(crate) destination: SshDestination,
+    pub(crate) has_member: bool,
     /// The cluster of its member, once that has founded one.
-    pub(super) member_of: Option<String>,
+    pub(crate) member_of: Option<String>,
     /// The cluster of its node, once that has enrolled.
-    pub(super) node_of: Option<String>,
+    pub(crate) node_of: Option<String>,
 }
 
 /// One of the user's contexts.
 #[derive(Debug, Clone)]
-pub(super) struct Known {
-    pub(super) name: String,
-    pub(super) cluster: String,
+pub(crate) struct Known {
+    pub(crate) name: String,
+    pub(crate) cluster: String,
     /// The member's machine, if `tow up --host` made the context.
-    pub(super) member: Option<SshDestination>,
-    pub(super) is_selected: bool,
+    pub(crate) member: Option<SshDestination>,
+    pub(crate) is_selected: bool,
 }
 
 /// The cluster that the hosts are set up for.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Plan {
-    pub(super) context: String,
+pub(crate) struct Plan {
+    pub(crate) context: String,
     /// The index of the host that has or gets the member. Otherwise the context leads to it.
-    pub(super) member: Option<usize>,
+    pub(crate) member: Option<usize>,
 }
 
 /// Chooses the cluster. `named` is the context on the command line. There is at least one host.
 ///
 /// The machines' own state comes first, then the named or selected context. A cluster is founded only
 /// if neither leads to one.
-pub(super) fn choose(
+pub(crate) fn choose(
     hosts: &[Host],
     contexts: &[Known],
     named: Option<&str>,
@@ -120,7 +119,7 @@ fn host_of(destination: &SshDestination) -> String {
 }
 
 /// Derives a valid name from a host name or address, with a number if it is taken.
-pub(super) fn free_name(host: &str, is_taken: impl Fn(&str) -> bool) -> String {
+pub(crate) fn free_name(host: &str, is_taken: impl Fn(&str) -> bool) -> String {
     let first =
         if host.parse::<IpAddr>().is_ok() { host } else { host.split('.').next().unwrap_or(host) };
     let plain = first.replace(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c), "-");

@@ -7,12 +7,12 @@ use tokio::time::sleep;
 use towline_sdk::ssh_routes::SshDestination;
 use towline_sdk::{Client, ErrorKind, Reason, login};
 use towline_system::time::Poll;
+use towline_workspace::error::{Failure, Result};
 
-use super::contexts;
-use super::facts::State;
-use super::machine::{Machine, REPEAT, call};
-use crate::output::Printer;
-use crate::prompt;
+use crate::contexts;
+use crate::dialog::Dialog;
+use crate::facts::State;
+use crate::machine::{Machine, REPEAT, call};
 
 /// Time that the control plane has to notice that a node is gone, and the interval between checks.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -21,35 +21,36 @@ const SILENCE_INTERVAL: Duration = Duration::from_secs(1);
 /// A machine that is down.
 #[derive(Debug, Serialize)]
 #[serde(tag = "schema", rename = "towline.host-down/1")]
-pub(crate) struct DownView {
-    pub(crate) host: String,
+pub struct DownView {
+    /// The machine, as the user named it.
+    pub host: String,
     /// Whether the data was deleted too.
-    pub(crate) purged: bool,
+    pub purged: bool,
 }
 
 /// Removes the services from the hosts, and with `purge` their data. Passes each host to `done`.
-pub(crate) async fn down(
+pub async fn down(
     hosts: &[SshDestination],
     purge: bool,
     is_confirmed: bool,
-    printer: Printer,
+    dialog: &dyn Dialog,
     done: impl Fn(&DownView) -> std::io::Result<()>,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let mut machines = Vec::new();
     for destination in hosts {
-        let machine = Machine::open(destination, printer).await?;
+        let machine = Machine::open(destination, dialog).await?;
         let state = machine.inspect(&machine.step("looking for an installation")).await?;
         machines.push((machine, state));
     }
     // A node needs the member to stop its sandboxes in order.
     machines.sort_by_key(|(_, state)| state.has_member());
     if purge && !is_confirmed {
-        let loss = |(machine, state): &(Machine, State)| match state.has_member() {
+        let loss = |(machine, state): &(Machine<'_>, State)| match state.has_member() {
             true => format!("the whole cluster of {}", machine.destination),
             false => format!("the sandboxes and images on {}", machine.destination),
         };
         let losses: Vec<String> = machines.iter().map(loss).collect();
-        prompt::confirm(&format!("Delete {} for good?", losses.join(" and ")))?;
+        dialog.confirm(&format!("Delete {} for good?", losses.join(" and ")))?;
     }
     let ended: Vec<&str> = machines
         .iter()
@@ -62,7 +63,7 @@ pub(crate) async fn down(
         };
         machine.run(&machine.step(doing), &[call!["take_down", action]], REPEAT).await?;
         if purge {
-            forget(machine, state, &ended, &printer).await?;
+            forget(machine, state, &ended, dialog).await?;
         }
         done(&DownView { host: machine.destination.to_string(), purged: purge })?;
     }
@@ -71,11 +72,11 @@ pub(crate) async fn down(
 
 /// Removes the contexts of an erased member, or an erased node from a cluster that has not `ended`.
 async fn forget(
-    machine: &Machine,
+    machine: &Machine<'_>,
     state: &State,
     ended: &[&str],
-    printer: &Printer,
-) -> anyhow::Result<()> {
+    dialog: &dyn Dialog,
+) -> Result<()> {
     let known = contexts::list()?;
     let of = |cluster: &str| -> Vec<&str> {
         let found = known.iter().filter(|known| known.member.is_some() && known.cluster == cluster);
@@ -83,7 +84,7 @@ async fn forget(
     };
     for context in state.member_ca.iter().flat_map(|ca| of(ca.cluster())) {
         login::logout(context)?;
-        printer.hint(format!("removed context `{context}`"));
+        dialog.reporter().hint(format!("removed context `{context}`"));
     }
     let Some(node) = state.node_identity.as_ref().filter(|node| !ended.contains(&node.cluster()))
     else {
@@ -93,11 +94,11 @@ async fn forget(
     let name = node.name();
     let removed = match of(node.cluster()).first() {
         Some(context) => remove_node(context, name).await,
-        None => Err(anyhow::anyhow!("no context leads to it")),
+        None => Err(Failure::new("no context leads to it")),
     };
     drop(step);
     if let Err(error) = removed {
-        printer.warning(format!(
+        dialog.reporter().warning(format!(
             "the cluster still lists node `{name}`: {error}; `tow node rm {name}` removes it, after \
              `tow rm` has removed its sandboxes"
         ));
@@ -105,7 +106,7 @@ async fn forget(
     Ok(())
 }
 
-async fn remove_node(context: &str, name: &str) -> anyhow::Result<()> {
+async fn remove_node(context: &str, name: &str) -> Result<()> {
     if let Some((stored, mut routes)) = contexts::load(context)? {
         routes.set_node(name, None);
         routes.store(&stored)?;

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use futures_util::future::join_all;
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
@@ -19,15 +18,15 @@ use towline_sdk::login::{self, JoinToken};
 use towline_sdk::ssh_routes::{SshDestination, SshRoute, SshRoutes};
 use towline_sdk::{Client, ids};
 use towline_system::time::Poll;
+use towline_workspace::error::{Context as _, Failure, Result};
 
-use super::configs::{ServerConfig, endpoint, port_of};
-use super::contexts;
-use super::facts::{State, VERSION};
-use super::machine::{self, Machine, REPEAT, Step, call};
-use super::packages::{Packages, Part};
-use super::plan::{self, Host};
-use crate::error::Failure;
-use crate::output::Printer;
+use crate::configs::{ServerConfig, endpoint, port_of};
+use crate::contexts;
+use crate::dialog::Dialog;
+use crate::facts::{State, VERSION};
+use crate::machine::{self, Machine, REPEAT, Step, call};
+use crate::packages::{Packages, Part};
+use crate::plan::{self, Host};
 
 /// Time that a server has to answer without SSH. Closed ports often drop packets silently.
 const DIRECT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -39,24 +38,29 @@ const TOKEN_TTL_S: u64 = 3600;
 
 /// The arguments of `tow up --host`.
 #[derive(Debug)]
-pub(crate) struct Options<'a> {
-    pub(crate) hosts: &'a [SshDestination],
+pub struct Options<'a> {
+    /// The machines, of which there is at least one.
+    pub hosts: &'a [SshDestination],
     /// The context to create or extend.
-    pub(crate) context: Option<&'a str>,
-    pub(crate) packages: Option<&'a Path>,
+    pub context: Option<&'a str>,
+    /// The directory with the Debian packages, instead of those of this installation.
+    pub packages: Option<&'a Path>,
 }
 
 /// A machine that is up.
 #[derive(Debug, Serialize)]
 #[serde(tag = "schema", rename = "towline.host/1")]
-pub(crate) struct HostView {
-    pub(crate) host: String,
-    pub(crate) context: String,
-    pub(crate) node: String,
+pub struct HostView {
+    /// The machine, as the user named it.
+    pub host: String,
+    /// The context of its cluster.
+    pub context: String,
+    /// The name of its node.
+    pub node: String,
     /// Whether the machine also has the cluster's member.
-    pub(crate) member: bool,
+    pub member: bool,
     /// `direct` or `ssh`: how this client reaches the node.
-    pub(crate) route: &'static str,
+    pub route: &'static str,
     kvm: bool,
     /// The GPUs that the machine has, whether or not the node offers them.
     gpus: usize,
@@ -69,43 +73,43 @@ struct Cluster {
 }
 
 /// Sets up the hosts, and passes each to `done` when it is ready.
-pub(crate) async fn up(
+pub async fn up(
     options: &Options<'_>,
-    printer: Printer,
+    dialog: &dyn Dialog,
     done: impl Fn(&HostView) -> std::io::Result<()>,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let packages = Packages::find(options.packages)?;
     let mut machines = Vec::new();
     let mut hosts = Vec::new();
     for destination in options.hosts {
-        let machine = Machine::open(destination, printer).await?;
+        let machine = Machine::open(destination, dialog).await?;
         let fits = machine.system.check_glibc(packages.glibc);
         fits.map_err(|error| error.context(format!("{destination} cannot be set up")))?;
-        hosts.push(examine(&machine, &printer).await?);
+        hosts.push(examine(&machine, dialog).await?);
         machines.push(machine);
     }
     let plan = plan::choose(&hosts, &contexts::list()?, options.context)?;
     let mut cluster = match plan.member {
-        Some(at) => start_member(&machines[at], &packages, &plan.context, &printer).await?,
-        None => open_cluster(&plan.context, &options.hosts[0], &printer).await?,
+        Some(at) => start_member(&machines[at], &packages, &plan.context, dialog).await?,
+        None => open_cluster(&plan.context, &options.hosts[0], dialog).await?,
     };
     for machine in &machines {
-        done(&start_node(machine, &packages, &mut cluster, &printer).await?)?;
+        done(&start_node(machine, &packages, &mut cluster, dialog).await?)?;
     }
     for machine in &machines {
-        warn_of_unreachable_nodes(machine, &cluster, &printer).await?;
+        warn_of_unreachable_nodes(machine, &cluster, dialog).await?;
     }
     Ok(())
 }
 
 /// Checks that a machine can be set up, and returns its part in any cluster.
-async fn examine(machine: &Machine, printer: &Printer) -> anyhow::Result<Host> {
+async fn examine(machine: &Machine<'_>, dialog: &dyn Dialog) -> Result<Host> {
     let destination = machine.destination.clone();
     let state = machine.inspect(&machine.step("looking for an installation")).await?;
     let refused = |error: Failure| error.context(format!("{destination} cannot be set up"));
     state.check_version().map_err(refused)?;
     if let Some(warning) = machine.system.check_disk(&state).map_err(refused)? {
-        printer.warning(format!("{destination}: {warning}"));
+        dialog.reporter().warning(format!("{destination}: {warning}"));
     }
     Ok(Host {
         destination,
@@ -117,7 +121,7 @@ async fn examine(machine: &Machine, printer: &Printer) -> anyhow::Result<Host> {
 
 /// Uploads and installs the parts that the machine lacks.
 async fn install(
-    machine: &Machine,
+    machine: &Machine<'_>,
     state: &State,
     what: &str,
     parts: &[&Part],
@@ -143,11 +147,11 @@ async fn install(
 
 /// Starts the member, and returns the cluster with a login that is selected.
 async fn start_member(
-    machine: &Machine,
+    machine: &Machine<'_>,
     packages: &Packages,
     context: &str,
-    printer: &Printer,
-) -> anyhow::Result<Cluster> {
+    dialog: &dyn Dialog,
+) -> Result<Cluster> {
     let state = machine.inspect(&machine.step("preparing the control plane")).await?;
     install(machine, &state, "the control plane", &[&packages.member]).await?;
     let step = machine.step("starting the control plane");
@@ -184,7 +188,7 @@ async fn start_member(
     log_in(machine, &step, context, &routes).await?;
     drop(step);
     if is_replaced {
-        printer.warning(format!(
+        dialog.reporter().warning(format!(
             "{} no longer has the cluster of context `{context}`, which now names its new one",
             machine.destination
         ));
@@ -194,13 +198,13 @@ async fn start_member(
 
 /// Logs in as an operator, with a secret that the member has only for that long.
 async fn log_in(
-    machine: &Machine,
+    machine: &Machine<'_>,
     step: &Step,
     context: &str,
     routes: &SshRoutes,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let secret = hex::encode(ids::random::<32>());
-    let token: JoinToken = secret.parse()?;
+    let token: JoinToken = secret.parse().map_err(Failure::other)?;
     let members = [contexts::endpoint(routes)];
     let user = towline_workspace::user::identity_name();
     let login = Box::pin(login::login_via(context, &members, &token, &user, Some(routes)));
@@ -220,11 +224,11 @@ async fn log_in(
 async fn open_cluster(
     context: &str,
     host: &SshDestination,
-    printer: &Printer,
-) -> anyhow::Result<Cluster> {
+    dialog: &dyn Dialog,
+) -> Result<Cluster> {
     let (_, routes) =
         contexts::load(context)?.with_context(|| format!("context `{context}` was removed"))?;
-    let step = Step::begin(printer, host, &format!("joining the cluster of context `{context}`"));
+    let step = Step::begin(dialog, host, &format!("joining the cluster of context `{context}`"));
     let remedy = format!(
         "add `--host {}` to repair or upgrade that cluster, or start another one with --name",
         routes.member.destination
@@ -232,10 +236,10 @@ async fn open_cluster(
     let opened = async {
         let client = Client::open(Some(context)).await?;
         let version = client.cluster_status().await?.version;
-        anyhow::ensure!(
-            version == VERSION,
-            "it runs Towline {version}, and this `tow` is {VERSION}"
-        );
+        if version != VERSION {
+            let text = format!("it runs Towline {version}, and this `tow` is {VERSION}");
+            return Err(Failure::new(text));
+        }
         Ok(client)
     };
     let client = opened.await.map_err(|error| step.failed(error, &remedy))?;
@@ -243,11 +247,11 @@ async fn open_cluster(
 }
 
 async fn start_node(
-    machine: &Machine,
+    machine: &Machine<'_>,
     packages: &Packages,
     cluster: &mut Cluster,
-    printer: &Printer,
-) -> anyhow::Result<HostView> {
+    dialog: &dyn Dialog,
+) -> Result<HostView> {
     let step = machine.step("preparing the node");
     let state = machine.inspect(&step).await?;
     let member = find_member(machine, &step, &state, &cluster.routes).await?;
@@ -291,13 +295,13 @@ async fn start_node(
         gpus: machine.system.gpus,
     };
     for warning in warnings(machine, &node, &view, needs_prompt) {
-        printer.warning(format!("{}: {warning}", view.host));
+        dialog.reporter().warning(format!("{}: {warning}", view.host));
     }
     Ok(view)
 }
 
 fn warnings(
-    machine: &Machine,
+    machine: &Machine<'_>,
     node: &v1::Node,
     view: &HostView,
     needs_prompt: bool,
@@ -338,7 +342,7 @@ fn warnings(
 
 /// Returns the `host:port` at which a machine reaches the member.
 async fn find_member(
-    machine: &Machine,
+    machine: &Machine<'_>,
     step: &Step,
     state: &State,
     routes: &SshRoutes,
@@ -352,8 +356,10 @@ async fn find_member(
     let mut endpoints = state.node_config.as_ref().map(ServerConfig::members).unwrap_or_default();
     endpoints.extend(candidates(first, advertised, port).await.into_iter().rev());
     machine.reachable(step, &endpoints).await?.into_iter().next().ok_or_else(|| {
-        let cause =
-            anyhow::anyhow!("it cannot reach the control plane at {}", endpoints.join(" or "));
+        let cause = Failure::new(format!(
+            "it cannot reach the control plane at {}",
+            endpoints.join(" or ")
+        ));
         step.failed(
             cause,
             &format!("open TCP port {port} of {first} to this machine, and repeat the command"),
@@ -363,7 +369,7 @@ async fn find_member(
 
 /// Starts the node with a join token, and waits until it is ready.
 async fn enroll(
-    machine: &Machine,
+    machine: &Machine<'_>,
     step: &Step,
     client: &Client,
     name: &str,
@@ -393,8 +399,10 @@ async fn enroll(
             break node;
         }
         if !poll.pause_with(sleep).await {
-            let cause =
-                anyhow::anyhow!("node `{name}` is not ready after {} s", READY_TIMEOUT.as_secs());
+            let cause = Failure::new(format!(
+                "node `{name}` is not ready after {} s",
+                READY_TIMEOUT.as_secs()
+            ));
             return Err(step.failed(cause, &remedy));
         }
     };
@@ -412,18 +420,19 @@ async fn enroll(
 
 /// Returns a route to a node, over which a link has been made.
 async fn find_route(
-    machine: &Machine,
+    machine: &Machine<'_>,
     client: &Client,
     node: &v1::Node,
     port: u16,
-) -> anyhow::Result<SshRoute> {
-    let links = LinkClient::new(client.session().store(), client.session().ca())?;
+) -> Result<SshRoute> {
+    let links =
+        LinkClient::new(client.session().store(), client.session().ca()).map_err(Failure::other)?;
     let candidates = candidates(&machine.destination, &node.link_endpoint, port).await;
     let is_node_at =
         async |candidate: &str| links.connect(candidate, Some(&node.name)).await.is_ok();
     let route = route(machine, port, first_working(candidates, is_node_at).await);
     if route.direct.is_none() {
-        links.connect_via(&route, Some(&node.name)).await?;
+        links.connect_via(&route, Some(&node.name)).await.map_err(Failure::other)?;
     }
     links.close().await;
     Ok(route)
@@ -431,10 +440,10 @@ async fn find_route(
 
 /// Nodes copy images from each other, which the client's SSH cannot carry.
 async fn warn_of_unreachable_nodes(
-    machine: &Machine,
+    machine: &Machine<'_>,
     cluster: &Cluster,
-    printer: &Printer,
-) -> anyhow::Result<()> {
+    dialog: &dyn Dialog,
+) -> Result<()> {
     let mut nodes = cluster.client.list_nodes().await?;
     nodes.retain(|node| node.state() == NodeState::Ready && !node.link_endpoint.contains('@'));
     if nodes.len() < 2 {
@@ -444,7 +453,7 @@ async fn warn_of_unreachable_nodes(
     let reached =
         machine.reachable(&machine.step("connecting to the other nodes"), &endpoints).await?;
     for node in nodes.iter().filter(|node| !reached.contains(&node.link_endpoint)) {
-        printer.warning(format!(
+        dialog.reporter().warning(format!(
             "{} cannot copy images from node `{}` at {}; open that port for UDP and TCP, or set \
              `link_advertise` in that node's /etc/towline/node-agent.toml",
             machine.destination, node.name, node.link_endpoint
@@ -485,7 +494,7 @@ async fn is_member_at(endpoint: &str, ca: &CaCertificate) -> bool {
     grpc::connect(endpoint, tls).await.is_ok()
 }
 
-fn route(machine: &Machine, port: u16, direct: Option<String>) -> SshRoute {
+fn route(machine: &Machine<'_>, port: u16, direct: Option<String>) -> SshRoute {
     SshRoute {
         destination: machine.destination.clone(),
         target: endpoint("127.0.0.1", port),

@@ -7,11 +7,10 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::Context as _;
 use sha2::{Digest as _, Sha256};
+use towline_workspace::error::{Context as _, Failure, Result};
 
-use super::facts::{VERSION, leading_number};
-use crate::error::Failure;
+use crate::facts::{VERSION, leading_number};
 
 /// Builds a [`Recipe`]'s file from its path in the package and in `packaging`.
 macro_rules! packaged {
@@ -74,41 +73,41 @@ const NODE: Recipe = Recipe {
 
 /// A local file that a machine gets.
 #[derive(Debug)]
-pub(super) struct Upload {
-    pub(super) path: PathBuf,
-    pub(super) size: u64,
+pub(crate) struct Upload {
+    pub(crate) path: PathBuf,
+    pub(crate) size: u64,
     /// Its SHA-256 digest.
-    pub(super) digest: String,
+    pub(crate) digest: String,
 }
 
 /// A package or a kernel archive.
 #[derive(Debug)]
-pub(super) struct Part {
+pub(crate) struct Part {
     /// The digest by which a machine reports that it has this part.
-    pub(super) digest: String,
-    pub(super) uploads: Vec<Upload>,
+    pub(crate) digest: String,
+    pub(crate) uploads: Vec<Upload>,
     /// The calls that install the uploads.
-    pub(super) calls: Vec<Vec<String>>,
+    pub(crate) calls: Vec<Vec<String>>,
 }
 
 /// All that machines may get.
 #[derive(Debug)]
-pub(super) struct Packages {
-    pub(super) member: Part,
-    pub(super) node: Part,
-    pub(super) kernel: Option<Part>,
+pub(crate) struct Packages {
+    pub(crate) member: Part,
+    pub(crate) node: Part,
+    pub(crate) kernel: Option<Part>,
     /// The minor version of glibc 2 that the programs need; 0 for packages, which apt checks.
-    pub(super) glibc: u32,
+    pub(crate) glibc: u32,
 }
 
 /// Returns this program's version as Debian writes it, without a revision.
-pub(super) fn debian_version() -> String {
+pub(crate) fn debian_version() -> String {
     VERSION.replace('-', "~")
 }
 
 impl Packages {
     /// Reads the packages in `directory`, or else those of this installation.
-    pub(super) fn find(directory: Option<&Path>) -> anyhow::Result<Self> {
+    pub(crate) fn find(directory: Option<&Path>) -> Result<Self> {
         if let Some(directory) = directory {
             return Self::from_debs(directory);
         }
@@ -126,7 +125,7 @@ impl Packages {
         if !has_programs {
             let refusal =
                 format!("there are no servers to install: `{}` is missing", bundled.display());
-            return Err(Failure::new(refusal).hint(packages_hint()).into());
+            return Err(Failure::new(refusal).hint(packages_hint()));
         }
         // The node agent looks for a kernel archive in the same directories.
         let directories =
@@ -144,7 +143,7 @@ impl Packages {
         Ok(Self { member, node, kernel, glibc })
     }
 
-    fn from_debs(directory: &Path) -> anyhow::Result<Self> {
+    fn from_debs(directory: &Path) -> Result<Self> {
         let unreadable = |error| {
             Failure::new(format!("could not read `{}`", directory.display())).because(error)
         };
@@ -196,7 +195,7 @@ fn choose_deb<'a>(names: &'a [String], package: &str, version: &str) -> Result<&
 }
 
 /// Returns the kernel archive in a directory: that of this version, or else the last.
-fn kernel(directory: &Path) -> anyhow::Result<Option<Part>> {
+fn kernel(directory: &Path) -> Result<Option<Part>> {
     let names = names(directory).unwrap_or_default();
     let archives = names
         .iter()
@@ -206,7 +205,7 @@ fn kernel(directory: &Path) -> anyhow::Result<Option<Part>> {
 }
 
 impl Part {
-    fn of_file(path: &Path, function: &str) -> anyhow::Result<Self> {
+    fn of_file(path: &Path, function: &str) -> Result<Self> {
         let upload = Upload::read(path)?;
         let call = vec![function.to_owned(), upload.digest.clone(), VERSION.to_owned()];
         Ok(Self { digest: upload.digest.clone(), uploads: vec![upload], calls: vec![call] })
@@ -214,7 +213,7 @@ impl Part {
 }
 
 impl Upload {
-    fn read(path: &Path) -> anyhow::Result<Self> {
+    fn read(path: &Path) -> Result<Self> {
         let read = || {
             let mut file = File::open(path)?;
             let mut hasher = Sha256::new();
@@ -230,7 +229,7 @@ impl Upload {
 }
 
 impl Recipe {
-    fn with_programs(&self, bin: &Path) -> anyhow::Result<Part> {
+    fn with_programs(&self, bin: &Path) -> Result<Part> {
         check_version(&bin.join(self.programs[0]))?;
         let Self { name, depends, .. } = self;
         let stage = |path: &str, mode: &str, text: &str| {
@@ -275,7 +274,7 @@ fn needed_glibc(program: &Path) -> io::Result<u32> {
     Ok(start.split(|byte| *byte == 0).filter_map(minor).max().unwrap_or(0))
 }
 
-fn check_version(program: &Path) -> anyhow::Result<()> {
+fn check_version(program: &Path) -> Result<()> {
     let output = Command::new(program).arg("--version").output();
     let output = output.with_context(|| format!("could not run `{}`", program.display()))?;
     let printed = String::from_utf8_lossy(&output.stdout);
@@ -284,7 +283,7 @@ fn check_version(program: &Path) -> anyhow::Result<()> {
         other => {
             let refusal =
                 format!("`{}` is version {other}, but this `tow` is {VERSION}", program.display());
-            Err(Failure::new(refusal).hint(packages_hint()).into())
+            Err(Failure::new(refusal).hint(packages_hint()))
         }
     }
 }
@@ -328,7 +327,7 @@ mod tests {
             assert_eq!(released["name"].as_str(), Some(recipe.name));
             assert_eq!(depends.join(", "), recipe.depends);
         }
-        let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/systemd");
+        let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/systemd");
         for unit in names(&units).unwrap() {
             assert!(
                 MEMBER.files.iter().chain(NODE.files).any(|(path, _)| path.ends_with(&unit)),

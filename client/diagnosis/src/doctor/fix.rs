@@ -9,16 +9,15 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
 use rustix::process::{Pid, Signal};
 use towline_system::process::Process;
+use towline_workspace::error::{Context as _, Result};
 
-use crate::embedded::{self, Layout};
-use crate::output::Printer;
+use crate::embedded::EmbeddedCluster;
 
 /// A repair for a failed check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Fix {
+pub enum Fix {
     /// Sets the mode of a directory that the user owns.
     Mode(PathBuf, u32),
     /// Removes a stale socket.
@@ -33,7 +32,7 @@ pub(super) enum Fix {
 
 impl Fix {
     /// Describes the fix for the user.
-    pub(super) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
             Self::Mode(path, mode) => format!("set the mode of `{}` to {mode:04o}", path.display()),
             Self::Socket(path) => format!("remove `{}`", path.display()),
@@ -44,7 +43,7 @@ impl Fix {
     }
 
     /// Applies the fix and returns a description of the change.
-    pub(super) async fn apply(&self, layout: &Layout, printer: &Printer) -> anyhow::Result<String> {
+    pub async fn apply(&self, embedded: &dyn EmbeddedCluster) -> Result<String> {
         match self {
             Self::Mode(path, mode) => {
                 fs::set_permissions(path, fs::Permissions::from_mode(*mode))
@@ -58,15 +57,15 @@ impl Fix {
                 _ => Ok(format!("removed the stale socket `{}`", path.display())),
             },
             Self::Start => {
-                embedded::ensure_started(layout, printer).await?;
+                embedded.ensure_started().await?;
                 Ok("started the embedded cluster".into())
             }
             Self::Renew => {
-                embedded::renew_user(layout).await?;
+                embedded.renew_user().await?;
                 Ok("got a new certificate".into())
             }
             Self::Kill(pids) => {
-                let orphans = orphans(layout);
+                let orphans = orphans(embedded);
                 let killed = pids.iter().filter(|pid| orphans.contains(pid) && kill(**pid)).count();
                 Ok(format!("killed {killed} processes"))
             }
@@ -102,9 +101,10 @@ pub(super) fn folder(path: &Path) -> Result<(), (String, Option<Fix>)> {
 
 /// Returns the embedded node's VMs whose directory was removed. Only a running node agent would
 /// otherwise kill them.
-pub(super) fn orphans(layout: &Layout) -> Vec<i32> {
-    let sandboxes = layout.node().join("sandboxes");
-    let parent = fs::canonicalize(&layout.data).unwrap_or_else(|_| layout.data.clone());
+pub(super) fn orphans(embedded: &dyn EmbeddedCluster) -> Vec<i32> {
+    let sandboxes = embedded.node_dir().join("sandboxes");
+    let parent =
+        fs::canonicalize(embedded.data_dir()).unwrap_or_else(|_| embedded.data_dir().to_owned());
     let real = parent.join("node/sandboxes");
     let is_orphan = |pid: &i32| {
         let link = |name: &str| fs::read_link(format!("/proc/{pid}/{name}")).ok();

@@ -3,6 +3,7 @@
 //! Scripts, secrets, files and sudo's password all travel on standard input. The remote command lines
 //! are fixed words, which every login shell reads alike.
 
+use std::error::Error;
 use std::io;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -13,12 +14,12 @@ use tokio::io::{
 use tokio::process::Child;
 use towline_sdk::human;
 use towline_sdk::ssh_routes::SshDestination;
+use towline_workspace::error::{Failure, Result};
+use towline_workspace::frontend::Progress;
 
-use super::facts::{self, State, System};
-use super::packages::Upload;
-use crate::error::Failure;
-use crate::output::{Printer, Progress};
-use crate::prompt;
+use crate::dialog::Dialog;
+use crate::facts::{self, State, System};
+use crate::packages::Upload;
 
 const DESCRIBE: &str = include_str!("describe.sh");
 const SETUP: &str = include_str!("../../../terraform/modules/core/setup.sh");
@@ -35,16 +36,16 @@ const ERROR_LINES: usize = 15;
 const ROOT_MARKER: &str = "towline root yes";
 const SUDO_TIMEOUT: Duration = Duration::from_secs(120);
 /// The remedy for a step that has none of its own.
-pub(super) const REPEAT: &str = "correct that, and repeat the command";
+pub(crate) const REPEAT: &str = "correct that, and repeat the command";
 
 /// A call of a shell function: its name and arguments.
-pub(super) type Call = Vec<String>;
+pub(crate) type Call = Vec<String>;
 
 /// Builds a [`Call`] from values that can be displayed.
 macro_rules! call {
     ($($word:expr),+) => { vec![$($word.to_string()),+] };
 }
-pub(super) use call;
+pub(crate) use call;
 
 /// The way to become root.
 enum Root {
@@ -57,11 +58,11 @@ enum Root {
 }
 
 /// A machine to which `ssh` has logged in.
-pub(super) struct Machine {
-    pub(super) destination: SshDestination,
-    pub(super) system: System,
+pub(crate) struct Machine<'a> {
+    pub(crate) destination: SshDestination,
+    pub(crate) system: System,
     root: Root,
-    printer: Printer,
+    dialog: &'a dyn Dialog,
 }
 
 /// Reads up to the end of [`ROOT_MARKER`]'s line, or of the output, and no further.
@@ -77,34 +78,38 @@ async fn skip_to_marker(output: &mut (impl AsyncRead + Unpin)) -> io::Result<()>
 }
 
 /// A step in progress, which names itself in its failure.
-pub(super) struct Step {
+pub(crate) struct Step {
     name: String,
     progress: Progress,
 }
 
 impl Step {
     /// Shows a progress line on a terminal, and else prints one line.
-    pub(super) fn begin(printer: &Printer, host: &SshDestination, doing: &str) -> Self {
+    pub(crate) fn begin(dialog: &dyn Dialog, host: &SshDestination, doing: &str) -> Self {
         let name = format!("{host}: {doing}");
-        let progress = printer.progress(&name);
-        if !progress.is_shown() && !printer.quiet() && !printer.json() {
-            printer.note(&name);
+        let progress = dialog.reporter().progress(&name);
+        if !progress.is_shown() && dialog.logs_steps() {
+            dialog.reporter().note(&name);
         }
         Self { name, progress }
     }
 
-    pub(super) fn failed(&self, cause: impl Into<anyhow::Error>, remedy: &str) -> Failure {
-        Failure::new(format!("{} failed", self.name)).because(cause.into()).hint(remedy)
+    pub(crate) fn failed(
+        &self,
+        cause: impl Into<Box<dyn Error + Send + Sync>>,
+        remedy: &str,
+    ) -> Failure {
+        Failure::new(format!("{} failed", self.name)).because(cause).hint(remedy)
     }
 }
 
-impl Machine {
+impl<'a> Machine<'a> {
     /// Logs in, checks the system, and finds the way to become root.
-    pub(super) async fn open(host: &SshDestination, printer: Printer) -> anyhow::Result<Self> {
-        log_in(host, &printer).await?;
+    pub(crate) async fn open(host: &SshDestination, dialog: &'a dyn Dialog) -> Result<Self> {
+        log_in(host, dialog).await?;
         let destination = host.clone();
         let mut machine =
-            Self { destination, system: System::default(), root: Root::Login, printer };
+            Self { destination, system: System::default(), root: Root::Login, dialog };
         let step = machine.step("checking the machine");
         let described = machine.execute("sh -s", DESCRIBE.as_bytes(), |_| ()).await;
         machine.system = System::parse(&described.map_err(|error| error.of(&step, REPEAT))?);
@@ -119,12 +124,12 @@ impl Machine {
         Ok(machine)
     }
 
-    async fn find_sudo(&mut self) -> anyhow::Result<()> {
+    async fn find_sudo(&mut self) -> Result<()> {
         self.root = Root::Sudo;
         let mut tried = self.execute("sh -s", tokio::io::empty(), |_| ()).await;
-        if tried.is_err() && self.system.has_sudo && prompt::can_ask() {
+        if tried.is_err() && self.system.has_sudo && self.dialog.can_ask() {
             let label = format!("Password for sudo on {}", self.destination);
-            let mut password = prompt::hidden(&label, "nothing was changed").await?;
+            let mut password = self.dialog.ask_password(&label).await?;
             // Input that sudo leaves unread would run as a script.
             password.truncate(
                 password.iter().position(|byte| *byte == b'\n').unwrap_or(password.len()),
@@ -145,15 +150,15 @@ impl Machine {
             name: format!("{}: becoming root", self.destination),
             progress: Progress::default(),
         };
-        Ok(tried.map(drop).map_err(|error| error.of(&step, remedy))?)
+        tried.map(drop).map_err(|error| error.of(&step, remedy))
     }
 
-    pub(super) fn step(&self, doing: &str) -> Step {
-        Step::begin(&self.printer, &self.destination, doing)
+    pub(crate) fn step(&self, doing: &str) -> Step {
+        Step::begin(self.dialog, &self.destination, doing)
     }
 
     /// Runs calls as root, and returns their output.
-    pub(super) async fn run(
+    pub(crate) async fn run(
         &self,
         step: &Step,
         calls: &[Call],
@@ -164,14 +169,14 @@ impl Machine {
     }
 
     /// Reads the state of Towline on the machine.
-    pub(super) async fn inspect(&self, step: &Step) -> Result<State, Failure> {
-        let calls = [call!["inspect", super::packages::debian_version()]];
+    pub(crate) async fn inspect(&self, step: &Step) -> Result<State, Failure> {
+        let calls = [call!["inspect", crate::packages::debian_version()]];
         State::parse(&self.run(step, &calls, REPEAT).await?)
             .map_err(|error| error.context(format!("{} cannot be managed", self.destination)))
     }
 
     /// Returns those of the `host:port` that accept a connection from the machine, in their order.
-    pub(super) async fn reachable(
+    pub(crate) async fn reachable(
         &self,
         step: &Step,
         endpoints: &[String],
@@ -184,7 +189,7 @@ impl Machine {
     }
 
     /// Copies a file to the machine, where its name is its digest.
-    pub(super) async fn upload(&self, step: &Step, upload: &Upload) -> Result<(), Failure> {
+    pub(crate) async fn upload(&self, step: &Step, upload: &Upload) -> Result<(), Failure> {
         let file = tokio::fs::File::open(&upload.path).await;
         let file = file.map_err(|error| step.failed(error, REPEAT))?;
         let name = upload.path.file_name().unwrap_or_default().display();
@@ -198,7 +203,7 @@ impl Machine {
     }
 
     /// Runs calls that print a fact and then wait for the end of their input, and meanwhile runs `work`.
-    pub(super) async fn while_running<T>(
+    pub(crate) async fn while_running<T>(
         &self,
         step: &Step,
         calls: &[Call],
@@ -287,9 +292,9 @@ impl Machine {
 }
 
 /// Makes the login that later commands share. `ssh` may ask questions, so no progress line is shown.
-async fn log_in(host: &SshDestination, printer: &Printer) -> Result<(), Failure> {
-    if !printer.quiet() && !printer.json() {
-        printer.note(format!("{host}: connecting with ssh"));
+async fn log_in(host: &SshDestination, dialog: &dyn Dialog) -> Result<(), Failure> {
+    if dialog.logs_steps() {
+        dialog.reporter().note(format!("{host}: connecting with ssh"));
     }
     let failed = || Failure::new(format!("{host}: connecting with ssh failed"));
     let mut ssh = host.command(&["-T"]);
@@ -303,14 +308,14 @@ async fn log_in(host: &SshDestination, printer: &Printer) -> Result<(), Failure>
 }
 
 /// Returns the host name that `ssh` dials for a destination.
-pub(super) async fn dialled_host(destination: &SshDestination) -> Option<String> {
+pub(crate) async fn dialled_host(destination: &SshDestination) -> Option<String> {
     let output = destination.command(&["-G"]).stdin(Stdio::null()).output().await.ok()?;
     let settings = String::from_utf8(output.stdout).ok()?;
     settings.lines().find_map(|line| Some(line.strip_prefix("hostname ")?.to_owned()))
 }
 
 /// Returns whether `ssh` can log in without a prompt, and without the shared login.
-pub(super) async fn logs_in_unattended(destination: &SshDestination) -> bool {
+pub(crate) async fn logs_in_unattended(destination: &SshDestination) -> bool {
     let mut ssh = destination.batch_command(&["-T", "-oControlPath=none"]);
     ssh.arg("true").stdin(Stdio::null()).output().await.is_ok_and(|output| output.status.success())
 }

@@ -5,8 +5,9 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use super::facts::System;
-use crate::error::Failure;
+use towline_workspace::error::Failure;
+
+use crate::facts::System;
 
 /// The start of the line that marks a file as ours. It ends with the machine's address at the time.
 const MARK: &str = "# tow-up-host: ";
@@ -25,15 +26,15 @@ struct Keys {
 
 /// A configuration file that `tow up --host` has written.
 #[derive(Debug, Clone)]
-pub(super) struct ServerConfig {
-    pub(super) text: String,
+pub(crate) struct ServerConfig {
+    pub(crate) text: String,
     table: toml::Table,
     /// The address in the mark.
     address: IpAddr,
 }
 
 impl ServerConfig {
-    pub(super) fn parse(path: &str, text: String) -> Result<Self, Failure> {
+    pub(crate) fn parse(path: &str, text: String) -> Result<Self, Failure> {
         let marked = text.lines().find_map(|line| line.strip_prefix(MARK)?.trim().parse().ok());
         let address = marked.ok_or_else(|| {
             Failure::new(format!("`tow up --host` did not write its {path}")).hint(
@@ -49,7 +50,7 @@ impl ServerConfig {
     }
 
     /// Returns the configuration of the member.
-    pub(super) fn member(old: Option<Self>, system: &System) -> Result<Self, Failure> {
+    pub(crate) fn member(old: Option<Self>, system: &System) -> Result<Self, Failure> {
         let settings = "member_name = \"cp1\"\n\
             data_dir = \"/var/lib/towline/member\"\n\
             operator_secret_file = \"/etc/towline/member/login.secret\"\n";
@@ -57,7 +58,7 @@ impl ServerConfig {
     }
 
     /// Returns the configuration of a node that reaches the member at `member` (`host:port`).
-    pub(super) fn node(
+    pub(crate) fn node(
         old: Option<Self>,
         system: &System,
         name: &str,
@@ -129,12 +130,12 @@ impl ServerConfig {
         })
     }
 
-    pub(super) fn text_of(&self, key: &str) -> Option<&str> {
+    pub(crate) fn text_of(&self, key: &str) -> Option<&str> {
         self.table.get(key)?.as_str()
     }
 
     /// Returns the members that a node dials.
-    pub(super) fn members(&self) -> Vec<String> {
+    pub(crate) fn members(&self) -> Vec<String> {
         let members = self.table.get("control_plane").and_then(toml::Value::as_array);
         members
             .into_iter()
@@ -144,25 +145,25 @@ impl ServerConfig {
     }
 
     /// Returns the port on which the server listens.
-    pub(super) fn port(&self) -> u16 {
+    pub(crate) fn port(&self) -> u16 {
         let keys = if self.table.contains_key("member_name") { MEMBER } else { NODE };
         self.text_of(keys.listen).and_then(port_of).unwrap_or(keys.port)
     }
 
     /// Returns the `host:port` that a member advertises.
-    pub(super) fn advertised(&self) -> String {
+    pub(crate) fn advertised(&self) -> String {
         let advertised = self.text_of(MEMBER.advertise).or(self.text_of(MEMBER.listen));
         advertised.unwrap_or_default().to_owned()
     }
 }
 
 /// Returns the port of a `host:port`.
-pub(super) fn port_of(endpoint: &str) -> Option<u16> {
+pub(crate) fn port_of(endpoint: &str) -> Option<u16> {
     endpoint.rsplit_once(':')?.1.parse().ok()
 }
 
 /// Returns `host:port`, with an IPv6 address in brackets.
-pub(super) fn endpoint(host: &str, port: u16) -> String {
+pub(crate) fn endpoint(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 

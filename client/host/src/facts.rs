@@ -7,37 +7,37 @@ use std::net::{IpAddr, Ipv4Addr};
 use towline_rpc::authority::CaCertificate;
 use towline_rpc::identity::{CertificateInfo, Identity};
 use towline_sdk::human;
+use towline_workspace::error::Failure;
 
-use super::configs::ServerConfig;
-use crate::error::Failure;
+use crate::configs::ServerConfig;
 
 /// The version of this program, which the machines get too.
-pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Free space that an installation needs, and free space below which a sandbox of the default size may not fit.
 const DISK_MIN: u64 = 2 << 30;
 const DISK_ADVISED: u64 = 25 << 30;
 
 /// Returns the values of a fact in a script's output.
-pub(super) fn values<'a>(output: &'a str, key: &str) -> impl Iterator<Item = &'a str> {
+pub(crate) fn values<'a>(output: &'a str, key: &str) -> impl Iterator<Item = &'a str> {
     let prefix = format!("towline {key} ");
     output.lines().filter_map(move |line| Some(line.split_once(&prefix)?.1.trim()))
 }
 
 /// Parses the digits at the start of a text.
-pub(super) fn leading_number(text: &str) -> Option<u32> {
+pub(crate) fn leading_number(text: &str) -> Option<u32> {
     text.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
 }
 
 /// A machine's hardware and operating system.
 #[derive(Debug, Default)]
-pub(super) struct System {
-    pub(super) is_root: bool,
-    pub(super) has_sudo: bool,
-    pub(super) has_kvm: bool,
-    pub(super) hostname: String,
-    pub(super) gpus: usize,
+pub(crate) struct System {
+    pub(crate) is_root: bool,
+    pub(crate) has_sudo: bool,
+    pub(crate) has_kvm: bool,
+    pub(crate) hostname: String,
+    pub(crate) gpus: usize,
     /// The addresses at which other machines may reach it, the most likely first.
-    pub(super) addresses: Vec<IpAddr>,
+    pub(crate) addresses: Vec<IpAddr>,
     platform: String,
     distribution: String,
     has_systemd: bool,
@@ -47,7 +47,7 @@ pub(super) struct System {
 }
 
 impl System {
-    pub(super) fn parse(output: &str) -> Self {
+    pub(crate) fn parse(output: &str) -> Self {
         let text = |key| human::excerpt(values(output, key).next().unwrap_or_default());
         let addresses = values(output, "address").filter_map(|text| text.parse::<IpAddr>().ok());
         let is_shared = |address: &IpAddr| match address {
@@ -70,12 +70,12 @@ impl System {
     }
 
     /// Returns the address to advertise.
-    pub(super) fn address(&self) -> IpAddr {
+    pub(crate) fn address(&self) -> IpAddr {
         self.addresses.first().copied().unwrap_or(Ipv4Addr::LOCALHOST.into())
     }
 
     /// Fails unless the packages can run on the machine.
-    pub(super) fn check(&self) -> Result<(), Failure> {
+    pub(crate) fn check(&self) -> Result<(), Failure> {
         let Self { platform, distribution, .. } = self;
         if platform != "Linux x86_64" {
             let refusal = Failure::new(format!("it is `{platform}`"));
@@ -95,7 +95,7 @@ impl System {
     }
 
     /// Fails if programs that need this minor version of glibc 2 would not start on the machine.
-    pub(super) fn check_glibc(&self, needed: u32) -> Result<(), Failure> {
+    pub(crate) fn check_glibc(&self, needed: u32) -> Result<(), Failure> {
         let Some(found) = self.glibc.filter(|found| *found < needed) else { return Ok(()) };
         let text = format!(
             "it has glibc 2.{found}, and the programs beside this `tow` were built for 2.{needed}"
@@ -107,7 +107,7 @@ impl System {
     }
 
     /// Fails if a first installation would not fit, and returns a warning if space is short.
-    pub(super) fn check_disk(&self, state: &State) -> Result<Option<String>, Failure> {
+    pub(crate) fn check_disk(&self, state: &State) -> Result<Option<String>, Failure> {
         let Some(free) = self.free_bytes.filter(|free| *free < DISK_ADVISED) else {
             return Ok(None);
         };
@@ -122,19 +122,19 @@ impl System {
 
 /// The state of Towline on a machine.
 #[derive(Debug, Default)]
-pub(super) struct State {
-    pub(super) member_config: Option<ServerConfig>,
-    pub(super) member_ca: Option<CaCertificate>,
-    pub(super) node_config: Option<ServerConfig>,
-    pub(super) node_identity: Option<Identity>,
+pub(crate) struct State {
+    pub(crate) member_config: Option<ServerConfig>,
+    pub(crate) member_ca: Option<CaCertificate>,
+    pub(crate) node_config: Option<ServerConfig>,
+    pub(crate) node_identity: Option<Identity>,
     /// The digests of the packages and kernels that are installed and intact.
-    pub(super) installed: Vec<String>,
+    pub(crate) installed: Vec<String>,
     /// The version of a package that is newer than this program.
     newer: Option<String>,
 }
 
 impl State {
-    pub(super) fn parse(output: &str) -> Result<Self, Failure> {
+    pub(crate) fn parse(output: &str) -> Result<Self, Failure> {
         let file = |key| {
             let bytes = hex::decode(values(output, key).next()?).ok()?;
             Some(String::from_utf8_lossy(&bytes).into_owned())
@@ -162,18 +162,18 @@ impl State {
     }
 
     /// Returns whether the machine has a member, or the start of one.
-    pub(super) fn has_member(&self) -> bool {
+    pub(crate) fn has_member(&self) -> bool {
         self.member_config.is_some() || self.member_ca.is_some()
     }
 
     /// Returns the name of the machine's node, if it has one.
-    pub(super) fn node_name(&self) -> Option<&str> {
+    pub(crate) fn node_name(&self) -> Option<&str> {
         let configured = self.node_config.as_ref().and_then(|config| config.text_of("name"));
         configured.or(self.node_identity.as_ref().map(Identity::name))
     }
 
     /// Fails if an installation would be a downgrade, which may not be able to read the data.
-    pub(super) fn check_version(&self) -> Result<(), Failure> {
+    pub(crate) fn check_version(&self) -> Result<(), Failure> {
         let Some(newer) = &self.newer else { return Ok(()) };
         let refusal = Failure::new(format!("it has Towline {newer}, and this `tow` is {VERSION}"));
         Err(refusal.hint(format!("upgrade `tow` to {newer} or later")))

@@ -1,0 +1,13 @@
+//! Finds out why something does not work: the checks of this machine for `tow doctor`, and the facts
+//! about a sandbox for `tow why`. This crate prints nothing.
+
+#[doc(hidden)] // internal
+pub mod doctor;
+mod embedded;
+#[doc(hidden)] // internal
+pub mod self_test;
+#[doc(hidden)] // internal
+pub mod why;
+
+#[doc(hidden)] // internal
+pub use embedded::{EmbeddedCluster, NodeHealth, Obstacle};
