@@ -9,18 +9,18 @@
 
 mod budget;
 mod describe;
-mod list;
+pub(crate) mod list;
 
 use std::collections::BTreeMap;
 
 use towline_proto::v1::{self, AuditEvent, AuditSettings, Command, command::What};
 
-use crate::caller::{Caller, idempotency_for};
-use crate::control_plane::ControlPlane;
+use crate::caller::Caller;
 use crate::formats::command::internal;
 use crate::input::{Answer, Effect, Request, RequestId};
 use crate::proposals::Waiter;
 use crate::refusal::{Refusal, RefusalKind};
+use crate::state::State;
 use crate::state::cluster::audit::on_sandbox;
 use budget::Budgets;
 use describe::{Described, Recorded};
@@ -56,24 +56,19 @@ pub(crate) fn system_event(action: &str, target: &str) -> AuditEvent {
     AuditEvent { role: describe::SYSTEM.to_owned(), action, target, ..AuditEvent::default() }
 }
 
-impl ControlPlane {
-    /// Enables the audit log if this member founds the cluster. An existing cluster enables it only
-    /// on request, because its members cannot be downgraded afterwards.
-    pub fn audit_new_cluster(&mut self) {
-        self.auditor.audits_new_cluster = true;
-    }
+/// Records events. It borrows just the parts of a member that the audit log may use.
+pub(crate) struct Recorder<'a> {
+    pub(crate) auditor: &'a mut Auditor,
+    pub(crate) state: &'a State,
+    /// The commands that this step will propose.
+    pub(crate) pending: &'a mut Vec<(Waiter, Command)>,
+    pub(crate) ticks: u64,
+    pub(crate) leads: bool,
+    /// Whether this member has applied an entry of its own term as the leader.
+    pub(crate) ready: bool,
+}
 
-    /// Removes the events that this member has seen as a follower. The driver sends each to the
-    /// leader, as [`Request::RecordAudit`].
-    pub fn take_unrecorded(&mut self) -> Vec<AuditEvent> {
-        std::mem::take(&mut self.auditor.outbox)
-    }
-
-    pub(crate) fn audits(&self) -> bool {
-        self.state.audit.settings().is_some()
-            || (self.auditor.audits_new_cluster && self.state.cluster_id.is_empty())
-    }
-
+impl Recorder<'_> {
     /// Queues the start of the log ahead of a new cluster's other commands.
     pub(crate) fn start_audit(&mut self) {
         if self.auditor.audits_new_cluster {
@@ -82,19 +77,13 @@ impl ControlPlane {
         }
     }
 
-    /// Returns whether a command needs no check of the members' versions. Once the log is enabled,
-    /// every member must support it, even one that is joining and has not reported its version.
-    pub(crate) fn is_audit_record(&self, command: &Command) -> bool {
-        matches!(command.what, Some(What::Audit(_))) && self.audits()
-    }
-
     /// Records an event that no command carries. Does nothing unless the log is enabled.
     pub(crate) fn record(&mut self, event: AuditEvent) {
-        if !self.audits() {
+        if !self.auditor.is_enabled(self.state) {
             return;
         }
         let event = bounded(event);
-        if !self.replica.leads() {
+        if !self.leads {
             if self.auditor.outbox.len() < OUTBOX_MAX {
                 self.auditor.outbox.push(event);
             }
@@ -113,10 +102,10 @@ impl ControlPlane {
 
     /// Remembers the description of a request until it is answered.
     pub(crate) fn open_audit(&mut self, id: RequestId, caller: &Caller, request: &Request) {
-        if !self.audits() && !matches!(request, Request::ConfigureAudit(_)) {
+        if !self.auditor.is_enabled(self.state) && !matches!(request, Request::ConfigureAudit(_)) {
             return;
         }
-        if let Some(mut described) = describe::of_request(&self.state, caller, request) {
+        if let Some(mut described) = describe::of_request(self.state, caller, request) {
             described.event = bounded(described.event);
             self.auditor.open.insert(id, (described, self.ticks));
         }
@@ -128,13 +117,13 @@ impl ControlPlane {
         waiters: &[Waiter],
         commands: &[Command],
     ) -> Vec<v1::AuditNote> {
-        let audits = self.audits();
+        let audits = self.auditor.is_enabled(self.state);
         let mut notes = Vec::new();
         for ((waiter, command), position) in waiters.iter().zip(commands).zip(0..) {
             let event = match waiter {
                 Waiter::Request(id) => self.auditor.attach(*id),
                 Waiter::Create(creation) => self.auditor.attach(creation.request_id),
-                _ if audits => describe::of_command(&self.state, command).map(bounded),
+                _ if audits => describe::of_command(self.state, command).map(bounded),
                 _ => None,
             };
             if event.is_some() {
@@ -178,7 +167,7 @@ impl ControlPlane {
     pub(crate) fn audit_tick(&mut self) {
         let ticks = self.ticks;
         for summary in self.auditor.budgets.take_summaries(ticks) {
-            match self.replica.leads() {
+            match self.leads {
                 true => self.pending.push((Waiter::Internal, internal(What::Audit(summary)))),
                 false => self.record(summary),
             }
@@ -187,35 +176,49 @@ impl ControlPlane {
             self.auditor.open.retain(|_, (_, since)| ticks - *since < OPEN_TIMEOUT_TICKS);
         }
     }
+}
 
-    pub(crate) fn configure_audit(
-        &mut self,
-        id: RequestId,
-        caller: &Caller,
-        request: &v1::ConfigureAuditRequest,
-    ) -> Result<(), Refusal> {
-        let key = idempotency_for(caller, &request.idempotency_key, request)?;
-        let current = self.state.audit.settings().unwrap_or(DEFAULT_SETTINGS);
-        let wanted = request.settings.unwrap_or_default();
-        let or = |wanted, current| if wanted == 0 { current } else { wanted };
-        let retention_s = or(wanted.retention_s, current.retention_s);
-        let entries_max = or(wanted.entries_max, current.entries_max);
-        if !RETENTION_DAYS.contains(&(retention_s / DAY_S)) || !ENTRIES.contains(&entries_max) {
-            return Err(Refusal::invalid(format!(
-                "the audit log retains {} to {} entries, for {} to {} days: choose such limits",
-                ENTRIES.start(),
-                ENTRIES.end(),
-                RETENTION_DAYS.start(),
-                RETENTION_DAYS.end()
-            )));
-        }
-        let settings = AuditSettings { retention_s, entries_max };
-        self.queue_proposal(id, Some(key), What::ConfigureAudit(settings));
-        Ok(())
+/// Returns the settings that a request asks for. A limit of 0 keeps its current value.
+pub(crate) fn checked_settings(
+    state: &State,
+    request: &v1::ConfigureAuditRequest,
+) -> Result<AuditSettings, Refusal> {
+    let current = state.audit.settings().unwrap_or(DEFAULT_SETTINGS);
+    let wanted = request.settings.unwrap_or_default();
+    let or = |wanted, current| if wanted == 0 { current } else { wanted };
+    let retention_s = or(wanted.retention_s, current.retention_s);
+    let entries_max = or(wanted.entries_max, current.entries_max);
+    if !RETENTION_DAYS.contains(&(retention_s / DAY_S)) || !ENTRIES.contains(&entries_max) {
+        return Err(Refusal::invalid(format!(
+            "the audit log retains {} to {} entries, for {} to {} days: choose such limits",
+            ENTRIES.start(),
+            ENTRIES.end(),
+            RETENTION_DAYS.start(),
+            RETENTION_DAYS.end()
+        )));
     }
+    Ok(AuditSettings { retention_s, entries_max })
 }
 
 impl Auditor {
+    pub(crate) fn audit_new_cluster(&mut self) {
+        self.audits_new_cluster = true;
+    }
+
+    pub(crate) fn take_unrecorded(&mut self) -> Vec<AuditEvent> {
+        std::mem::take(&mut self.outbox)
+    }
+
+    pub(crate) fn is_enabled(&self, state: &State) -> bool {
+        state.audit.settings().is_some() || (self.audits_new_cluster && state.cluster_id.is_empty())
+    }
+
+    /// Returns whether a command needs no check of the members' versions. Once the log is enabled,
+    /// every member must support it, even one that is joining and has not reported its version.
+    pub(crate) fn is_audit_record(&self, state: &State, command: &Command) -> bool {
+        matches!(command.what, Some(What::Audit(_))) && self.is_enabled(state)
+    }
+
     /// Returns the event of a request whose command is being proposed. From then on, only a refusal
     /// needs a record of its own.
     fn attach(&mut self, id: RequestId) -> Option<AuditEvent> {

@@ -5,21 +5,20 @@
 //! state.
 
 mod apply;
+mod layers;
 mod negotiation;
 mod nodes;
 mod reads;
 mod snapshots;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, Command, command::What};
 
 pub(crate) use self::reads::{READ_RETRY_TICKS, Read};
 use self::reads::{ReadRound, Reads, first_context, refuse_read};
 use crate::audit::Auditor;
 use crate::caller::Caller;
-use crate::capacity::requirements::Requirements;
 use crate::formats::command::{
     self, BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, COMMAND_BYTES_MAX, Halt, internal,
 };
@@ -27,26 +26,17 @@ use crate::formats::snapshot;
 use crate::input::{Effect, Input, Now, Request, RequestId};
 use crate::metrics::storage::Operations;
 use crate::planted::{Planted, is_planted};
+use crate::policy_checks::PolicyChecks;
 use crate::proposals::{Proposals, Waiter};
-use crate::raft::clocks::Clocks;
+use crate::raft::clocks::{Clocks, ClusterClock};
 use crate::raft::recovered::Recovered;
 use crate::raft::replica::{InitialState, Replica};
 use crate::random::IdSource;
 use crate::refusal::{Refusal, RefusalKind};
-use crate::requests::document_features::DocumentFeatures;
 use crate::requests::follower_reads::FollowerReads;
 use crate::requests::image_stores::Sightings;
 use crate::requests::storage::Transfers;
-use crate::scheduler::autoscale::Autoscaler;
-use crate::scheduler::fragmentation::Demand;
-use crate::scheduler::image_placement::ImagePlacement;
-use crate::scheduler::image_review::ImageReview;
-use crate::scheduler::last_copies::SavedImages;
-use crate::scheduler::liveness::Liveness;
-use crate::scheduler::placement::{Placement, View, place};
-use crate::scheduler::preempt::PendingPreemption;
-use crate::scheduler::ranking::Ranking;
-use crate::scheduler::run_sets;
+use crate::scheduler;
 use crate::state::State;
 use crate::watch::node_sessions::Sessions;
 use crate::watch::rights_feed::RightsFeed;
@@ -90,8 +80,6 @@ pub struct ControlPlane {
     ids: IdSource,
     pub(crate) pending: Vec<(Waiter, Command)>,
     pub(crate) proposals: Proposals,
-    ranking: Ranking,
-    pub(crate) demand: Demand,
     pub(crate) reads: Reads,
     /// Reads that this member serves from its own replica.
     pub(crate) follower_reads: FollowerReads,
@@ -101,34 +89,16 @@ pub struct ControlPlane {
     watch_cache: WatchCache,
     /// Whether images or nodes have changed since images were last reviewed.
     image_review_stale: bool,
-    pub(crate) image_placement: ImagePlacement,
     pub(crate) sightings: Sightings,
-    pub(crate) saved_images: SavedImages,
-    /// The time at which this member first led during the hold of a recovery.
-    pub(crate) hold_began_ms: Option<u64>,
-    pub(crate) image_review: ImageReview,
     /// Nodes whose registration was stripped for an older member, with the version at that time.
-    pub(crate) stripped: BTreeMap<String, u32>,
-    /// The memory limit of each policy and ceiling that was parsed since its last change.
-    pub(crate) memory_limits: BTreeMap<(String, String), Option<u64>>,
-    pub(crate) document_features: DocumentFeatures,
-    pub(crate) liveness: Liveness,
-    /// Sandboxes with a pending rescheduling proposal, by their current node.
-    pub(crate) replacing: BTreeMap<NodeId, BTreeSet<SandboxId>>,
-    /// Creations that wait for preemption.
-    pub(crate) waiting: Vec<PendingPreemption>,
-    /// Sandboxes with a pending eviction proposal, and the number of their drain.
-    pub(crate) evicting: BTreeMap<SandboxId, u64>,
-    pub(crate) storage_scan: crate::scheduler::storage::StorageScan,
-    /// Whether the last scan found a drained node, or nodes have changed since.
-    pub(crate) may_drain: bool,
-    pub(crate) autoscaler: Autoscaler,
+    stripped: BTreeMap<String, u32>,
+    pub(crate) policy_checks: PolicyChecks,
+    pub(crate) scheduling: scheduler::SoftState,
     pub(crate) auditor: Auditor,
     pub(crate) transfers: Transfers,
-    pub(crate) operations: Operations,
+    operations: Operations,
     /// The wakes that this member has applied as the leader.
-    pub(crate) wakes: u64,
-    pub(crate) run_sets: run_sets::Controller,
+    wakes: u64,
     /// The roles in the certificates that users have presented to this member.
     pub(crate) seen_roles: BTreeMap<String, v1::TokenRole>,
     led: bool,
@@ -191,14 +161,12 @@ impl ControlPlane {
             clocks: Clocks::default(),
             ticks: 0,
             replica,
-            document_features: DocumentFeatures::new(&state),
+            policy_checks: PolicyChecks::new(&state),
             state,
             applied: base.0,
             ids,
             pending: Vec::new(),
             proposals: Proposals::default(),
-            ranking: Ranking::default(),
-            demand: Demand::default(),
             reads,
             follower_reads: FollowerReads::default(),
             sessions: Sessions::default(),
@@ -206,25 +174,13 @@ impl ControlPlane {
             watches: Watches::default(),
             watch_cache,
             image_review_stale: true,
-            image_placement: ImagePlacement::default(),
             sightings: Sightings::default(),
-            saved_images: SavedImages::default(),
-            hold_began_ms: None,
-            image_review: ImageReview::default(),
             stripped: BTreeMap::new(),
-            memory_limits: BTreeMap::new(),
-            liveness: Liveness::default(),
-            replacing: BTreeMap::new(),
-            waiting: Vec::new(),
-            evicting: BTreeMap::new(),
-            storage_scan: crate::scheduler::storage::StorageScan::default(),
-            may_drain: true,
-            autoscaler: Autoscaler::default(),
+            scheduling: scheduler::SoftState::new(),
             auditor: Auditor::default(),
             transfers: Transfers::default(),
             operations: Operations::default(),
             wakes: 0,
-            run_sets: run_sets::Controller::default(),
             seen_roles: BTreeMap::new(),
             led: false,
             ready: false,
@@ -263,13 +219,13 @@ impl ControlPlane {
                     self.request(id, caller, request, &mut effects);
                 }
             }
-            self.audit_answers(&mut effects);
+            self.recorder().audit_answers(&mut effects);
             if self.pending.is_empty() && self.reads.fresh.is_empty() && !self.init_due() {
                 break;
             }
         }
         self.serve_follower_reads(&mut effects);
-        self.audit_answers(&mut effects);
+        self.recorder().audit_answers(&mut effects);
         self.publish_members(&mut effects);
         self.publish_revocations(&mut effects);
         effects.extend(self.rights_feed.send(&self.state, &self.sessions));
@@ -334,7 +290,7 @@ impl ControlPlane {
             }
             Input::Tick => self.tick(effects),
             Input::Request(id, caller, request) => self.request(id, caller, request, effects),
-            Input::Abandon(id) => self.abandon(id),
+            Input::Abandon(id) => self.scheduler().abandon(id),
             Input::Persisted(number) => effects.extend(self.replica.persisted(number)),
             Input::SnapshotSaved(index) => self.snapshot_saved(index, effects),
             Input::SnapshotEncoded(snapshot) => {
@@ -356,8 +312,10 @@ impl ControlPlane {
             Input::Heartbeat(id, beat) => self.heartbeat(id, beat, effects),
             Input::Observed(id, batch) => self.observed(id, batch, effects),
             Input::Forgotten(id, sandbox) => self.adopt(id, *sandbox),
-            Input::OffersEnded(id) => self.offers_ended(id),
-            Input::Rights(id, rights) => self.rights_reported(id, rights.map(|rights| *rights)),
+            Input::OffersEnded(id) => self.scheduler().offers_ended(id),
+            Input::Rights(id, rights) => {
+                self.scheduler().rights_reported(id, rights.map(|rights| *rights));
+            }
             Input::CloseSession(id) => self.sessions.close(id),
             Input::Watch(id, caller, which) => match self.redirect_to_leader() {
                 None => self.reads.fresh.push(Read::Watch(id, caller, which)),
@@ -393,7 +351,7 @@ impl ControlPlane {
         self.ticks += 1;
         self.replica.tick();
         self.retry_follower_reads(effects);
-        self.audit_tick();
+        self.recorder().audit_tick();
         if !self.replica.leads() {
             return;
         }
@@ -401,29 +359,30 @@ impl ControlPlane {
         if !self.ready {
             return;
         }
-        for set in self.liveness.transitions(&self.state, self.now.mono_ms) {
+        for set in self.scheduling.liveness.transitions(&self.state, self.now.mono_ms) {
             self.pending.push((Waiter::Internal, internal(What::SetNodeState(set))));
         }
         self.confirm_heartbeats();
         effects.extend(self.sessions.tick(&self.state));
         self.rights_feed.tick();
-        self.advance_recovery();
+        self.scheduler().advance_recovery();
         if !self.state.is_holding() {
-            self.scan_storage();
-            self.replace_lost();
-            self.drain();
+            self.scheduler().scan_storage();
+            self.scheduler().replace_lost();
+            self.scheduler().drain();
         }
-        self.retry_preemptions(effects);
-        self.run_sets_tick();
+        self.scheduler().retry_preemptions(effects);
+        self.scheduler().run_sets_tick();
         self.record_peer_versions();
         self.reregister_stripped(effects);
-        if self.place_images(effects)
-            && (std::mem::take(&mut self.image_review_stale) || self.is_image_review_due())
+        if self.scheduler().place_images(effects)
+            && (std::mem::take(&mut self.image_review_stale)
+                || self.scheduler().is_image_review_due())
         {
-            self.review_images(effects);
+            self.scheduler().review_images(effects);
         }
         if !self.state.is_holding() {
-            self.autoscale();
+            self.scheduler().autoscale();
         }
         self.reconcile_members();
         self.expire();
@@ -466,47 +425,15 @@ impl ControlPlane {
         }
     }
 
-    /// Chooses a node for a sandbox, taking proposed reservations into account.
-    pub(crate) fn find_placement(&mut self, want: &Requirements) -> Option<Placement> {
-        self.note_changed_nodes();
-        let nodes = &self.state.nodes;
-        let in_flight = self.proposals.reserved();
-        let view = View { nodes, in_flight, demand: &self.demand };
-        let found = self.ranking.find(view, want);
-        debug_assert_eq!(found, place(view, want).ok(), "the ranking is outdated");
-        found
-    }
-
-    pub(crate) fn view(&self) -> View<'_> {
-        let in_flight = self.proposals.reserved();
-        View { nodes: &self.state.nodes, in_flight, demand: &self.demand }
-    }
-
-    /// Explains, from a scan of all nodes, why none fits.
-    pub(crate) fn unschedulable(&self, want: &Requirements) -> Refusal {
-        let refusal = place(self.view(), want).err();
-        refusal.unwrap_or_else(|| {
-            Refusal::unavailable("capacity has just become available: try again")
-        })
-    }
-
-    fn note_changed_nodes(&mut self) {
-        let changed = self.state.nodes.take_changed();
-        let reserved = self.proposals.take_changed();
-        changed.into_iter().chain(reserved).for_each(|node| self.ranking.note(node));
-    }
-
     pub(crate) fn new_id(&mut self) -> [u8; 16] {
-        *towline_proto::ids::SandboxId::from_parts(self.time_ms(), self.ids.next()).as_bytes()
+        self.ids.new_id(self.time_ms())
     }
 
     /// Returns the cluster's time. It never decreases, and no single clock determines it.
     pub(crate) fn time_ms(&self) -> u64 {
-        let unix_ms = match is_planted(Planted::ClockTrusted) {
-            true => self.now.unix_ms,
-            false => self.clocks.time_ms(self.config.member, self.replica.voters(), self.now),
-        };
-        unix_ms.max(self.state.now_ms)
+        let voters = self.replica.voters();
+        ClusterClock { clocks: &self.clocks, member: self.config.member, voters, now: self.now }
+            .time_ms(&self.state)
     }
 
     /// Stamps outgoing Raft messages with this member's wall-clock time.
@@ -529,14 +456,16 @@ impl ControlPlane {
             self.init_proposed = true;
             let name = self.config.cluster_id.clone();
             self.pending.insert(0, (Waiter::Internal, internal(What::InitCluster(name))));
-            self.start_audit();
+            self.recorder().start_audit();
         }
         let mut waiters = Vec::new();
         let mut commands = Vec::new();
         let mut bytes = 0;
         let floor = self.cluster_version();
         for (waiter, command) in std::mem::take(&mut self.pending) {
-            if command::version_of(&command) > floor && !self.is_audit_record(&command) {
+            if command::version_of(&command) > floor
+                && !self.auditor.is_audit_record(&self.state, &command)
+            {
                 let version_skew = self.version_skew();
                 self.fail(waiter, &version_skew, effects);
                 continue;
@@ -577,7 +506,7 @@ impl ControlPlane {
     }
 
     fn propose(&mut self, waiters: Vec<Waiter>, commands: Vec<Command>, effects: &mut Vec<Effect>) {
-        let notes = self.audit_notes(&waiters, &commands);
+        let notes = self.recorder().audit_notes(&waiters, &commands);
         let refusal = match self.redirect_to_leader() {
             Some(refusal) => refusal,
             None => {
@@ -608,10 +537,12 @@ impl ControlPlane {
                 self.sessions.close(session);
                 effects.push(Effect::EndSession(session, refusal.clone()));
             }
-            Waiter::Replace(replacement) => self.replacement_settled(&replacement),
-            Waiter::Leave(id, room) => self.eviction_settled(id, room),
-            Waiter::Scale => self.autoscaler.settled(),
-            Waiter::RunSet(id, room) => self.step_settled(id, room, Err(refusal.clone())),
+            Waiter::Replace(replacement) => self.scheduler().replacement_settled(&replacement),
+            Waiter::Leave(id, room) => self.scheduler().eviction_settled(id, room),
+            Waiter::Scale => self.scheduling.autoscaler.settled(),
+            Waiter::RunSet(id, room) => {
+                self.scheduler().step_settled(id, room, Err(refusal.clone()));
+            }
             Waiter::Internal => {}
         }
     }
@@ -634,16 +565,13 @@ impl ControlPlane {
         let reads = rounds.into_iter().flat_map(|round| round.reads).chain(fresh);
         effects.extend(reads.filter_map(|read| refuse_read(read, &lost)));
         self.reads.beats.clear();
-        effects.extend(self.fail_preemptions(&lost));
+        effects.extend(self.scheduler().fail_preemptions(&lost));
         effects.extend(self.sessions.end_all(&lost));
         effects.extend(self.watches.end_all(&lost));
         effects.extend(self.watch_cache.end_all(&lost));
         self.rights_feed = RightsFeed::default();
         self.proposals = Proposals::default();
-        self.ranking = Ranking::default();
-        self.image_placement = ImagePlacement::default();
-        self.autoscaler = Autoscaler::default();
-        self.run_sets = run_sets::Controller::default();
+        self.scheduling.step_down();
         self.init_proposed = false;
         self.ready = false;
     }

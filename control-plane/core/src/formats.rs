@@ -1,4 +1,5 @@
 //! The encodings of log entries and snapshots.
 
 pub mod command;
+pub(crate) mod negotiated;
 pub mod snapshot;

@@ -28,6 +28,7 @@ mod formats;
 mod inventory;
 mod metrics;
 mod names;
+mod policy_checks;
 mod proposals;
 mod random;
 mod requests;

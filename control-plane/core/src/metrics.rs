@@ -10,13 +10,12 @@ use towline_proto::v1;
 use self::storage::StorageMetrics;
 use crate::capacity::gpus::Gpus;
 use crate::capacity::resources::Resources;
-use crate::control_plane::ControlPlane;
 use crate::scheduler::autoscale::ScaledPool;
 use crate::scheduler::image_review::ImageCounts;
 use crate::state::fleet::nodes::{limits_of, reserved_of};
 use crate::state::table::Table;
-use crate::state::visible_phase;
 use crate::state::workloads::sandboxes::phase_name;
+use crate::state::{State, visible_phase};
 
 /// One member's metrics. Cluster-wide values reflect the log as far as this member has applied it.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -68,31 +67,14 @@ pub struct MetricsSnapshot {
     checkpoints: Table<CheckpointId, v1::Checkpoint>,
 }
 
-impl ControlPlane {
-    /// Takes a snapshot for computing metrics. Cheap even for a large state.
-    pub fn metrics(&self) -> MetricsSnapshot {
-        let status = self.status();
-        let metrics = Metrics {
-            leads: self.leads(),
-            has_leader: status.leader != 0,
-            term: status.term,
-            committed: status.commit_index,
-            applied: status.applied_index,
-            members: self.members(),
-            pools: self.scaled_pools(),
-            images: self.image_review.counts.clone().filter(|_| self.leads()),
-            storage: self.storage_metrics(),
-            wakes: self.wakes,
-            ..Metrics::default()
-        };
-        let state = self.state();
+impl MetricsSnapshot {
+    /// Adds to `metrics` the tables that [`Self::count`] needs.
+    pub(crate) fn new(metrics: Metrics, state: &State) -> Self {
         let nodes = state.nodes.by_id.clone();
         let sandboxes = state.sandboxes.by_id.clone();
-        MetricsSnapshot { metrics, nodes, sandboxes, checkpoints: state.checkpoints.by_id.clone() }
+        Self { metrics, nodes, sandboxes, checkpoints: state.checkpoints.by_id.clone() }
     }
-}
 
-impl MetricsSnapshot {
     /// Counts nodes, sandboxes and checkpoints. Slow for a large state.
     pub fn count(self) -> Metrics {
         let Self { mut metrics, nodes, sandboxes, checkpoints } = self;

@@ -26,6 +26,11 @@ pub(crate) struct IdSource {
 }
 
 impl IdSource {
+    /// Returns a new id that sorts by the time of its creation.
+    pub(crate) fn new_id(&mut self, time_ms: u64) -> [u8; 16] {
+        *towline_proto::ids::SandboxId::from_parts(time_ms, self.next()).as_bytes()
+    }
+
     pub(crate) fn new(seed: [u64; 2]) -> Self {
         Self { seed, counter: 0 }
     }

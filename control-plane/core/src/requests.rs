@@ -5,7 +5,6 @@
 
 mod access;
 mod authorize;
-pub(crate) mod document_features;
 mod enrollment;
 pub(crate) mod follower_reads;
 pub(crate) mod image_stores;
@@ -34,6 +33,7 @@ pub(crate) mod writes;
 use towline_proto::v1::{self, command::What};
 
 use crate::admission::check_timeout;
+use crate::audit;
 use crate::caller::{Caller, idempotency_for, required_owner};
 use crate::control_plane::{ControlPlane, Read};
 use crate::input::{Answer, Effect, Request, RequestId};
@@ -50,7 +50,7 @@ impl ControlPlane {
         request: Request,
         effects: &mut Vec<Effect>,
     ) {
-        self.open_audit(id, &caller, &request);
+        self.recorder().open_audit(id, &caller, &request);
         if let Err(refusal) = self.admit(id, caller, request, effects) {
             effects.push(Effect::Answer(id, Err(refusal)));
         }
@@ -87,8 +87,10 @@ impl ControlPlane {
         self.check_membership(&caller, &request)?;
         self.check_lifecycle(&caller, &request)?;
         match request {
-            Request::CreateSandbox(request) => self.create_one(id, &caller, request, effects),
-            Request::CreateGang(request) => self.create_gang(id, &caller, request),
+            Request::CreateSandbox(request) => {
+                self.scheduler().create_one(id, &caller, request, effects)
+            }
+            Request::CreateGang(request) => self.scheduler().create_gang(id, &caller, request),
             Request::SetQuota(set) => {
                 let key = idempotency_for(&caller, &set.idempotency_key, &set)?;
                 let command = v1::SetQuotaCommand { project: set.project, quota: set.quota };
@@ -169,16 +171,21 @@ impl ControlPlane {
             Request::RemoveNode(remove) => {
                 let key = idempotency_for(&caller, &remove.idempotency_key, &remove)?;
                 if self.state.dedup.stored_response(&key).is_none() {
-                    self.check_keeps_no_last_copy(&remove.name)?;
+                    self.queries().check_keeps_no_last_copy(&remove.name)?;
                 }
                 self.queue_proposal(id, Some(key), What::RemoveNode(remove.name));
                 Ok(())
             }
             Request::DrainNodes(drain) => self.drain_nodes(id, &caller, drain),
             Request::DrainSelf(drain) => self.drain_self(id, &caller, &drain),
-            Request::ConfigureAudit(configure) => self.configure_audit(id, &caller, &configure),
+            Request::ConfigureAudit(configure) => {
+                let key = idempotency_for(&caller, &configure.idempotency_key, &configure)?;
+                let settings = audit::checked_settings(&self.state, &configure)?;
+                self.queue_proposal(id, Some(key), What::ConfigureAudit(settings));
+                Ok(())
+            }
             Request::RecordAudit(event) => {
-                self.record(event);
+                self.recorder().record(event);
                 effects.push(Effect::Answer(id, Ok(Answer::Done)));
                 Ok(())
             }

@@ -14,8 +14,8 @@ use crate::graph::{cycles, imports, module_path};
 pub enum Rule {
     /// A module imports only modules that come later in this list. Every module must be listed.
     Layers(&'static [&'static str]),
-    /// Any layer may import these items of a higher module, to add methods to its type.
-    Extended(&'static str, &'static [&'static str]),
+    /// The first module may import these items of the second, higher one, to add methods to its type.
+    Extends(&'static str, &'static str, &'static [&'static str]),
     /// No module imports an item that `lib.rs` defines or re-exports.
     NoRootItems,
     /// Only the listed importers import any of the listed modules.
@@ -48,7 +48,11 @@ pub const TABLE: &[(&str, &[Rule])] = &[
         "control-plane/core/src",
         &[
             Rule::Layers(CONTROL_CORE_LAYERS),
-            Rule::Extended("control_plane", &["ControlPlane", "Read", "READ_RETRY_TICKS"]),
+            Rule::Extends(
+                "requests",
+                "control_plane",
+                &["ControlPlane", "Read", "READ_RETRY_TICKS"],
+            ),
             Rule::NoRootItems,
         ],
     ),
@@ -66,6 +70,7 @@ const CONTROL_CORE_LAYERS: &[&str] = &[
     "requests",
     "audit",
     "scheduler",
+    "policy_checks",
     "watch",
     "proposals",
     "raft",
@@ -175,7 +180,9 @@ pub fn check(sources: &[Source], rules: &[Rule]) -> Vec<Violation> {
         }
         for import in imports(text, &path) {
             let extends = |rule: &Rule| match (rule, import.path.as_slice()) {
-                (Rule::Extended(module, items), [to, item]) => module == to && items.contains(item),
+                (Rule::Extends(importer, module, items), [to, item]) => {
+                    *importer == from && module == to && items.contains(item)
+                }
                 _ => false,
             };
             if rules.iter().any(extends) {
@@ -208,7 +215,7 @@ impl Rule {
         let from = importer[0];
         let to = *imported.first()?;
         match self {
-            Self::CycleAtMost(_) | Self::Extended(..) => None,
+            Self::CycleAtMost(_) | Self::Extends(..) => None,
             Self::SeparateChildren(parent) => {
                 let own = importer.get(1)?;
                 let other = imported.get(1)?;

@@ -4,7 +4,6 @@ use towline_proto::v1::{self, AuditEntry, AuditEvent, ListAuditRequest};
 
 use super::describe::SYSTEM;
 use crate::caller::{Caller, Role};
-use crate::control_plane::ControlPlane;
 use crate::input::Answer;
 use crate::state::State;
 use crate::state::cluster::audit::{PROJECT_DELETE, USER_DELETE};
@@ -13,61 +12,64 @@ use crate::state::cluster::audit::{PROJECT_DELETE, USER_DELETE};
 const PAGE_MAX: usize = 1000;
 const SCAN_MAX: usize = 20_000;
 
-impl ControlPlane {
-    /// Returns a page of the entries that the caller may see. The driver signs the checkpoint.
-    pub(crate) fn list_audit(&self, caller: &Caller, request: &ListAuditRequest) -> Answer {
-        let log = &self.state.audit;
-        let retained = log.retained();
-        let start = request.after_sequence.saturating_add(1).clamp(retained.start, retained.end);
-        let end = match request.before_sequence {
-            0 => retained.end,
-            before => before.min(retained.end),
-        };
-        let limit = match request.limit as usize {
-            0 => PAGE_MAX,
-            limit => limit.min(PAGE_MAX),
-        };
-        let reader = Reader::new(&self.state, caller);
-        let mut left = start..end;
-        let mut entries = Vec::new();
-        let mut last = 0;
-        for _ in 0..SCAN_MAX {
-            let next = if request.newest_first { left.next_back() } else { left.next() };
-            let Some(entry) = next.and_then(|sequence| log.get(sequence)) else { break };
-            last = entry.sequence;
-            let is_wanted =
-                |event| reader.may_see(entry.sequence, event) && passes(request, entry, event);
-            if entry.event.as_ref().is_some_and(is_wanted) {
-                entries.push(entry.clone());
-            }
-            if entries.len() == limit {
-                break;
-            }
+/// Returns a page of the entries that the caller may see. The driver signs the checkpoint.
+pub(crate) fn list_audit(
+    state: &State,
+    caller: &Caller,
+    request: &ListAuditRequest,
+    time_ms: u64,
+) -> Answer {
+    let log = &state.audit;
+    let retained = log.retained();
+    let start = request.after_sequence.saturating_add(1).clamp(retained.start, retained.end);
+    let end = match request.before_sequence {
+        0 => retained.end,
+        before => before.min(retained.end),
+    };
+    let limit = match request.limit as usize {
+        0 => PAGE_MAX,
+        limit => limit.min(PAGE_MAX),
+    };
+    let reader = Reader::new(state, caller);
+    let mut left = start..end;
+    let mut entries = Vec::new();
+    let mut last = 0;
+    for _ in 0..SCAN_MAX {
+        let next = if request.newest_first { left.next_back() } else { left.next() };
+        let Some(entry) = next.and_then(|sequence| log.get(sequence)) else { break };
+        last = entry.sequence;
+        let is_wanted =
+            |event| reader.may_see(entry.sequence, event) && passes(request, entry, event);
+        if entry.event.as_ref().is_some_and(is_wanted) {
+            entries.push(entry.clone());
         }
-        let enabled = log.settings().is_some();
-        let checkpoint = (request.checkpoint && enabled).then(|| v1::AuditCheckpoint {
-            cluster_id: self.state.cluster_id.clone(),
-            time_ms: self.time_ms(),
-            first_sequence: start,
-            last_sequence: retained.end - 1,
-            previous_hash: log.hash_at(start - 1).to_vec(),
-            last_hash: log.hash_at(retained.end - 1).to_vec(),
-            signature: Vec::new(),
-        });
-        let status = v1::AuditStatus {
-            enabled,
-            settings: log.settings(),
-            first_sequence: retained.start,
-            last_sequence: retained.end - 1,
-            public_key: Vec::new(),
-        };
-        Answer::Audit(Box::new(v1::ListAuditResponse {
-            entries,
-            next_sequence: if left.is_empty() { 0 } else { last },
-            status: Some(status),
-            checkpoint,
-        }))
+        if entries.len() == limit {
+            break;
+        }
     }
+    let enabled = log.settings().is_some();
+    let checkpoint = (request.checkpoint && enabled).then(|| v1::AuditCheckpoint {
+        cluster_id: state.cluster_id.clone(),
+        time_ms,
+        first_sequence: start,
+        last_sequence: retained.end - 1,
+        previous_hash: log.hash_at(start - 1).to_vec(),
+        last_hash: log.hash_at(retained.end - 1).to_vec(),
+        signature: Vec::new(),
+    });
+    let status = v1::AuditStatus {
+        enabled,
+        settings: log.settings(),
+        first_sequence: retained.start,
+        last_sequence: retained.end - 1,
+        public_key: Vec::new(),
+    };
+    Answer::Audit(Box::new(v1::ListAuditResponse {
+        entries,
+        next_sequence: if left.is_empty() { 0 } else { last },
+        status: Some(status),
+        checkpoint,
+    }))
 }
 
 /// A caller, and the entries since which the names of the caller and of their project mean them.

@@ -11,10 +11,10 @@ use crate::input::{Answer, Effect};
 use crate::invariants;
 use crate::metrics::storage::Operations;
 use crate::planted::{Planted, is_planted};
+use crate::policy_checks::PolicyChecks;
 use crate::proposals::Waiter;
 use crate::raft::replica::Committed;
 use crate::refusal::Refusal;
-use crate::requests::document_features::DocumentFeatures;
 use crate::scheduler::ranking::Ranking;
 use crate::state::ApplyResult;
 use crate::watch::node_sessions::{Session, directive, must_reset};
@@ -43,7 +43,8 @@ impl ControlPlane {
             self.offer_snapshot(effects);
         }
         self.handle_role_change(effects);
-        self.note_changed_nodes();
+        self.scheduling.note_changed_nodes(self.state.nodes.take_changed());
+        self.scheduling.note_changed_nodes(self.proposals.take_changed());
         self.save_snapshot(effects);
         Ok(())
     }
@@ -51,8 +52,8 @@ impl ControlPlane {
     fn handle_role_change(&mut self, effects: &mut Vec<Effect>) {
         let leads = self.replica.leads();
         if leads && !self.led {
-            self.liveness.lead(self.now.mono_ms);
-            self.may_drain = true;
+            self.scheduling.liveness.lead(self.now.mono_ms);
+            self.scheduling.may_drain = true;
             self.early.extend(self.follower_reads.take_for_leader());
         }
         if !leads && self.led {
@@ -70,9 +71,8 @@ impl ControlPlane {
         self.watch_cache.restart(state.revision);
         self.state = state;
         self.revocations_changed = true;
-        self.ranking = Ranking::default();
-        self.memory_limits.clear();
-        self.document_features = DocumentFeatures::new(&self.state);
+        self.scheduling.ranking = Ranking::default();
+        self.policy_checks = PolicyChecks::new(&self.state);
         self.applied = record.index;
         self.saved = record.index;
         self.unsaved_bytes = 0;
@@ -97,8 +97,8 @@ impl ControlPlane {
         }
         self.image_review_stale |= batch.commands.iter().any(affects_image_review);
         if !batch.commands.iter().all(affects_only_sandboxes) {
-            self.liveness.invalidate();
-            self.may_drain = true;
+            self.scheduling.liveness.invalidate();
+            self.scheduling.may_drain = true;
         }
         self.revocations_changed |= changes.revoked;
         let mut applied = batch.commands.iter().zip(&results).filter(|(_, result)| result.is_ok());
@@ -106,8 +106,7 @@ impl ControlPlane {
             self.rights_feed.note_change(&self.sessions);
         }
         for key in &changes.policies {
-            self.memory_limits.remove(key);
-            self.document_features.update(&self.state, key);
+            self.policy_checks.note_change(&self.state, key);
         }
         self.applied = entry.index;
         match waiters {
@@ -119,7 +118,7 @@ impl ControlPlane {
             Err(stale) => self.fail_all(stale, effects),
         }
         for node in changes.fenced.iter().filter(|_| !is_planted(Planted::StaleNodeHeard)) {
-            self.liveness.forget(*node);
+            self.scheduling.liveness.forget(*node);
             let why = "sandboxes of this node were rescheduled: it must register again";
             effects.extend(self.sessions.end_of(*node, why));
         }
@@ -140,8 +139,8 @@ impl ControlPlane {
         }
         effects.extend(self.sessions.notify_access(&self.state, &changes));
         effects.extend(self.sessions.notify(&self.state, &changes));
-        self.notify_image_events(&changes, effects);
-        self.record_findings(&changes.image_events);
+        self.scheduler().notify_image_events(&changes, effects);
+        self.recorder().record_findings(&changes.image_events);
         effects.extend(self.watches.notify(&self.state, &changes));
         effects.extend(self.watch_cache.notify(&self.state, &changes));
         Ok(())
@@ -169,7 +168,7 @@ impl ControlPlane {
                 let id = creation.request_id;
                 match result {
                     Err(raced) if creation.is_raced(&raced) => {
-                        if let Err(refusal) = self.create_again(*creation, raced) {
+                        if let Err(refusal) = self.scheduler().create_again(*creation, raced) {
                             effects.push(Effect::Answer(id, Err(refusal)));
                         }
                     }
@@ -192,10 +191,10 @@ impl ControlPlane {
                 }
             },
             Waiter::Open(session) => self.opened(session, result, effects),
-            Waiter::Replace(replacement) => self.replacement_settled(&replacement),
-            Waiter::Leave(id, room) => self.eviction_settled(id, room),
-            Waiter::Scale => self.autoscaler.settled(),
-            Waiter::RunSet(id, room) => self.step_settled(id, room, result.map(drop)),
+            Waiter::Replace(replacement) => self.scheduler().replacement_settled(&replacement),
+            Waiter::Leave(id, room) => self.scheduler().eviction_settled(id, room),
+            Waiter::Scale => self.scheduling.autoscaler.settled(),
+            Waiter::RunSet(id, room) => self.scheduler().step_settled(id, room, result.map(drop)),
             Waiter::Internal => {}
         }
     }
@@ -232,8 +231,8 @@ impl ControlPlane {
     ) {
         match result {
             Ok(ApplyResult::Node { id, epoch }) => {
-                self.liveness.record_heartbeat(id, self.now.mono_ms);
-                self.image_placement.note_session(id);
+                self.scheduling.liveness.record_heartbeat(id, self.now.mono_ms);
+                self.scheduling.image_placement.note_session(id);
                 self.rights_feed.note_session(id);
                 let opened = Session { node: id, epoch };
                 effects.extend(self.sessions.open(session, opened, &self.state));

@@ -8,9 +8,9 @@ use towline_proto::v1::{self, command::What};
 
 use super::ControlPlane;
 use crate::formats::command::{
-    ADOPTION, AGENTS, CHECKPOINTS, DEFAULT_PEER_VERSION, GPUS, LABELS, POLICIES, REVISED_RULES,
-    SLEEP, VERSION, internal,
+    AGENTS, CHECKPOINTS, DEFAULT_PEER_VERSION, GPUS, LABELS, POLICIES, SLEEP, VERSION, internal,
 };
+use crate::formats::negotiated;
 use crate::input::Effect;
 use crate::proposals::Waiter;
 use crate::refusal::Refusal;
@@ -19,31 +19,12 @@ use crate::refusal::Refusal;
 const SCAN_INTERVAL_TICKS: u64 = 10;
 
 impl ControlPlane {
-    /// Returns the newest command version that every member supports.
     pub(crate) fn cluster_version(&self) -> u32 {
-        let all =
-            self.state.members.present().map(|member| member.understands.max(DEFAULT_PEER_VERSION));
-        let agreed = all.min().unwrap_or(VERSION).min(VERSION);
-        if self.state.recovery.is_none() {
-            return agreed;
-        }
-
-        // No older member can read a recovered state. One that is joining has no version yet, and the
-        // recovered one has that of the backup. Neither must keep the nodes' reports from being adopted.
-        agreed.max(if self.state.has_revised_rules() { REVISED_RULES } else { ADOPTION })
+        negotiated::cluster_version(&self.state)
     }
 
-    /// Returns the refusal for a command that some member does not support.
     pub(crate) fn version_skew(&self) -> Refusal {
-        let oldest = self.state.members.present().min_by_key(|member| member.understands);
-        let name = oldest.map_or("", |member| member.name.as_str());
-        // The first release reports no version, and neither does a member that is still joining.
-        let is_unknown = oldest.is_some_and(|member| member.understands == 0);
-        let advice = if is_unknown { ", or try again if it has only just joined" } else { "" };
-        Refusal::precondition(format!(
-            "member `{name}` of the control plane is of an older version that does not support this \
-             request: upgrade it first{advice}"
-        ))
+        negotiated::version_skew(&self.state)
     }
 
     /// Strips from a registration the fields that some member does not support.

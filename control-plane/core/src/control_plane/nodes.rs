@@ -41,7 +41,7 @@ impl ControlPlane {
         effects: &mut Vec<Effect>,
     ) {
         let Some(session) = self.sessions.get(id) else { return };
-        self.liveness.record_heartbeat(session.node, self.now.mono_ms);
+        self.scheduling.liveness.record_heartbeat(session.node, self.now.mono_ms);
         let recorded = self.state.nodes.get(session.node).is_some_and(has_disk_pressure);
         if beat.disk_pressure != recorded {
             let set = v1::SetNodeStateCommand {
@@ -77,7 +77,7 @@ impl ControlPlane {
         effects: &mut Vec<Effect>,
     ) {
         let session = self.sessions.get(id);
-        if session.is_none_or(|session| self.replacing.contains_key(&session.node)) {
+        if session.is_none_or(|session| self.scheduling.replacing.contains_key(&session.node)) {
             return;
         }
         let answer =
@@ -112,7 +112,7 @@ impl ControlPlane {
     /// Sends a node the lists that would have replaced its catalog.
     pub(crate) fn inventory_received(&mut self, node: NodeId, effects: &mut Vec<Effect>) {
         effects.extend(self.sessions.inventory_received(&self.state, node));
-        self.image_placement.note_session(node);
+        self.scheduling.image_placement.note_session(node);
     }
 
     /// Proposes to adopt a sandbox whose record may have been lost in a recovery.

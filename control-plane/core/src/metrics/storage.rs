@@ -8,7 +8,6 @@ use towline_proto::v1::report_checkpoint_request::Outcome;
 use towline_proto::v1::storage_command::What as Change;
 use towline_proto::v1::{self, CheckpointState, command::What};
 
-use crate::control_plane::ControlPlane;
 use crate::refusal::Refusal;
 use crate::state::workloads::sleep::is_of_paused_sleep;
 use crate::state::{ApplyResult, State};
@@ -64,21 +63,21 @@ pub enum StorageOperation {
     Recovery,
 }
 
-impl ControlPlane {
+impl StorageMetrics {
     /// Returns the figures, without the counts of checkpoints.
-    pub(super) fn storage_metrics(&self) -> StorageMetrics {
-        let operations = self.operations.ended.clone();
-        let mut metrics = StorageMetrics { operations, ..StorageMetrics::default() };
-        let records = self.state.sandboxes.with_storage();
+    pub(crate) fn new(state: &State, operations: &Operations, now_ms: u64, leads: bool) -> Self {
+        let operations = operations.ended.clone();
+        let mut metrics = Self { operations, ..Self::default() };
+        let records = state.sandboxes.with_storage();
         for sandbox in records.filter_map(|(_, record)| record.sandbox.as_ref()) {
             metrics.relocating += u64::from(sandbox.relocation().is_some());
-            metrics.protected.extend(protection(&self.state, sandbox, self.time_ms()));
+            metrics.protected.extend(protection(state, sandbox, now_ms));
         }
-        metrics.recovery_problems = self.state.recovery_problems(self.time_ms()).len() as u64;
+        metrics.recovery_problems = state.recovery_problems(now_ms).len() as u64;
         let protected = &mut metrics.protected;
         metrics.overdue = protected.iter().filter(|sandbox| sandbox.overdue_s() > 0).count() as u64;
         protected.sort_by_key(|sandbox| Reverse(sandbox.overdue_s()));
-        protected.truncate(if self.leads() { PROTECTED_MAX } else { 0 });
+        protected.truncate(if leads { PROTECTED_MAX } else { 0 });
         metrics
     }
 }

@@ -8,6 +8,8 @@
 use std::collections::BTreeMap;
 
 use crate::input::Now;
+use crate::planted::{Planted, is_planted};
+use crate::state::State;
 
 /// Period for which a clock reading is used. A leader receives messages from a majority more often.
 const READING_LIFETIME_MS: u64 = 2000;
@@ -24,6 +26,27 @@ struct Reading {
     unix_ms: u64,
     /// The local monotonic time at which the reading arrived.
     mono_ms: u64,
+}
+
+/// The inputs from which one member computes the cluster's time.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ClusterClock<'a> {
+    pub(crate) clocks: &'a Clocks,
+    pub(crate) member: u64,
+    pub(crate) voters: &'a [u64],
+    pub(crate) now: Now,
+}
+
+impl ClusterClock<'_> {
+    /// Returns the cluster's time. It never decreases, and no single clock determines it.
+    pub(crate) fn time_ms(self, state: &State) -> u64 {
+        let unix_ms = if is_planted(Planted::ClockTrusted) {
+            self.now.unix_ms
+        } else {
+            self.clocks.time_ms(self.member, self.voters, self.now)
+        };
+        unix_ms.max(state.now_ms)
+    }
 }
 
 impl Clocks {

@@ -130,7 +130,7 @@ impl ControlPlane {
             .take(SOURCES_PER_KIND)
             .chain(self.sightings.nodes.get(digest).copied())
             .chain(saved.take(SOURCES_PER_KIND))
-            .chain(self.near(digest))
+            .chain(self.queries().near(digest))
             .chain(captured.take(SOURCES_PER_KIND))
             // Clients pull and import on the first nodes, and the ring starts with former holders.
             .chain(state.nodes.iter().map(|(id, _)| id).take(SOURCES_PER_KIND))

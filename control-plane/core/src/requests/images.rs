@@ -152,7 +152,9 @@ impl ControlPlane {
         if operator {
             // Nodes report these unasked, so the record must not be what rules out a downgrade to
             // the first release. After a refusal, the node protects the image by itself.
-            if !self.audits() && self.state.images.iter().all(|image| image.project == SHARED) {
+            if !self.auditor.is_enabled(&self.state)
+                && self.state.images.iter().all(|image| image.project == SHARED)
+            {
                 return Err(Refusal::precondition("this cluster records no uploads of operators"));
             }
             upload.digest.insert_str(0, OPERATOR_PREFIX);
@@ -190,7 +192,7 @@ impl ControlPlane {
             let projects = projects.filter(|(project, _)| counted == SHARED || *project == counted);
             let sandboxes = to_u32(projects.map(|(_, ids)| ids.len()).sum());
             let holders = holders.of(&image.digest).iter().map(|node| node.to_vec()).collect();
-            let lost = self.is_image_lost(&image.digest);
+            let lost = self.queries().is_image_lost(&image.digest);
             v1::Image { sandboxes, holders, lost, ..image.clone() }
         };
         Answer::Images(images.into_iter().map(view).collect())

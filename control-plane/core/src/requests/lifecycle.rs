@@ -59,7 +59,7 @@ impl ControlPlane {
         };
         // A retried request gets its stored response, even if a drain has started since.
         if self.state.dedup.stored_response(&key).is_none() {
-            self.check_start(&command)?;
+            self.policy_checks.check_start(&self.state, &command)?;
             self.check_is_no_blind_prune(set, &command.owner)?;
         }
         self.queue_proposal(id, Some(key), self.without_countdown(command));
@@ -191,6 +191,6 @@ impl ControlPlane {
         if let Some(sandbox) = &record.sandbox {
             self.state.check_node_not_drained(sandbox)?;
         }
-        self.check_may_run_with(&request.id, owner, size)
+        self.policy_checks.check_may_run_with(&self.state, &request.id, owner, size)
     }
 }

@@ -1,29 +1,21 @@
-//! The leader's checks for policies, ceilings, secrets and allowances.
-//!
-//! Nodes enforce memory limits again, so a request that races with a change of policy is safe.
+//! Validates requests that write policies, ceilings, secrets and allowances.
 
 use std::collections::BTreeSet;
 
 use towline_policy::{BUILT_IN, Document, built_in};
-use towline_proto::lifecycle::Action;
 use towline_proto::v1::{self, ResourceId, ResourceKind, command::What};
 
-use crate::admission::rights::check_restriction;
-use crate::admission::rights::{canonical, invalid};
-use crate::admission::{MEMORY_MIB, check_timeout};
+use crate::admission::check_timeout;
+use crate::admission::rights::{canonical, check_restriction, invalid};
 use crate::caller::{Caller, idempotency_for, required_owner};
-use crate::capacity::features::needed_features;
-use crate::capacity::requirements::{DEFAULT_MEMORY_MIB, Requirements, needs_enforcement};
-use crate::capacity::resources::amount;
 use crate::control_plane::ControlPlane;
-use crate::formats::command::{AGENTS, CHECKPOINTS, POLICIES};
+use crate::formats::command::POLICIES;
 use crate::input::RequestId;
+use crate::policy_checks::document_features::{check_node_of, needed_by};
+use crate::policy_checks::old_node;
 use crate::refusal::Refusal;
-use crate::state::fleet::draining::needs_boot;
-use crate::state::fleet::nodes::is_declared_lost;
-use crate::state::tenants::policies::{CLUSTER, Key, layers};
-use crate::state::workloads::resizing::resized;
-use crate::state::workloads::sandboxes::node_id;
+use crate::state::tenants::policies::{CLUSTER, key_of};
+use crate::versions::Feature;
 
 /// Names that clients translate or refuse, so that no sandbox could select such a policy.
 const NETWORK_MODES: [&str; 3] = ["bridge", "default", "host"];
@@ -98,103 +90,25 @@ impl ControlPlane {
         }
     }
 
-    /// Lowers the default memory of a user's new sandbox to its limit.
-    pub(crate) fn limit_default_memory(&mut self, user: &str, spec: &mut v1::SandboxSpec) {
-        if spec.shape.unwrap_or_default().memory_mib != 0 {
-            return;
+    /// Refuses a document that another member, or the node of a running sandbox under it, could not
+    /// read.
+    pub(super) fn check_document_features(
+        &self,
+        id: &v1::ResourceId,
+        spec: &v1::PolicySpec,
+    ) -> Result<(), Refusal> {
+        let needed = needed_by(&spec.document);
+        if needed.is_empty() {
+            return Ok(());
         }
-        let project = self.state.project_of_new(user, spec).to_owned();
-        let limit = self.memory_limit(&project, &spec.policy);
-        if let Some((limit, _)) = limit.filter(|(limit, _)| *limit < DEFAULT_MEMORY_MIB) {
-            spec.shape.get_or_insert_default().memory_mib = limit.max(*MEMORY_MIB.start());
-        }
-    }
-
-    /// Checks a user's new sandbox against the project's policies, ceilings and secrets.
-    pub(crate) fn check_new(&mut self, user: &str, spec: &v1::SandboxSpec) -> Result<(), Refusal> {
-        let project = self.state.project_of_new(user, spec).to_owned();
-        self.state.policies.check_exist(&project, spec)?;
-        let version = self.cluster_version();
-        if needs_enforcement(spec) && version < POLICIES
-            || !needed_features(spec).is_empty() && version < AGENTS
-            || spec.storage.is_some() && version < CHECKPOINTS
-        {
+        if self.cluster_version() < Feature::SupplyChain.versions().command {
             return Err(self.version_skew());
         }
-        self.check_memory(&project, &spec.policy, spec.shape.unwrap_or_default().memory_mib)
-    }
-
-    /// Checks the spec of a run set's sandboxes against the project's policies, ceilings and secrets.
-    pub(crate) fn check_template(
-        &mut self,
-        project: &str,
-        spec: &v1::SandboxSpec,
-    ) -> Result<(), Refusal> {
-        self.state.policies.check_exist(project, spec)?;
-        self.check_memory(project, &spec.policy, spec.shape.unwrap_or_default().memory_mib)
-    }
-
-    /// Adds the requirements that a sandbox's policy and ceilings impose on nodes.
-    pub(crate) fn under_policy(
-        &self,
-        project: &str,
-        spec: Option<&v1::SandboxSpec>,
-        mut want: Requirements,
-    ) -> Requirements {
-        let policy = spec.map_or("", |spec| spec.policy.as_str());
-        want.features.extend(self.document_features.of(project, policy));
-        want.enforces_policies |= self.state.policies.has_ceiling(project);
-        want
-    }
-
-    /// Refuses to start a sandbox on a drained node, or against its policy.
-    pub(crate) fn check_start(&mut self, set: &v1::SetDesiredCommand) -> Result<(), Refusal> {
-        self.state.check_not_drained(set)?;
-        let starts = set.desired().action() == Some(Action::Start)
-            && self.owned(&set.id, &set.owner).is_some_and(needs_boot);
-        if starts { self.check_may_run(&set.id, &set.owner) } else { Ok(()) }
-    }
-
-    /// Refuses to start or fork a sandbox that exceeds its memory limit, or whose node would ignore
-    /// its rules.
-    pub(super) fn check_may_run(&mut self, id: &[u8], owner: &str) -> Result<(), Refusal> {
-        self.check_may_run_with(id, owner, v1::BootSize::default())
-    }
-
-    /// Like [`Self::check_may_run`], for a sandbox that gets another size.
-    pub(super) fn check_may_run_with(
-        &mut self,
-        id: &[u8],
-        owner: &str,
-        size: v1::BootSize,
-    ) -> Result<(), Refusal> {
-        let Some(sandbox) = self.owned(id, owner) else { return Ok(()) };
-        let Some(spec) = &sandbox.spec else { return Ok(()) };
-        if (needs_enforcement(spec) || self.state.policies.has_ceiling(&sandbox.project))
-            && let Some(node) = self.old_node(sandbox)
-        {
-            return Err(Refusal::precondition(format!(
-                "node `{node}`, which holds the disk of `{}`, is too old to enforce its policy, \
-                 ceiling or secrets: upgrade its node agent, or create a new sandbox",
-                spec.name
-            )));
-        }
-        self.check_node_of(sandbox, &self.document_features.of(&sandbox.project, &spec.policy))?;
-        let memory_mib = resized(sandbox, size).memory_mib;
-        self.check_memory_of(id, owner, memory_mib)
-    }
-
-    /// Refuses an amount of memory above a sandbox's limit.
-    pub(super) fn check_memory_of(
-        &mut self,
-        id: &[u8],
-        owner: &str,
-        memory_mib: u64,
-    ) -> Result<(), Refusal> {
-        let Some(sandbox) = self.owned(id, owner) else { return Ok(()) };
-        let policy = sandbox.spec.as_ref().map(|spec| spec.policy.clone()).unwrap_or_default();
-        let project = sandbox.project.clone();
-        self.check_memory(&project, &policy, memory_mib)
+        let sandboxes = &self.state.sandboxes;
+        let key = key_of(id);
+        let records = sandboxes.references.under(&key).filter_map(|id| sandboxes.get(id));
+        let mut running = records.filter(|it| it.computing).filter_map(|it| it.sandbox.as_ref());
+        running.try_for_each(|sandbox| check_node_of(&self.state, sandbox, &needed))
     }
 
     /// Refuses a new ceiling that the node of a running sandbox would ignore.
@@ -205,54 +119,12 @@ impl ControlPlane {
         let records = self.state.sandboxes.after(None).map(|(_, record)| record);
         let running = records.filter(|it| it.computing).filter_map(|it| it.sandbox.as_ref());
         let mut bound = running.filter(|it| ceiling.name == CLUSTER || ceiling.name == it.project);
-        match bound.find_map(|sandbox| self.old_node(sandbox)) {
+        match bound.find_map(|sandbox| old_node(&self.state, sandbox)) {
             Some(node) => Err(Refusal::precondition(format!(
                 "node `{node}` runs sandboxes under this ceiling, and is too old to enforce it: \
                  upgrade its node agent, or stop those sandboxes"
             ))),
             None => Ok(()),
         }
-    }
-
-    /// Looks up a sandbox. The state machine refuses a request for a missing one.
-    fn owned(&self, id: &[u8], owner: &str) -> Option<&v1::Sandbox> {
-        self.state.sandboxes.owned(id, owner).ok()?.1.sandbox.as_ref()
-    }
-
-    /// Returns the name of a sandbox's node, if that does not enforce policies.
-    fn old_node(&self, sandbox: &v1::Sandbox) -> Option<&str> {
-        let record = self.state.nodes.get(node_id(&sandbox.node_id).ok()?)?;
-        let node = record.node.as_ref()?;
-        (!node.enforces_policies && !is_declared_lost(record)).then_some(node.name.as_str())
-    }
-
-    fn check_memory(&mut self, project: &str, policy: &str, wanted: u64) -> Result<(), Refusal> {
-        let exceeded = self.memory_limit(project, policy).filter(|(limit, _)| wanted > *limit);
-        let Some((limit, (project, name))) = exceeded else { return Ok(()) };
-        let origin = match (project.as_str(), name.as_str()) {
-            ("", _) => "the cluster's ceiling".to_owned(),
-            (project, "") => format!("the ceiling of project `{project}`"),
-            (_, name) => format!("policy `{name}`"),
-        };
-        Err(Refusal::precondition(format!(
-            "{origin} limits memory to {}, and the sandbox would have {}: give it less memory",
-            amount(limit),
-            amount(wanted)
-        )))
-    }
-
-    /// Returns the lowest memory limit of a policy and its ceilings, and the document that has it.
-    fn memory_limit(&mut self, project: &str, policy: &str) -> Option<(u64, Key)> {
-        let policies = &self.state.policies;
-        if policies.documents.is_empty() {
-            return None;
-        }
-        let stored = layers(project, policy).into_iter();
-        let limits = stored.filter(|key| policies.documents.contains_key(key)).filter_map(|key| {
-            let parse = || Document::parse(policies.document(&key)).ok()?.limits.memory_mib;
-            let limit = *self.memory_limits.entry(key.clone()).or_insert_with(parse);
-            Some((limit?, key))
-        });
-        limits.min()
     }
 }

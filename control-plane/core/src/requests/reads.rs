@@ -12,6 +12,7 @@ use super::image_stores::used_images;
 use super::images::ImageScope;
 use super::membership::left_project;
 use crate::admission::check_spec;
+use crate::audit::list::list_audit;
 use crate::caller::{Caller, Role, required_owner};
 use crate::capacity::requirements::Requirements;
 use crate::control_plane::ControlPlane;
@@ -71,7 +72,7 @@ impl ControlPlane {
             Request::ListNodes => {
                 let nodes = self.state.nodes.iter().filter_map(|(_, record)| record.node.clone());
                 let mut nodes: Vec<v1::Node> = nodes.collect();
-                nodes.iter_mut().for_each(|node| self.count_unfinished(node));
+                nodes.iter_mut().for_each(|node| self.queries().count_unfinished(node));
                 if caller.role != Role::Operator {
                     nodes.iter_mut().for_each(|node| node.last_copies.clear());
                 }
@@ -84,7 +85,7 @@ impl ControlPlane {
                 let (id, mut node) =
                     found.ok_or_else(|| Refusal::not_found(format!("no node `{name}`")))?;
                 if let Some(drain) = &mut node.drain {
-                    drain.unfinished = self.unfinished_on(id);
+                    drain.unfinished = self.queries().unfinished_on(id);
                 }
                 Ok(Answer::Node(Box::new(node)))
             }
@@ -94,18 +95,18 @@ impl ControlPlane {
                 let mut want = self.requirements(caller, &mut spec)?;
                 let project = self.state.project_of_new(&caller.name, &spec);
                 let digest = self.state.images.resolve(project, spec.image.as_ref());
-                want.near = self.near(&digest.unwrap_or_default());
-                let mut explained = explain(self.view(), &want);
+                want.near = self.queries().near(&digest.unwrap_or_default());
+                let mut explained = explain(self.queries().view(), &want);
                 if !explained.refusal.is_empty() {
                     let refusal = Refusal::no_capacity(explained.refusal);
-                    explained.refusal = self.with_prospects(&want, refusal).message;
+                    explained.refusal = self.queries().with_prospects(&want, refusal).message;
                 }
                 Ok(Answer::Placement(explained))
             }
             Request::ListOffers(request) => {
                 let want =
                     self.requirements(caller, &mut request.spec.clone().unwrap_or_default())?;
-                Ok(Answer::Offers(offers(self.view(), &want)))
+                Ok(Answer::Offers(offers(self.queries().view(), &want)))
             }
             Request::ListProjects => Ok(Answer::Projects(projects(&self.state, caller))),
             Request::GetOwnProject => {
@@ -121,7 +122,9 @@ impl ControlPlane {
                 crate::inventory::Inventory::of(&self.state, caller),
             ))),
             Request::ListAccess => Ok(Answer::Access(self.access())),
-            Request::ListAudit(request) => Ok(self.list_audit(caller, request)),
+            Request::ListAudit(request) => {
+                Ok(list_audit(&self.state, caller, request, self.time_ms()))
+            }
             Request::ClusterStatus => Ok(Answer::Status(self.status())),
             Request::CreateSandbox(_)
             | Request::CreateGang(_)
@@ -178,10 +181,11 @@ impl ControlPlane {
         spec: &mut v1::SandboxSpec,
     ) -> Result<Requirements, Refusal> {
         self.state.check_project_of_new(caller, std::slice::from_ref(spec))?;
-        self.limit_default_memory(&caller.name, spec);
+        self.policy_checks.limit_default_memory(&self.state, &caller.name, spec);
         let want = check_spec(spec)?;
-        self.check_new(&caller.name, spec)?;
-        Ok(self.under_policy(self.state.project_of_new(&caller.name, spec), Some(spec), want))
+        self.policy_checks.check_new(&self.state, &caller.name, spec)?;
+        let project = self.state.project_of_new(&caller.name, spec);
+        Ok(self.policy_checks.under_policy(&self.state, project, Some(spec), want))
     }
 
     pub(crate) fn status(&self) -> v1::ClusterStatus {

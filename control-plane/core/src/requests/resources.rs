@@ -36,7 +36,7 @@ impl ControlPlane {
         let mut found =
             found.or_else(|refusal| self.rules_left_behind(caller, &id).ok_or(refusal))?;
         if let Some(v1::resource::Status::Node(node)) = &mut found.status {
-            self.count_unfinished(node);
+            self.queries().count_unfinished(node);
         }
         Ok(Answer::Resource(Box::new(found)))
     }
@@ -90,7 +90,7 @@ impl ControlPlane {
     fn read_resource(&self, caller: &Caller, id: &ResourceId) -> Result<v1::Resource, Refusal> {
         let mut resource = self.state.resource(caller, id)?;
         match &mut resource.status {
-            Some(Status::Pool(status)) => self.autoscaler.describe(&id.name, status),
+            Some(Status::Pool(status)) => self.scheduling.autoscaler.describe(&id.name, status),
             Some(Status::User(status)) => status.set_role(self.known_role(&id.name)),
             // Expired tokens are removed only with the next log entry.
             Some(Status::Token(token)) if token.expires_ms <= self.time_ms() => {
@@ -153,18 +153,15 @@ impl ControlPlane {
         let owner = required_owner(caller);
         let shape = sandbox.spec.as_ref().and_then(|spec| spec.shape).unwrap_or_default();
         if wanted.memory_mib != shape.memory_mib {
-            self.check_memory_of(&id, &owner, wanted.memory_mib)?;
+            self.policy_checks.check_memory_of(&self.state, &id, &owner, wanted.memory_mib)?;
         }
         if desired == sandbox.desired {
             return Ok(());
         }
-        self.check_start(&v1::SetDesiredCommand {
-            id,
-            desired,
-            expect_generation: 0,
-            owner,
-            keep_disk: false,
-        })
+        self.policy_checks.check_start(
+            &self.state,
+            &v1::SetDesiredCommand { id, desired, expect_generation: 0, owner, keep_disk: false },
+        )
     }
 
     pub(super) fn delete_resource(

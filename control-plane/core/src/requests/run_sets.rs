@@ -65,9 +65,10 @@ impl ControlPlane {
         if template.service.is_some() {
             return Err(Refusal::invalid("a service cannot be a run set's source: use its owner"));
         }
-        self.check_template(&source.project, &template)?;
+        self.policy_checks.check_template(&self.state, &source.project, &template)?;
         // The base is of use only if an attempt fits next to it.
-        let Err(refusal) = self.fork_room(&source, 2).and_then(|room| room.need(2)) else {
+        let Err(refusal) = self.queries().fork_room(&source, 2).and_then(|room| room.need(2))
+        else {
             return Ok(true);
         };
         if spec.image_digest.is_empty() {

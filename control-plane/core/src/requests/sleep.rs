@@ -6,24 +6,10 @@ use towline_proto::v1::{self, Desired, Idempotency, command::What};
 use crate::admission::check_idle;
 use crate::caller::{Caller, idempotency_for, required_owner};
 use crate::control_plane::ControlPlane;
-use crate::formats::command::SLEEP;
 use crate::input::RequestId;
 use crate::refusal::Refusal;
-use crate::state::workloads::sleep::set_idle_s;
 
 impl ControlPlane {
-    /// Gives a new sandbox its own idle timeout, or else its project's.
-    pub(crate) fn resolve_sleep(&self, project: &str, spec: &mut v1::SandboxSpec) {
-        let own = spec.sleep.as_ref().and_then(|sleep| sleep.idle_s);
-        let default = self.state.projects.by_name.get(project).map(|record| record.default_idle_s);
-        // Clients set it from a folder's settings, so it must not cause a refusal during an upgrade.
-        let idle_s = own.or(default).filter(|_| self.cluster_version() >= SLEEP);
-        set_idle_s(spec, idle_s.unwrap_or(0));
-        if spec.service.is_some() {
-            spec.sleep = None;
-        }
-    }
-
     pub(super) fn sleep(
         &mut self,
         id: RequestId,
@@ -56,13 +42,16 @@ impl ControlPlane {
         {
             let desired = Desired::Running.into();
             let id = woken.id.clone();
-            self.check_start(&v1::SetDesiredCommand {
-                id,
-                desired,
-                expect_generation: 0,
-                owner,
-                keep_disk: false,
-            })?;
+            self.policy_checks.check_start(
+                &self.state,
+                &v1::SetDesiredCommand {
+                    id,
+                    desired,
+                    expect_generation: 0,
+                    owner,
+                    keep_disk: false,
+                },
+            )?;
         }
         self.queue_sleep(id, caller, key, request.id, Action::Wake(true));
         Ok(())

@@ -74,12 +74,12 @@ impl ControlPlane {
             }
             StorageRequest::Restore(restore) => {
                 self.write_storage(id, &caller, (&restore.idempotency_key, restore), |core| {
-                    core.plan_restore(restore, &owner)
+                    core.scheduler().plan_restore(restore, &owner)
                 })
             }
             StorageRequest::Move(request) => {
                 self.write_storage(id, &caller, (&request.idempotency_key, request), |core| {
-                    core.plan_move(&checked_move(request.clone())?, &owner)
+                    core.scheduler().plan_move(&checked_move(request.clone())?, &owner)
                 })
             }
             StorageRequest::SetTransit(set) => {
@@ -190,7 +190,7 @@ impl ControlPlane {
 
         // Only under the revised rules does a disk's new content name its writer.
         if parts.iter().any(|part| !part.disk_id.is_empty()) {
-            self.propose_revised_rules();
+            self.scheduler().propose_revised_rules();
         }
 
         let report = Some(report);

@@ -75,7 +75,7 @@ impl ControlPlane {
             owner: required_owner(caller),
         };
         if self.state.dedup.stored_response(&key).is_none() {
-            self.check_may_run(&command.id, &command.owner)?;
+            self.policy_checks.check_may_run(&self.state, &command.id, &command.owner)?;
             let source = self.state.sandboxes.owned(&command.id, &command.owner).ok();
             let source = source.and_then(|(_, record)| record.sandbox.as_ref());
             let node =
@@ -105,7 +105,7 @@ impl ControlPlane {
         let mut gpus = resize.gpus.clone();
         check_new_gpus(gpus.as_mut())?;
         if self.state.dedup.stored_response(&key).is_none() {
-            self.check_memory_of(&resize.id, &owner, memory_mib)?;
+            self.policy_checks.check_memory_of(&self.state, &resize.id, &owner, memory_mib)?;
         }
         let command =
             v1::ResizeSandboxCommand { id: resize.id.clone(), cpus, memory_mib, owner, gpus };
@@ -130,7 +130,7 @@ impl ControlPlane {
         }
         check_timeout(drain.stop_after_s)?;
         if !drain.moves_disks && self.state.dedup.stored_response(&key).is_none() {
-            self.check_moves_no_disk(&drain)?;
+            self.queries().check_moves_no_disk(&drain)?;
         }
         let command = v1::DrainNodesCommand {
             names: drain.names,

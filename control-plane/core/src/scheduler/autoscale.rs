@@ -16,10 +16,10 @@ use super::pool_size::{self, Plan, PoolNode, SILENCE_MS};
 use crate::capacity::gpus::{Gpus, WHOLE};
 use crate::capacity::requirements::{Requirements, complete};
 use crate::capacity::resources::Resources;
-use crate::control_plane::ControlPlane;
 use crate::formats::command::internal;
 use crate::proposals::{Creation, Waiter};
 use crate::refusal::Refusal;
+use crate::scheduler::{Queries, Scheduler};
 use crate::state::fleet::draining::move_target;
 use crate::state::fleet::nodes::{has_disk_pressure, is_ready, is_released, is_silent};
 use crate::state::fleet::pools::to_u32;
@@ -142,31 +142,7 @@ impl Autoscaler {
     }
 }
 
-impl ControlPlane {
-    /// Returns the autoscaled pools. Empty unless this member is the leader.
-    pub fn scaled_pools(&self) -> Vec<ScaledPool> {
-        let scaled =
-            self.state.pools.iter().filter(|(_, spec)| self.ready && spec.max_size.is_some());
-        let view = |(record, spec): (&v1::PoolRecord, &v1::PoolSpec)| {
-            let mut status = self.state.pool_status(&record.name);
-            self.autoscaler.describe(&record.name, &mut status);
-            ScaledPool { name: record.name.clone(), spec: spec.clone(), status }
-        };
-        scaled.map(view).collect()
-    }
-
-    /// Returns the names of a pool's nodes.
-    pub fn pool_nodes(&self, pool: &str) -> PoolNodes {
-        let mut nodes = PoolNodes::default();
-        for (_, node) in self.state.pool_nodes(pool) {
-            nodes.all.push(node.name.clone());
-            if node.state() != NodeState::Ready {
-                nodes.unresponsive.push(node.name.clone());
-            }
-        }
-        nodes
-    }
-
+impl Scheduler<'_> {
     /// Runs `create`. If there is no capacity, counts the sandboxes as waiting in their pools, and
     /// adds the pool's prospects to the refusal.
     pub(super) fn create_in_pools(
@@ -189,21 +165,21 @@ impl ControlPlane {
                     && !self.has_usable_node() =>
             {
                 if wants.iter().any(|want| self.is_scaled(&want.pool)) {
-                    self.autoscaler.note_waiting(key, project, wants, self.now.mono_ms);
+                    self.soft.autoscaler.note_waiting(key, project, wants, self.now.mono_ms);
                 }
                 return Err(refusal);
             }
             done => {
-                self.autoscaler.waiting.remove(&key);
+                self.soft.autoscaler.waiting.remove(&key);
                 return done;
             }
         };
         let Some(first) = wants.first() else { return Err(refusal) };
-        let refusal = self.with_prospects(first, refusal);
+        let refusal = self.queries().with_prospects(first, refusal);
         if wants.iter().any(|want| self.is_scaled(&want.pool)) {
             // No node would help a sandbox that exceeds its quota.
             self.state.within_quota(&project, least_usage(&wants))?;
-            self.autoscaler.note_waiting(key, project, wants, self.now.mono_ms);
+            self.soft.autoscaler.note_waiting(key, project, wants, self.now.mono_ms);
         }
         Err(refusal)
     }
@@ -214,6 +190,209 @@ impl ControlPlane {
 
     fn is_scaled(&self, pool: &str) -> bool {
         self.state.pools.spec(pool).is_some_and(|spec| spec.max_size.is_some())
+    }
+
+    /// Scans the autoscaled pools, if a scan is due.
+    pub(crate) fn autoscale(&mut self) {
+        let now_ms = self.now.mono_ms;
+        if now_ms < self.soft.autoscaler.next_scan_ms || self.soft.autoscaler.in_flight > 0 {
+            return;
+        }
+        let scaled = self.state.pools.iter().filter(|(_, spec)| spec.max_size.is_some());
+        let scaled: Vec<(v1::PoolRecord, v1::PoolSpec)> =
+            scaled.map(|(record, spec)| (record.clone(), spec.clone())).collect();
+        if scaled.is_empty() {
+            self.soft.autoscaler = Autoscaler::default();
+            return;
+        }
+        self.soft.autoscaler.next_scan_ms = now_ms + SCAN_INTERVAL_MS;
+        self.soft.autoscaler.waiting.retain(|_, it| now_ms < it.last_ms + WAITING_TIMEOUT_MS);
+        self.update_timers();
+        let wants = self.waiting_sandboxes();
+        let mut leaving = BTreeSet::new();
+        let mut before = std::mem::take(&mut self.soft.autoscaler.scans);
+        for (record, spec) in scaled {
+            let waiting: Vec<&Requirements> =
+                wants.iter().filter(|want| want.pool == record.name).collect();
+            let plan = self.plan_pool(&record.name, &spec, &waiting, &mut leaving);
+            let requested = record.desired_size.saturating_sub(to_u32(plan.release.len()));
+            let requested = requested.min(spec.max_size.unwrap_or(u32::MAX));
+            let last = before.remove(&record.name).filter(|_| plan.size < requested);
+            let needed_ms = last.map_or(now_ms, |scan| scan.needed_ms);
+            let desired_size = match now_ms < needed_ms + STARTUP_TIMEOUT_MS {
+                true => plan.size.max(requested),
+                false => plan.size,
+            };
+            let release: Vec<Vec<u8>> =
+                plan.release.iter().chain(&plan.abandon).map(|id| id.to_vec()).collect();
+            if desired_size != record.desired_size || !release.is_empty() {
+                let name = record.name.clone();
+                let expect_version = version_of(&Kind::Pool(spec));
+                self.propose_scaling(What::ScalePool(v1::ScalePoolCommand {
+                    name,
+                    expect_version,
+                    desired_size,
+                    release,
+                }));
+            }
+            let scan = Scan { waiting: to_u32(waiting.len()), message: plan.message, needed_ms };
+            self.soft.autoscaler.scans.insert(record.name, scan);
+        }
+        self.remove_gone_nodes();
+    }
+
+    fn propose_scaling(&mut self, what: What) {
+        self.soft.autoscaler.in_flight += 1;
+        self.pending.push((Waiter::Scale, internal(what)));
+    }
+
+    /// Starts and stops the timers of nodes and image copies.
+    fn update_timers(&mut self) {
+        let now_ms = self.now.mono_ms;
+        let state = self.state;
+        let since = |timers: &BTreeMap<NodeId, u64>, id: NodeId| {
+            (id, timers.get(&id).copied().unwrap_or(now_ms))
+        };
+        let empty = state.nodes.iter().filter(|(id, record)| {
+            record.node.as_ref().is_some_and(|node| state.is_empty_node(*id, node))
+                && self.queries().last_copies(*id, |other| state.outlasts(other, *id)).is_empty()
+                && !self.proposals.reserved().contains_key(id)
+        });
+        let empty: Vec<(NodeId, &v1::NodeRecord)> = empty.collect();
+        let scaler = &mut self.soft.autoscaler;
+        scaler.idle_since = empty.iter().map(|(id, _)| since(&scaler.idle_since, *id)).collect();
+        let gone = empty.iter().filter(|(_, record)| is_released(record) && is_silent(record));
+        scaler.gone_since = gone.map(|(id, _)| since(&scaler.gone_since, *id)).collect();
+
+        let mut before = std::mem::take(&mut scaler.copies);
+        for (digest, nodes) in &self.soft.image_placement.by_digest {
+            let timers = before.remove(digest).unwrap_or_default();
+            let ready = nodes.iter().filter(|id| state.nodes.get(**id).is_some_and(takes_images));
+            scaler.copies.insert(digest.clone(), ready.map(|id| since(&timers, *id)).collect());
+        }
+    }
+
+    /// Returns the sandboxes that need room: refused creations within their project's quota, and
+    /// sandboxes that have to leave a drained or unresponsive node.
+    fn waiting_sandboxes(&self) -> Vec<Requirements> {
+        let mut wants = Vec::new();
+        let mut usage: BTreeMap<&str, Usage> = BTreeMap::new();
+        let mut once: BTreeSet<&str> = BTreeSet::new();
+        for ((caller, _), waiting) in &self.soft.autoscaler.waiting {
+            // A caller who does not wait may try again with new keys, for the same sandbox.
+            if !waiting.is_repeated && !once.insert(caller) {
+                continue;
+            }
+            let project = waiting.project.as_str();
+            let used = usage.entry(project).or_default();
+            let more = used.plus(least_usage(&waiting.wants));
+            if self.state.within_quota(project, more).is_ok() {
+                *used = more;
+                wants.extend(waiting.wants.iter().cloned());
+            }
+        }
+        let evicts = |record: &v1::NodeRecord| {
+            is_silent(record) || record.node.as_ref().is_some_and(|node| node.drain.is_some())
+        };
+        let nodes = self.state.nodes.iter().filter(|(_, record)| evicts(record));
+        let records = nodes
+            .flat_map(|(id, _)| self.state.sandboxes.on_node(id))
+            .filter_map(|id| self.state.sandboxes.get(id));
+        let leaves = |record: &v1::SandboxRecord| {
+            let node = record.sandbox.as_ref().and_then(|it| self.state.node_record(&it.node_id));
+            let keeps_disk = match node.is_some_and(is_silent) {
+                true => self.state.recovery_point(record).is_some(),
+                false => self.queries().is_moved_by_drain(record),
+            };
+            may_be_replaced(record) || (keeps_disk && record.computing)
+        };
+        let stranded = records.filter(|record| leaves(record) && move_target(record).is_none());
+        let specs =
+            stranded.filter_map(|record| record.sandbox.as_ref()).map(|it| it.spec.as_ref());
+        wants.extend(specs.take(WAITING_MAX).map(Requirements::of_placed));
+        wants
+    }
+
+    /// Plans one pool. `leaving` collects the nodes that this scan releases, in all pools.
+    fn plan_pool(
+        &self,
+        name: &str,
+        spec: &v1::PoolSpec,
+        waiting: &[&Requirements],
+        leaving: &mut BTreeSet<NodeId>,
+    ) -> Plan {
+        let now_ms = self.now.mono_ms;
+        let time_ms = self.time_ms();
+        let scaler = &self.soft.autoscaler;
+        let nodes = self.state.pool_nodes(name).map(|(id, node)| {
+            let silent = self.state.nodes.get(id).filter(|record| is_silent(record));
+            PoolNode {
+                id,
+                node,
+                idle_ms: scaler.idle_since.get(&id).map(|since| now_ms - since),
+                silent_ms: silent.map_or(0, |record| time_ms.saturating_sub(record.since_ms)),
+            }
+        });
+        let nodes: Vec<PoolNode<'_>> = nodes.collect();
+        // Images exist only on nodes, so each must keep a copy on a node that stays. The
+        // assignment can lag behind a new image.
+        let sets = &self.state.run_sets;
+        let active = sets.active.iter().filter_map(|id| sets.get(*id));
+        let saved = active.filter(|set| !image_of(set).is_empty()).map(|set| set.created_ms);
+        let mut added = self.state.images.iter().map(|image| image.created_ms).chain(saved);
+        let is_settled = self.soft.image_placement.is_complete
+            && added.all(|added_ms| time_ms >= added_ms + NEW_IMAGE_MS);
+        let may_release = |id: NodeId| {
+            let is_elsewhere = |digest: &String| {
+                scaler.copies.get(digest).into_iter().flatten().any(|(other, since)| {
+                    *other != id && !leaving.contains(other) && now_ms >= since + IMAGE_COPY_MS
+                })
+            };
+            let is_safe = self.soft.image_placement.held_by(id).all(is_elsewhere);
+            is_safe && is_settled && leaving.insert(id)
+        };
+        pool_size::plan(self.view(), spec, &nodes, waiting, may_release)
+    }
+
+    /// Removes the records of released nodes whose machines have gone.
+    fn remove_gone_nodes(&mut self) {
+        let gone = self
+            .soft
+            .autoscaler
+            .gone_since
+            .iter()
+            .filter(|(_, since)| self.now.mono_ms >= **since + SILENCE_MS);
+        let names: Vec<String> = gone
+            .filter_map(|(id, _)| Some(self.state.nodes.get(*id)?.node.as_ref()?.name.clone()))
+            .collect();
+        for name in names {
+            self.propose_scaling(What::RemoveNode(name));
+        }
+    }
+}
+
+impl Queries<'_> {
+    /// Returns the autoscaled pools.
+    pub(crate) fn scaled_pools(&self) -> Vec<ScaledPool> {
+        let scaled = self.state.pools.iter().filter(|(_, spec)| spec.max_size.is_some());
+        let view = |(record, spec): (&v1::PoolRecord, &v1::PoolSpec)| {
+            let mut status = self.state.pool_status(&record.name);
+            self.soft.autoscaler.describe(&record.name, &mut status);
+            ScaledPool { name: record.name.clone(), spec: spec.clone(), status }
+        };
+        scaled.map(view).collect()
+    }
+
+    /// Returns the names of a pool's nodes.
+    pub(crate) fn pool_nodes(&self, pool: &str) -> PoolNodes {
+        let mut nodes = PoolNodes::default();
+        for (_, node) in self.state.pool_nodes(pool) {
+            nodes.all.push(node.name.clone());
+            if node.state() != NodeState::Ready {
+                nodes.unresponsive.push(node.name.clone());
+            }
+        }
+        nodes
     }
 
     /// Adds to a refusal whether the sandbox's pool will grow for it.
@@ -252,183 +431,6 @@ impl ControlPlane {
             None => prospects,
         };
         Refusal::no_capacity(prospects).with_remedy(Remedy::WaitForNode)
-    }
-
-    /// Scans the autoscaled pools, if a scan is due.
-    pub(crate) fn autoscale(&mut self) {
-        let now_ms = self.now.mono_ms;
-        if now_ms < self.autoscaler.next_scan_ms || self.autoscaler.in_flight > 0 {
-            return;
-        }
-        let scaled = self.state.pools.iter().filter(|(_, spec)| spec.max_size.is_some());
-        let scaled: Vec<(v1::PoolRecord, v1::PoolSpec)> =
-            scaled.map(|(record, spec)| (record.clone(), spec.clone())).collect();
-        if scaled.is_empty() {
-            self.autoscaler = Autoscaler::default();
-            return;
-        }
-        self.autoscaler.next_scan_ms = now_ms + SCAN_INTERVAL_MS;
-        self.autoscaler.waiting.retain(|_, it| now_ms < it.last_ms + WAITING_TIMEOUT_MS);
-        self.update_timers();
-        let wants = self.waiting_sandboxes();
-        let mut leaving = BTreeSet::new();
-        let mut before = std::mem::take(&mut self.autoscaler.scans);
-        for (record, spec) in scaled {
-            let waiting: Vec<&Requirements> =
-                wants.iter().filter(|want| want.pool == record.name).collect();
-            let plan = self.plan_pool(&record.name, &spec, &waiting, &mut leaving);
-            let requested = record.desired_size.saturating_sub(to_u32(plan.release.len()));
-            let requested = requested.min(spec.max_size.unwrap_or(u32::MAX));
-            let last = before.remove(&record.name).filter(|_| plan.size < requested);
-            let needed_ms = last.map_or(now_ms, |scan| scan.needed_ms);
-            let desired_size = match now_ms < needed_ms + STARTUP_TIMEOUT_MS {
-                true => plan.size.max(requested),
-                false => plan.size,
-            };
-            let release: Vec<Vec<u8>> =
-                plan.release.iter().chain(&plan.abandon).map(|id| id.to_vec()).collect();
-            if desired_size != record.desired_size || !release.is_empty() {
-                let name = record.name.clone();
-                let expect_version = version_of(&Kind::Pool(spec));
-                self.propose_scaling(What::ScalePool(v1::ScalePoolCommand {
-                    name,
-                    expect_version,
-                    desired_size,
-                    release,
-                }));
-            }
-            let scan = Scan { waiting: to_u32(waiting.len()), message: plan.message, needed_ms };
-            self.autoscaler.scans.insert(record.name, scan);
-        }
-        self.remove_gone_nodes();
-    }
-
-    fn propose_scaling(&mut self, what: What) {
-        self.autoscaler.in_flight += 1;
-        self.pending.push((Waiter::Scale, internal(what)));
-    }
-
-    /// Starts and stops the timers of nodes and image copies.
-    fn update_timers(&mut self) {
-        let now_ms = self.now.mono_ms;
-        let state = &self.state;
-        let since = |timers: &BTreeMap<NodeId, u64>, id: NodeId| {
-            (id, timers.get(&id).copied().unwrap_or(now_ms))
-        };
-        let empty = state.nodes.iter().filter(|(id, record)| {
-            record.node.as_ref().is_some_and(|node| state.is_empty_node(*id, node))
-                && self.last_copies(*id, |other| state.outlasts(other, *id)).is_empty()
-                && !self.proposals.reserved().contains_key(id)
-        });
-        let empty: Vec<(NodeId, &v1::NodeRecord)> = empty.collect();
-        let scaler = &mut self.autoscaler;
-        scaler.idle_since = empty.iter().map(|(id, _)| since(&scaler.idle_since, *id)).collect();
-        let gone = empty.iter().filter(|(_, record)| is_released(record) && is_silent(record));
-        scaler.gone_since = gone.map(|(id, _)| since(&scaler.gone_since, *id)).collect();
-
-        let mut before = std::mem::take(&mut scaler.copies);
-        for (digest, nodes) in &self.image_placement.by_digest {
-            let timers = before.remove(digest).unwrap_or_default();
-            let ready = nodes.iter().filter(|id| state.nodes.get(**id).is_some_and(takes_images));
-            scaler.copies.insert(digest.clone(), ready.map(|id| since(&timers, *id)).collect());
-        }
-    }
-
-    /// Returns the sandboxes that need room: refused creations within their project's quota, and
-    /// sandboxes that have to leave a drained or unresponsive node.
-    fn waiting_sandboxes(&self) -> Vec<Requirements> {
-        let mut wants = Vec::new();
-        let mut usage: BTreeMap<&str, Usage> = BTreeMap::new();
-        let mut once: BTreeSet<&str> = BTreeSet::new();
-        for ((caller, _), waiting) in &self.autoscaler.waiting {
-            // A caller who does not wait may try again with new keys, for the same sandbox.
-            if !waiting.is_repeated && !once.insert(caller) {
-                continue;
-            }
-            let project = waiting.project.as_str();
-            let used = usage.entry(project).or_default();
-            let more = used.plus(least_usage(&waiting.wants));
-            if self.state.within_quota(project, more).is_ok() {
-                *used = more;
-                wants.extend(waiting.wants.iter().cloned());
-            }
-        }
-        let evicts = |record: &v1::NodeRecord| {
-            is_silent(record) || record.node.as_ref().is_some_and(|node| node.drain.is_some())
-        };
-        let nodes = self.state.nodes.iter().filter(|(_, record)| evicts(record));
-        let records = nodes
-            .flat_map(|(id, _)| self.state.sandboxes.on_node(id))
-            .filter_map(|id| self.state.sandboxes.get(id));
-        let leaves = |record: &v1::SandboxRecord| {
-            let node = record.sandbox.as_ref().and_then(|it| self.state.node_record(&it.node_id));
-            let keeps_disk = match node.is_some_and(is_silent) {
-                true => self.state.recovery_point(record).is_some(),
-                false => self.is_moved_by_drain(record),
-            };
-            may_be_replaced(record) || (keeps_disk && record.computing)
-        };
-        let stranded = records.filter(|record| leaves(record) && move_target(record).is_none());
-        let specs =
-            stranded.filter_map(|record| record.sandbox.as_ref()).map(|it| it.spec.as_ref());
-        wants.extend(specs.take(WAITING_MAX).map(Requirements::of_placed));
-        wants
-    }
-
-    /// Plans one pool. `leaving` collects the nodes that this scan releases, in all pools.
-    fn plan_pool(
-        &self,
-        name: &str,
-        spec: &v1::PoolSpec,
-        waiting: &[&Requirements],
-        leaving: &mut BTreeSet<NodeId>,
-    ) -> Plan {
-        let now_ms = self.now.mono_ms;
-        let time_ms = self.time_ms();
-        let scaler = &self.autoscaler;
-        let nodes = self.state.pool_nodes(name).map(|(id, node)| {
-            let silent = self.state.nodes.get(id).filter(|record| is_silent(record));
-            PoolNode {
-                id,
-                node,
-                idle_ms: scaler.idle_since.get(&id).map(|since| now_ms - since),
-                silent_ms: silent.map_or(0, |record| time_ms.saturating_sub(record.since_ms)),
-            }
-        });
-        let nodes: Vec<PoolNode<'_>> = nodes.collect();
-        // Images exist only on nodes, so each must keep a copy on a node that stays. The
-        // assignment can lag behind a new image.
-        let sets = &self.state.run_sets;
-        let active = sets.active.iter().filter_map(|id| sets.get(*id));
-        let saved = active.filter(|set| !image_of(set).is_empty()).map(|set| set.created_ms);
-        let mut added = self.state.images.iter().map(|image| image.created_ms).chain(saved);
-        let is_settled = self.image_placement.is_complete
-            && added.all(|added_ms| time_ms >= added_ms + NEW_IMAGE_MS);
-        let may_release = |id: NodeId| {
-            let is_elsewhere = |digest: &String| {
-                scaler.copies.get(digest).into_iter().flatten().any(|(other, since)| {
-                    *other != id && !leaving.contains(other) && now_ms >= since + IMAGE_COPY_MS
-                })
-            };
-            let is_safe = self.image_placement.held_by(id).all(is_elsewhere);
-            is_safe && is_settled && leaving.insert(id)
-        };
-        pool_size::plan(self.view(), spec, &nodes, waiting, may_release)
-    }
-
-    /// Removes the records of released nodes whose machines have gone.
-    fn remove_gone_nodes(&mut self) {
-        let gone = self
-            .autoscaler
-            .gone_since
-            .iter()
-            .filter(|(_, since)| self.now.mono_ms >= **since + SILENCE_MS);
-        let names: Vec<String> = gone
-            .filter_map(|(id, _)| Some(self.state.nodes.get(*id)?.node.as_ref()?.name.clone()))
-            .collect();
-        for name in names {
-            self.propose_scaling(What::RemoveNode(name));
-        }
     }
 }
 

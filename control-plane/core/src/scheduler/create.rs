@@ -7,21 +7,23 @@ use towline_proto::v1::{self, Command, command::What};
 use crate::admission::check_spec;
 use crate::caller::{Caller, idempotency_for};
 use crate::capacity::requirements::{Requirements, complete};
-use crate::control_plane::ControlPlane;
-use crate::formats::command::{CHECKPOINTS, INITIAL_UPLOAD};
+use crate::formats::command::{CHECKPOINTS, INITIAL_UPLOAD, SLEEP};
+use crate::formats::negotiated::{cluster_version, version_skew};
 use crate::input::{Effect, RequestId};
 use crate::names;
 use crate::proposals::{Creation, Waiter};
 use crate::refusal::Refusal;
+use crate::scheduler::Scheduler;
 use crate::scheduler::placement;
 use crate::state::workloads::gangs::GANG_MAX;
+use crate::state::workloads::sleep::set_idle_s;
 
 /// Maximum number of times that a creation is placed again after losing a race.
 const PLACEMENT_RETRIES_MAX: u32 = 8;
 /// Maximum number of nodes that are scored for having a sandbox's folder.
 const FOLDER_NODES_MAX: usize = 32;
 
-impl ControlPlane {
+impl Scheduler<'_> {
     pub(crate) fn create_one(
         &mut self,
         request_id: RequestId,
@@ -32,7 +34,7 @@ impl ControlPlane {
         let key = idempotency_for(caller, &request.idempotency_key, &request)?;
         let mut specs = vec![request.spec.unwrap_or_default()];
         self.state.check_project_of_new(caller, &specs)?;
-        self.limit_default_memory(&caller.name, &mut specs[0]);
+        self.policy_checks.limit_default_memory(self.state, &caller.name, &mut specs[0]);
         let creation =
             Creation { request_id, key, specs, is_gang: false, attempts: 0, placed: vec![] };
         // Neither a larger pool nor room on another node would help a service.
@@ -72,7 +74,9 @@ impl ControlPlane {
             return Err(Refusal::invalid("a gang cannot contain a service: create it separately"));
         }
         self.state.check_project_of_new(caller, &specs)?;
-        specs.iter_mut().for_each(|spec| self.limit_default_memory(&caller.name, spec));
+        specs.iter_mut().for_each(|spec| {
+            self.policy_checks.limit_default_memory(self.state, &caller.name, spec);
+        });
         let creation =
             Creation { request_id, key, specs, is_gang: true, attempts: 0, placed: vec![] };
         self.create_in_pools(creation, Self::create)
@@ -128,21 +132,21 @@ impl ControlPlane {
             self.state.resolve_storage(&project, &owner, &mut spec)?;
             want = check_spec(&mut spec)?;
         }
-        if spec.storage.is_some() && self.cluster_version() < CHECKPOINTS {
-            return Err(self.version_skew());
+        if spec.storage.is_some() && cluster_version(self.state) < CHECKPOINTS {
+            return Err(version_skew(self.state));
         }
         // Clients set this hint unasked, so it must neither cause a refusal nor rule out a downgrade
         // to the released format. An enabled audit log has already done the latter.
-        spec.initial_upload &= self.cluster_version() >= INITIAL_UPLOAD && self.audits();
+        spec.initial_upload &= cluster_version(self.state) >= INITIAL_UPLOAD && self.audits;
         let mut node_id = Vec::new();
         if !repeated {
-            self.check_new(&creation.key.caller, &spec)?;
-            want = self.under_policy(&project, Some(&spec), want);
+            self.policy_checks.check_new(self.state, &creation.key.caller, &spec)?;
+            want = self.queries().under_policy(&project, Some(&spec), want);
             let digest = self.state.admit_storage(&project, &owner, &spec)?;
             let with_folder = self.nodes_with_folder(&project, &owner, &spec);
             let uses_image =
                 |node: &&NodeId| self.state.sandboxes.nodes_by_image.count(&digest, node) > 0;
-            want.near = self.near(&digest);
+            want.near = self.queries().near(&digest);
             want.near.extend(with_folder.iter().filter(uses_image));
             want.near.extend(self.state.holders_of_sources(&spec));
             if spec.named_disks_mib() != 0 {
@@ -160,17 +164,17 @@ impl ControlPlane {
                         let best = self.find_placement(&want)?;
                         Some(placement::prefer(self.view(), &want, best, &with_folder))
                     });
-                    placed.ok_or_else(|| self.unschedulable(&want))?
+                    placed.ok_or_else(|| self.queries().unschedulable(&want))?
                 }
             };
             if let Some(gpus) = &want.gpus {
-                self.demand.note_placement(&self.state.nodes, gpus, &placed);
+                self.soft.demand.note_placement(&self.state.nodes, gpus, &placed);
             }
             spec.shape = Some(placed.shape);
             node_id = placed.node.to_vec();
             let room = (placed.node, placed.takes);
             self.proposals.reserve(room);
-            self.autoscaler.note_placement(placed.node);
+            self.soft.autoscaler.note_placement(placed.node);
             creation.placed.push(room);
         }
         let id = SandboxId::from_bytes(self.new_id());
@@ -182,6 +186,18 @@ impl ControlPlane {
         let id = id.to_vec();
         let spec = Some(spec);
         Ok(v1::CreateSandboxCommand { id, project, owner, spec, node_id })
+    }
+
+    /// Gives a new sandbox its own idle timeout, or else its project's.
+    fn resolve_sleep(&self, project: &str, spec: &mut v1::SandboxSpec) {
+        let own = spec.sleep.as_ref().and_then(|sleep| sleep.idle_s);
+        let default = self.state.projects.by_name.get(project).map(|record| record.default_idle_s);
+        // Clients set it from a folder's settings, so it must not cause a refusal during an upgrade.
+        let idle_s = own.or(default).filter(|_| cluster_version(self.state) >= SLEEP);
+        set_idle_s(spec, idle_s.unwrap_or(0));
+        if spec.service.is_some() {
+            spec.sleep = None;
+        }
     }
 
     /// Returns the nodes that would copy a new sandbox's folder from a seed or from cached chunks.

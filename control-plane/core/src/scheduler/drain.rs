@@ -10,13 +10,14 @@ use towline_proto::v1::{self, Drain, command::What};
 
 use crate::capacity::requirements::Requirements;
 use crate::capacity::resources::Resources;
-use crate::control_plane::ControlPlane;
 use crate::formats::command::{CHECKPOINTS, DRAINS, internal};
+use crate::formats::negotiated::cluster_version;
 use crate::planted::{Planted, is_planted};
 use crate::proposals::Waiter;
 use crate::refusal::Refusal;
 use crate::scheduler::moves::Room;
 use crate::scheduler::storage::storage_command;
+use crate::scheduler::{Queries, Scheduler};
 use crate::state::data::checkpoints::{is_being_copied, is_pending};
 use crate::state::data::relocation::{check_movable, check_portable};
 use crate::state::data::storage::name_of;
@@ -39,17 +40,17 @@ struct Eviction {
     may_stop: bool,
 }
 
-impl ControlPlane {
+impl Scheduler<'_> {
     pub(crate) fn drain(&mut self) {
-        if !self.may_drain
+        if !self.soft.may_drain
             || !self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS)
-            || self.cluster_version() < DRAINS
+            || cluster_version(self.state) < DRAINS
         {
             return;
         }
         let drained = |(id, record)| Some((id, *drain_of(record).filter(|_| is_ready(record))?));
         let drained: Vec<(NodeId, Drain)> = self.state.nodes.iter().filter_map(drained).collect();
-        self.may_drain = !drained.is_empty();
+        self.soft.may_drain = !drained.is_empty();
         for (node, drain) in drained {
             let on_node: Vec<SandboxId> = self.state.sandboxes.on_node(node).collect();
             let mut left = EVICTIONS_MAX;
@@ -66,25 +67,26 @@ impl ControlPlane {
     fn propose_eviction(&mut self, id: SandboxId, drain: &Drain) -> bool {
         let Some(record) = self.state.sandboxes.get(id) else { return false };
         let Some(sandbox) = &record.sandbox else { return false };
-        if self.evicting.contains_key(&id)
+        if self.soft.evicting.contains_key(&id)
             || record.r#move.is_some()
             || sandbox.relocation().is_some()
             || self.state.is_withheld(sandbox)
         {
             return false;
         }
-        let under_way = self.evicting.values().filter(|number| **number == drain.number).count();
+        let under_way =
+            self.soft.evicting.values().filter(|number| **number == drain.number).count();
         let moving = self.state.sandboxes.moving_by(drain.number) + under_way;
         let has_turn = moving < usize::try_from(drain.at_once).unwrap_or(usize::MAX)
             || is_planted(Planted::DrainUnbounded);
         let is_over = drain.stop_at_ms != 0 && drain.stop_at_ms <= self.time_ms();
         let may_stop = is_over && sandbox.is_live();
-        let keeps_disk = self.is_moved_by_drain(record);
-        let is_due = self.storage_scan.is_due(id.as_bytes(), self.now.mono_ms);
+        let keeps_disk = self.queries().is_moved_by_drain(record);
+        let is_due = self.soft.storage_scan.is_due(id.as_bytes(), self.now.mono_ms);
         if keeps_disk && has_turn && is_due && check_movable(record).is_ok() {
             let record = record.clone();
             if let Some(room) = self.target_for(&record) {
-                self.storage_scan.note_attempt(id.as_bytes(), self.now.mono_ms);
+                self.soft.storage_scan.note_attempt(id.as_bytes(), self.now.mono_ms);
                 let relocate = v1::RelocateCommand {
                     id: id.to_vec(),
                     expect_epoch: record.sandbox.map_or(0, |sandbox| sandbox.epoch),
@@ -120,9 +122,10 @@ impl ControlPlane {
             && sandbox.permits(Action::Move) != Err(Obstacle::HoldsMemory);
         let room = match may_be_replaced(record) {
             true if may_restart => {
-                let near = self.near(&record.image_digest);
+                let near = self.queries().near(&record.image_digest);
                 let want = Requirements { near, ..Requirements::of_placed(sandbox.spec.as_ref()) };
-                let want = self.under_policy(&sandbox.project, sandbox.spec.as_ref(), want);
+                let want =
+                    self.queries().under_policy(&sandbox.project, sandbox.spec.as_ref(), want);
                 let Some(placed) = self.find_placement(&want) else { return false };
                 Some((placed.node, placed.takes))
             }
@@ -145,10 +148,20 @@ impl ControlPlane {
         if let Some(room) = room {
             self.proposals.reserve(room);
         }
-        self.evicting.insert(id, drain.number);
+        self.soft.evicting.insert(id, drain.number);
         self.pending.push((Waiter::Leave(id, room), command));
     }
 
+    /// Releases the soft state of an eviction whose proposal was applied or failed.
+    pub(crate) fn eviction_settled(&mut self, id: SandboxId, room: Option<(NodeId, Resources)>) {
+        self.soft.evicting.remove(&id);
+        if let Some(room) = room {
+            self.proposals.release(room);
+        }
+    }
+}
+
+impl Queries<'_> {
     /// Returns whether a drain moves a sandbox with its disk. One that is removed when its command
     /// ends is left to finish, because a move would end the command.
     pub(crate) fn is_moved_by_drain(&self, record: &v1::SandboxRecord) -> bool {
@@ -156,7 +169,7 @@ impl ControlPlane {
         let is_temporary = |spec: &v1::SandboxSpec| {
             (spec.remove_on_exit || spec.remove_on_timeout) && !spec.needs_lease()
         };
-        self.cluster_version() >= CHECKPOINTS
+        cluster_version(self.state) >= CHECKPOINTS
             && !sandbox.is_deleted()
             && sandbox.transit().is_none()
             && !(record.computing && sandbox.spec.as_ref().is_some_and(is_temporary))
@@ -213,13 +226,5 @@ impl ControlPlane {
             self.state.sandboxes.on_node(node).filter_map(|id| self.state.sandboxes.get(id));
         let sandboxes = records.filter(is_unfinished).count();
         to_u32(sandboxes + self.lost_with(node).iter().filter(|copy| copy.can_move).count())
-    }
-
-    /// Releases the soft state of an eviction whose proposal was applied or failed.
-    pub(crate) fn eviction_settled(&mut self, id: SandboxId, room: Option<(NodeId, Resources)>) {
-        self.evicting.remove(&id);
-        if let Some(room) = room {
-            self.proposals.release(room);
-        }
     }
 }

@@ -11,8 +11,8 @@ use std::ops::Bound;
 use towline_proto::ids::NodeId;
 use towline_proto::v1::{self, NodeRecord, node_directive::Directive};
 
-use crate::control_plane::ControlPlane;
 use crate::input::Effect;
+use crate::scheduler::{Queries, Scheduler};
 use crate::state::State;
 use crate::state::cluster::ring::Ring;
 use crate::state::fleet::draining::drain_of;
@@ -165,17 +165,12 @@ impl ImagePlacement {
     }
 }
 
-impl ControlPlane {
-    /// Returns the nodes assigned to an image.
-    pub(crate) fn near(&self, digest: &str) -> Vec<NodeId> {
-        self.image_placement.by_digest.get(digest).cloned().unwrap_or_default()
-    }
-
+impl Scheduler<'_> {
     /// Continues the sweep and sends changed lists. Returns whether a sweep has just finished.
     pub(crate) fn place_images(&mut self, effects: &mut Vec<Effect>) -> bool {
-        let placement = &mut self.image_placement;
+        let placement = &mut self.soft.image_placement;
         let is_due = placement.cursor.is_some() || self.ticks.is_multiple_of(SWEEP_INTERVAL_TICKS);
-        let has_finished = is_due && placement.sweep(&self.state);
+        let has_finished = is_due && placement.sweep(self.state);
         if !placement.is_complete {
             return false;
         }
@@ -195,6 +190,13 @@ impl ControlPlane {
                 .push(Effect::Directives(*session, vec![directive(Directive::HeldImages(images))]));
         }
         has_finished
+    }
+}
+
+impl Queries<'_> {
+    /// Returns the nodes assigned to an image.
+    pub(crate) fn near(&self, digest: &str) -> Vec<NodeId> {
+        self.soft.image_placement.by_digest.get(digest).cloned().unwrap_or_default()
     }
 }
 

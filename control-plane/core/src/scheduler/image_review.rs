@@ -8,10 +8,10 @@ use towline_proto::ids::NodeId;
 use towline_proto::v1::supply_chain_command::What;
 use towline_proto::v1::{self, ScanState, node_directive::Directive};
 
-use crate::control_plane::ControlPlane;
 use crate::formats::command::internal;
 use crate::input::{Effect, SessionId};
 use crate::proposals::Waiter;
+use crate::scheduler::Scheduler;
 use crate::state::catalog::supply_chain::command;
 use crate::state::catalog::supply_chain::usage::Usage;
 use crate::state::catalog::supply_chain::views::{Clocks, view};
@@ -111,19 +111,19 @@ fn needs_scan(state: &State, (project, digest): (&str, &str), now_ms: u64) -> bo
     !has_just_failed && record.scan.as_ref().is_none_or(|scan| scan.database != database.digest)
 }
 
-impl ControlPlane {
+impl Scheduler<'_> {
     /// Returns whether a review is due although no image has changed.
     pub(crate) fn is_image_review_due(&self) -> bool {
-        !self.state.supply_chain.is_unused() && self.time_ms() >= self.image_review.next_ms
+        !self.state.supply_chain.is_unused() && self.time_ms() >= self.soft.image_review.next_ms
     }
 
     /// Reviews all images in use. The assignment of images to nodes must be current.
     pub(crate) fn review_images(&mut self, effects: &mut Vec<Effect>) {
         if self.state.supply_chain.is_unused() {
-            self.image_review.counts = None;
+            self.soft.image_review.counts = None;
             return;
         }
-        let state = &self.state;
+        let state = self.state;
         let now_ms = self.time_ms();
         let usage = state.image_usage(None);
         let Deadlines { counts, marks, upcoming_ms } = deadlines(state, &usage, now_ms);
@@ -142,14 +142,14 @@ impl ControlPlane {
                 scan: scan.into_iter().collect(),
                 attestations: attestations.into_iter().collect(),
             };
-            if self.image_review.sent.get(session) != Some(&wanted) {
+            if self.soft.image_review.sent.get(session) != Some(&wanted) {
                 let duties = directive(Directive::ImageDuties(wanted.clone()));
                 effects.push(Effect::Directives(*session, vec![duties]));
             }
             sent.insert(*session, wanted);
         }
         let next_ms = upcoming_ms.into_iter().fold(now_ms + REVIEW_INTERVAL_MS, u64::min);
-        self.image_review = ImageReview { sent, next_ms, counts: Some(counts) };
+        self.soft.image_review = ImageReview { sent, next_ms, counts: Some(counts) };
         let commands = commands.into_iter().map(|it| (Waiter::Internal, internal(command(it))));
         self.pending.extend(commands);
     }
@@ -167,9 +167,9 @@ impl ControlPlane {
         let embedded = nodes.filter(|(_, it)| it.node.as_ref().is_some_and(|node| node.embedded));
         let embedded: Vec<NodeId> = embedded.map(|(id, _)| id).collect();
         let mut duties: BTreeMap<NodeId, (BTreeSet<String>, BTreeSet<String>)> = BTreeMap::new();
-        let unscanned = usage.iter().filter(|(key, _)| needs_scan(&self.state, **key, now_ms));
+        let unscanned = usage.iter().filter(|(key, _)| needs_scan(self.state, **key, now_ms));
         for ((_, digest), _) in unscanned {
-            let mut nodes = self.near(digest);
+            let mut nodes = self.queries().near(digest);
             if nodes.is_empty() {
                 nodes.extend(self.state.sandboxes.nodes_by_image.keys(digest));
             }
@@ -178,7 +178,7 @@ impl ControlPlane {
             }
         }
         for record in self.state.supply_chain.records().filter(|it| !it.attestations.is_empty()) {
-            for node in self.near(&record.digest) {
+            for node in self.queries().near(&record.digest) {
                 duties.entry(node).or_default().1.insert(record.attestations.clone());
             }
         }
@@ -192,7 +192,7 @@ impl ControlPlane {
             let usage = self.state.image_usage(Some(&event.digest));
             let of_project = usage.iter().filter(|((project, _), _)| *project == event.project);
             let mut by_session: BTreeMap<SessionId, Vec<Vec<u8>>> = BTreeMap::new();
-            for sandbox in of_project.flat_map(|(_, uses)| uses.running(&self.state)) {
+            for sandbox in of_project.flat_map(|(_, uses)| uses.running(self.state)) {
                 let node = NodeId::try_from(sandbox.node_id.as_slice()).ok();
                 if let Some(session) = node.and_then(|node| sessions.get(&node)) {
                     by_session.entry(*session).or_default().push(sandbox.id.clone());

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use towline_proto::ids::NodeId;
 use towline_proto::v1::{self, LastCopy, LastCopyKind, NodeFeature};
 
-use crate::control_plane::ControlPlane;
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
+use crate::scheduler::Queries;
 use crate::state::data::checkpoints::subject_of;
 use crate::state::fleet::nodes::{has_disk_pressure, is_declared_lost, is_ready};
 
@@ -46,14 +46,14 @@ impl SavedImages {
     }
 }
 
-impl ControlPlane {
+impl Queries<'_> {
     /// Returns what only this node has, among the nodes for which `is_safe` is true.
     pub(crate) fn last_copies(
         &self,
         id: NodeId,
         is_safe: impl Fn(NodeId) -> bool,
     ) -> Vec<LastCopy> {
-        let state = &self.state;
+        let state = self.state;
         let is_safe = |other: NodeId| other != id && is_safe(other);
         let can_send = state.nodes.get(id).is_some_and(is_ready);
         let of_checkpoint = |checkpoint: &v1::Checkpoint| {
@@ -72,12 +72,13 @@ impl ControlPlane {
         let held = held.filter(|it| it.holders.contains(&id.to_vec()) && !it.parts.is_empty());
         // A sandbox's record of a disk's content has no name, and shares the disk's fate.
         let mut copies: Vec<_> = held.map(of_checkpoint).filter(|it| !it.name.is_empty()).collect();
-        for digest in self.saved_images.by_node.get(&id).into_iter().flatten() {
+        for digest in self.soft.saved_images.by_node.get(&id).into_iter().flatten() {
             let holders: Vec<_> = self.near(digest).into_iter().filter(|it| is_safe(*it)).collect();
             // An older node reports nothing, and is trusted to have fetched its images.
             let is_trusted =
                 |node: &NodeId| !state.node_has(node.as_bytes(), NodeFeature::Inventory);
-            if self.saved_images.nodes_with(digest).any(&is_safe) || holders.iter().any(is_trusted)
+            if self.soft.saved_images.nodes_with(digest).any(&is_safe)
+                || holders.iter().any(is_trusted)
             {
                 continue;
             }
@@ -96,7 +97,7 @@ impl ControlPlane {
 
     /// Returns what would be lost if this node left now.
     pub(crate) fn lost_with(&self, id: NodeId) -> Vec<LastCopy> {
-        let state = &self.state;
+        let state = self.state;
         let mut copies = match state.nodes.get(id).is_some_and(is_declared_lost) {
             true => self.last_copies(id, |other| self.exists(other)),
             false => self.last_copies(id, |other| {
@@ -115,7 +116,7 @@ impl ControlPlane {
 
     /// Returns whether all nodes that have reported a saved image are lost or removed.
     pub(crate) fn is_image_lost(&self, digest: &str) -> bool {
-        let mut nodes = self.saved_images.nodes_with(digest).peekable();
+        let mut nodes = self.soft.saved_images.nodes_with(digest).peekable();
         nodes.peek().is_some() && !nodes.any(|node| self.exists(node))
     }
 

@@ -6,10 +6,11 @@ use towline_proto::v1::{self, NodeFeature, SandboxRecord, StorageCommand};
 
 use crate::capacity::requirements::Requirements;
 use crate::capacity::resources::Resources;
-use crate::control_plane::ControlPlane;
 use crate::formats::command::CHECKPOINTS;
+use crate::formats::negotiated::{cluster_version, version_skew};
 use crate::refusal::Refusal;
 use crate::scheduler::placement::{obstacle, try_node};
+use crate::scheduler::{Queries, Scheduler};
 use crate::state::data::relocation::{check_movable, check_portable, should_run, spec_after_move};
 use crate::state::data::storage::name_of;
 use crate::state::fleet::nodes::{is_declared_lost, no_node};
@@ -17,7 +18,7 @@ use crate::state::fleet::nodes::{is_declared_lost, no_node};
 /// A node, and the resources that a sandbox takes on it.
 pub(crate) type Room = (NodeId, Resources);
 
-impl ControlPlane {
+impl Scheduler<'_> {
     /// Chooses the target of a user's move, or cancels one.
     pub(crate) fn plan_move(
         &mut self,
@@ -48,7 +49,7 @@ impl ControlPlane {
         let pool = request.pool.clone().or_else(|| named.and_then(pool_of));
         let spec = sandbox.spec.clone().unwrap_or_default();
         let spec = spec_after_move(spec, pool.as_ref(), request.gpus.as_ref());
-        let wants = self.wants_of(&record, &spec);
+        let wants = self.queries().wants_of(&record, &spec);
         let target = match named {
             Some(node) if sandbox.node_id == node.as_bytes() => {
                 return Err(Refusal::precondition(format!(
@@ -86,7 +87,7 @@ impl ControlPlane {
         self.state.checkpoint_to_restore(&sandbox, &request.checkpoint_id)?;
         let what = if self.state.node_record(&sandbox.node_id).is_some_and(is_declared_lost) {
             check_portable(&sandbox)?;
-            let wants = self.wants_of(&record, &sandbox.spec.clone().unwrap_or_default());
+            let wants = self.queries().wants_of(&record, &sandbox.spec.clone().unwrap_or_default());
             let target = self.find_target(&record, &wants);
             let (target, _) = target.ok_or_else(|| self.no_target(&sandbox, &wants))?;
             What::Recover(v1::RecoverSandboxCommand {
@@ -108,8 +109,8 @@ impl ControlPlane {
     }
 
     fn record_for_storage(&self, id: &[u8], owner: &str) -> Result<SandboxRecord, Refusal> {
-        if self.cluster_version() < CHECKPOINTS {
-            return Err(self.version_skew());
+        if cluster_version(self.state) < CHECKPOINTS {
+            return Err(version_skew(self.state));
         }
         self.state.check_not_holding()?;
         Ok(self.state.sandboxes.owned(id, owner)?.1.clone())
@@ -117,33 +118,8 @@ impl ControlPlane {
 
     /// Chooses another node for a sandbox whose spec stays the same.
     pub(crate) fn target_for(&mut self, record: &SandboxRecord) -> Option<Room> {
-        let wants = self.wants_of(record, record.sandbox.as_ref()?.spec.as_ref()?);
+        let wants = self.queries().wants_of(record, record.sandbox.as_ref()?.spec.as_ref()?);
         self.find_target(record, &wants)
-    }
-
-    /// Returns whether any other node could take a sandbox now.
-    pub(crate) fn has_target(&self, record: &SandboxRecord) -> bool {
-        let Some(sandbox) = &record.sandbox else { return false };
-        let wants = self.wants_of(record, &sandbox.spec.clone().unwrap_or_default());
-        let mut others = self.state.nodes.iter().filter(|(id, _)| sandbox.node_id != id.as_bytes());
-        others.any(|(id, _)| wants.iter().any(|want| try_node(self.view(), id, want).is_some()))
-    }
-
-    /// Returns a sandbox's requirements, in order of preference. A stopped one prefers a node on
-    /// which it could start, but needs only room for its disk, unless it depends on GPUs.
-    fn wants_of(&self, record: &SandboxRecord, spec: &v1::SandboxSpec) -> Vec<Requirements> {
-        let project = record.sandbox.as_ref().map_or("", |sandbox| &sandbox.project);
-        let near = self.near(&record.image_digest);
-        let want = Requirements { near, ..Requirements::of_placed(Some(spec)) };
-        let mut want = self.under_policy(project, Some(spec), want);
-        if !want.features.contains(&NodeFeature::Checkpoints) {
-            want.features.push(NodeFeature::Checkpoints);
-        }
-        if should_run(record) || want.gpus.is_some() {
-            return vec![want];
-        }
-        let shape = v1::Shape { cpus: 1, memory_mib: 1, ..want.shape };
-        vec![want.clone(), Requirements { shape, ..want }]
     }
 
     /// Prefers a node that has a recent checkpoint, and so needs the least data.
@@ -171,7 +147,7 @@ impl ControlPlane {
         let own = NodeId::try_from(sandbox.node_id.as_slice()).ok();
         match (wants.last(), own) {
             (Some(want), Some(own)) if try_node(self.view(), own, want).is_none() => {
-                self.unschedulable(want)
+                self.queries().unschedulable(want)
             }
             _ => Refusal::no_capacity(format!(
                 "no node other than `{}` can take `{}`: add a node, or choose another pool",
@@ -179,5 +155,32 @@ impl ControlPlane {
                 name_of(sandbox)
             )),
         }
+    }
+}
+
+impl Queries<'_> {
+    /// Returns whether any other node could take a sandbox now.
+    pub(crate) fn has_target(&self, record: &SandboxRecord) -> bool {
+        let Some(sandbox) = &record.sandbox else { return false };
+        let wants = self.wants_of(record, &sandbox.spec.clone().unwrap_or_default());
+        let mut others = self.state.nodes.iter().filter(|(id, _)| sandbox.node_id != id.as_bytes());
+        others.any(|(id, _)| wants.iter().any(|want| try_node(self.view(), id, want).is_some()))
+    }
+
+    /// Returns a sandbox's requirements, in order of preference. A stopped one prefers a node on
+    /// which it could start, but needs only room for its disk, unless it depends on GPUs.
+    fn wants_of(&self, record: &SandboxRecord, spec: &v1::SandboxSpec) -> Vec<Requirements> {
+        let project = record.sandbox.as_ref().map_or("", |sandbox| &sandbox.project);
+        let near = self.near(&record.image_digest);
+        let want = Requirements { near, ..Requirements::of_placed(Some(spec)) };
+        let mut want = self.under_policy(project, Some(spec), want);
+        if !want.features.contains(&NodeFeature::Checkpoints) {
+            want.features.push(NodeFeature::Checkpoints);
+        }
+        if should_run(record) || want.gpus.is_some() {
+            return vec![want];
+        }
+        let shape = v1::Shape { cpus: 1, memory_mib: 1, ..want.shape };
+        vec![want.clone(), Requirements { shape, ..want }]
     }
 }

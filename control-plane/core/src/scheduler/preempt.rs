@@ -14,11 +14,12 @@ use towline_proto::v1::{self, Priority, command::What};
 
 use crate::capacity::requirements::Requirements;
 use crate::capacity::resources::Resources;
-use crate::control_plane::ControlPlane;
 use crate::formats::command::{SCHEDULING, internal};
+use crate::formats::negotiated::cluster_version;
 use crate::input::{Effect, RequestId};
 use crate::proposals::{Creation, Waiter};
 use crate::refusal::{Refusal, RefusalKind};
+use crate::scheduler::Scheduler;
 use crate::scheduler::placement::{Rank, try_node, try_node_after_freeing};
 use crate::state::fleet::nodes::limits_of;
 use crate::state::tenants::quotas::Usage;
@@ -49,7 +50,7 @@ pub(crate) struct PendingPreemption {
 /// A node's preemption cost: the number of victims, then the node's score. Lower is better.
 type Choice = (usize, Rank);
 
-impl ControlPlane {
+impl Scheduler<'_> {
     /// Starts preemption for a creation that did not fit. Returns the original refusal if
     /// preemption cannot help.
     pub(crate) fn preempt_for(&mut self, creation: Creation, why: Refusal) -> Result<(), Refusal> {
@@ -57,9 +58,10 @@ impl ControlPlane {
             [spec] if why.kind == RefusalKind::Exhausted && !creation.is_gang => spec,
             _ => return Err(why),
         };
-        let full = self.waiting.len() >= WAITING_MAX || self.cluster_version() < SCHEDULING;
+        let full =
+            self.soft.waiting.len() >= WAITING_MAX || cluster_version(self.state) < SCHEDULING;
         let project = self.state.project_of_new(&creation.key.caller, spec);
-        let want = self.under_policy(project, Some(spec), Requirements::new(spec));
+        let want = self.queries().under_policy(project, Some(spec), Requirements::new(spec));
         let Some((room, stopped)) =
             (!full).then(|| self.select_victims(&want, project, spec.priority())).flatten()
         else {
@@ -75,7 +77,7 @@ impl ControlPlane {
         }
         self.proposals.reserve(room);
         let until = self.ticks + WAIT_TIMEOUT_TICKS;
-        self.waiting.push(PendingPreemption { creation, room, until, abandoned_until: None });
+        self.soft.waiting.push(PendingPreemption { creation, room, until, abandoned_until: None });
         Ok(())
     }
 
@@ -127,7 +129,7 @@ impl ControlPlane {
 
     /// Retries the waiting creations.
     pub(crate) fn retry_preemptions(&mut self, effects: &mut Vec<Effect>) {
-        for preemption in std::mem::take(&mut self.waiting) {
+        for preemption in std::mem::take(&mut self.soft.waiting) {
             self.proposals.release(preemption.room);
             let want = preemption.creation.specs.first().map(Requirements::new);
             let fits =
@@ -135,7 +137,7 @@ impl ControlPlane {
             let until = preemption.abandoned_until.unwrap_or(preemption.until);
             if (!fits || preemption.abandoned_until.is_some()) && self.ticks < until {
                 self.proposals.reserve(preemption.room);
-                self.waiting.push(preemption);
+                self.soft.waiting.push(preemption);
                 continue;
             }
             if preemption.abandoned_until.is_some() {
@@ -152,7 +154,7 @@ impl ControlPlane {
     /// the superseded request.
     pub(crate) fn rejoin_preemption(&mut self, creation: &Creation) -> Option<RequestId> {
         let same = |waiting: &&mut PendingPreemption| waiting.creation.key == creation.key;
-        let waiting = self.waiting.iter_mut().find(same)?;
+        let waiting = self.soft.waiting.iter_mut().find(same)?;
         waiting.abandoned_until = None;
         Some(std::mem::replace(&mut waiting.creation.request_id, creation.request_id))
     }
@@ -160,14 +162,14 @@ impl ControlPlane {
     /// Handles the disconnection of a request's caller.
     pub(crate) fn abandon(&mut self, id: RequestId) {
         let same = |waiting: &&mut PendingPreemption| waiting.creation.request_id == id;
-        if let Some(waiting) = self.waiting.iter_mut().find(same) {
+        if let Some(waiting) = self.soft.waiting.iter_mut().find(same) {
             waiting.abandoned_until = Some(waiting.until.min(self.ticks + RECONNECT_GRACE_TICKS));
         }
     }
 
     /// Fails all waiting creations when this member loses leadership.
     pub(crate) fn fail_preemptions(&mut self, why: &Refusal) -> Vec<Effect> {
-        let waiting = std::mem::take(&mut self.waiting).into_iter();
+        let waiting = std::mem::take(&mut self.soft.waiting).into_iter();
         waiting.map(|it| Effect::Answer(it.creation.request_id, Err(why.clone()))).collect()
     }
 }

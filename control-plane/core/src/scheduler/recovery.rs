@@ -4,10 +4,11 @@ use prost::Message as _;
 use towline_proto::v1::advance_recovery_command::Step;
 use towline_proto::v1::{self, storage_command::What};
 
-use crate::control_plane::ControlPlane;
 use crate::formats::command::{COMMAND_BYTES_MAX, REVISED_RULES, internal};
+use crate::formats::negotiated::cluster_version;
 use crate::input::SessionId;
 use crate::proposals::Waiter;
+use crate::scheduler::Scheduler;
 use crate::scheduler::storage::storage_command;
 use crate::state::cluster::recovery::RECOVERY_LIFE_MS;
 
@@ -16,14 +17,14 @@ const SCAN_INTERVAL_TICKS: u64 = 5;
 /// Bounds of the hold. The least is for nodes that the state does not know yet.
 const HOLD_MS: std::ops::RangeInclusive<u64> = 5000..=60 * 1000;
 
-impl ControlPlane {
+impl Scheduler<'_> {
     pub(crate) fn advance_recovery(&mut self) {
-        let state = &self.state;
+        let state = self.state;
         let open = state.recovery.as_ref().filter(|recovery| !recovery.is_complete);
         let Some(recovery) = open.filter(|_| self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS)) else {
             return;
         };
-        let held_ms = self.now.mono_ms - *self.hold_began_ms.get_or_insert(self.now.mono_ms);
+        let held_ms = self.now.mono_ms - *self.soft.grace_began_ms.get_or_insert(self.now.mono_ms);
         let is_reported = state.awaited_nodes().next().is_none() && !state.awaits_bucket();
         let step = if recovery.is_holding {
             let limit_ms = if is_reported { HOLD_MS.start() } else { HOLD_MS.end() };
@@ -43,7 +44,8 @@ impl ControlPlane {
             return;
         }
 
-        let node_epoch = if self.cluster_version() >= REVISED_RULES { session.epoch } else { 0 };
+        let node_epoch =
+            if cluster_version(self.state) >= REVISED_RULES { session.epoch } else { 0 };
         self.propose_recovery_step(Step::OffersEnded(node), node_epoch);
     }
 

@@ -9,9 +9,9 @@ use towline_proto::v1::{self, command::What};
 
 use crate::capacity::requirements::Requirements;
 use crate::capacity::resources::Resources;
-use crate::control_plane::ControlPlane;
 use crate::formats::command::internal;
 use crate::proposals::{Replacement, Waiter};
+use crate::scheduler::Scheduler;
 use crate::scheduler::storage::storage_command;
 use crate::state::fleet::draining::move_target;
 use crate::state::fleet::nodes::{is_declared_lost, is_ready};
@@ -25,9 +25,9 @@ const FAILED_PLACEMENTS_MAX: usize = 16;
 /// Time that a node has to return after it has suspended its sandboxes, which includes pulling an image.
 const RESTART_TIMEOUT_MS: u64 = 10 * 60 * 1000;
 
-impl ControlPlane {
+impl Scheduler<'_> {
     pub(crate) fn replace_lost(&mut self) {
-        if !self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS) || self.liveness.all_responsive() {
+        if !self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS) || self.soft.liveness.all_responsive() {
             return;
         }
         // Until then, a sandbox's status may report a newer copy than it would be recovered from.
@@ -36,7 +36,7 @@ impl ControlPlane {
         }
 
         let mut failed = 0;
-        for node in self.liveness.lost(&self.state, self.now.mono_ms) {
+        for node in self.soft.liveness.lost(self.state, self.now.mono_ms) {
             let on_node: Vec<SandboxId> = self.state.sandboxes.on_node(node).collect();
             for sandbox in on_node {
                 failed += usize::from(!self.replace(sandbox, node));
@@ -51,7 +51,7 @@ impl ControlPlane {
     fn replace(&mut self, id: SandboxId, from: NodeId) -> bool {
         let Some(record) = self.state.sandboxes.get(id) else { return true };
         let Some(sandbox) = &record.sandbox else { return true };
-        if self.replacing.get(&from).is_some_and(|moving| moving.contains(&id)) {
+        if self.soft.replacing.get(&from).is_some_and(|moving| moving.contains(&id)) {
             return true;
         }
         if self.awaits_restart(sandbox, from) {
@@ -60,9 +60,9 @@ impl ControlPlane {
         if !may_be_replaced(record) {
             return self.recover(id, from);
         }
-        let near = self.near(&record.image_digest);
+        let near = self.queries().near(&record.image_digest);
         let want = Requirements { near, ..Requirements::of_placed(sandbox.spec.as_ref()) };
-        let want = self.under_policy(&sandbox.project, sandbox.spec.as_ref(), want);
+        let want = self.queries().under_policy(&sandbox.project, sandbox.spec.as_ref(), want);
         let expect_epoch = sandbox.epoch;
         // A sandbox that was already moving has a reservation on its target.
         let is_ready = |to: &NodeId| self.state.nodes.get(*to).is_some_and(is_ready);
@@ -120,17 +120,17 @@ impl ControlPlane {
 
     fn propose_replacement(&mut self, replacement: Replacement, command: v1::Command) {
         self.proposals.reserve(replacement.room);
-        self.replacing.entry(replacement.from).or_default().insert(replacement.sandbox);
+        self.soft.replacing.entry(replacement.from).or_default().insert(replacement.sandbox);
         self.pending.push((Waiter::Replace(replacement), command));
     }
 
     /// Releases the soft state of a replacement whose proposal was applied or failed.
     pub(crate) fn replacement_settled(&mut self, replacement: &Replacement) {
         self.proposals.release(replacement.room);
-        if let Some(moving) = self.replacing.get_mut(&replacement.from) {
+        if let Some(moving) = self.soft.replacing.get_mut(&replacement.from) {
             moving.remove(&replacement.sandbox);
             if moving.is_empty() {
-                self.replacing.remove(&replacement.from);
+                self.soft.replacing.remove(&replacement.from);
             }
         }
     }

@@ -19,10 +19,11 @@ use towline_proto::v1::{
 
 use self::attempts::{Next, Rules, START_TIMEOUT_MS, Seen};
 use crate::capacity::resources::Resources;
-use crate::control_plane::ControlPlane;
 use crate::formats::command::{AGENTS, internal};
+use crate::formats::negotiated::cluster_version;
 use crate::proposals::Waiter;
 use crate::refusal::{Refusal, RefusalKind};
+use crate::scheduler::Scheduler;
 use crate::state::workloads::run_sets::{image_of, name_of};
 use crate::state::{State, visible_phase};
 
@@ -112,17 +113,17 @@ struct Waiting<'a> {
     busy: Vec<&'a Attempt>,
 }
 
-impl ControlPlane {
+impl Scheduler<'_> {
     /// Advances the run sets. Called once per tick.
     pub(crate) fn run_sets_tick(&mut self) {
-        self.run_sets.ticks += 1;
+        self.soft.run_sets.ticks += 1;
         let active = &self.state.run_sets.active;
-        self.run_sets.due.retain(|id, _| active.contains(id));
-        self.run_sets.refused.retain(|id, _| active.contains(id));
-        if active.is_empty() || self.cluster_version() < AGENTS {
+        self.soft.run_sets.due.retain(|id, _| active.contains(id));
+        self.soft.run_sets.refused.retain(|id, _| active.contains(id));
+        if active.is_empty() || cluster_version(self.state) < AGENTS {
             return;
         }
-        let Controller { due, ticks, .. } = &self.run_sets;
+        let Controller { due, ticks, .. } = &self.soft.run_sets;
         let is_due = |id: &RunSetId| due.get(id).is_none_or(|at| at <= ticks);
         for id in active.iter().copied().filter(is_due).collect::<Vec<_>>() {
             self.advance(id);
@@ -137,24 +138,24 @@ impl ControlPlane {
         result: Result<(), Refusal>,
     ) {
         room.into_iter().for_each(|room| self.proposals.release(room));
-        self.run_sets.due.remove(&id);
+        self.soft.run_sets.due.remove(&id);
         match result {
-            Ok(()) if self.ready && self.replica.leads() => self.advance(id),
+            Ok(()) if self.is_ready_leader => self.advance(id),
             Ok(()) => {}
             Err(refusal) if refusal.kind == RefusalKind::Raced => {}
             Err(refusal) => {
-                self.run_sets.due.insert(id, self.run_sets.ticks + RETRY_INTERVAL_TICKS);
-                self.run_sets.refused.insert(id, refusal);
+                self.soft.run_sets.due.insert(id, self.soft.run_sets.ticks + RETRY_INTERVAL_TICKS);
+                self.soft.run_sets.refused.insert(id, refusal);
             }
         }
     }
 
     fn advance(&mut self, id: RunSetId) {
-        // The table's clone shares its records, and lets the plan borrow the whole member.
+        // The table's clone shares its records, and lets the plan borrow the whole scheduler.
         let sets = self.state.run_sets.by_id.clone();
         let Some(step) = sets.get(&id).and_then(|record| self.plan(id, record)) else { return };
         step.room.into_iter().for_each(|room| self.proposals.reserve(room));
-        self.run_sets.due.insert(id, u64::MAX);
+        self.soft.run_sets.due.insert(id, u64::MAX);
         let command = internal(What::StepRunSet(step.command));
         self.pending.push((Waiter::RunSet(id, step.room), command));
     }
@@ -172,14 +173,14 @@ impl ControlPlane {
         let owner_left = !self.state.is_member(&set.owner, &set.project);
         let mut waiting = Waiting::default();
         for attempt in set.attempts.iter().filter(|attempt| !attempt.state().is_final()) {
-            match attempts::next(attempt, see(&self.state, &attempt.sandbox_id), &rules) {
+            match attempts::next(attempt, see(self.state, &attempt.sandbox_id), &rules) {
                 Next::Launch => waiting.pending.push(attempt),
                 Next::Check => waiting.unchecked.push(attempt),
                 Next::Wait => waiting.busy.push(attempt),
                 Next::Command if owner_left => waiting.busy.push(attempt),
                 Next::Command => return self.assign(set, attempt, AttemptState::Running),
                 Next::Change(changed, desired) => {
-                    let seen = see(&self.state, &attempt.sandbox_id).filter(|_| desired.is_some());
+                    let seen = see(self.state, &attempt.sandbox_id).filter(|_| desired.is_some());
                     let step = Step::of(set).steering(seen, desired.unwrap_or_default(), None);
                     return Some(step.with_attempts([*changed]));
                 }
@@ -201,7 +202,7 @@ impl ControlPlane {
         };
         Some(Rules {
             now_ms: self.time_ms(),
-            has_deadlines: self.run_sets.ticks > GRACE_TICKS,
+            has_deadlines: self.soft.run_sets.ticks > GRACE_TICKS,
             timeout_s: spec.timeout_s,
             wait_s: if spec.wait_s == 0 { DEFAULT_WAIT_S } else { spec.wait_s },
             has_check: set.has_check,
@@ -229,7 +230,7 @@ impl ControlPlane {
         let env = item.env.iter().cloned().chain(own.map(String::into_bytes)).collect();
         let argv = if offline { spec.check.clone() } else { item.argv.clone() };
         let job = Some(v1::Job { id, argv, env, offline });
-        let seen = see(&self.state, &attempt.sandbox_id)?;
+        let seen = see(self.state, &attempt.sandbox_id)?;
         let step = Step::of(set).steering(Some(seen), Desired::Running, job);
         Some(step.with_attempts([changed]).with_reason("", 0))
     }
@@ -239,7 +240,7 @@ impl ControlPlane {
         if set.base_id.is_empty() {
             return None;
         }
-        let base = see(&self.state, &set.base_id);
+        let base = see(self.state, &set.base_id);
         let has_image = !image_of(set).is_empty();
         // Any request for the base changes its generation, and may change its memory.
         let is_usable = base.is_some_and(|Seen { sandbox, state }| {
@@ -268,7 +269,7 @@ impl ControlPlane {
         rules: &Rules,
     ) -> Option<Step> {
         let set = record.run_set.as_ref()?;
-        let refused = self.run_sets.refused.remove(&id);
+        let refused = self.soft.run_sets.refused.remove(&id);
         let mut blocked = None;
         for attempt in &waiting.unchecked {
             match refused.clone().map_or_else(|| self.check_restart(&attempt.sandbox_id), Err) {
@@ -302,7 +303,7 @@ impl ControlPlane {
             Some((_, refusal)) => (refusal.message, set.stalled_ms),
         };
         if !reason.is_empty() {
-            self.run_sets.due.insert(id, self.run_sets.ticks + RETRY_INTERVAL_TICKS);
+            self.soft.run_sets.due.insert(id, self.soft.run_sets.ticks + RETRY_INTERVAL_TICKS);
         }
         // The stored reason may be shortened.
         let is_same = reason.starts_with(&set.reason) && reason.is_empty() == set.reason.is_empty();
@@ -313,7 +314,7 @@ impl ControlPlane {
     /// Describes an attempt that may still run, but whose state is unknown.
     fn silent_attempt(&self, busy: &[&Attempt]) -> Option<String> {
         let is_silent = |attempt: &&&Attempt| {
-            let seen = see(&self.state, &attempt.sandbox_id);
+            let seen = see(self.state, &attempt.sandbox_id);
             seen.is_some_and(|seen| matches!(seen.state, Lifecycle::Unreachable(_)))
         };
         let Attempt { number, node, .. } = busy.iter().find(is_silent)?;

@@ -4,12 +4,12 @@ use towline_proto::v1;
 
 use crate::capacity::requirements::Requirements;
 use crate::capacity::resources::Resources;
-use crate::control_plane::ControlPlane;
 use crate::refusal::Refusal;
+use crate::scheduler::Scheduler;
 use crate::scheduler::placement::{Placement, obstacle, try_node};
 use crate::state::workloads::sandboxes::node_id;
 
-impl ControlPlane {
+impl Scheduler<'_> {
     /// Places `user`'s new service on its owner's node.
     pub(super) fn place_service(
         &self,

@@ -10,9 +10,10 @@ use towline_proto::v1::report_checkpoint_request::Outcome;
 use towline_proto::v1::storage_command::What;
 use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, RelocationStep};
 
-use crate::control_plane::ControlPlane;
 use crate::formats::command::{CHECKPOINTS, RESTARTS, REVISED_RULES, internal};
+use crate::formats::negotiated::cluster_version;
 use crate::proposals::Waiter;
+use crate::scheduler::Scheduler;
 use crate::state::State;
 use crate::state::data::checkpoints::removed::has_expired;
 use crate::state::data::checkpoints::{
@@ -75,23 +76,23 @@ pub(crate) fn storage_command(what: What) -> v1::Command {
     internal(v1::command::What::Storage(command))
 }
 
-impl ControlPlane {
+impl Scheduler<'_> {
     /// Returns whether decisions about copies must wait for the change to the revised rules.
     pub(crate) fn awaits_revised_rules(&self) -> bool {
-        self.state.needs_revised_rules() && self.cluster_version() >= REVISED_RULES
+        self.state.needs_revised_rules() && cluster_version(self.state) >= REVISED_RULES
     }
 
     /// Changes to the revised rules, unless that has happened or some member is too old for them.
     pub(crate) fn propose_revised_rules(&mut self) {
-        if !self.state.has_revised_rules() && self.cluster_version() >= REVISED_RULES {
+        if !self.state.has_revised_rules() && cluster_version(self.state) >= REVISED_RULES {
             self.pending.push((Waiter::Internal, storage_command(What::ReviseRules(true))));
         }
     }
 
     pub(crate) fn scan_storage(&mut self) {
         let begins = self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS);
-        let is_due = begins || self.storage_scan.is_in_progress();
-        if !is_due || self.cluster_version() < CHECKPOINTS {
+        let is_due = begins || self.soft.storage_scan.is_in_progress();
+        if !is_due || cluster_version(self.state) < CHECKPOINTS {
             return;
         }
         if self.awaits_revised_rules() {
@@ -100,9 +101,9 @@ impl ControlPlane {
 
         let now_ms = self.time_ms();
         let mono_ms = self.now.mono_ms;
-        let can_release = self.cluster_version() >= RESTARTS;
-        let state = &self.state;
-        let scan = &mut self.storage_scan;
+        let can_release = cluster_version(self.state) >= RESTARTS;
+        let state = self.state;
+        let scan = &mut self.soft.storage_scan;
         if begins {
             scan.attempts.retain(|_, attempts| mono_ms < attempts.next_ms + BACKOFF_MS.end());
         }

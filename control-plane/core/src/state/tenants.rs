@@ -3,6 +3,7 @@
 pub mod access;
 mod membership;
 pub mod policies;
+mod project_choice;
 pub mod projects;
 pub mod quotas;
 mod removed_users;

@@ -81,7 +81,7 @@ impl ControlPlane {
     ) -> Result<(), Refusal> {
         let node = self.state.nodes.id_of(name).ok_or_else(|| no_node(name))?;
         let digests = saved.digests.iter().filter(|digest| check_digest(digest).is_ok());
-        self.saved_images.record(node, digests.cloned().collect());
+        self.scheduling.saved_images.record(node, digests.cloned().collect());
         effects.push(Effect::Answer(id, Ok(Answer::Done)));
         Ok(())
     }

@@ -12,9 +12,9 @@ use super::attempts::moved;
 use super::{Step, see};
 use crate::capacity::requirements::Requirements;
 use crate::capacity::resources::Resources;
-use crate::control_plane::ControlPlane;
 use crate::refusal::Refusal;
 use crate::scheduler::placement::{obstacle, pending_on};
+use crate::scheduler::{Queries, Scheduler};
 use crate::state::fleet::nodes::{reserved_of, take};
 use crate::state::tenants::quotas::Usage;
 use crate::state::workloads::forks::FORK_MAX;
@@ -41,7 +41,7 @@ impl ForkRoom {
     }
 }
 
-impl ControlPlane {
+impl Scheduler<'_> {
     /// Returns the step that creates sandboxes for one or more of the attempts, or `None` while the
     /// base starts.
     pub(super) fn launch(
@@ -52,12 +52,12 @@ impl ControlPlane {
         let (Some(set), Some(template)) = (&record.run_set, &record.template) else {
             return Ok(None);
         };
-        self.check_template(&set.project, template)?;
-        if let Some(base) = see(&self.state, &set.base_id) {
+        self.policy_checks.check_template(self.state, &set.project, template)?;
+        if let Some(base) = see(self.state, &set.base_id) {
             if !matches!(base.state, Lifecycle::Running | Lifecycle::Unreachable(_)) {
                 return Ok(None);
             }
-            let room = self.fork_room(base.sandbox, attempts.len().min(FORK_MAX));
+            let room = self.queries().fork_room(base.sandbox, attempts.len().min(FORK_MAX));
             match room.and_then(|room| room.need(1)) {
                 Ok(ForkRoom { node, count, takes, .. }) => {
                     let action = Action::Fork(self.new_id().to_vec());
@@ -67,9 +67,11 @@ impl ControlPlane {
                 Err(_) => {}
             }
         }
-        let mut want = self.job_requirements(&set.project, &copy_spec(template, image_of(set)));
-        want.near = self.near(image_of(set));
-        let placed = self.find_placement(&want).ok_or_else(|| self.unschedulable(&want))?;
+        let mut want =
+            self.queries().job_requirements(&set.project, &copy_spec(template, image_of(set)));
+        want.near = self.queries().near(image_of(set));
+        let placed =
+            self.find_placement(&want).ok_or_else(|| self.queries().unschedulable(&want))?;
         self.state.within_quota(&set.project, Usage::new(1, placed.takes))?;
         let action = Action::Copy(placed.node.to_vec());
         Ok(Some(self.launched(set, &attempts[..1], action, (placed.node, placed.takes))))
@@ -82,7 +84,7 @@ impl ControlPlane {
         action: Action,
         room: (NodeId, Resources),
     ) -> Step {
-        self.autoscaler.note_placement(room.0);
+        self.soft.autoscaler.note_placement(room.0);
         let node = self.state.nodes.get(room.0).and_then(|record| record.node.as_ref());
         let node = node.map(|node| node.name.clone()).unwrap_or_default();
         let forked = matches!(action, Action::Fork(_));
@@ -97,6 +99,31 @@ impl ControlPlane {
         step
     }
 
+    /// Refuses to start a stopped sandbox again, if a client's request would be refused.
+    pub(super) fn check_restart(&mut self, id: &[u8]) -> Result<(), Refusal> {
+        let desired = v1::Desired::Running.into();
+        self.policy_checks.check_start(
+            self.state,
+            &v1::SetDesiredCommand { id: id.to_vec(), desired, ..Default::default() },
+        )?;
+        let Some(sandbox) = see(self.state, id).map(|seen| seen.sandbox) else { return Ok(()) };
+        let (id, Some(spec)) = (node_id(&sandbox.node_id)?, &sandbox.spec) else { return Ok(()) };
+        let Some(node) = self.state.nodes.get(id).and_then(|record| record.node.as_ref()) else {
+            return Ok(());
+        };
+        let reserved = reserved_of(node).plus(pending_on(self.view(), id));
+        let takes = take(node, reserved, shape_of(sandbox).compute(), spec.gpus.as_ref());
+        let takes = takes.map_err(|_| {
+            Refusal::no_capacity(format!(
+                "node `{}` has no room to start `{}` for its check: stop another sandbox on that node",
+                node.name, spec.name
+            ))
+        })?;
+        self.state.within_quota(&sandbox.project, Usage::new(0, takes))
+    }
+}
+
+impl Queries<'_> {
     /// Counts the forks of `source` that fit, up to `most`.
     pub(crate) fn fork_room(&self, source: &v1::Sandbox, most: usize) -> Result<ForkRoom, Refusal> {
         self.state.can_be_forked(source)?;
@@ -121,29 +148,5 @@ impl ControlPlane {
         let mut want = Requirements { local_image: false, ..Requirements::new(spec) };
         want.features.push(NodeFeature::Jobs);
         self.under_policy(project, Some(spec), want)
-    }
-
-    /// Refuses to start a stopped sandbox again, if a client's request would be refused.
-    pub(super) fn check_restart(&mut self, id: &[u8]) -> Result<(), Refusal> {
-        let desired = v1::Desired::Running.into();
-        self.check_start(&v1::SetDesiredCommand {
-            id: id.to_vec(),
-            desired,
-            ..Default::default()
-        })?;
-        let Some(sandbox) = see(&self.state, id).map(|seen| seen.sandbox) else { return Ok(()) };
-        let (id, Some(spec)) = (node_id(&sandbox.node_id)?, &sandbox.spec) else { return Ok(()) };
-        let Some(node) = self.state.nodes.get(id).and_then(|record| record.node.as_ref()) else {
-            return Ok(());
-        };
-        let reserved = reserved_of(node).plus(pending_on(self.view(), id));
-        let takes = take(node, reserved, shape_of(sandbox).compute(), spec.gpus.as_ref());
-        let takes = takes.map_err(|_| {
-            Refusal::no_capacity(format!(
-                "node `{}` has no room to start `{}` for its check: stop another sandbox on that node",
-                node.name, spec.name
-            ))
-        })?;
-        self.state.within_quota(&sandbox.project, Usage::new(0, takes))
     }
 }
