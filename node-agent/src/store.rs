@@ -5,6 +5,7 @@
 //!
 //! - `spec`: its record.
 //! - `state`: the state of its latest start.
+//! - `start.v1`: the attempt and the stage that this start has reached (see `store/progress.rs`).
 //! - `vm/`: the VMM's directory, or a symlink to `ready/<name>/vm` if it took a ready guest.
 //! - `upper.img`: its writable disk.
 //! - `disk_epoch.v1`: if that came from elsewhere, the epoch that it was built for, in decimal.
@@ -26,6 +27,7 @@
 //! - `ca.pem`: the certificate and key of the CA that its guest trusts, if it has one.
 //! - `egress_bytes`: its egress since its latest start, if that is limited.
 
+mod progress;
 pub(crate) mod room;
 
 use std::collections::BTreeSet;

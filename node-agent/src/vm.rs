@@ -14,6 +14,7 @@ mod handle;
 pub mod initramfs;
 pub mod kernel;
 pub(crate) mod launch;
+pub(crate) mod memory_images;
 mod probe;
 pub mod process;
 mod procfs;
@@ -483,6 +484,10 @@ fn utf8(path: &Path) -> Result<String, HypervisorError> {
     text.ok_or_else(|| HypervisorError::Spec(format!("the path `{}` is not UTF-8", path.display())))
 }
 
+fn canonical(path: &Path) -> Result<PathBuf, HypervisorError> {
+    std::fs::canonicalize(path).map_err(HypervisorError::io("find", path))
+}
+
 impl VmSpec {
     /// Returns the VM's shape.
     pub fn shape(&self) -> VmShape {
@@ -492,36 +497,35 @@ impl VmSpec {
     /// Returns the spec with canonical disk paths, independent of symlinks and of the VMM's working
     /// directory.
     fn absolute(&self) -> Result<Self, HypervisorError> {
-        let resolve =
-            |path: &PathBuf| std::fs::canonicalize(path).map_err(HypervisorError::io("find", path));
         Ok(Self {
-            layers: self.layers.iter().map(resolve).collect::<Result<_, _>>()?,
-            upper: self.upper.as_ref().map(resolve).transpose()?,
+            layers: self.layers.iter().map(|path| canonical(path)).collect::<Result<_, _>>()?,
+            upper: self.upper.as_deref().map(canonical).transpose()?,
             ..self.clone()
         })
     }
 
     /// Rejects a spec that no driver can start.
     pub fn check(&self) -> Result<(), HypervisorError> {
-        let refuse = |problem: String| Err(HypervisorError::Spec(problem));
         if self.cpus == 0 {
-            return refuse("it needs at least one CPU".into());
+            return Err(HypervisorError::Spec("it needs at least one CPU".into()));
         }
         if self.memory_mib < MEMORY_MIN_MIB {
-            return refuse(format!(
+            return Err(HypervisorError::Spec(format!(
                 "{} MiB of memory is not enough; the guest kernel needs {MEMORY_MIN_MIB} MiB",
                 self.memory_mib
-            ));
+            )));
         }
+
         if self.layers.len() > LAYER_DISKS_MAX {
-            return refuse(format!(
+            return Err(HypervisorError::Spec(format!(
                 "it has {} layer disks; at most {LAYER_DISKS_MAX} can be attached",
                 self.layers.len()
-            ));
+            )));
         }
         for path in self.layers.iter().chain(&self.upper) {
             if !path.is_file() {
-                return refuse(format!("its disk `{}` is not a file", path.display()));
+                let problem = format!("its disk `{}` is not a file", path.display());
+                return Err(HypervisorError::Spec(problem));
             }
         }
         Ok(())

@@ -369,7 +369,7 @@ class Safety(unittest.TestCase):
         fleet.restart_node()
         sandbox = operator.create(isolation="vm")
         sandbox.sh("echo memory > /dev/shm/note")
-        wait_for("a template", lambda: any(fleet.cache.glob("templates/*.seal")), 300)
+        wait_for("a template", lambda: any(fleet.cache.glob("templates/*/template.v1")), 300)
         operator.tow("sleep", sandbox.name)
         kernels = fleet.cache / "kernels"
         old = kernels / (kernels / "current").read_text()

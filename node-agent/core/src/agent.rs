@@ -560,7 +560,8 @@ fn recover_one(sandbox: &mut Sandbox, vm: FoundVm, cx: &mut Context<'_>) {
     let came_up = sandbox.record.came_up;
     match (sandbox.record.assignment.desired, vm) {
         (Desired::Deleted, _) => sandbox.destroy(cx),
-        // The clone may still have its source's identity.
+        (_, FoundVm::Unfinished) => sandbox.kill_unfinished("the clone was being created", cx),
+        // An earlier release stored no stage, so its clone may still have its source's identity.
         (_, FoundVm::Alive) if !came_up && sandbox.record.assignment.pending_fork().is_some() => {
             sandbox.kill_unfinished("the clone was being created", cx);
         }

@@ -80,6 +80,8 @@ pub enum FoundVm {
     None,
     /// The VM is running and can be adopted.
     Alive,
+    /// The VM is running, but its guest was copied from another and may still have that one's identity.
+    Unfinished,
     /// The VM has exited, and its memory can be resumed.
     Hibernated {
         /// The id of the memory image.

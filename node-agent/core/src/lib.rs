@@ -6,7 +6,7 @@
 //!   time ────────────────────┘                       └─▶ Effect ──▶ reports
 //! ```
 //! The core does no IO, reads no clock and uses no randomness. Suggested reading order: `input`,
-//! `lifecycle` (one sandbox), `agent` (all sandboxes), `reports`, `capacity`, `metrics`,
+//! `lifecycle` (one sandbox), `start` (the ways to start its VM), `agent` (all sandboxes), `reports`, `capacity`, `metrics`,
 //! `invariants`. The pool of ready guests in `ready`, the checkpoint work in `duties` and the garbage
 //! collection in `space` are independent.
 
@@ -24,6 +24,8 @@ mod metrics;
 mod ready;
 mod reports;
 pub mod space;
+#[doc(hidden)] // internal
+pub mod start;
 
 pub use agent::NodeAgent;
 pub use capacity::Promised;

@@ -5,13 +5,16 @@
 //! sandbox's id, so all effects are idempotent.
 
 mod admission;
+mod attempts;
 mod clones;
 mod commands;
 mod full_disk;
 mod gpus;
+mod handshake;
 mod pause;
 mod prepare;
 mod quarantine;
+mod recovery;
 mod repair;
 mod sleep;
 mod start;
@@ -20,7 +23,6 @@ mod upload;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -28,7 +30,7 @@ use std::time::Duration;
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use towline_node_core::{Assignment, Failure, FoundVm, Input, Record, Run};
+use towline_node_core::{Assignment, Failure, Input, Run};
 use towline_proto::frame::FrameKind;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{
@@ -36,7 +38,6 @@ use towline_proto::v1::{
     stream_open,
 };
 use towline_streams::Priority;
-use towline_system::time::Poll;
 use towline_telemetry::metrics::Outcomes;
 
 use crate::access::Accesses;
@@ -48,19 +49,19 @@ use crate::feed::Feeds;
 use crate::gates::{Gates, Refused};
 use crate::gpu::Gpus;
 use crate::guest::{Guest, Guests, exit_reason};
-use crate::host::{boot_id, unix_ns};
+use crate::host::unix_ns;
 use crate::image::Images;
 use crate::image::peers::Peers;
 use crate::sandbox::forks::Forks;
 use crate::sandbox::hibernation::Hibernations;
 use crate::sandbox::ready::ReadyGuests;
 use crate::sandbox::start_snapshots::StartSnapshots;
-use crate::store::{State, Store, StoreError};
+use crate::store::{Store, StoreError};
 use crate::streams;
 use crate::traces::Traces;
 use crate::tunnel::chunks::Chunks;
 use crate::vm::template_queue::TemplateQueue;
-use crate::vm::{Hypervisor, HypervisorError, Hypervisors, Vm, ext4};
+use crate::vm::{Hypervisor, HypervisorError, Hypervisors, Vm};
 
 /// Timeout for a guest's response to a ping.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(50);
@@ -68,9 +69,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(50);
 const QUIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that a removal waits for the last measurement of the sandbox's usage.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout and retry interval for finding a VM while the helper is unavailable.
-const FIND_TIMEOUT: Duration = Duration::from_secs(10);
-const FIND_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The reason why a guest did not answer a ping.
 #[derive(Debug, thiserror::Error)]
@@ -159,65 +157,6 @@ pub struct EffectExecutor {
 }
 
 impl EffectExecutor {
-    /// Returns the state in which an earlier node agent left a sandbox's VM.
-    pub fn found_vm(&self, record: &Record) -> FoundVm {
-        let dir = self.store.sandbox(record.assignment.sandbox);
-        match self.find_vm(&dir.vm()) {
-            Ok(Some(_)) => {
-                // An interrupted hibernation leaves a part of an image.
-                self.drop_memory(record.assignment.sandbox);
-                return FoundVm::Alive;
-            }
-            Ok(None) => {}
-            Err(error) => {
-                let sandbox = record.assignment.sandbox;
-                let reason = chain(&error);
-                tracing::warn!(%sandbox, reason, "could not look for the sandbox's vm");
-            }
-        }
-        if let Some(found) = self.found_memory(record) {
-            return found;
-        }
-        let assignment = &record.assignment;
-        // Nothing has run on a disk whose initial upload was still being written.
-        let has_disk = !ext4::is_unfinished(&dir.upper()).unwrap_or(false);
-        let started = |state: &State| {
-            let is_current =
-                (state.epoch, state.generation) == (assignment.epoch, assignment.generation);
-            record.came_up || is_current && has_disk
-        };
-        match dir.state().filter(started) {
-            _ if record.rest.is_some() => FoundVm::None,
-            None => FoundVm::None,
-            Some(state) if state.boot_id != boot_id() => {
-                FoundVm::Ended { reason: "host restarted".into() }
-            }
-            // Retry a start that the node agent's exit interrupted. A start before a host restart is not
-            // retried, because it may have crashed the host. An interrupted wake counts as `Ended`,
-            // so that its lost memory is reported.
-            Some(_) if !record.came_up && assignment.sleep.memory_id == 0 => FoundVm::None,
-            Some(_) => {
-                let what = match assignment.spec.isolation() {
-                    Isolation::Unspecified | Isolation::Vm => "the VM's process",
-                    Isolation::Process => "its first process",
-                };
-                FoundVm::Ended { reason: format!("{what} ended while the node agent was down") }
-            }
-        }
-    }
-
-    /// Finds the VM that runs in a directory. Retries on errors, since the helper may be
-    /// restarting.
-    fn find_vm(&self, dir: &Path) -> Result<Option<Vm>, HypervisorError> {
-        let poll = Poll::new(FIND_TIMEOUT, FIND_RETRY_INTERVAL);
-        loop {
-            match self.hypervisors.adopt(dir) {
-                Err(_) if poll.pause() => {}
-                found => return found,
-            }
-        }
-    }
-
     /// Kills the VM of a directory whose record is unreadable.
     pub async fn end_leftover(&self, sandbox: SandboxId) {
         if let Err(error) = self.end_vm(sandbox).await {

@@ -1,17 +1,16 @@
 //! Fork snapshots, from which clones of a running sandbox start:
-//! `<data_dir>/forks/<fork>/{moment,saved,upper.img,local.*,boot.json,ca.pem}`.
+//! `<data_dir>/forks/<fork>/{fork.v1,saved,upper.img,local.*,boot.json,ca.pem}`.
 //!
 //! The guest agent first freezes the source's workload, so that none of it runs in a clone before
 //! the clone has its own identity. The VM is then paused, its memory and disk are saved, and it is
-//! resumed whatever the outcome: a fork never kills its source. A snapshot is renamed into place
-//! only when complete. The core decides which snapshots are retained.
+//! resumed whatever the outcome: a fork never kills its source. The snapshots are kept in a
+//! [store](crate::vm::memory_images), and the core decides which snapshots are retained.
 
 pub(super) mod space;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,42 +27,44 @@ use crate::guest::Guest;
 use crate::store::{AUTHORITY, SandboxDir, Store, UPPER};
 use crate::vm::Hypervisor;
 use crate::vm::disks::{self, DiskError};
-use crate::vm::seal::{Key, Seal};
+use crate::vm::memory_images::{Description, DiskPlace, Draft, MemoryImages, saved_in};
+use crate::vm::seal::Seal;
 
 /// The metadata of a snapshot.
 #[derive(Clone, PartialEq, Message)]
-struct Metadata {
+pub(super) struct Metadata {
     /// The source's guest link secret, which each clone starts with.
     #[prost(bytes = "vec", tag = "1")]
     secret: Vec<u8>,
     /// The driver's snapshot compatibility key.
     #[prost(string, tag = "2")]
     compat_key: String,
-    /// The seal over memory, disk, the other metadata and the fork's id.
     #[prost(message, optional, tag = "3")]
     seal: Option<Seal>,
 }
 
 impl Metadata {
-    fn sealed_with(&self, fork: ForkId) -> Vec<u8> {
-        let rest = Self { seal: None, ..self.clone() };
-        [&fork.to_vec()[..], &rest.encode_to_vec()].concat()
+    pub(super) fn new(secret: &[u8], compat_key: &str) -> Self {
+        Self { secret: secret.to_vec(), compat_key: compat_key.to_owned(), seal: None }
+    }
+}
+
+impl Description for Metadata {
+    const FILE: &'static str = "fork.v1";
+    const DISK: DiskPlace = DiskPlace::Inside;
+
+    fn seal_mut(&mut self) -> &mut Option<Seal> {
+        &mut self.seal
     }
 }
 
 /// Advice for a clone that could not be created.
 pub(crate) const RETRY_HINT: &str = "remove it (`tow rm`) and fork again";
-/// File name of the key for the seals.
-const KEY: &str = "key";
-const METADATA: &str = "moment";
-pub(super) const SAVED: &str = "saved";
 const BOOT_FILES: &str = "boot.json";
 const MANIFEST: &str = "local.manifest";
 const CUTOFF: &str = "local.cutoff";
 const HOT_LAYER: &str = "local.hot";
 const HISTORY: &str = "history";
-/// Prefix of incomplete snapshots, which `cleanup` removes after a crash.
-const TEMP_PREFIX: &str = ".new-";
 /// Timeout for pausing the source's VM.
 pub(super) const PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for writing all guest memory to a busy disk. It is shorter than the core's timeout for a
@@ -79,9 +80,32 @@ pub struct ForkSnapshot {
 }
 
 impl ForkSnapshot {
+    /// Opens a snapshot in a store. Fails if this driver cannot restore it.
+    pub(super) fn open(
+        images: &MemoryImages,
+        id: ForkId,
+        driver: &dyn Hypervisor,
+    ) -> Result<Self, Failure> {
+        let name = id.to_string();
+        let metadata: Metadata = images.read(&name).ok_or_else(snapshot_is_gone)?;
+
+        images.verify(&name, &metadata).map_err(|problem| {
+            permanent(format!("the source's memory image cannot be used, {problem}: {RETRY_HINT}"))
+        })?;
+        if driver.snapshot_compat_key() != Some(&metadata.compat_key) {
+            return Err(permanent(format!(
+                "the source's memory image was saved under another VMM, kernel or processor, or before \
+                 this host was restarted: {RETRY_HINT}"
+            )));
+        }
+
+        let secret = metadata.secret.try_into().map_err(|_| snapshot_is_gone())?;
+        Ok(Self { dir: images.path(&name), secret })
+    }
+
     /// Returns the path of the saved memory and device state.
     pub fn saved(&self) -> PathBuf {
-        self.dir.join(SAVED)
+        saved_in(&self.dir)
     }
 
     /// Returns the path of the record of the source's kernel.
@@ -118,7 +142,7 @@ type Outcome = watch::Receiver<Option<Result<(), Failure>>>;
 /// The fork snapshots of this node.
 #[derive(Debug)]
 pub struct Forks {
-    dir: PathBuf,
+    images: MemoryImages,
     in_progress: Mutex<BTreeMap<ForkId, Outcome>>,
     /// The snapshots to retain. All are retained until the core first sets this.
     kept: Mutex<Option<BTreeSet<ForkId>>>,
@@ -127,17 +151,14 @@ pub struct Forks {
 impl Forks {
     /// Creates the registry in the node's data directory.
     pub fn new(data: &Path) -> Self {
-        Self::in_folder(data.join("forks"))
-    }
-
-    pub(super) fn in_folder(dir: PathBuf) -> Self {
-        Self { dir, in_progress: Mutex::default(), kept: Mutex::default() }
+        let dir = data.join("forks");
+        let images = MemoryImages::new(dir.clone(), dir.join("key"));
+        Self { images, in_progress: Mutex::default(), kept: Mutex::default() }
     }
 
     /// Returns the paths of the records of all snapshots' kernels.
     pub(crate) fn boot_files(&self) -> impl Iterator<Item = PathBuf> {
-        let snapshots = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        snapshots.map(|snapshot| snapshot.path().join(BOOT_FILES))
+        self.images.names().into_iter().map(|name| self.images.path(&name).join(BOOT_FILES))
     }
 
     /// Takes the fork's snapshot unless it exists. All clones of a fork wait for the same snapshot.
@@ -146,7 +167,7 @@ impl Forks {
         fork: Fork,
         source: Result<Source, Failure>,
     ) -> Result<(), Failure> {
-        if self.path(fork.id).exists() {
+        if self.images.contains::<Metadata>(&fork.id.to_string()) {
             return Ok(());
         }
         let mut outcome = {
@@ -178,57 +199,7 @@ impl Forks {
 
     /// Opens an existing snapshot. Fails if this driver cannot restore it.
     pub fn open(&self, fork: ForkId, driver: &dyn Hypervisor) -> Result<ForkSnapshot, Failure> {
-        let dir = self.path(fork);
-        let kept =
-            fs::read(dir.join(METADATA)).ok().and_then(|bytes| Metadata::decode(&*bytes).ok());
-        let gone = || {
-            permanent(format!("the source's memory image is no longer on this node: {RETRY_HINT}"))
-        };
-        let kept = kept.ok_or_else(gone)?;
-        let sealed = self.check(fork, &dir, &kept);
-        sealed.map_err(|problem| {
-            permanent(format!("the source's memory image cannot be used, {problem}: {RETRY_HINT}"))
-        })?;
-        if driver.snapshot_compat_key() != Some(&kept.compat_key) {
-            return Err(permanent(format!(
-                "the source's memory image was saved under another VMM, kernel or processor, or before \
-                 this host was restarted: {RETRY_HINT}"
-            )));
-        }
-        let secret = kept.secret.try_into().map_err(|_| gone())?;
-        Ok(ForkSnapshot { dir, secret })
-    }
-
-    fn key(&self) -> io::Result<Key> {
-        Key::open(&self.dir.join(KEY))
-    }
-
-    /// Seals the saved files together with the metadata, and writes the metadata next to them.
-    fn seal(&self, fork: ForkId, dir: &Path, mut kept: Metadata) -> io::Result<()> {
-        kept.seal = Some(self.key()?.seal(dir, &[SAVED, UPPER], &kept.sealed_with(fork))?);
-        fs::write(dir.join(METADATA), kept.encode_to_vec())
-    }
-
-    fn check(&self, fork: ForkId, dir: &Path, kept: &Metadata) -> io::Result<()> {
-        let seal = kept.seal.as_ref().ok_or_else(|| io::Error::other("it has no seal"))?;
-        self.key()?.check(seal, dir, &[SAVED, UPPER], &kept.sealed_with(fork))
-    }
-
-    /// Seals the files in `dir` and moves them into place. Blocks.
-    pub(super) fn insert(
-        &self,
-        id: ForkId,
-        dir: &Path,
-        secret: &[u8],
-        compat_key: &str,
-    ) -> io::Result<()> {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
-        self.seal(
-            id,
-            dir,
-            Metadata { secret: secret.to_vec(), compat_key: compat_key.into(), seal: None },
-        )?;
-        fs::rename(dir, self.path(id))
+        ForkSnapshot::open(&self.images, fork, driver)
     }
 
     /// Deletes all snapshots except these. Blocks.
@@ -240,17 +211,13 @@ impl Forks {
     fn prune(&self) {
         let kept = self.kept.lock();
         let Some(kept) = &*kept else { return };
-        for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
-            let fork = entry.file_name().to_str().and_then(|name| name.parse::<ForkId>().ok());
-            if fork.is_some_and(|fork| !kept.contains(&fork)) {
-                tracing::debug!(fork = ?entry.file_name(), "removing a fork's memory image");
-                let _ = fs::remove_dir_all(entry.path());
+
+        for name in self.images.names() {
+            if name.parse::<ForkId>().is_ok_and(|fork| !kept.contains(&fork)) {
+                tracing::debug!(fork = name, "removing a fork's memory image");
+                self.images.remove(&name);
             }
         }
-    }
-
-    pub(super) fn path(&self, fork: ForkId) -> PathBuf {
-        self.dir.join(fork.to_string())
     }
 
     async fn make(
@@ -259,29 +226,16 @@ impl Forks {
         source: Source,
         has_several_clones: impl Fn() -> bool,
     ) -> Result<(), Failure> {
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&self.dir)
-            .map_err(|error| save_failure(&error))?;
-        let work = tempfile::Builder::new()
-            .prefix(TEMP_PREFIX)
-            .permissions(fs::Permissions::from_mode(0o700))
-            .tempdir_in(&self.dir)
-            .map_err(|error| save_failure(&error))?;
-        let kept = source.save(fork.id, work.path()).await?;
-        let compacted = source.driver.compact(&work.path().join(SAVED)).await;
-        compacted.map_err(|error| save_failure(&error))?;
+        let (draft, metadata) = source.save(fork.id, &self.images).await?;
+
+        source.driver.compact(&draft.saved()).await.map_err(|error| save_failure(&error))?;
         if has_several_clones()
-            && let Err(error) = source.driver.share(&work.path().join(SAVED)).await
+            && let Err(error) = source.driver.share(&draft.saved()).await
         {
             tracing::warn!(%error, "the clones get their own copies of the memory");
         }
-        self.seal(fork.id, work.path(), kept).map_err(|error| save_failure(&error))?;
-        fs::rename(work.path(), self.path(fork.id)).map_err(|error| save_failure(&error))?;
-        // The directory has been renamed, so this deletes nothing.
-        drop(work);
-        Ok(())
+
+        draft.commit(metadata).map_err(|error| save_failure(&error))
     }
 }
 
@@ -310,12 +264,17 @@ impl Source {
     }
 
     /// Saves the sandbox, and resumes it whatever the outcome.
-    async fn save(&self, fork: ForkId, to: &Path) -> Result<Metadata, Failure> {
+    async fn save(
+        &self,
+        fork: ForkId,
+        images: &MemoryImages,
+    ) -> Result<(Draft, Metadata), Failure> {
         let state = self.dir.state();
         let secret = state.map(|state| state.resync_marker).unwrap_or_default();
         let compat_key = self.driver.snapshot_compat_key();
         let compat_key =
-            compat_key.ok_or_else(|| permanent("its driver cannot save memory".into()))?.to_owned();
+            compat_key.ok_or_else(|| permanent("its driver cannot save memory".into()))?;
+
         let _saving = self.guest.saving.lock().await;
         // The lock excludes other pauses and resumes.
         let paused = self.guest.orders.lock().await;
@@ -329,23 +288,27 @@ impl Source {
         let memory_mib = shape.unwrap_or_default().memory_mib;
         let snapshot_bytes = self.driver.snapshot_bytes(&self.guest.vm, memory_mib);
         space::make_room(&self.dir, snapshot_bytes, &self.dir.upper()).await;
-        let _space = space::reserve(to, snapshot_bytes, &self.dir.upper())?;
+        let space = space::reserve(&self.dir.file(""), snapshot_bytes, &self.dir.upper())?;
+        let draft = images.begin(&fork.to_string(), space).map_err(|error| save_failure(&error))?;
+
         fs::write(self.dir.saving_marker(), "").map_err(|error| save_failure(&error))?;
         let frozen = self.guest.freeze(fork).await;
         self.guest.set_saved(true);
         let saved = match frozen {
-            Ok(()) => {
-                self.save_frozen(to).await.map(|()| Metadata { secret, compat_key, seal: None })
-            }
+            Ok(()) => self.save_frozen(&draft.path()).await,
             Err(reason) => Err(permanent(format!(
                 "the source's workload could not be frozen, {reason}: {RETRY_HINT}"
             ))),
         };
-        if saved.is_err() {
-            // The partial snapshot may have filled the disk that the source is about to write to.
-            let partial = to.to_owned();
-            let _ = tokio::task::spawn_blocking(move || fs::remove_dir_all(partial)).await;
-        }
+        let saved = match saved {
+            Ok(()) => Ok((draft, Metadata::new(&secret, compat_key))),
+            Err(failure) => {
+                // The partial snapshot may have filled the disk that the source is about to write to.
+                let _ = tokio::task::spawn_blocking(move || drop(draft)).await;
+                Err(failure)
+            }
+        };
+
         self.guest.resume_frozen().await;
         let _ = fs::remove_file(self.dir.saving_marker());
         saved
@@ -359,7 +322,7 @@ impl Source {
         let vm = &self.guest.vm;
         let paused = timeout(PAUSE_TIMEOUT, vm.pause()).await.map_err(bounded("pausing its VM"))?;
         paused.map_err(|error| save_failure(&error))?;
-        let saved = timeout(SAVE_TIMEOUT, self.driver.save(vm, &to.join(SAVED))).await;
+        let saved = timeout(SAVE_TIMEOUT, self.driver.save(vm, &saved_in(to))).await;
         let saved = saved.map_err(bounded("saving its memory"))?;
         saved.map_err(|error| save_failure(&error))?;
         let from = self.dir.clone();
@@ -392,6 +355,10 @@ fn inherited(dir: &SandboxDir) -> [(&'static str, PathBuf); 4] {
         (HOT_LAYER, dir.hot_layer()),
         (AUTHORITY, dir.authority()),
     ]
+}
+
+fn snapshot_is_gone() -> Failure {
+    permanent(format!("the source's memory image is no longer on this node: {RETRY_HINT}"))
 }
 
 fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
@@ -429,50 +396,16 @@ mod tests {
     fn only_retained_snapshots_stay() {
         let dir = tempfile::tempdir().unwrap();
         let forks = Forks::new(dir.path());
+        let path = |n: u8| forks.images.path(&id(n).to_string());
         for n in 1..=3 {
-            fs::create_dir_all(forks.path(id(n)).join("saved")).unwrap();
+            fs::create_dir_all(saved_in(&path(n))).unwrap();
         }
-        fs::create_dir(forks.dir.join(".new-abc")).unwrap();
-        forks.prune();
-        assert!(forks.path(id(1)).exists(), "all are retained at first");
-        forks.keep([id(2)].into());
-        let left = |n: u8| forks.path(id(n)).exists();
-        assert_eq!([left(1), left(2), left(3)], [false, true, false]);
-        assert!(forks.dir.join(".new-abc").exists(), "an incomplete snapshot stays");
-        forks.keep(BTreeSet::new());
-        assert!(!left(2));
-    }
 
-    #[test]
-    fn a_snapshot_is_valid_only_unmodified_and_for_its_own_fork() {
-        let dir = tempfile::tempdir().unwrap();
-        let forks = Forks::new(dir.path());
-        let saved = |n: u8| {
-            let dir = forks.path(id(n));
-            fs::create_dir_all(&dir).unwrap();
-            for name in [SAVED, UPPER] {
-                fs::write(dir.join(name), format!("{name} of {n}")).unwrap();
-            }
-            let kept = Metadata { secret: vec![n; 32], compat_key: "this".into(), seal: None };
-            forks.seal(id(n), &dir, kept).unwrap();
-            let kept = Metadata::decode(&*fs::read(dir.join(METADATA)).unwrap()).unwrap();
-            (dir, kept)
-        };
-        let (one, kept) = saved(1);
-        let (other, others) = saved(2);
-        forks.check(id(1), &one, &kept).unwrap();
-        forks.check(id(2), &one, &kept).unwrap_err();
-        forks.check(id(1), &other, &others).unwrap_err();
-        for changed in [
-            Metadata { secret: vec![7; 32], ..kept.clone() },
-            Metadata { compat_key: "that".into(), ..kept.clone() },
-            Metadata { seal: others.seal, ..kept.clone() },
-            Metadata { seal: None, ..kept.clone() },
-        ] {
-            forks.check(id(1), &one, &changed).unwrap_err();
-        }
-        fs::copy(other.join(SAVED), one.join(SAVED)).unwrap();
-        let error = forks.check(id(1), &one, &kept).unwrap_err();
-        assert_eq!(error.to_string(), "`saved` was modified after it was saved");
+        forks.prune();
+        assert!(path(1).exists(), "all are retained at first");
+        forks.keep([id(2)].into());
+        assert_eq!([1, 2, 3].map(|n| path(n).exists()), [false, true, false]);
+        forks.keep(BTreeSet::new());
+        assert!(!path(2).exists());
     }
 }

@@ -2,34 +2,29 @@
 //!
 //! An image is valid only together with the disk as its VM left it, so it must run at most once:
 //!
-//! - `image.v1` is written last, after the VM has exited. It seals the memory and the disk. Without it
-//!   the directory is debris.
+//! - It is committed to its [store](crate::vm::memory_images) only after the VM has exited, and its seal
+//!   covers the disk too.
 //! - Every start first renames the directory away, durably. Only then may a VMM read it.
-//!
-//! The memory is not synced: its key includes the host's boot id, so no image outlasts a power cut.
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use prost::Message;
 use tokio::sync::Semaphore;
 use towline_node_core::Assignment;
-use towline_system::space::{self, Reservation};
+use towline_system::space;
 use towline_telemetry::metrics::{Histogram, Outcomes, histogram};
 
 use super::guest_config::random;
-use crate::store::{SandboxDir, UPPER};
-use crate::vm::seal::{Key, Seal};
+use crate::store::SandboxDir;
+use crate::vm::memory_images::{Description, DiskPlace, Draft, MemoryImages, saved_in};
+use crate::vm::seal::Seal;
 use crate::vm::{Hypervisor, VmSpec};
 
 const MEMORY: &str = "memory";
-const SAVED: &str = "saved";
-const METADATA: &str = "image.v1";
-/// The sealed files, from the sandbox's directory.
-const SEALED: [&str; 2] = ["memory/saved", UPPER];
 /// File name of the key for the seals, in the data directory.
 const KEY: &str = "memory.key";
 /// Prefix of claimed images, which `cleanup` removes after a crash.
@@ -101,9 +96,14 @@ impl Metadata {
         let is_same = Devices::of(spec).ok() == self.devices;
         is_same.then_some(()).ok_or(Unusable::Devices)
     }
+}
 
-    fn sealed_with(&self) -> Vec<u8> {
-        Self { seal: None, ..self.clone() }.encode_to_vec()
+impl Description for Metadata {
+    const FILE: &'static str = "image.v1";
+    const DISK: DiskPlace = DiskPlace::Beside;
+
+    fn seal_mut(&mut self) -> &mut Option<Seal> {
+        &mut self.seal
     }
 }
 
@@ -130,15 +130,6 @@ pub(crate) struct Hibernations {
     pub(crate) wakes: Outcomes,
 }
 
-/// An image that is being written. It is deleted on drop, unless it has been committed.
-#[derive(Debug)]
-pub(crate) struct NewImage<'a> {
-    all: &'a Hibernations,
-    dir: SandboxDir,
-    _space: Reservation,
-    is_committed: bool,
-}
-
 /// An image that no start can find any more. It is deleted on drop.
 #[derive(Debug)]
 pub(crate) struct Claimed(PathBuf);
@@ -154,20 +145,21 @@ impl Hibernations {
     }
 
     /// Begins an image of at most `bytes`, if the disk has room for it beside the other writes.
-    pub(crate) fn begin(&self, dir: &SandboxDir, bytes: u64) -> io::Result<NewImage<'_>> {
+    pub(crate) fn begin(&self, dir: &SandboxDir, bytes: u64) -> io::Result<Draft> {
         discard(dir);
-        let _space = space::reserve(&dir.upper(), bytes)?.map_err(|amounts| {
+        let space = space::reserve(&dir.upper(), bytes)?.map_err(|amounts| {
             let problem = format!(
                 "it needs {} MiB of the node's disk, and {} MiB are free",
                 amounts.needed_mib, amounts.free_mib
             );
             io::Error::new(io::ErrorKind::StorageFull, problem)
         })?;
-        let image = NewImage { all: self, dir: dir.clone(), _space, is_committed: false };
-        // A missing key is created now, while the VM can still continue after a failure.
-        Key::open(&self.key)?;
-        fs::DirBuilder::new().mode(0o700).create(dir.file(MEMORY))?;
-        Ok(image)
+        self.store_of(dir).begin(MEMORY, space)
+    }
+
+    /// Returns the store of a sandbox's only image.
+    fn store_of(&self, dir: &SandboxDir) -> MemoryImages {
+        MemoryImages::new(dir.file(""), self.key.clone())
     }
 
     /// Returns the description of a sandbox's image, or `None` if it has no complete one. Blocks.
@@ -177,8 +169,7 @@ impl Hibernations {
         epoch: u64,
         driver: Option<&dyn Hypervisor>,
     ) -> Option<Result<Metadata, Unusable>> {
-        let bytes = fs::read(dir.file(MEMORY).join(METADATA)).ok()?;
-        let metadata = Metadata::decode(&bytes[..]).unwrap_or_default();
+        let metadata: Metadata = self.store_of(dir).read(MEMORY)?;
         let machine_key = Some(metadata.machine_key.as_str())
             .filter(|key| driver.is_some_and(|driver| driver.accepts_machine_key(key)));
         Some(self.check(&metadata, dir, epoch, machine_key).map(|()| metadata))
@@ -191,9 +182,9 @@ impl Hibernations {
         epoch: u64,
         machine_key: Option<&str>,
     ) -> Result<(), Unusable> {
-        let Some(seal) = &metadata.seal else {
+        if metadata.seal.is_none() {
             return Err(Unusable::Damaged(io::Error::other("its description is incomplete")));
-        };
+        }
         if machine_key != Some(&metadata.machine_key) {
             return Err(Unusable::Machine);
         }
@@ -201,32 +192,8 @@ impl Hibernations {
         if metadata.epoch != epoch || secret.as_ref() != Some(&metadata.secret) {
             return Err(Unusable::Superseded);
         }
-        let key = Key::open(&self.key).map_err(Unusable::Damaged)?;
-        key.check(seal, &dir.file(""), &SEALED, &metadata.sealed_with()).map_err(Unusable::Damaged)
-    }
-}
 
-impl NewImage<'_> {
-    /// Returns the path to which the driver saves the VM.
-    pub(crate) fn saved(&self) -> PathBuf {
-        self.dir.file(MEMORY).join(SAVED)
-    }
-
-    /// Makes the image valid. The VM must have exited.
-    pub(crate) fn commit(mut self, mut metadata: Metadata) -> io::Result<()> {
-        let key = Key::open(&self.all.key)?;
-        metadata.seal = Some(key.seal(&self.dir.file(""), &SEALED, &metadata.sealed_with())?);
-        fs::write(self.dir.file(MEMORY).join(METADATA), metadata.encode_to_vec())?;
-        self.is_committed = true;
-        Ok(())
-    }
-}
-
-impl Drop for NewImage<'_> {
-    fn drop(&mut self) {
-        if !self.is_committed {
-            discard(&self.dir);
-        }
+        self.store_of(dir).verify(MEMORY, metadata).map_err(Unusable::Damaged)
     }
 }
 
@@ -245,7 +212,7 @@ impl Claimed {
 
     /// Returns the path from which the driver restores the VM.
     pub(crate) fn saved(&self) -> PathBuf {
-        self.0.join(SAVED)
+        saved_in(&self.0)
     }
 }
 
@@ -264,7 +231,7 @@ fn durations() -> Histogram {
 
 /// Returns whether a sandbox has a complete image.
 pub(crate) fn exists(dir: &SandboxDir) -> bool {
-    dir.file(MEMORY).join(METADATA).exists()
+    dir.file(MEMORY).join(Metadata::FILE).exists()
 }
 
 /// Deletes a sandbox's image, if it has one. No start finds it once this returns.
@@ -308,7 +275,7 @@ mod tests {
         let dir = store.sandbox(SandboxId::from_bytes([1; 16]));
         dir.create().unwrap();
         let check = |epoch, machine| {
-            let bytes = fs::read(dir.file(MEMORY).join(METADATA)).ok()?;
+            let bytes = fs::read(dir.file(MEMORY).join(Metadata::FILE)).ok()?;
             all.check(&Metadata::decode(&bytes[..]).ok()?, &dir, epoch, Some(machine)).ok()
         };
         let changes: [fn(&SandboxDir); 6] = [
@@ -316,8 +283,11 @@ mod tests {
             discard,
             |dir| set_secret(dir, vec![8; 32]),
             |dir| fs::write(dir.upper(), "a newer disk").unwrap(),
-            |dir| fs::write(dir.file(SEALED[0]), "other memory").unwrap(),
-            |dir| fs::write(dir.file(MEMORY).join(METADATA), metadata().encode_to_vec()).unwrap(),
+            |dir| fs::write(dir.file("memory/saved"), "other memory").unwrap(),
+            |dir| {
+                fs::write(dir.file(MEMORY).join(Metadata::FILE), metadata().encode_to_vec())
+                    .unwrap();
+            },
         ];
         for (number, change) in changes.into_iter().enumerate() {
             fs::write(dir.upper(), "disk").unwrap();

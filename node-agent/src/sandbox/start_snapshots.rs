@@ -8,10 +8,10 @@
 mod record;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -21,13 +21,12 @@ use towline_proto::ids::ForkId;
 use towline_proto::start_command::{
     READY_VARIABLE, SNAPSHOT_VARIABLE, START_VARIABLE, TEMPLATE_KEY,
 };
-use towline_system::space::eviction_order;
 
-use super::cleanup::is_temporary;
-use super::forks::{ForkSnapshot, Forks};
+use super::forks::ForkSnapshot;
 use crate::error::chain;
 use crate::image::Image;
 use crate::vm::Hypervisor;
+use crate::vm::memory_images::MemoryImages;
 pub(super) use record::Origin;
 
 /// The folder in the data directory.
@@ -62,8 +61,7 @@ impl Source {
 /// The start snapshots of this node.
 #[derive(Debug)]
 pub(crate) struct StartSnapshots {
-    dir: PathBuf,
-    files: Forks,
+    images: MemoryImages,
     attempts: Mutex<BTreeMap<ForkId, Attempt>>,
 }
 
@@ -112,7 +110,7 @@ fn is_requested(image: &[Vec<u8>], sandbox: &[Vec<u8>]) -> bool {
 impl StartSnapshots {
     pub(crate) fn new(data: &Path) -> Self {
         let dir = data.join(FOLDER);
-        Self { files: Forks::in_folder(dir.clone()), dir, attempts: Mutex::default() }
+        Self { images: MemoryImages::new(dir.clone(), dir.join("key")), attempts: Mutex::default() }
     }
 
     /// Records a snapshot unless it exists, or has failed recently. A failure is only logged.
@@ -122,9 +120,11 @@ impl StartSnapshots {
         if is_recent(*failed) || self.open(id, origin.driver).is_some() {
             return;
         }
-        let _ = fs::remove_dir_all(self.files.path(id));
-        match record::record(&self.files, id, &origin).await {
-            Ok(()) => self.evict(),
+
+        match record::record(&self.images, id, &origin).await {
+            Ok(()) => self
+                .images
+                .evict(SNAPSHOTS_MAX, |path| Source::read(path).map(|source| source.project)),
             Err(error) => {
                 let image = &origin.image.digest;
                 tracing::warn!(image, reason = chain(&error), "start snapshot not recorded");
@@ -135,8 +135,8 @@ impl StartSnapshots {
 
     /// Opens a snapshot and marks it as used, if it exists and is intact.
     pub(super) fn open(&self, id: ForkId, driver: &dyn Hypervisor) -> Option<ForkSnapshot> {
-        let snapshot = self.files.open(id, driver).ok()?;
-        let _ = File::open(self.files.path(id)).and_then(|dir| dir.set_modified(SystemTime::now()));
+        let snapshot = ForkSnapshot::open(&self.images, id, driver).ok()?;
+        self.images.mark_used(&id.to_string());
         Some(snapshot)
     }
 
@@ -145,7 +145,7 @@ impl StartSnapshots {
         let attempt = self.attempt(id);
         let mut failed = attempt.lock().await;
         *failed = Some(Instant::now());
-        let _ = fs::remove_dir_all(self.files.path(id));
+        self.images.remove(&id.to_string());
     }
 
     fn attempt(&self, id: ForkId) -> Attempt {
@@ -159,30 +159,11 @@ impl StartSnapshots {
 
     /// Deletes the snapshots whose source is gone, or is not known. Blocks.
     pub(crate) fn retain(&self, exists: impl Fn(&Source) -> bool) {
-        for path in self.snapshots() {
-            if Source::read(&path).is_none_or(|source| !exists(&source)) {
-                let _ = fs::remove_dir_all(path);
+        for name in self.images.names() {
+            if Source::read(&self.images.path(&name)).is_none_or(|source| !exists(&source)) {
+                self.images.remove(&name);
             }
         }
-    }
-
-    /// Deletes the snapshots beyond the limit: the least recently used of the project that has most.
-    fn evict(&self) {
-        let mut snapshots = self.snapshots();
-        snapshots.sort_by_cached_key(|path| path.metadata().and_then(|meta| meta.modified()).ok());
-        let project_of = |path: &PathBuf| Source::read(path).map(|source| source.project);
-        let by_project: Vec<_> = snapshots.iter().map(|path| (project_of(path), 1)).collect();
-
-        let excess = snapshots.len().saturating_sub(SNAPSHOTS_MAX);
-        for position in eviction_order(&by_project).into_iter().take(excess) {
-            let _ = fs::remove_dir_all(&snapshots[position]);
-        }
-    }
-
-    fn snapshots(&self) -> Vec<PathBuf> {
-        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let finished = entries.filter(|entry| !is_temporary(&entry.file_name().to_string_lossy()));
-        finished.map(|entry| entry.path()).filter(|path| path.is_dir()).collect()
     }
 }
 

@@ -3,19 +3,19 @@
 //! `guest/src/boot.rs`).
 //!
 //! A template is valid for one combination of kernel, initramfs, VMM, processor and host boot. It
-//! is test-restored, renamed into place when complete, and sealed; without its seal it is ignored.
-//! It can be deleted at any time.
+//! is test-restored before it is committed to its [store](super::memory_images), and
+//! can be deleted at any time.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Write as _};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use prost::Message as _;
+use prost::Message;
 use rustix::fs::{FlockOperation, flock};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -27,7 +27,8 @@ use crate::error::chain;
 use crate::host::boot_id;
 use crate::vm::guest_link::{GuestLink, GuestLinkError};
 use crate::vm::kernel::{Kernel, digest};
-use crate::vm::seal::{Key, Seal};
+use crate::vm::memory_images::{Description, DiskPlace, MemoryImages, saved_in};
+use crate::vm::seal::Seal;
 
 /// The most memory that a guest touches before it is configured. The rest takes no space in a template.
 const TOUCHED_MIB_MAX: u64 = 512;
@@ -91,12 +92,28 @@ pub(super) trait TemplateSource: Hypervisor {
     ) -> BoxFuture<'a, Result<Vm, HypervisorError>>;
 }
 
+/// The description of a template. Its name says everything else.
+#[derive(Clone, PartialEq, Message)]
+struct Metadata {
+    #[prost(message, optional, tag = "1")]
+    seal: Option<Seal>,
+}
+
+impl Description for Metadata {
+    const FILE: &'static str = "template.v1";
+    const DISK: DiskPlace = DiskPlace::Nowhere;
+
+    fn seal_mut(&mut self) -> &mut Option<Seal> {
+        &mut self.seal
+    }
+}
+
 /// One driver's templates in the cache directory.
 #[derive(Debug, Default)]
 pub(super) struct Templates {
     /// False for a kernel whose guests cannot be saved before they have their disks.
     enabled: bool,
-    dir: PathBuf,
+    images: MemoryImages,
     /// The snapshot compatibility key; empty for a driver that takes no snapshots.
     key: String,
     /// The same without the kernel and the initramfs, and for any build of the VMM's series.
@@ -152,9 +169,10 @@ fn processor() -> Vec<String> {
 
 impl Templates {
     pub(super) fn new(cache_dir: &Path, fits: &CompatKey<'_>, enabled: bool) -> Self {
+        let dir = cache_dir.join("templates");
         Self {
             enabled,
-            dir: cache_dir.join("templates"),
+            images: MemoryImages::new(dir.clone(), dir.join("key")),
             key: fits.key(),
             machine_key: fits.machine_key(),
             released_machine_key: fits.key_with(None, None),
@@ -184,41 +202,23 @@ impl Templates {
         if !self.enabled || spec.console {
             return None;
         }
-        let path = self.path(spec.shape());
-        let file = File::open(&path).ok()?;
-        let seal = seal_of(&path);
-        if let Err(problem) = self.check(&path, &seal) {
-            // Another process may not have sealed it yet.
-            if problem.kind() == io::ErrorKind::NotFound {
-                return None;
+
+        let name = self.name(spec.shape());
+        let metadata: Metadata = self.images.read(&name)?;
+        let saved = saved_in(&self.images.path(&name));
+        let file = self.images.verify(&name, &metadata).and_then(|()| File::open(&saved));
+
+        match file {
+            Ok(file) => {
+                self.images.mark_used(&name);
+                Some((saved, file))
             }
-            tracing::warn!(path = %path.display(), %problem, "removing an invalid template");
-            remove(&path);
-            return None;
+            Err(problem) => {
+                tracing::warn!(path = %saved.display(), %problem, "removing an invalid template");
+                self.images.remove(&name);
+                None
+            }
         }
-        // Mark the template as recently used.
-        let _ = File::open(&seal).and_then(|file| file.set_modified(SystemTime::now()));
-        Some((path, file))
-    }
-
-    /// Writes the seal of a new template.
-    fn seal(&self, path: &Path) -> io::Result<()> {
-        let name = file_name(path);
-        let seal = self.seals()?.seal(&self.dir, &[&name], name.as_bytes())?;
-        let mut file = tempfile::NamedTempFile::new_in(&self.dir)?;
-        file.write_all(&seal.encode_to_vec())?;
-        file.persist(seal_of(path))?;
-        Ok(())
-    }
-
-    fn check(&self, path: &Path, seal: &Path) -> io::Result<()> {
-        let name = file_name(path);
-        let seal = Seal::decode(&*fs::read(seal)?).map_err(io::Error::other)?;
-        self.seals()?.check(&seal, &self.dir, &[&name], name.as_bytes())
-    }
-
-    fn seals(&self) -> io::Result<Key> {
-        Key::open(&self.dir.join("key"))
     }
 
     /// Deletes a template that failed. After [`DROPS_MAX`] failures the shape gets no new one.
@@ -228,7 +228,7 @@ impl Templates {
         }
         let mut drops = self.drops.lock();
         *drops.entry(shape).or_default() += 1;
-        remove(&self.path(shape));
+        self.images.remove(&self.name(shape));
     }
 
     /// Builds the template of a shape, unless it exists or another process is building one.
@@ -245,44 +245,51 @@ impl Templates {
     }
 
     async fn build(&self, vmm: &dyn TemplateSource, shape: VmShape) -> Result<(), TemplateError> {
-        let dropped = self.drops.lock().get(&shape).copied();
-        let hopeless =
-            shape.memory_mib > MEMORY_MAX_MIB || dropped.is_some_and(|drops| drops >= DROPS_MAX);
-        if hopeless || seal_of(&self.path(shape)).exists() {
+        let name = self.name(shape);
+        let drops = self.drops.lock().get(&shape).copied().unwrap_or_default();
+        if shape.memory_mib > MEMORY_MAX_MIB
+            || drops >= DROPS_MAX
+            || self.images.contains::<Metadata>(&name)
+        {
             return Ok(());
         }
         let Some(_lock) = self.lock()? else { return Ok(()) };
         self.clean(vmm);
+
+        let dir = self.images.dir();
         let work = tempfile::Builder::new()
             .prefix(TEMP_PREFIX)
-            .tempdir_in(&self.dir)
+            .tempdir_in(dir)
             .map_err(TemplateError::WorkDir)?;
         let bytes = shape.memory_mib.min(TOUCHED_MIB_MAX) << 20;
-        let _space = space::reserve(&self.dir, bytes)?.map_err(io::Error::from)?;
+        let space = space::reserve(dir, bytes)?.map_err(io::Error::from)?;
         let saved = save(vmm, shape, &work).await?;
         verify(vmm, shape, &work, &saved).await?;
-        let path = self.path(shape);
-        remove(&path);
-        let kept = fs::rename(&saved, &path).and_then(|()| self.seal(&path));
-        kept.map_err(TemplateError::Store)?;
-        self.evict();
+
+        let draft = self.images.begin(&name, space).map_err(TemplateError::Store)?;
+        fs::rename(&saved, draft.saved()).map_err(TemplateError::Store)?;
+        draft.commit(Metadata::default()).map_err(TemplateError::Store)?;
+
+        // The working directory would count as a template.
+        drop(work);
+        self.images.evict(TEMPLATES_MAX, |_| ());
         Ok(())
     }
 
-    fn path(&self, shape: VmShape) -> PathBuf {
+    fn name(&self, shape: VmShape) -> String {
         let VmShape { cpus, memory_mib } = shape;
-        self.dir.join(format!("{}-{cpus}x{memory_mib}.{SUFFIX}", self.key))
+        format!("{}-{cpus}x{memory_mib}.{SUFFIX}", self.key)
     }
 
     /// Takes the build lock. Returns `None` if another process holds it.
     fn lock(&self) -> io::Result<Option<File>> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(self.images.dir())?;
         let lock = OpenOptions::new()
             .create(true)
             .truncate(false)
             .write(true)
             .mode(0o600)
-            .open(self.dir.join("lock"))?;
+            .open(self.images.dir().join("lock"))?;
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Some(lock)),
             Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
@@ -292,50 +299,24 @@ impl Templates {
 
     /// Kills the VMs and removes the files of an interrupted build. The caller holds the lock.
     fn clean(&self, vmm: &dyn TemplateSource) {
-        for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
+        for entry in fs::read_dir(self.images.dir()).into_iter().flatten().flatten() {
+            let path = entry.path();
             if entry.file_name().to_string_lossy().starts_with(TEMP_PREFIX) {
                 for place in [SAVE_DIR, VERIFY_DIR] {
-                    if let Ok(Some(vm)) = vmm.adopt(&entry.path().join(place)) {
+                    if let Ok(Some(vm)) = vmm.adopt(&path.join(place)) {
                         let _ = vm.kill();
                     }
                 }
-                let _ = fs::remove_dir_all(entry.path());
+                let _ = fs::remove_dir_all(path);
+            } else if path
+                .extension()
+                .is_some_and(|extension| extension == SUFFIX || extension == "seal")
+            {
+                // Earlier releases kept a template in two plain files. A directory is not removed.
+                let _ = fs::remove_file(path);
             }
         }
     }
-
-    /// Deletes all but the most recently used templates, whichever process built them. Restored VMs
-    /// do not need theirs.
-    fn evict(&self) {
-        let mut templates: Vec<_> = fs::read_dir(&self.dir)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|entry| entry.path())
-            .filter(|path| path.extension().is_some_and(|ext| ext == SUFFIX))
-            .map(|path| (fs::metadata(seal_of(&path)).and_then(|seal| seal.modified()).ok(), path))
-            .collect();
-        templates.sort();
-        let many = templates.len().saturating_sub(TEMPLATES_MAX);
-        for (_, path) in &templates[..many] {
-            remove(path);
-        }
-    }
-}
-
-/// Returns the path of a template's seal.
-fn seal_of(path: &Path) -> PathBuf {
-    path.with_extension("seal")
-}
-
-fn file_name(path: &Path) -> String {
-    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
-}
-
-/// Deletes a template, which is a file or a directory, and its seal.
-fn remove(path: &Path) {
-    let _ = fs::remove_file(seal_of(path));
-    let _ = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
 }
 
 const SAVE_DIR: &str = "save";

@@ -32,7 +32,8 @@ async fn assert_only_copy_failed(node: &TestNode, reason: &str) {
     let failed = node.control.until(2, 1, Phase::Failed).await;
     assert!(failed.reason.contains(reason), "{}", failed.reason);
     eventually("the source resumes", || node.hypervisor.is_working(0)).await;
-    assert_eq!(std::fs::read_dir(node.data().join("forks")).unwrap().count(), 0);
+    let entries = std::fs::read_dir(node.data().join("forks")).into_iter().flatten();
+    assert_eq!(entries.filter(|entry| entry.as_ref().unwrap().file_name() != "key").count(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,7 +6,8 @@
 //! the cluster settle, then checks that every acknowledged change exists exactly once and that every
 //! node has its desired state. The same plan gives the same `trace`, because the simulation uses no
 //! async runtime, clock or threads. [`shrink`] reduces a plan that fails, and [`replay`] tells its
-//! history. Planted bugs prove that the checkers work. [`run_day`] plays a day of an autoscaled pool.
+//! history. Planted bugs prove that the checkers work. [`run_day`] plays a day of an autoscaled pool,
+//! and [`crash_every_start`] interrupts each way of starting a VM at each of its steps.
 
 mod bugs;
 mod client;
@@ -26,6 +27,7 @@ mod policies;
 mod rng;
 mod shrink;
 mod situations;
+mod starts;
 mod watcher;
 mod world;
 
@@ -35,4 +37,5 @@ pub use history::Detail;
 pub use plan::{Plan, Theme};
 pub use shrink::shrink;
 pub use situations::{Situation, Situations};
+pub use starts::{StartBug, StartReport, crash_every_start};
 pub use world::{Failure, Report, replay, run};

@@ -3,8 +3,8 @@
 
 use towline_control_core::planted::Planted;
 use towline_simulator::{
-    Bug, Detail, KNOWN_BUGS, Plan, Report, Situation, Situations, Theme, replay, run, run_day,
-    shrink,
+    Bug, Detail, KNOWN_BUGS, Plan, Report, Situation, Situations, StartBug, Theme,
+    crash_every_start, replay, run, run_day, shrink,
 };
 
 /// A bug that one seed in ten catches escapes this many with a probability of 1 in 37,000.
@@ -184,5 +184,23 @@ fn a_bursty_day_scales_a_pool_up_and_down_without_flapping_or_losing_a_sandbox()
         assert_eq!(day.peak_size, 6, "the pool reaches its maximum: {day:?}");
         assert!((2..=day.bursts).contains(&day.rises), "one rise per burst at most: {day:?}");
         assert!(day.longest_wait_ms < 2 * 3600 * 1000 && day.crashes > 1, "{day:?}");
+    }
+}
+
+#[test]
+fn every_way_of_starting_survives_a_crash_at_every_step() {
+    let report = crash_every_start(StartBug::None).unwrap();
+    println!("{} histories", report.histories);
+    assert_eq!(report.interrupted.len(), 7, "{report:?}");
+}
+
+#[test]
+fn bugs_in_the_recovery_of_a_start_are_caught() {
+    for (bug, rule) in [
+        (StartBug::AttemptIgnored, "exposed without the sandbox's identity"),
+        (StartBug::RebootIgnored, "may have crashed the host"),
+    ] {
+        let problem = crash_every_start(bug).unwrap_err();
+        assert!(problem.contains(rule), "{bug:?}: {problem}");
     }
 }

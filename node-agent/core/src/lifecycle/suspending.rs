@@ -61,7 +61,7 @@ impl Sandbox {
         }
         match vm {
             FoundVm::Hibernated { memory_id } => self.keep_memory(*memory_id),
-            FoundVm::Ended { .. } | FoundVm::None | FoundVm::Alive => {
+            FoundVm::Ended { .. } | FoundVm::None | FoundVm::Alive | FoundVm::Unfinished => {
                 record.main_exit = None;
                 self.memory_not_resumed("it did not outlast the restart of its node");
             }

@@ -5,12 +5,12 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use towline_node_core::start::MemorySource;
 use towline_node_core::{Assignment, Failure, Input, Run};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{DiskFault, DiskRepair};
 
 use super::EffectExecutor;
-use super::start::StartedBy;
 use crate::error::{chain, permanent, transient};
 use crate::sandbox::forks::space;
 use crate::sandbox::repair::{RepairError, repair_copy};
@@ -48,9 +48,9 @@ impl From<GuestLinkError> for StartError {
 }
 
 impl StartError {
-    /// Returns the reason if another way of starting the VM could succeed, and otherwise the error.
-    pub(super) fn unless_disk(self) -> Result<String, Self> {
-        if self.disk_fault == DiskFault::Unspecified { Ok(self.failure.reason) } else { Err(self) }
+    /// Returns whether the guest has refused the disk.
+    pub(super) fn is_disk_fault(&self) -> bool {
+        self.disk_fault != DiskFault::Unspecified
     }
 }
 
@@ -60,11 +60,11 @@ impl EffectExecutor {
         self: &Arc<Self>,
         run: Run,
         assignment: &Assignment,
-    ) -> Result<StartedBy, Failure> {
+    ) -> Result<MemorySource, Failure> {
         let sandbox = assignment.sandbox;
-        let fault = match self.start_vm(run, assignment, true).await {
-            Ok(by) => return Ok(by),
-            Err(error) if error.disk_fault == DiskFault::Unspecified => return Err(error.failure),
+        let fault = match self.start_vm(run, assignment, false).await {
+            Ok(memory) => return Ok(memory),
+            Err(error) if !error.is_disk_fault() => return Err(error.failure),
             Err(error) => error.disk_fault,
         };
         let driver = self.driver(assignment)?;
@@ -88,7 +88,7 @@ impl EffectExecutor {
             // A disk without known damage is as usable as it was before.
             Err(error) => self.note(sandbox, &format!("no journal was added: {}", chain(&error))),
         }
-        self.start_vm(run, assignment, false).await.map_err(|error| {
+        self.start_vm(run, assignment, true).await.map_err(|error| {
             let is_damaged = error.disk_fault == DiskFault::Damaged;
             if is_damaged { permanent(error.failure.reason) } else { error.failure }
         })

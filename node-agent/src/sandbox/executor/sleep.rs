@@ -10,22 +10,24 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::time::{sleep, timeout};
-use towline_node_core::{Assignment, Failure, FoundVm, Input, Record, Run};
+use towline_node_core::start::Attempt;
+use towline_node_core::{Assignment, Failure, Input, Run};
 use towline_proto::frame::FrameKind;
 use towline_proto::ids::{ForkId, SandboxId};
 use towline_proto::v1::{Become, GuestCommand, guest_command::Command};
 use towline_system::time::Poll;
 
-use super::start::{Greeting, Setup, StartedBy};
+use super::handshake::{Greeting, Setup};
 use super::{EffectExecutor, QUIT_TIMEOUT, kill_and_wait};
 use crate::error::{chain, transient};
 use crate::guest::Guest;
 use crate::sandbox::forks::{PAUSE_TIMEOUT, SAVE_TIMEOUT};
 use crate::sandbox::guest_config::{random, unix_ns};
-use crate::sandbox::hibernation::{self, Claimed, Metadata, NewImage};
+use crate::sandbox::hibernation::{self, Claimed, Metadata};
 use crate::sandbox::upload::InitialUpload;
 use crate::vm::guest_link::{GuestLink, GuestLinkError};
 use crate::vm::launch::blocking;
+use crate::vm::memory_images::Draft;
 use crate::vm::{BootFiles, Hypervisor, Vm};
 
 /// Interval at which a queued hibernation postpones its deadline.
@@ -62,7 +64,7 @@ enum SleepError {
 /// A hibernation that nothing is known to prevent.
 struct Plan<'a> {
     driver: &'a dyn Hypervisor,
-    image: NewImage<'a>,
+    image: Draft,
     metadata: Metadata,
 }
 
@@ -213,36 +215,32 @@ impl EffectExecutor {
         self.traces.forget(sandbox);
     }
 
-    /// Returns the state of a sandbox that has no VM, if an earlier node agent has left it an image.
-    pub(super) fn found_memory(&self, record: &Record) -> Option<FoundVm> {
-        let assignment = &record.assignment;
+    /// Returns the id of a sandbox's memory image, or the reason why it is unusable. Blocks.
+    pub(super) fn find_memory_image(&self, assignment: &Assignment) -> Option<Result<u64, String>> {
         let dir = self.store.sandbox(assignment.sandbox);
         let driver = self.driver(assignment).ok().map(Arc::as_ref);
-        let found = self.hibernations.find(&dir, assignment.epoch, driver);
-        if let Some(Ok(metadata)) = found {
-            return Some(FoundVm::Hibernated { memory_id: metadata.memory_id });
-        }
-        hibernation::discard(&dir);
-        let reason = format!("its saved memory was dropped: {}", found?.err()?);
-        Some(FoundVm::Ended { reason })
+        let image = self.hibernations.find(&dir, assignment.epoch, driver)?;
+        Some(image.map(|metadata| metadata.memory_id).map_err(|unusable| unusable.to_string()))
     }
 
-    /// Starts a sandbox from its memory image. Returns `None` if it must boot instead, and has no image
+    /// Starts a sandbox from its memory image. Returns false if it must boot instead, and has no image
     /// any more.
     pub(super) async fn wake(
         self: &Arc<Self>,
         run: Run,
         assignment: &Assignment,
-    ) -> Result<Option<StartedBy>, Failure> {
+        attempt: Attempt,
+    ) -> Result<bool, Failure> {
         let sandbox = assignment.sandbox;
         let driver = self.driver(assignment)?.as_ref();
         let dir = self.store.sandbox(sandbox);
         let problem = match self.hibernations.find(&dir, assignment.epoch, Some(driver)) {
             Some(Ok(image)) if image.memory_id == assignment.sleep.memory_id => {
+                self.record_attempt(assignment, attempt);
                 match self.resume_image(run, assignment, driver, &image).await? {
                     Ok(()) => {
                         self.feeds.of(sandbox).note("woke up: its processes continue");
-                        return Ok(Some(StartedBy::Memory));
+                        return Ok(true);
                     }
                     Err(problem) => Some(problem),
                 }
@@ -259,15 +257,12 @@ impl EffectExecutor {
         if assignment.sleep.memory_id != 0 {
             self.feeds.of(sandbox).note("waking up: it starts from its disk");
         }
-        Ok(None)
+        Ok(false)
     }
 
     /// Returns whether a sandbox's next start resumes its memory. Blocks.
     pub(super) fn has_memory_image(&self, assignment: &Assignment) -> bool {
-        let dir = self.store.sandbox(assignment.sandbox);
-        let driver = self.driver(assignment).ok().map(AsRef::as_ref);
-        let found = self.hibernations.find(&dir, assignment.epoch, driver);
-        matches!(found, Some(Ok(image)) if image.memory_id == assignment.sleep.memory_id)
+        self.find_memory_image(assignment) == Some(Ok(assignment.sleep.memory_id))
     }
 
     /// Resumes an image. After an outer error, the image is still there for another attempt.

@@ -8,8 +8,8 @@ use towline_proto::start_command::TEMPLATE_KEY;
 use towline_proto::v1::OwnSettings;
 
 use super::EffectExecutor;
+use super::attempts::{Outcome, Start};
 use crate::error::transient;
-use crate::image::Image;
 use crate::sandbox::forks::ForkSnapshot;
 use crate::sandbox::guest_config::guest_configure;
 use crate::sandbox::start_snapshots::{Origin, id_for};
@@ -44,38 +44,33 @@ impl EffectExecutor {
         Ok(())
     }
 
-    /// Starts a new sandbox from its template's snapshot. Returns false if it has to boot instead.
-    pub(super) async fn start_from_snapshot(
-        &self,
-        run: Run,
-        assignment: &Assignment,
-        (image, spec): (&Image, &VmSpec),
-        secret: [u8; 32],
-    ) -> Result<bool, Failure> {
-        let driver = self.driver(assignment)?.as_ref();
-        let project_id = self.access.of(assignment.sandbox).current().project_id();
-        let Some(id) = id_for(assignment, image, project_id, driver).filter(|_| self.warm) else {
-            return Ok(false);
+    /// Starts a new sandbox from its template's snapshot.
+    pub(super) async fn start_from_snapshot(&self, start: &Start<'_>) -> Result<Outcome, Failure> {
+        let Start { run, assignment, driver, secret, .. } = *start;
+        let Some(id) = self.start_snapshot_id(start) else { return Ok(Outcome::NoSource) };
+        let Some(snapshot) = self.start_snapshots.open(id, driver) else {
+            return Ok(Outcome::NoSource);
         };
-        let Some(snapshot) = self.start_snapshots.open(id, driver) else { return Ok(false) };
+
+        // The snapshot's guest has only the image's variables, and trusts no CA of a sandbox.
         let mut configure =
-            guest_configure(assignment, image, secret).map_err(|error| transient(&error))?;
+            guest_configure(assignment, &start.image, secret).map_err(|error| transient(&error))?;
         self.access.of(assignment.sandbox).add_trust(&mut configure);
         let own = OwnSettings { env: configure.env, ca_certificate: configure.ca_certificate };
-        let started = async {
+
+        let start_clone = async {
             let snapshot = self.copy_disk(assignment, snapshot).await?;
-            let vm = start_copy(driver, spec, &snapshot).await?;
+            let vm = start_copy(driver, &start.spec, &snapshot).await?;
             let vm = self.started_vm(assignment.sandbox, vm);
-            let supervisor = self.supervisor(run, assignment, &vm, secret, Some(image));
+            let supervisor = self.supervisor(run, assignment, &vm, secret, Some(&start.image));
             self.adopt_clone(supervisor, assignment, (id, &snapshot), Some(own)).await
         };
-        match started.await {
-            Ok(()) => Ok(true),
-            Err(failure) => {
-                self.give_up_snapshot(assignment, id, &failure).await;
-                Ok(false)
-            }
-        }
+        Ok(start_clone.await.into())
+    }
+
+    fn start_snapshot_id(&self, start: &Start<'_>) -> Option<ForkId> {
+        let project_id = self.access.of(start.assignment.sandbox).current().project_id();
+        id_for(start.assignment, &start.image, project_id, start.driver)
     }
 
     async fn copy_disk(
@@ -90,11 +85,11 @@ impl EffectExecutor {
         copied.await.map_err(|error| transient(&error))?
     }
 
-    /// The sandbox then boots with the snapshot's disk, as after a power cut.
-    async fn give_up_snapshot(&self, assignment: &Assignment, id: ForkId, failure: &Failure) {
-        let sandbox = assignment.sandbox;
-        tracing::warn!(%sandbox, reason = failure.reason, "start snapshot failed, booting instead");
-        self.start_snapshots.discard(id).await;
+    /// Deletes a snapshot that has failed. The sandbox then boots with its disk, as after a power cut.
+    pub(super) async fn discard_start_snapshot(&self, start: &Start<'_>) {
+        if let Some(id) = self.start_snapshot_id(start) {
+            self.start_snapshots.discard(id).await;
+        }
     }
 }
 

@@ -1,12 +1,12 @@
 //! The steps of a start that concern its [initial upload](crate::sandbox::upload).
 
+use towline_node_core::start::Stage;
 use towline_node_core::{Assignment, Failure};
 
 use super::EffectExecutor;
 use super::prepare::disk_failure;
 use crate::image::Image;
 use crate::sandbox::upload::{self, InitialUpload};
-use crate::vm::Hypervisor;
 
 impl EffectExecutor {
     /// Offers to take the upload into the disk with which the VM starts.
@@ -14,19 +14,6 @@ impl EffectExecutor {
         let disk = self.store.sandbox(assignment.sandbox).upper();
         let is_client_local = self.images.is_embedded();
         InitialUpload::begin(&self.gates, assignment, &disk, &image.config.user, is_client_local)
-    }
-
-    /// Waits for the upload if this driver mounts the disk when it starts a sandbox.
-    pub(super) async fn finish_upload_before_spawn(
-        &self,
-        driver: &dyn Hypervisor,
-        assignment: &Assignment,
-        upload: &mut InitialUpload,
-    ) -> Result<(), Failure> {
-        match driver.capabilities().own_kernel {
-            true => Ok(()),
-            false => self.finish_upload(assignment, upload).await,
-        }
     }
 
     /// Waits for the upload. Must precede the first mount of the disk.
@@ -38,7 +25,10 @@ impl EffectExecutor {
         if !upload::is_expected(assignment) {
             return Ok(());
         }
-        let disk = self.store.sandbox(assignment.sandbox).upper();
-        upload.finish(&assignment.spec, disk).await.map_err(disk_failure)
+
+        let dir = self.store.sandbox(assignment.sandbox);
+        upload.finish(&assignment.spec, dir.upper()).await.map_err(disk_failure)?;
+        dir.set_stage(Stage::Starting);
+        Ok(())
     }
 }

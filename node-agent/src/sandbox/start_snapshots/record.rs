@@ -21,12 +21,13 @@ use towline_streams::{MuxHandle, Priority};
 use super::{SOURCE, Source};
 use crate::guest::{ControlEvent, parse_event};
 use crate::image::Image;
-use crate::sandbox::forks::{Forks, SAVED, space};
+use crate::sandbox::forks::{Metadata, space};
 use crate::sandbox::guest_config::{guest_configure, random};
 use crate::store::{self, SandboxDir, StoreError, UPPER};
 use crate::streams;
 use crate::vm::disks::{self, DiskError};
 use crate::vm::guest_link::{Control, GuestLink, GuestLinkError};
+use crate::vm::memory_images::{Draft, MemoryImages};
 use crate::vm::{Hypervisor, HypervisorError, Vm, VmSpec};
 
 /// Time allowed from the boot until the snapshot is complete. The sandbox's own start follows.
@@ -82,20 +83,18 @@ impl Drop for Temporary {
 }
 
 pub(super) async fn record(
-    files: &Forks,
+    images: &MemoryImages,
     id: ForkId,
     origin: &Origin<'_>,
 ) -> Result<(), RecordError> {
     let Origin { driver, dir, .. } = *origin;
     let work = tempfile::Builder::new().prefix(".new-start-").tempdir_in(dir.file(""))?;
-    let snapshot = work.path().join("snapshot");
     let spec = VmSpec {
         upper: Some(work.path().join(UPPER)),
         dir: work.path().join("vm"),
         ..origin.spec.clone()
     };
     store::private_dir(&spec.dir)?;
-    store::private_dir(&snapshot)?;
     disks::replace(&dir.upper(), &work.path().join(UPPER))?;
     let secret = random()?;
     let configure = anonymous_configuration(origin, secret)?;
@@ -105,24 +104,20 @@ pub(super) async fn record(
     });
     let saved = async {
         let _link = warm_up(&vm.0, &configure, secret, id).await?;
-        save(&vm.0, origin, work.path(), &snapshot).await
+        save(&vm.0, origin, work.path(), images, id).await
     };
     let saved = timeout(TIMEOUT, saved).await;
     vm.0.kill()?;
     vm.0.wait_exit().await;
-    saved.map_err(|_| RecordError::TimedOut)??;
-    driver.compact(&snapshot.join(SAVED)).await?;
-    if let Err(error) = driver.share(&snapshot.join(SAVED)).await {
+    let draft = saved.map_err(|_| RecordError::TimedOut)??;
+
+    driver.compact(&draft.saved()).await?;
+    if let Err(error) = driver.share(&draft.saved()).await {
         tracing::warn!(%error, "the template's sandboxes get their own copies of the memory");
     }
 
-    let source = Source {
-        project: origin.assignment.project.clone(),
-        project_id: origin.project_id,
-        image: origin.image.digest.clone(),
-    };
-    store::write(&snapshot, SOURCE, &serde_json::to_vec(&source).map_err(io::Error::from)?)?;
-    Ok(files.insert(id, &snapshot, &secret, driver.snapshot_compat_key().unwrap_or_default())?)
+    let compat_key = driver.snapshot_compat_key().unwrap_or_default();
+    Ok(draft.commit(Metadata::new(&secret, compat_key))?)
 }
 
 /// Returns the configuration of a guest that has the sandbox's image and size, and nothing else of it.
@@ -188,14 +183,31 @@ async fn freeze(control: &mut Control, id: ForkId) -> Result<(), RecordError> {
     Err(RecordError::NotFrozen)
 }
 
-async fn save(vm: &Vm, origin: &Origin<'_>, work: &Path, to: &Path) -> Result<(), RecordError> {
+async fn save(
+    vm: &Vm,
+    origin: &Origin<'_>,
+    work: &Path,
+    images: &MemoryImages,
+    id: ForkId,
+) -> Result<Draft, RecordError> {
     let disk = work.join(UPPER);
     let bytes = origin.driver.snapshot_bytes(vm, origin.spec.memory_mib);
     space::make_room(origin.dir, bytes, &disk).await;
-    let _space = space::reserve(to, bytes, &disk).map_err(|_| RecordError::NoSpace)?;
+    let space = space::reserve(work, bytes, &disk).map_err(|_| RecordError::NoSpace)?;
+    let draft = images.begin(&id.to_string(), space)?;
+
+    // The source comes first, because the garbage collector deletes a snapshot that has none.
+    let source = Source {
+        project: origin.assignment.project.clone(),
+        project_id: origin.project_id,
+        image: origin.image.digest.clone(),
+    };
+    store::write(&draft.path(), SOURCE, &serde_json::to_vec(&source).map_err(io::Error::from)?)?;
+
     vm.pause().await?;
-    origin.driver.save(vm, &to.join(SAVED)).await?;
-    let copy = to.join(UPPER);
+    origin.driver.save(vm, &draft.saved()).await?;
+    let copy = draft.path().join(UPPER);
     let copied = tokio::task::spawn_blocking(move || disks::replace(&disk, &copy)).await;
-    Ok(copied.map_err(io::Error::other)??)
+    copied.map_err(io::Error::other)??;
+    Ok(draft)
 }

@@ -195,11 +195,11 @@ fn check_template_files(templates: &Path) {
     };
     let mut names = names(templates);
     names.sort();
-    let [seal, template, key, lock] = &names[..] else { panic!("{names:?}") };
-    assert!(template.ends_with("-1x320.template") && seal.ends_with("-1x320.seal"), "{names:?}");
+    let [template, key, lock] = &names[..] else { panic!("{names:?}") };
+    assert!(template.ends_with("-1x320.template"), "{names:?}");
     assert_eq!((key.as_str(), lock.as_str()), ("key", "lock"));
     let mut bytes = 0;
-    for path in [templates.join(template)].iter().flat_map(|path| files(path)) {
+    for path in [templates.join(template).join("saved")].iter().flat_map(|path| files(path)) {
         let meta = std::fs::metadata(&path).unwrap();
         assert_eq!(meta.permissions().mode() & 0o077, 0, "{}", path.display());
         bytes += meta.blocks() * 512;
@@ -252,7 +252,8 @@ fn damaged_template_is_discarded_and_rebuilt() {
             .map(|entry| entry.unwrap().path())
             .find(|path| path.extension().is_some_and(|ext| ext == "template"))
             .unwrap();
-        let file = std::fs::OpenOptions::new().write(true).open(&template).unwrap();
+        let saved = template.join("saved");
+        let file = std::fs::OpenOptions::new().write(true).open(&saved).unwrap();
         file.set_len(file.metadata().unwrap().len() / 2).unwrap();
         let (_guard, dir) = vm_dir();
         assert!(
@@ -267,11 +268,9 @@ fn damaged_template_is_discarded_and_rebuilt() {
         driver.make_template(SHAPE).await.unwrap();
         assert!(!left.exists());
         // A seal does not match a replaced file.
-        let seal = template.with_extension("seal");
-        let other = seal.with_file_name("other-1x320.seal");
-        std::fs::copy(&seal, &other).unwrap();
-        std::fs::copy(&template, other.with_extension("template")).unwrap();
-        std::fs::rename(other.with_extension("template"), &template).unwrap();
+        let seal = template.join("template.v1");
+        std::fs::copy(&saved, template.join("copy")).unwrap();
+        std::fs::rename(template.join("copy"), &saved).unwrap();
         assert!(driver.restore(&spec(&dir, vec![])).await.unwrap().is_none());
         // A template without a seal is ignored.
         driver.make_template(SHAPE).await.unwrap();
