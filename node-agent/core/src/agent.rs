@@ -204,12 +204,17 @@ impl NodeAgent {
         if !self.sandboxes.get(&owner).is_some_and(Sandbox::is_waking) {
             return Vec::new();
         }
-        let is_owned = |sandbox: &&Sandbox| {
+
+        let mut services = Vec::new();
+        for sandbox in self.sandboxes.values() {
             let service = sandbox.record.assignment.spec.service.as_ref();
-            service.is_some_and(|service| service.owner_id == owner.as_bytes())
-        };
-        let services = self.sandboxes.values().filter(is_owned);
-        services.filter(|service| service.will_run()).map(Sandbox::id).collect()
+            if service.is_some_and(|service| service.owner_id == owner.as_bytes())
+                && sandbox.will_run()
+            {
+                services.push(sandbox.id());
+            }
+        }
+        services
     }
 
     /// Returns this node's id once it has registered.
@@ -266,8 +271,10 @@ impl NodeAgent {
 
     fn handle(&mut self, now: Duration, input: Input, effects: &mut Vec<Effect>) {
         match input {
-            Input::Recovered(found) => {
-                found.into_iter().for_each(|found| self.recover(found, now, effects));
+            Input::Recovered(sandboxes) => {
+                for sandbox in sandboxes {
+                    self.recover(sandbox, now, effects);
+                }
             }
             Input::Tick => self.tick(now, effects),
             Input::CapacityChanged(capacity) => self.capacity = capacity,
@@ -359,12 +366,16 @@ impl NodeAgent {
                 return;
             }
         };
+
         let id = record.assignment.sandbox;
         let mut sandbox = Sandbox::new(record, self.ping_interval);
+        // A restarted node agent has no lease until the control plane grants a new one.
         sandbox.fenced = sandbox.needs_lease();
+
         let cx = &mut Context { now, counter: &mut self.counter, effects };
         recover_one(&mut sandbox, vm, cx);
         sandbox.drop_stale_memory(cx);
+
         self.sandboxes.insert(id, sandbox);
     }
 
@@ -376,25 +387,31 @@ impl NodeAgent {
             listed.insert(id);
         }
         self.leftovers.remove(&id);
-        let is_ahead = |sandbox: &Sandbox| {
-            sandbox.record.assignment.epoch > assignment.epoch
-                && may_be_forgotten(&self.forgotten, sandbox)
-        };
-        if self.sandboxes.get(&id).is_some_and(is_ahead) {
+
+        // A control plane that was restored from a backup may list an earlier placement than this node
+        // has. The node keeps its own, and offers it for adoption.
+        if let Some(sandbox) = self.sandboxes.get(&id)
+            && sandbox.record.assignment.epoch > assignment.epoch
+            && may_be_forgotten(&self.forgotten, sandbox)
+        {
             self.orphans.insert(id);
             self.unoffered.insert(id);
             return;
         }
+
         self.orphans.remove(&id);
         self.unoffered.remove(&id);
         if self.is_stale(&assignment) {
             return;
         }
+
         let refusal = self.refusal(&assignment);
         let has_lease = self.has_lease(now);
         let ping_interval = self.ping_interval;
+        // A sandbox that is about to be forked must not be put to sleep as idle.
         let is_in_use = assignment.sleep.if_idle && self.has_pending_clone(id);
         let cx = &mut Context { now, counter: &mut self.counter, effects };
+
         let sandbox = self.sandboxes.entry(id).or_insert_with(|| {
             let record = Record {
                 assignment: assignment.clone(),
@@ -410,11 +427,13 @@ impl NodeAgent {
             sandbox.fenced = sandbox.needs_lease() && !has_lease;
             sandbox
         });
+
         sandbox.unwanted = false;
         sandbox.is_starved = self.is_disk_full;
         if is_in_use {
             sandbox.set_idle(false);
         }
+
         sandbox.assign(assignment, refusal, cx);
         sandbox.drop_stale_memory(cx);
         sandbox.run_commands(cx);
@@ -435,15 +454,22 @@ impl NodeAgent {
             let known = (known.epoch, known.generation);
             return version < known || version == known && !sandbox.unwanted;
         }
+
+        let Some(&tombstone) = self.tombstones.get(&assignment.sandbox) else { return false };
+
+        // A recovery of the control plane may bring back the record of a destroyed sandbox, with a
+        // generation that leaps past the tombstone's. That record needs an answer, whatever its epoch.
+        let (_, last_generation) = tombstone;
+        let is_revived = self.forgotten.iter().any(|window| {
+            last_generation < window.generation && window.generation <= assignment.generation
+        });
+        if is_revived {
+            return false;
+        }
+
         // A repeated deletion is harmless: it is reported as gone again.
-        let removal = assignment.desired == Desired::Deleted;
-        // A recovery may bring back the record of an earlier epoch, which needs an answer.
-        let is_revived = |(_, generation): &&(u64, u64)| {
-            let mut leaps = self.forgotten.iter().map(|window| window.generation);
-            leaps.any(|leap| *generation < leap && leap <= assignment.generation)
-        };
-        let gone = self.tombstones.get(&assignment.sandbox).filter(|gone| !is_revived(gone));
-        gone.is_some_and(|gone| version < *gone || version == *gone && !removal)
+        let is_deletion = assignment.desired == Desired::Deleted;
+        version < tombstone || version == tombstone && !is_deletion
     }
 
     fn refusal(&self, assignment: &Assignment) -> Option<String> {
@@ -461,6 +487,7 @@ impl NodeAgent {
 
     fn destroy_unlisted(&mut self, now: Duration, effects: &mut Vec<Effect>) {
         let Some(listed) = self.listed.take() else { return };
+
         for (id, sandbox) in &mut self.sandboxes {
             if listed.contains(id) {
                 continue;
@@ -473,7 +500,9 @@ impl NodeAgent {
             sandbox.unwanted = true;
             sandbox.destroy(&mut Context { now, counter: &mut self.counter, effects });
         }
+
         self.fence(now, effects);
+
         if self.forks.is_none() {
             // An earlier node agent may have left other snapshots behind.
             let forks: BTreeSet<_> =
@@ -481,10 +510,14 @@ impl NodeAgent {
             effects.push(Effect::KeepForks { forks: forks.clone() });
             self.forks = Some(forks);
         }
+
         let leftovers = std::mem::take(&mut self.leftovers);
         effects.extend(leftovers.into_iter().map(|sandbox| Effect::Destroy { sandbox }));
-        let gone: Vec<_> = self.sandboxes.keys().copied().collect();
-        gone.into_iter().for_each(|id| self.after_change(id));
+
+        let ids: Vec<_> = self.sandboxes.keys().copied().collect();
+        for id in ids {
+            self.after_change(id);
+        }
     }
 
     fn has_lease(&self, now: Duration) -> bool {
@@ -545,11 +578,11 @@ impl NodeAgent {
 /// Returns whether a recovery may have lost a sandbox's placement, and none has confirmed it since.
 fn may_be_forgotten(forgotten: &[Forgotten], sandbox: &Sandbox) -> bool {
     let created_ms = sandbox.id().unix_ms();
-    let is_affected = |window: &Forgotten| match window.generation {
+    let is_affected = forgotten.iter().any(|window| match window.generation {
         0 => (window.from_ms..=window.until_ms).contains(&created_ms),
         first => sandbox.record.assignment.generation < first && created_ms <= window.until_ms,
-    };
-    !sandbox.is_deleted() && forgotten.iter().any(is_affected)
+    });
+    !sandbox.is_deleted() && is_affected
 }
 
 /// Reconciles one sandbox with the VM found after a restart.
@@ -557,6 +590,7 @@ fn recover_one(sandbox: &mut Sandbox, vm: FoundVm, cx: &mut Context<'_>) {
     if sandbox.recover_suspension(&vm) {
         return;
     }
+
     let came_up = sandbox.record.came_up;
     match (sandbox.record.assignment.desired, vm) {
         (Desired::Deleted, _) => sandbox.destroy(cx),

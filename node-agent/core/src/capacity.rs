@@ -33,16 +33,20 @@ impl Promised {
         if shape.cpus == 0 || shape.memory_mib == 0 || shape.disk_mib == 0 {
             return Some("the control plane sent a sandbox without CPUs, memory or disk".into());
         }
-        let check = |what: &str, wanted: u64, promised: u64, offered: u64| {
-            (promised.saturating_add(wanted) > offered).then(|| {
+
+        let resources = [
+            ("CPUs", shape.cpus.into(), self.cpus, capacity.cpus.into()),
+            ("MiB of memory", shape.memory_mib, self.memory_mib, capacity.memory_mib),
+            ("MiB of disk", shape.disk_mib, self.disk_mib, capacity.disk_mib),
+        ];
+        for (unit, wanted, promised, offered) in resources {
+            if promised.saturating_add(wanted) > offered {
                 let free = offered.saturating_sub(promised);
-                format!("this node has {free} {what} left of {offered}; the sandbox needs {wanted}")
-            })
-        };
-        check("CPUs", shape.cpus.into(), self.cpus, capacity.cpus.into())
-            .or_else(|| {
-                check("MiB of memory", shape.memory_mib, self.memory_mib, capacity.memory_mib)
-            })
-            .or_else(|| check("MiB of disk", shape.disk_mib, self.disk_mib, capacity.disk_mib))
+                return Some(format!(
+                    "this node has {free} {unit} left of {offered}; the sandbox needs {wanted}"
+                ));
+            }
+        }
+        None
     }
 }

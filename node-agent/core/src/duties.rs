@@ -218,25 +218,28 @@ impl Duties {
 
 /// Returns the duties that need work. A sandbox's ready disk follows only its newest checkpoint.
 fn work_of(listed: &CheckpointDuties) -> Vec<Duty> {
-    // A checkpoint with only named disks cannot be the whole disk of a sandbox.
-    let is_whole = |copy: &CheckpointCopy| copy.parts.iter().any(|part| part.disk_id.is_empty());
     let mut newest = BTreeMap::new();
-    for copy in listed.hold.iter().filter(|copy| !copy.ready_for.is_empty() && is_whole(copy)) {
-        let id = newest.entry(&copy.ready_for).or_insert(&copy.checkpoint_id);
-        *id = (*id).max(&copy.checkpoint_id);
-    }
-    let copies = listed.hold.iter().filter_map(|copy| {
-        let is_newest = newest.get(&copy.ready_for) == Some(&&copy.checkpoint_id);
-        match (copy.fetch, is_newest) {
-            (true, true) => Some(Duty::Fetch(copy.clone())),
-            (true, false) => {
-                Some(Duty::Fetch(CheckpointCopy { ready_for: vec![], ..copy.clone() }))
-            }
-            (false, true) => Some(Duty::Ready(copy.clone())),
-            (false, false) => None,
+    for copy in &listed.hold {
+        // A checkpoint with only named disks cannot be the whole disk of a sandbox.
+        let is_whole = copy.parts.iter().any(|part| part.disk_id.is_empty());
+        if !copy.ready_for.is_empty() && is_whole {
+            let id = newest.entry(&copy.ready_for).or_insert(&copy.checkpoint_id);
+            *id = (*id).max(&copy.checkpoint_id);
         }
-    });
-    listed.take.iter().cloned().map(Duty::Take).chain(copies).collect()
+    }
+
+    let mut duties: Vec<Duty> = listed.take.iter().cloned().map(Duty::Take).collect();
+    for copy in &listed.hold {
+        let is_newest = newest.get(&copy.ready_for) == Some(&&copy.checkpoint_id);
+        if copy.fetch && is_newest {
+            duties.push(Duty::Fetch(copy.clone()));
+        } else if copy.fetch {
+            duties.push(Duty::Fetch(CheckpointCopy { ready_for: vec![], ..copy.clone() }));
+        } else if is_newest {
+            duties.push(Duty::Ready(copy.clone()));
+        }
+    }
+    duties
 }
 
 impl Job {

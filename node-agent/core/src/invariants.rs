@@ -69,9 +69,9 @@ impl InvariantChecker {
 
     fn input(&mut self, input: &Input) {
         match input {
-            Input::Recovered(found) => {
-                for found in found {
-                    if let Found::Known { record, .. } = found {
+            Input::Recovered(sandboxes) => {
+                for sandbox in sandboxes {
+                    if let Found::Known { record, .. } = sandbox {
                         let seen = self.seen.entry(record.assignment.sandbox).or_default();
                         seen.recovered = true;
                     }
@@ -225,6 +225,7 @@ impl InvariantChecker {
             return Err(format!("report {sequence} of session {session} is out of order"));
         }
         self.sequence = sequence;
+
         for status in observed {
             let id = SandboxId::try_from(&status.sandbox_id[..]).map_err(|e| e.to_string())?;
             let seen = self.seen.entry(id).or_default();
@@ -234,12 +235,14 @@ impl InvariantChecker {
                     id,
                     "same status reported twice in a row",
                 )?;
+
                 let newer =
                     (status.epoch, status.generation) >= (reported.epoch, reported.generation);
                 let is_revived =
                     reported.phase() == Phase::Gone && status.generation > reported.generation;
                 rule(newer || is_revived, id, "status reported for an older assignment")?;
             }
+
             seen.reported = Some((session, status.clone()));
         }
         Ok(())

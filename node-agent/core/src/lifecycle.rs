@@ -332,11 +332,12 @@ impl Sandbox {
 
     /// Returns the status to report, or `None` while it is in transition or not yet persisted.
     pub(crate) fn observed(&self) -> Option<Observed> {
-        let settled = self.version == self.version_answered
+        let is_settled = self.version == self.version_answered
             || matches!(self.stage, Stage::Destroying { .. } | Stage::Gone);
-        if self.unwanted || !settled || (self.is_saving() && !self.is_suspended()) {
+        if self.unwanted || !is_settled || (self.is_saving() && !self.is_suspended()) {
             return None;
         }
+
         let reason = match &self.stage {
             _ if self.is_suspended() => SUSPENDED_REASON,
             _ if self.is_unresponsive() => UNRESPONSIVE_REASON,
@@ -356,14 +357,16 @@ impl Sandbox {
             },
             Stage::Gone => "",
         };
-        let is_held = self.stage == Stage::Paused && self.record.held.is_some();
-        let cause = if is_held {
+
+        let is_paused_by_rule = self.stage == Stage::Paused && self.record.held.is_some();
+        let cause = if is_paused_by_rule {
             v1::Cause::EventRule
         } else if self.is_suspended() || self.reports_lost_memory(reason) {
             v1::Cause::Sleep
         } else {
             v1::Cause::Unspecified
         };
+
         Some(Observed {
             cause: cause.into(),
             sandbox_id: self.id().to_vec(),
@@ -416,19 +419,26 @@ impl Sandbox {
         if self.record.held.take().is_some() {
             self.note.clear();
         }
+
         let replaces_disk = new_epoch && assignment.has_sources();
         if replaces_disk {
             self.record.came_up = false;
             // A reported driver tells the control plane that the disk's sources are no longer needed.
             (self.driver, self.isolation, self.start) = Default::default();
         }
-        let ran = match self.replaced || replaces_disk {
-            true => assignment.ran,
-            false => assignment.ran || self.record.assignment.ran || self.record.came_up,
+
+        // The control plane may not have heard yet that the sandbox has run. The node remembers it, so
+        // that a later start does not take the disk for unused. That ends when the disk is replaced.
+        let ran = if self.replaced || replaces_disk {
+            assignment.ran
+        } else {
+            assignment.ran || self.record.assignment.ran || self.record.came_up
         };
+
         let was_asleep = self.is_sleep_wanted();
         self.record.assignment = Assignment { ran, ..assignment };
         self.sleep_assigned(was_asleep);
+
         match self.record.assignment.desired {
             Desired::Running | Desired::Stopped | Desired::Paused
                 if replaces_disk && self.has_run() =>
@@ -569,7 +579,7 @@ impl Sandbox {
         status: towline_proto::v1::ExitStatus,
         cx: &mut Context<'_>,
     ) {
-        let up = matches!(
+        let has_guest = matches!(
             self.stage,
             // A restarted command can exit before the boot is reported.
             Stage::Booting { .. }
@@ -580,11 +590,13 @@ impl Sandbox {
                 | Stage::Resuming { .. }
                 | Stage::Stopping { .. }
         );
+
         // A command that a sleep ends has not exited by itself.
         let is_ended_by_sleep = matches!(self.stage, Stage::Stopping { .. })
             && (self.is_sleep_wanted() || self.is_suspending())
             && !self.is_saving();
-        if up && !is_ended_by_sleep {
+
+        if has_guest && !is_ended_by_sleep {
             self.record.main_exit = Some(status);
             self.persist(cx);
         }
@@ -606,6 +618,7 @@ impl Sandbox {
         if self.deadline().is_none_or(|deadline| deadline > cx.now) {
             return;
         }
+
         match self.stage.clone() {
             Stage::Preparing { .. } => {
                 let reason = timeout_message("preparing image and disks", PREPARE_TIMEOUT);

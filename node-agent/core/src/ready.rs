@@ -122,8 +122,10 @@ impl Ready {
 
     /// Removes and returns the oldest idle guest of this kind.
     pub fn claim(&mut self, kind: &ReadyKind) -> Option<ReadyId> {
-        let waits = |guest: &Guest| guest.state == State::Idle && guest.kind == *kind;
-        let id = *self.guests.iter().find(|(_, guest)| waits(guest))?.0;
+        let (&id, _) = self
+            .guests
+            .iter()
+            .find(|(_, guest)| guest.state == State::Idle && guest.kind == *kind)?;
         self.guests.remove(&id);
         Some(id)
     }
@@ -157,8 +159,9 @@ impl Ready {
 
     /// Returns the layer disks that the pool's guests use, or will use.
     pub fn layers(&self) -> impl Iterator<Item = &PathBuf> {
-        let pooled = self.kinds.iter().filter(|_| self.wanted > 0).map(|recent| &recent.kind);
-        pooled.chain(self.guests.values().map(|guest| &guest.kind)).flat_map(|kind| &kind.layers)
+        let kinds = if self.wanted > 0 { self.kinds.iter() } else { Default::default() };
+        let planned = kinds.map(|recent| &recent.kind);
+        planned.chain(self.guests.values().map(|guest| &guest.kind)).flat_map(|kind| &kind.layers)
     }
 
     /// Returns whether the pool fits in unreserved memory.
@@ -206,18 +209,29 @@ impl Ready {
     /// Returns a guest to evict because its kind is no longer tracked or memory is short. Picks the
     /// newest guest of the least recently started kind.
     fn excess(&self) -> Option<ReadyId> {
-        let lives =
-            || self.guests.iter().rev().filter(|(_, guest)| guest.state != State::Terminating);
-        let rank = |kind: &ReadyKind| self.kinds.iter().position(|used| used.kind == *kind);
-        if let Some((&id, _)) = lives().find(|(_, guest)| rank(&guest.kind).is_none()) {
+        if let Some((&id, _)) =
+            self.live_guests().find(|(_, guest)| self.rank(&guest.kind).is_none())
+        {
             return Some(id);
         }
-        let stays: u64 = lives().map(|(_, guest)| guest.kind.memory_mib).sum();
-        if stays <= self.free_mib {
+
+        let used_mib: u64 = self.live_guests().map(|(_, guest)| guest.kind.memory_mib).sum();
+        if used_mib <= self.free_mib {
             return None;
         }
-        let (&id, _) = lives().max_by_key(|(id, guest)| (rank(&guest.kind), **id))?;
+        let (&id, _) =
+            self.live_guests().max_by_key(|(id, guest)| (self.rank(&guest.kind), **id))?;
         Some(id)
+    }
+
+    /// Returns the guests that are not being terminated, the newest first.
+    fn live_guests(&self) -> impl Iterator<Item = (&ReadyId, &Guest)> {
+        self.guests.iter().rev().filter(|(_, guest)| guest.state != State::Terminating)
+    }
+
+    /// Returns the position of a kind among the recently started ones, if it is one of them.
+    fn rank(&self, kind: &ReadyKind) -> Option<usize> {
+        self.kinds.iter().position(|recent| recent.kind == *kind)
     }
 
     fn make(&mut self, now: Duration) -> Option<ReadyEffect> {

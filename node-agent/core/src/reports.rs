@@ -87,11 +87,13 @@ impl Reports {
         if self.in_flight.is_some() {
             return None;
         }
+
         let mut changes = Vec::new();
         while changes.len() < REPORT_MAX {
             let Some(id) = self.dirty.pop_first() else { break };
             let until = self.withheld.remove(&id).unwrap_or(now + delay);
             let Some(status) = observed(id) else { continue };
+
             let is_progress =
                 matches!(status.phase(), Phase::Placed | Phase::Preparing | Phase::Booting);
             if is_progress
@@ -102,6 +104,7 @@ impl Reports {
                 self.withheld.insert(id, until);
                 continue;
             }
+
             if self.reported.get(&id) != Some(&status) {
                 self.reported.insert(id, status.clone());
                 changes.push((id, status));
@@ -110,6 +113,7 @@ impl Reports {
         if changes.is_empty() {
             return None;
         }
+
         self.sequence += 1;
         let (ids, observed) = changes.into_iter().unzip();
         self.in_flight = Some(ids);

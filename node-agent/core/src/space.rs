@@ -112,15 +112,25 @@ impl Marks {
     }
 
     fn levels(&self, total: Amount) -> Levels {
-        let level = |mark: fn(&Self) -> Mark| Amount {
-            bytes: mark(self).of(total.bytes),
-            inodes: mark(&INODE_MARKS).of(total.inodes),
+        let pressure = Amount {
+            bytes: self.pressure_below.of(total.bytes),
+            inodes: INODE_MARKS.pressure_below.of(total.inodes),
         };
-        let pressure = level(|marks| marks.pressure_below);
+        let start = Amount {
+            bytes: self.collect_below.of(total.bytes),
+            inodes: INODE_MARKS.collect_below.of(total.inodes),
+        };
+        let stop = Amount {
+            bytes: self.collect_until.of(total.bytes),
+            inodes: INODE_MARKS.collect_until.of(total.inodes),
+        };
+
+        // Pressure ends a margin above where it begins, so that it does not flap. The other levels are
+        // raised if the configuration puts them below that.
         let margin = Amount { bytes: (pressure.bytes / 2).min(GIB), inodes: pressure.inodes / 2 };
         let relief = pressure.plus(margin);
-        let start = level(|marks| marks.collect_below).max(relief);
-        Levels { pressure, relief, start, stop: level(|marks| marks.collect_until).max(start) }
+        let start = start.max(relief);
+        Levels { pressure, relief, start, stop: stop.max(start) }
     }
 
     /// Returns whether a collection should start.
@@ -137,18 +147,23 @@ impl Marks {
     /// Returns the indexes of the items to delete. `writes` has the sizes of the waiting writes.
     pub fn plan(&self, space: Space, writes: &[u64], inventory: &Inventory) -> Vec<usize> {
         let levels = self.levels(space.total);
+
         // A write that cannot fit must not empty the caches.
         let attainable = space.available.plus(inventory.reclaimable(|_| true));
         let feasible = writes.iter().copied().filter(|bytes| *bytes <= attainable.bytes);
         let write = feasible.reduce(u64::saturating_add);
         let written = Amount { bytes: write.unwrap_or(0), inodes: 0 };
+
         let needed = levels.relief.max(write.map_or(Amount::default(), |_| HEADROOM)).plus(written);
         if space.available.covers(levels.start.plus(written).max(needed)) {
             return Vec::new();
         }
+
+        // Cold items go first, until the upper level is reached. Hot ones go only as far as is needed.
         let wanted = levels.stop.plus(written).max(needed);
         let mut order: Vec<_> = inventory.deletable().collect();
         order.sort_by_key(|(_, item)| (item.is_hot(), Reverse(item.idle)));
+
         let mut references = inventory.references();
         let mut available = space.available;
         let mut chosen = Vec::new();

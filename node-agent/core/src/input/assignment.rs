@@ -55,7 +55,7 @@ pub struct Fork {
 impl Assignment {
     /// Returns the fork that the next start clones. Only the first start is a clone.
     pub fn pending_fork(&self) -> Option<Fork> {
-        self.fork.filter(|_| !self.ran && !self.has_sources())
+        if self.ran || self.has_sources() { None } else { self.fork }
     }
 
     /// Returns whether the disk of this epoch is built from checkpoints. It then replaces the disk
@@ -121,6 +121,7 @@ impl TryFrom<DesiredSandbox> for Assignment {
             Ok(desired) => desired,
         };
         let fork = message.forked_from.as_ref().map(Fork::try_from).transpose();
+
         Ok(Self {
             fork: fork.map_err(|source| AssignmentError::Fork { sandbox, source })?,
             sandbox,

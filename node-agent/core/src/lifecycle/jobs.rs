@@ -25,6 +25,7 @@ impl Sandbox {
         if self.stage != Stage::Running {
             return;
         }
+
         let sandbox = self.id();
         let run = self.run;
         if let Some(service) = &self.record.assignment.spec.service
@@ -33,13 +34,16 @@ impl Sandbox {
             self.commands.service_run = run;
             cx.effects.push(Effect::StartService { sandbox, run, argv: service.argv.clone() });
         }
+
         let Some(job) = &self.record.assignment.job else { return };
+        // A job runs at most once, so its status must be on disk before it starts.
         let Some(status) = self.record.job.as_ref().filter(|status| status.id == job.id) else {
             self.record.job = Some(JobStatus { id: job.id.clone(), ..JobStatus::default() });
             self.persist(cx);
             (self.commands.starts_at, self.commands.job_run) = (Some(self.version), 0);
             return;
         };
+
         if is_over(status) || self.commands.job_run == run {
             return;
         }

@@ -115,10 +115,12 @@ impl Sandbox {
 
     /// Rejects new streams and leaves open ones alone.
     fn gate_paused(&self, cx: &mut Context<'_>) {
-        let reason = match self.fenced {
-            true => FENCED_REASON.to_owned(),
-            false if self.is_starved => STARVED_REASON.to_owned(),
-            false => "it is paused; resume it with `tow resume`".to_owned(),
+        let reason = if self.fenced {
+            FENCED_REASON.to_owned()
+        } else if self.is_starved {
+            STARVED_REASON.to_owned()
+        } else {
+            "it is paused; resume it with `tow resume`".to_owned()
         };
         cx.effects.push(Effect::Gate { sandbox: self.id(), gate: Gate::Closing { reason } });
     }

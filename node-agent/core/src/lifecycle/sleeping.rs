@@ -121,7 +121,9 @@ impl Sandbox {
     /// Notes a new VM, whose start has removed any memory image.
     pub(super) fn begin_run(&mut self) {
         self.sleep = Sleep { loss: self.sleep.loss.take(), ..Sleep::default() };
-        if let Some(loss) = self.sleep.loss.as_ref().filter(|_| self.note.is_empty()) {
+        if self.note.is_empty()
+            && let Some(loss) = &self.sleep.loss
+        {
             self.note.clone_from(loss);
         }
     }
@@ -229,10 +231,8 @@ impl Sandbox {
     /// Comes to rest after the VM of a sleeping sandbox has exited.
     pub(super) fn fell_asleep(&mut self, cx: &mut Context<'_>) {
         self.gate_shut(ASLEEP_REASON, cx);
-        let reason = match self.sleep.memory == Memory::Saved(self.assigned_image()) {
-            true => self.stop_reason(),
-            false => not_saved("its VM ended first"),
-        };
+        let is_saved = self.sleep.memory == Memory::Saved(self.assigned_image());
+        let reason = if is_saved { self.stop_reason() } else { not_saved("its VM ended first") };
         self.rest(Rest::Stopped { reason }, cx);
     }
 

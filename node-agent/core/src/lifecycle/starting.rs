@@ -141,18 +141,22 @@ impl Sandbox {
         start: String,
         cx: &mut Context<'_>,
     ) {
-        let adopted = match self.stage {
+        let is_adopted = match self.stage {
             Stage::Booting { .. } => false,
             Stage::Adopting { .. } => true,
             _ => return,
         };
+
         (self.driver, self.isolation, self.start) = (driver, isolation, start);
         self.pings.answered();
         self.begin_run();
-        if adopted && self.record.assignment.desired == Desired::Stopped && !self.is_sleep_wanted()
+
+        if is_adopted
+            && self.record.assignment.desired == Desired::Stopped
+            && !self.is_sleep_wanted()
         {
             self.stop(cx);
-        } else if adopted && self.record.came_up {
+        } else if is_adopted && self.record.came_up {
             self.enter_desired_state(cx);
         } else {
             self.stage = Stage::Probing { deadline: cx.now + PROBE_TIMEOUT };

@@ -100,12 +100,13 @@ impl Sandbox {
     }
 
     pub(super) fn after_stopping(&mut self, cause: Cause, cx: &mut Context<'_>) {
-        let stopped = self.record.assignment.desired == Desired::Stopped;
+        let should_stop = self.record.assignment.desired == Desired::Stopped;
         self.abandon_save();
+
         match cause {
             _ if self.is_suspending() => self.stage = Stage::Resting,
             Cause::Wanted if self.is_sleep_wanted() => self.fell_asleep(cx),
-            Cause::Wanted if stopped => {
+            Cause::Wanted if should_stop => {
                 self.gate_shut(&self.with_reason("the sandbox was stopped"), cx);
                 self.rest(Rest::Stopped { reason: self.stop_reason() }, cx);
             }
@@ -117,7 +118,7 @@ impl Sandbox {
                 self.gate_shut(&format!("the sandbox was stopped ({reason})"), cx);
                 self.rest(Rest::Stopped { reason }, cx);
             }
-            Cause::Failing(Failure { reason, .. }) if stopped => {
+            Cause::Failing(Failure { reason, .. }) if should_stop => {
                 self.rest(Rest::Stopped { reason }, cx);
             }
             Cause::Failing(failure) => self.retry_or_fail(failure, cx),
