@@ -75,14 +75,18 @@ impl Check {
 
 /// Returns a command that installs all missing packages. It needs root, so the user runs it.
 pub fn install_advice(checks: &[Check]) -> Option<String> {
-    let lacks = |name: &str| {
-        let has_failed = checks.iter().any(|check| check.name == name && check.grade != Grade::Ok);
-        has_failed && find_program(name).is_none()
-    };
-    let packages: Vec<Package> =
-        PROGRAMS.iter().filter(|(name, _)| lacks(name)).map(|(_, package)| *package).collect();
-    let command =
-        Distribution::of_host().install_command(&packages).filter(|_| !packages.is_empty())?;
+    let mut packages = Vec::new();
+    for (name, package) in PROGRAMS {
+        let has_failed = checks.iter().any(|check| check.name == *name && check.grade != Grade::Ok);
+        if has_failed && find_program(name).is_none() {
+            packages.push(*package);
+        }
+    }
+    if packages.is_empty() {
+        return None;
+    }
+
+    let command = Distribution::of_host().install_command(&packages)?;
     let sudo = if rustix::process::geteuid().is_root() { "" } else { "sudo " };
     Some(format!("install the missing packages: {sudo}{command}"))
 }
@@ -93,6 +97,7 @@ pub async fn check_all(embedded: &dyn EmbeddedCluster, with_microvm: bool) -> Ve
         let mode = Check::note("client only", unsupported.reason, "");
         return vec![mode, folders(embedded), daemon().await, cluster(embedded).await];
     }
+
     let mut checks = vec![kernel::architecture()];
     checks.extend(PROGRAMS.iter().map(|(name, package)| program(name, *package)));
     checks
@@ -101,9 +106,12 @@ pub async fn check_all(embedded: &dyn EmbeddedCluster, with_microvm: bool) -> Ve
     checks.push(kernel::guest_kernel(embedded).await);
     checks.extend(scanners::check(embedded).await);
     checks.push(kvm());
+
+    // A VM cannot start unless everything above is in place.
     if with_microvm && checks.iter().all(|check| check.grade != Grade::Missing) {
         checks.push(kernel::microvm(embedded).await);
     }
+
     checks.push(disk(embedded));
     checks.push(memory());
     checks.push(folders(embedded));
@@ -119,15 +127,16 @@ fn folders(embedded: &dyn EmbeddedCluster) -> Check {
     const NAME: &str = "folders";
     let keys = embedded.keys_dir().parent().unwrap_or(embedded.keys_dir());
     for path in [keys, embedded.data_dir(), embedded.cache_dir()] {
-        if let Err((found, fix)) = fix::folder(path) {
+        if let Err((problem, fix)) = fix::folder(path) {
             let uid = rustix::process::geteuid().as_raw();
             let todo = match &fix {
                 Some(fix) => fix.describe(),
                 None => format!("change its owner: chown -R {uid} '{}'", path.display()),
             };
-            return Check::missing(NAME, found, todo).with_fix(fix);
+            return Check::missing(NAME, problem, todo).with_fix(fix);
         }
     }
+
     Check::ok(
         NAME,
         format!("`{}` and the other directories are writable", embedded.data_dir().display()),
@@ -137,14 +146,15 @@ fn folders(embedded: &dyn EmbeddedCluster) -> Check {
 /// Checks for orphaned VM processes.
 fn leftovers(embedded: &dyn EmbeddedCluster) -> Check {
     const NAME: &str = "leftovers";
-    match fix::orphans(embedded) {
-        orphans if orphans.is_empty() => Check::ok(NAME, "none"),
-        orphans => {
-            let fix = Fix::Kill(orphans);
-            let found = "VMs are still running after their directories were removed";
-            Check::note(NAME, found, fix.describe()).with_fix(Some(fix))
-        }
+
+    let orphans = fix::orphans(embedded);
+    if orphans.is_empty() {
+        return Check::ok(NAME, "none");
     }
+
+    let fix = Fix::Kill(orphans);
+    let problem = "VMs are still running after their directories were removed";
+    Check::note(NAME, problem, fix.describe()).with_fix(Some(fix))
 }
 
 fn certificate(embedded: &dyn EmbeddedCluster) -> Check {
@@ -156,21 +166,24 @@ fn certificate(embedded: &dyn EmbeddedCluster) -> Check {
         },
         Err(error) => return Check::missing(NAME, error.to_string(), "fix or remove that file"),
     };
-    let wrong = match towline_sdk::small_file::read_config(&context.cert_file) {
+
+    let problem = match towline_sdk::small_file::read_config(&context.cert_file) {
         Err(error) => format!("`{}`: {error}", context.cert_file.display()),
         Ok(pem) => match CertificateInfo::from_pem(&pem) {
             Err(error) => format!("`{}`: {error}", context.cert_file.display()),
             Ok(info) if info.not_after <= SystemTime::now() => "it has expired".into(),
             Ok(info) => {
-                let left = info.not_after.duration_since(SystemTime::now()).unwrap_or_default();
-                return Check::ok(NAME, format!("valid for {}", human::duration(left)));
+                let remaining =
+                    info.not_after.duration_since(SystemTime::now()).unwrap_or_default();
+                return Check::ok(NAME, format!("valid for {}", human::duration(remaining)));
             }
         },
     };
+
     // A stopped cluster issues a new certificate when it starts.
     match embedded.is_running() {
-        Ok(true) => Check::missing(NAME, wrong, Fix::Renew.describe()).with_fix(Some(Fix::Renew)),
-        _ => Check::note(NAME, wrong, "`tow up --detach` renews it"),
+        Ok(true) => Check::missing(NAME, problem, Fix::Renew.describe()).with_fix(Some(Fix::Renew)),
+        _ => Check::note(NAME, problem, "`tow up --detach` renews it"),
     }
 }
 
@@ -220,6 +233,7 @@ fn guest_agent(embedded: &dyn EmbeddedCluster) -> Check {
         Ok(path) => path,
         Err(error) => return Check::missing(NAME, error.to_string(), embedded.install_hint()),
     };
+
     match std::fs::read(&path) {
         Ok(bytes) if is_static(&bytes) => Check::ok(NAME, path.display().to_string()),
         Ok(_) => Check::missing(
@@ -236,25 +250,33 @@ fn guest_agent(embedded: &dyn EmbeddedCluster) -> Check {
 /// Returns whether an ELF file needs no interpreter. The initramfs has no dynamic loader.
 fn is_static(elf: &[u8]) -> bool {
     const INTERPRETER: u32 = 3;
-    let u16_at = |at: usize| Some(u16::from_le_bytes(elf.get(at..at + 2)?.try_into().ok()?));
-    let u32_at = |at: usize| Some(u32::from_le_bytes(elf.get(at..at + 4)?.try_into().ok()?));
-    let u64_at = |at: usize| Some(u64::from_le_bytes(elf.get(at..at + 8)?.try_into().ok()?));
-    if elf.get(..5) != Some(b"\x7fELF\x02") {
-        return false;
+    elf.starts_with(b"\x7fELF\x02")
+        && segment_types(elf).is_some_and(|types| !types.contains(&INTERPRETER))
+}
+
+/// Returns the type of each program header of a 64-bit ELF file, or `None` if the file is cut off.
+fn segment_types(elf: &[u8]) -> Option<Vec<u32>> {
+    let table = usize::try_from(u64::from_le_bytes(bytes_at(elf, 32)?)).ok()?;
+    let entry_size = usize::from(u16::from_le_bytes(bytes_at(elf, 54)?));
+    let count = usize::from(u16::from_le_bytes(bytes_at(elf, 56)?));
+
+    let mut types = Vec::new();
+    for index in 0..count {
+        let entry = table.checked_add(index * entry_size)?;
+        types.push(u32::from_le_bytes(bytes_at(elf, entry)?));
     }
-    let headers = || {
-        let offset = usize::try_from(u64_at(32)?).ok()?;
-        let size = usize::from(u16_at(54)?);
-        let count = usize::from(u16_at(56)?);
-        (0..count).map(|n| u32_at(offset.checked_add(n * size)?)).collect::<Option<Vec<u32>>>()
-    };
-    headers().is_some_and(|kinds| !kinds.contains(&INTERPRETER))
+    Some(types)
+}
+
+fn bytes_at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+    bytes.get(offset..)?.first_chunk().copied()
 }
 
 /// Checks only that `/dev/kvm` opens. The node tests once whether KVM can run the guest kernel.
 fn kvm() -> Check {
     const NAME: &str = "isolation";
     const EMULATED: &str = "microVMs are emulated (TCG): slower, and not a security boundary";
+
     let open = std::fs::File::options().read(true).write(true).open("/dev/kvm");
     match open {
         Ok(_) => {
@@ -275,25 +297,28 @@ fn kvm() -> Check {
 
 fn disk(embedded: &dyn EmbeddedCluster) -> Check {
     const NAME: &str = "disk space";
-    let existing = |path: &Path| path.ancestors().find(|dir| dir.is_dir()).map(Path::to_owned);
-    let Some(dir) = existing(embedded.data_dir()) else {
+
+    // The data directory may not exist yet. It will be on the file system of its nearest ancestor.
+    let Some(dir) = embedded.data_dir().ancestors().find(|dir| dir.is_dir()) else {
         return Check::missing(
             NAME,
             format!("`{}` cannot be created", embedded.data_dir().display()),
             "",
         );
     };
-    match rustix::fs::statvfs(&dir) {
+
+    match rustix::fs::statvfs(dir) {
         Ok(stat) => {
             let free = stat.f_bavail.saturating_mul(stat.f_frsize);
-            let found = format!("{} free at `{}`", human::bytes(free), dir.display());
-            match free >= MIN_FREE_DISK {
-                true => Check::ok(NAME, found),
-                false => Check::note(
+            let finding = format!("{} free at `{}`", human::bytes(free), dir.display());
+            if free >= MIN_FREE_DISK {
+                Check::ok(NAME, finding)
+            } else {
+                Check::note(
                     NAME,
-                    found,
+                    finding,
                     "images and disks need more space: free some, or set XDG_DATA_HOME",
-                ),
+                )
             }
         }
         Err(error) => Check::missing(NAME, format!("`{}`: {error}", dir.display()), ""),
@@ -306,22 +331,18 @@ fn memory() -> Check {
     let total_kib = text.lines().find_map(|line| {
         line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok()
     });
-    match total_kib {
-        Some(kib) => {
-            let admitted = kib / 4 * 3;
-            let found = format!(
-                "{}; an embedded node admits {}",
-                human::bytes(kib << 10),
-                human::bytes(admitted << 10)
-            );
-            match admitted >= 2 << 20 {
-                true => Check::ok(NAME, found),
-                false => {
-                    Check::note(NAME, found, "request less memory than the default: --memory 512m")
-                }
-            }
-        }
-        None => Check::note(NAME, "unknown", ""),
+    let Some(total_kib) = total_kib else { return Check::note(NAME, "unknown", "") };
+
+    let admitted_kib = total_kib / 4 * 3;
+    let finding = format!(
+        "{}; an embedded node admits {}",
+        human::bytes(total_kib << 10),
+        human::bytes(admitted_kib << 10)
+    );
+    if admitted_kib >= 2 << 20 {
+        Check::ok(NAME, finding)
+    } else {
+        Check::note(NAME, finding, "request less memory than the default: --memory 512m")
     }
 }
 
@@ -331,6 +352,7 @@ async fn daemon() -> Check {
         let runtime_dir = RuntimeDir::discover()?;
         DaemonClient::new(runtime_dir, EMBEDDED)?.status().await
     };
+
     match ask.await {
         Ok(Some(status)) if status.version == towline_daemon::VERSION => Check::ok(
             NAME,
@@ -354,9 +376,9 @@ async fn daemon() -> Check {
         Ok(None) => match stale_socket() {
             None => Check::ok(NAME, "not running; started when needed"),
             Some(path) => {
-                let found = format!("not running; `{}` is a stale socket", path.display());
+                let problem = format!("not running; `{}` is a stale socket", path.display());
                 let fix = Fix::Socket(path);
-                Check::note(NAME, found, fix.describe()).with_fix(Some(fix))
+                Check::note(NAME, problem, fix.describe()).with_fix(Some(fix))
             }
         },
         Err(error) => {
@@ -389,8 +411,8 @@ fn is_own_directory(path: &Path) -> bool {
 /// Returns the daemon's socket if it exists but refuses connections.
 fn stale_socket() -> Option<PathBuf> {
     let path = RuntimeDir::discover().ok()?.socket();
-    let refused = std::os::unix::net::UnixStream::connect(&path).err()?;
-    (refused.kind() == std::io::ErrorKind::ConnectionRefused).then_some(path)
+    let error = std::os::unix::net::UnixStream::connect(&path).err()?;
+    if error.kind() == std::io::ErrorKind::ConnectionRefused { Some(path) } else { None }
 }
 
 async fn cluster(embedded: &dyn EmbeddedCluster) -> Check {
@@ -399,12 +421,12 @@ async fn cluster(embedded: &dyn EmbeddedCluster) -> Check {
         Ok(config) => config,
         Err(error) => return Check::missing(NAME, error.to_string(), "fix or remove that file"),
     };
-    match config.current.as_deref() {
-        Some(name) if name != EMBEDDED => {
-            return Check::ok(NAME, format!("context `{name}`; `tow status` checks it"));
-        }
-        _ => {}
+    if let Some(name) = config.current.as_deref()
+        && name != EMBEDDED
+    {
+        return Check::ok(NAME, format!("context `{name}`; `tow status` checks it"));
     }
+
     match embedded.is_running() {
         Ok(false) => {
             if let Some(unsupported) = embedded.unsupported() {
@@ -412,20 +434,21 @@ async fn cluster(embedded: &dyn EmbeddedCluster) -> Check {
             }
             let check = Check::note(NAME, "the embedded cluster is down", "tow up --detach");
             // Restart only a cluster that crashed, not one that was stopped or never started.
-            let died = config.context.contains_key(EMBEDDED) && !embedded.was_stopped();
-            return check.with_fix(died.then_some(Fix::Start));
+            let has_crashed = config.context.contains_key(EMBEDDED) && !embedded.was_stopped();
+            return check.with_fix(if has_crashed { Some(Fix::Start) } else { None });
         }
         Ok(true) => {}
         Err(error) => return Check::missing(NAME, error.to_string(), ""),
     }
+
     match embedded.health().await {
         Ok(health)
             if health.versions.iter().any(|version| version != env!("CARGO_PKG_VERSION")) =>
         {
-            let found = "the embedded cluster still runs another version than this client's";
+            let problem = "the embedded cluster still runs another version than this client's";
             Check::note(
                 NAME,
-                found,
+                problem,
                 "`tow down` stops it and its sandboxes, and the next command starts this version",
             )
         }

@@ -1,4 +1,4 @@
-//! The checks of `tow doctor --self-test`, which exercise the system calls that differ between platforms.
+//! The checks of `tow doctor --self-test`. They exercise the system calls that differ between platforms.
 
 /// Ends a probe with a message unless a condition is true.
 macro_rules! ensure {
@@ -53,6 +53,7 @@ pub async fn run(scratch: &Path, mut report: impl FnMut(Check) -> io::Result<()>
         Ok(checks) => checks.into_iter().try_for_each(&mut report)?,
         Err(error) => report(Check { name: "files", outcome: Err(error) })?,
     }
+
     for (name, probe) in PROBES {
         let scratch = scratch.to_owned();
         report(Check { name, outcome: within(CHECK_TIMEOUT, move || probe(&scratch)).await })?;
@@ -65,9 +66,9 @@ async fn within<T: Send + 'static>(
     timeout: Duration,
     work: impl FnOnce() -> ProbeResult<T> + Send + 'static,
 ) -> Result<T, String> {
-    let ended = tokio::time::timeout(timeout, spawn_blocking(work)).await;
-    let ended = ended.map_err(|_| format!("it did not end within {} s", timeout.as_secs()))?;
-    ended
-        .map_err(|panic| panic.to_string())?
-        .map_err(|error| format!("{:#}", Failure::other(error)))
+    match tokio::time::timeout(timeout, spawn_blocking(work)).await {
+        Ok(Ok(result)) => result.map_err(|error| format!("{:#}", Failure::other(error))),
+        Ok(Err(panic)) => Err(panic.to_string()),
+        Err(_) => Err(format!("it did not end within {} s", timeout.as_secs())),
+    }
 }

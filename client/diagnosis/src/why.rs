@@ -25,7 +25,7 @@ pub struct Why {
     /// Blocked connections, newest last; `None` if the node did not respond.
     pub blocked: Option<Vec<(u64, EgressDecision)>>,
     /// Connections that wait for approval.
-    pub held: Vec<(u64, EgressDecision)>,
+    pub awaiting_approval: Vec<(u64, EgressDecision)>,
 }
 
 impl Why {
@@ -33,23 +33,26 @@ impl Why {
     pub async fn collect(
         frontend: &dyn Frontend,
         cluster: Cluster,
-        found: v1::Sandbox,
+        sandbox: v1::Sandbox,
     ) -> Result<Self> {
-        let node = node_of(&cluster, &found).await;
-        let guest = Guest::of(frontend, cluster, &found)?;
+        let node = node_of(&cluster, &sandbox).await;
+        let guest = Guest::of(frontend, cluster, &sandbox)?;
+
         let execs = async {
-            if !found.guest_runs() {
+            if !sandbox.guest_runs() {
                 return Some(Vec::new());
             }
-            let listed = tokio::time::timeout(LIST_TIMEOUT, execs(&guest)).await;
-            listed.map_err(Failure::from).and_then(|listed| listed).map_err(logged).ok()
+            let listing = tokio::time::timeout(LIST_TIMEOUT, execs(&guest)).await;
+            listing.map_err(Failure::from).and_then(|listing| listing).map_err(logged).ok()
         };
         let entries =
             async { feed::read(&guest, 0).await.map_err(|error| logged(error.into())).ok() };
         let (execs, entries) = tokio::join!(execs, entries);
-        let held = connections::held(entries.as_deref().unwrap_or_default(), human::now_ms());
+
+        let awaiting_approval =
+            connections::held(entries.as_deref().unwrap_or_default(), human::now_ms());
         let blocked = entries.map(|entries| connections::blocked(&entries));
-        Ok(Self { sandbox: found, node, execs, blocked, held })
+        Ok(Self { sandbox, node, execs, blocked, awaiting_approval })
     }
 }
 
@@ -58,9 +61,9 @@ fn logged(error: Failure) -> Failure {
     error
 }
 
-async fn node_of(cluster: &Cluster, found: &v1::Sandbox) -> Option<v1::Node> {
+async fn node_of(cluster: &Cluster, sandbox: &v1::Sandbox) -> Option<v1::Node> {
     let nodes = cluster.list_nodes().await.map_err(|error| logged(error.into())).ok()?;
-    nodes.into_iter().find(|node| node.id == found.node_id)
+    nodes.into_iter().find(|node| node.id == sandbox.node_id)
 }
 
 /// Returns the running commands.
@@ -79,15 +82,16 @@ pub fn placement_reason(node: &v1::Node, sandbox: &v1::Sandbox) -> String {
     if is_local && node.embedded {
         return "it uses the local image of that machine".into();
     }
+
     let gpus = spec.gpus.as_ref().map(gpus);
     let labels = spec.node_labels.iter().map(|label| format!("the label `{}`", printable(label)));
-    let asked: Vec<String> = gpus.into_iter().chain(labels).collect();
-    match asked.as_slice() {
+    let requirements: Vec<String> = gpus.into_iter().chain(labels).collect();
+    match requirements.as_slice() {
         [] => "chosen among the nodes with capacity by image locality and bin packing".into(),
-        asked => format!(
+        requirements => format!(
             "it requested {}; chosen among the matching nodes with capacity to minimise \
              fragmentation",
-            asked.join(" and ")
+            requirements.join(" and ")
         ),
     }
 }

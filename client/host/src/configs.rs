@@ -41,6 +41,7 @@ impl ServerConfig {
                 "manage the machine as it was set up, and use `tow login` to reach its cluster",
             )
         })?;
+
         let table = toml::from_str(&text).map_err(|error| {
             let reason = towline_sdk::suggest::explain_toml(&error);
             Failure::new(format!("its {path} is not valid: {reason}"))
@@ -73,10 +74,11 @@ impl ServerConfig {
             toml::Value::from(name)
         );
         let config = Self::for_machine(old, &settings, &NODE, system)?;
-        match config.members().iter().any(|known| known == member) {
-            true => Ok(config),
-            false => config.with("control_plane", &vec![member].into()),
+
+        if config.members().iter().any(|known| known == member) {
+            return Ok(config);
         }
+        config.with("control_plane", &vec![member].into())
     }
 
     fn for_machine(
@@ -101,13 +103,16 @@ impl ServerConfig {
             );
             return Self::parse("configuration", text);
         };
-        // The machine has another address, and the file still has the one that was written into it.
+
+        // The advertised address is stale if it is still the one in the mark, and the machine no longer
+        // has it. Any other address is the owner's choice, and stays.
         let advertised =
             old.text_of(keys.advertise).and_then(|text| text.parse::<SocketAddr>().ok());
-        let is_stale = |advertised: &SocketAddr| {
+        let stale = advertised.filter(|advertised| {
             advertised.ip() == old.address && !system.addresses.contains(&old.address)
-        };
-        let Some(stale) = advertised.filter(is_stale) else { return Ok(old) };
+        });
+        let Some(stale) = stale else { return Ok(old) };
+
         let text =
             old.text.replacen(&format!("{MARK}{}", old.address), &format!("{MARK}{address}"), 1);
         Self { text, ..old }
@@ -116,14 +121,16 @@ impl ServerConfig {
 
     /// Replaces the line of a top-level key.
     fn with(self, key: &str, value: &toml::Value) -> Result<Self, Failure> {
-        let has_key =
-            |line: &&str| line.split_once('=').is_some_and(|(name, _)| name.trim() == key);
         let new = format!("{key} = {value}");
         let mut lines: Vec<&str> = self.text.lines().collect();
-        match lines.iter().position(has_key) {
+        let position = lines
+            .iter()
+            .position(|line| line.split_once('=').is_some_and(|(name, _)| name.trim() == key));
+        match position {
             Some(at) => lines[at] = &new,
             None => lines.insert(0, &new),
         }
+
         Self::parse("configuration", lines.join("\n") + "\n").map_err(|_| {
             Failure::new(format!("could not change `{key}` in /etc/towline"))
                 .hint(format!("set `{new}` there"))

@@ -12,13 +12,13 @@ use crate::plan::Known;
 pub(crate) fn list() -> Result<Vec<Known>> {
     let config = Config::load()?;
     let selected = config.selected(None).ok().flatten().map(|(name, _)| name);
-    let describe = |(name, context): (&String, &Context)| Known {
+    let contexts = config.context.iter().map(|(name, context)| Known {
         name: name.clone(),
         cluster: context.cluster_id.clone(),
         member: SshRoutes::load(context).ok().flatten().map(|routes| routes.member.destination),
         is_selected: selected.as_ref() == Some(name),
-    };
-    Ok(config.context.iter().map(describe).collect())
+    });
+    Ok(contexts.collect())
 }
 
 /// Returns a context and its routes, if it has any.
@@ -32,18 +32,23 @@ pub(crate) fn select(name: &str, routes: &SshRoutes) -> Result<()> {
     let mut config = Config::load()?;
     let context =
         config.context.get_mut(name).with_context(|| format!("context `{name}` was removed"))?;
-    let stored = || -> io::Result<()> {
-        routes.store(context)?;
-        // A former address of the member would delay each failover.
-        if context.endpoint != endpoint(routes) {
-            config::write_private(&context.members_file(), routes.advertised.as_bytes())?;
-        }
-        Ok(())
-    };
-    stored().with_context(|| format!("could not write the files of context `{name}`"))?;
+    store_routes(context, routes)
+        .with_context(|| format!("could not write the files of context `{name}`"))?;
+
     context.endpoint = endpoint(routes);
     config.current = Some(name.to_owned());
     Ok(config.store()?)
+}
+
+fn store_routes(context: &Context, routes: &SshRoutes) -> io::Result<()> {
+    routes.store(context)?;
+
+    // If the member has moved, replace the list of members. Its former address would delay each
+    // failover.
+    if context.endpoint != endpoint(routes) {
+        config::write_private(&context.members_file(), routes.advertised.as_bytes())?;
+    }
+    Ok(())
 }
 
 /// Returns the `host:port` that the context of a cluster shows.

@@ -13,6 +13,7 @@ use crate::contexts;
 use crate::dialog::Dialog;
 use crate::facts::State;
 use crate::machine::{Machine, REPEAT, call};
+use crate::plan::Known;
 
 /// Time that the control plane has to notice that a node is gone, and the interval between checks.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,62 +43,70 @@ pub async fn down(
         let state = machine.inspect(&machine.step("looking for an installation")).await?;
         machines.push((machine, state));
     }
-    // A node needs the member to stop its sandboxes in order.
+
+    // Take the member down last, because a node needs it to stop its sandboxes in order.
     machines.sort_by_key(|(_, state)| state.has_member());
+
     if purge && !is_confirmed {
-        let loss = |(machine, state): &(Machine<'_>, State)| match state.has_member() {
-            true => format!("the whole cluster of {}", machine.destination),
-            false => format!("the sandboxes and images on {}", machine.destination),
-        };
-        let losses: Vec<String> = machines.iter().map(loss).collect();
+        let mut losses = Vec::new();
+        for (machine, state) in &machines {
+            if state.has_member() {
+                losses.push(format!("the whole cluster of {}", machine.destination));
+            } else {
+                losses.push(format!("the sandboxes and images on {}", machine.destination));
+            }
+        }
         dialog.confirm(&format!("Delete {} for good?", losses.join(" and ")))?;
     }
-    let ended: Vec<&str> = machines
+
+    let ending_clusters: Vec<&str> = machines
         .iter()
         .filter_map(|(_, state)| Some(state.member_ca.as_ref()?.cluster()))
         .collect();
     for (machine, state) in &machines {
-        let (doing, action) = match purge {
-            true => ("removing the services and their data", "purge"),
-            false => ("stopping the sandboxes and removing the services", "remove"),
+        let (doing, action) = if purge {
+            ("removing the services and their data", "purge")
+        } else {
+            ("stopping the sandboxes and removing the services", "remove")
         };
         machine.run(&machine.step(doing), &[call!["take_down", action]], REPEAT).await?;
         if purge {
-            forget(machine, state, &ended, dialog).await?;
+            forget(machine, state, &ending_clusters, dialog).await?;
         }
         done(&DownView { host: machine.destination.to_string(), purged: purge })?;
     }
     Ok(())
 }
 
-/// Removes the contexts of an erased member, or an erased node from a cluster that has not `ended`.
+/// Removes what still refers to an erased machine: the contexts of its member, and its node's entry in
+/// the cluster, unless the same command also erases that cluster.
 async fn forget(
     machine: &Machine<'_>,
     state: &State,
-    ended: &[&str],
+    ending_clusters: &[&str],
     dialog: &dyn Dialog,
 ) -> Result<()> {
     let known = contexts::list()?;
-    let of = |cluster: &str| -> Vec<&str> {
-        let found = known.iter().filter(|known| known.member.is_some() && known.cluster == cluster);
-        found.map(|known| known.name.as_str()).collect()
-    };
-    for context in state.member_ca.iter().flat_map(|ca| of(ca.cluster())) {
+    for context in state.member_ca.iter().flat_map(|ca| contexts_of(&known, ca.cluster())) {
         login::logout(context)?;
         dialog.reporter().hint(format!("removed context `{context}`"));
     }
-    let Some(node) = state.node_identity.as_ref().filter(|node| !ended.contains(&node.cluster()))
+
+    let Some(node) =
+        state.node_identity.as_ref().filter(|node| !ending_clusters.contains(&node.cluster()))
     else {
         return Ok(());
     };
+
     let step = machine.step("removing the node from its cluster");
     let name = node.name();
-    let removed = match of(node.cluster()).first() {
+    let removal = match contexts_of(&known, node.cluster()).first() {
         Some(context) => remove_node(context, name).await,
         None => Err(Failure::new("no context leads to it")),
     };
     drop(step);
-    if let Err(error) = removed {
+
+    if let Err(error) = removal {
         dialog.reporter().warning(format!(
             "the cluster still lists node `{name}`: {error}; `tow node rm {name}` removes it, after \
              `tow rm` has removed its sandboxes"
@@ -106,11 +115,22 @@ async fn forget(
     Ok(())
 }
 
+/// Returns the names of the contexts that `tow up --host` has made for a cluster.
+fn contexts_of<'a>(contexts: &'a [Known], cluster: &str) -> Vec<&'a str> {
+    contexts
+        .iter()
+        .filter(|known| known.member.is_some() && known.cluster == cluster)
+        .map(|known| known.name.as_str())
+        .collect()
+}
+
 async fn remove_node(context: &str, name: &str) -> Result<()> {
     if let Some((stored, mut routes)) = contexts::load(context)? {
         routes.set_node(name, None);
         routes.store(&stored)?;
     }
+
+    // The control plane refuses to declare a node lost until it has noticed the node's silence.
     let admin = Client::open(Some(context)).await?.admin();
     let poll = Poll::new(SILENCE_TIMEOUT, SILENCE_INTERVAL);
     while let Err(error) = admin.declare_node_lost(name).await {
@@ -120,5 +140,6 @@ async fn remove_node(context: &str, name: &str) -> Result<()> {
             _ => return Err(error.into()),
         }
     }
+
     Ok(admin.remove_node(name).await?)
 }

@@ -13,14 +13,39 @@ use crate::configs::ServerConfig;
 
 /// The version of this program, which the machines get too.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// Free space that an installation needs, and free space below which a sandbox of the default size may not fit.
+/// Free space that an installation needs.
 const DISK_MIN: u64 = 2 << 30;
+/// Free space below which a sandbox of the default size may not fit.
 const DISK_ADVISED: u64 = 25 << 30;
 
 /// Returns the values of a fact in a script's output.
 pub(crate) fn values<'a>(output: &'a str, key: &str) -> impl Iterator<Item = &'a str> {
     let prefix = format!("towline {key} ");
     output.lines().filter_map(move |line| Some(line.split_once(&prefix)?.1.trim()))
+}
+
+/// Returns the start of a fact's first value, made safe to print. It is empty if the fact is missing.
+fn text(output: &str, key: &str) -> String {
+    human::excerpt(values(output, key).next().unwrap_or_default())
+}
+
+/// Returns the content of a file that a script has reported in hexadecimal.
+fn file(output: &str, key: &str) -> Option<String> {
+    let bytes = hex::decode(values(output, key).next()?).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Returns a server's configuration, if the machine has one. `path` names it in errors.
+fn config(output: &str, key: &str, path: &str) -> Result<Option<ServerConfig>, Failure> {
+    file(output, key).map(|text| ServerConfig::parse(path, text)).transpose()
+}
+
+/// Returns whether other machines might reach this one at an address.
+fn is_routable(address: &IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => !address.is_loopback() && !address.is_link_local(),
+        IpAddr::V6(address) => !address.is_loopback() && !address.is_unicast_link_local(),
+    }
 }
 
 /// Parses the digits at the start of a text.
@@ -48,24 +73,25 @@ pub(crate) struct System {
 
 impl System {
     pub(crate) fn parse(output: &str) -> Self {
-        let text = |key| human::excerpt(values(output, key).next().unwrap_or_default());
         let addresses = values(output, "address").filter_map(|text| text.parse::<IpAddr>().ok());
-        let is_shared = |address: &IpAddr| match address {
-            IpAddr::V4(address) => !address.is_loopback() && !address.is_link_local(),
-            IpAddr::V6(address) => !address.is_loopback() && !address.is_unicast_link_local(),
-        };
         Self {
-            is_root: text("uid") == "0",
-            has_sudo: text("sudo") == "yes",
-            has_kvm: text("kvm") == "yes",
-            hostname: text("hostname"),
+            is_root: text(output, "uid") == "0",
+            has_sudo: text(output, "sudo") == "yes",
+            has_kvm: text(output, "kvm") == "yes",
+            hostname: text(output, "hostname"),
             gpus: values(output, "gpu").count(),
-            addresses: addresses.map(|address| address.to_canonical()).filter(is_shared).collect(),
-            platform: text("platform"),
-            distribution: text("system"),
-            has_systemd: text("systemd") == "yes",
-            free_bytes: text("disk").parse::<u64>().ok().map(|kib| kib.saturating_mul(1024)),
-            glibc: text("libc").strip_prefix("glibc 2.").and_then(leading_number),
+            addresses: addresses
+                .map(|address| address.to_canonical())
+                .filter(is_routable)
+                .collect(),
+            platform: text(output, "platform"),
+            distribution: text(output, "system"),
+            has_systemd: text(output, "systemd") == "yes",
+            free_bytes: text(output, "disk")
+                .parse::<u64>()
+                .ok()
+                .map(|kib| kib.saturating_mul(1024)),
+            glibc: text(output, "libc").strip_prefix("glibc 2.").and_then(leading_number),
         }
     }
 
@@ -96,9 +122,11 @@ impl System {
 
     /// Fails if programs that need this minor version of glibc 2 would not start on the machine.
     pub(crate) fn check_glibc(&self, needed: u32) -> Result<(), Failure> {
-        let Some(found) = self.glibc.filter(|found| *found < needed) else { return Ok(()) };
+        let Some(installed) = self.glibc.filter(|installed| *installed < needed) else {
+            return Ok(());
+        };
         let text = format!(
-            "it has glibc 2.{found}, and the programs beside this `tow` were built for 2.{needed}"
+            "it has glibc 2.{installed}, and the programs beside this `tow` were built for 2.{needed}"
         );
         Err(Failure::new(text).hint(
             "name a directory with the release's Debian packages in --packages; they run on \
@@ -135,26 +163,24 @@ pub(crate) struct State {
 
 impl State {
     pub(crate) fn parse(output: &str) -> Result<Self, Failure> {
-        let file = |key| {
-            let bytes = hex::decode(values(output, key).next()?).ok()?;
-            Some(String::from_utf8_lossy(&bytes).into_owned())
-        };
-        let config = |key, path| file(key).map(|text| ServerConfig::parse(path, text)).transpose();
-        let damaged = |path: &str| {
-            Failure::new(format!("{path} is damaged"))
-                .hint("restore the file, or remove its directory")
-        };
-        let member_ca = file("member_ca").map(|pem| CaCertificate::from_pem(&pem)).transpose();
-        // The member's file does not follow key rotations, but that of a node does.
-        let node_ca = file("node_ca").and_then(|pem| CaCertificate::from_pem(&pem).ok());
+        // The member's CA file does not follow key rotations, but the node's does. The node's copy
+        // therefore brings the member's up to date.
+        let member_ca =
+            file(output, "member_ca").map(|pem| CaCertificate::from_pem(&pem)).transpose();
+        let node_ca = file(output, "node_ca").and_then(|pem| CaCertificate::from_pem(&pem).ok());
         if let (Ok(Some(first)), Some(latest)) = (&member_ca, &node_ca) {
             first.update(latest);
         }
-        let node = file("node_certificate").and_then(|pem| CertificateInfo::from_pem(&pem).ok());
+
+        let node =
+            file(output, "node_certificate").and_then(|pem| CertificateInfo::from_pem(&pem).ok());
         Ok(Self {
-            member_config: config("member_config", "/etc/towline/control-plane.toml")?,
-            member_ca: member_ca.map_err(|_| damaged("/var/lib/towline/member/ca/ca.pem"))?,
-            node_config: config("node_config", "/etc/towline/node-agent.toml")?,
+            member_config: config(output, "member_config", "/etc/towline/control-plane.toml")?,
+            member_ca: member_ca.map_err(|_| {
+                Failure::new("/var/lib/towline/member/ca/ca.pem is damaged")
+                    .hint("restore the file, or remove its directory")
+            })?,
+            node_config: config(output, "node_config", "/etc/towline/node-agent.toml")?,
             node_identity: node.map(|certificate| certificate.identity),
             installed: values(output, "installed").map(str::to_owned).collect(),
             newer: values(output, "newer").next().map(human::excerpt),

@@ -69,10 +69,10 @@ pub(crate) struct Machine<'a> {
 async fn skip_to_marker(output: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
     let marker = format!("{ROOT_MARKER}\n");
     let mut output = output.take(OUTPUT_MAX);
-    let mut seen = Vec::new();
+    let mut bytes = Vec::new();
     let mut byte = [0];
-    while !seen.ends_with(marker.as_bytes()) && output.read(&mut byte).await? == 1 {
-        seen.extend(byte);
+    while !bytes.ends_with(marker.as_bytes()) && output.read(&mut byte).await? == 1 {
+        bytes.extend(byte);
     }
     Ok(())
 }
@@ -110,14 +110,16 @@ impl<'a> Machine<'a> {
         let destination = host.clone();
         let mut machine =
             Self { destination, system: System::default(), root: Root::Login, dialog };
+
         let step = machine.step("checking the machine");
-        let described = machine.execute("sh -s", DESCRIBE.as_bytes(), |_| ()).await;
-        machine.system = System::parse(&described.map_err(|error| error.of(&step, REPEAT))?);
+        let description = machine.execute("sh -s", DESCRIBE.as_bytes(), |_| ()).await;
+        machine.system = System::parse(&description.map_err(|error| error.of(&step, REPEAT))?);
         machine
             .system
             .check()
             .map_err(|error| error.context(format!("{host} cannot be a node")))?;
         drop(step);
+
         if !machine.system.is_root {
             machine.find_sudo().await?;
         }
@@ -126,31 +128,38 @@ impl<'a> Machine<'a> {
 
     async fn find_sudo(&mut self) -> Result<()> {
         self.root = Root::Sudo;
-        let mut tried = self.execute("sh -s", tokio::io::empty(), |_| ()).await;
-        if tried.is_err() && self.system.has_sudo && self.dialog.can_ask() {
+        let mut attempt = self.execute("sh -s", tokio::io::empty(), |_| ()).await;
+
+        if attempt.is_err() && self.system.has_sudo && self.dialog.can_ask() {
             let label = format!("Password for sudo on {}", self.destination);
             let mut password = self.dialog.ask_password(&label).await?;
-            // Input that sudo leaves unread would run as a script.
+            // Send exactly one line, because any input that sudo leaves unread would run as a script.
             password.truncate(
                 password.iter().position(|byte| *byte == b'\n').unwrap_or(password.len()),
             );
             password.push(b'\n');
+
+            // Find out whether sudo reads the password at all. If it does not, the password reaches
+            // `sed`, which reports that, and later commands must not send it.
             self.root = Root::SudoWithPassword(password.clone());
-            tried =
+            attempt =
                 self.execute("sed 's/.*/towline unread yes/'", tokio::io::empty(), |_| ()).await;
-            let is_unread = |output: &String| facts::values(output, "unread").next().is_some();
-            self.root = if tried.as_ref().is_ok_and(is_unread) {
+            let is_unread = attempt
+                .as_ref()
+                .is_ok_and(|output| facts::values(output, "unread").next().is_some());
+            self.root = if is_unread {
                 Root::SudoWithPassword(Vec::new())
             } else {
                 Root::SudoWithValidPassword(password)
             };
         }
+
         let remedy = "log in as root, or as a user who may run sudo; if sudo needs a password, run this command in a terminal";
         let step = Step {
             name: format!("{}: becoming root", self.destination),
             progress: Progress::default(),
         };
-        tried.map(drop).map_err(|error| error.of(&step, remedy))
+        attempt.map(drop).map_err(|error| error.of(&step, remedy))
     }
 
     pub(crate) fn step(&self, doing: &str) -> Step {
@@ -164,8 +173,8 @@ impl<'a> Machine<'a> {
         calls: &[Call],
         remedy: &str,
     ) -> Result<String, Failure> {
-        let ran = self.execute("sh -s", script(calls).as_bytes(), |_| ()).await;
-        ran.map_err(|error| error.of(step, remedy))
+        let output = self.execute("sh -s", script(calls).as_bytes(), |_| ()).await;
+        output.map_err(|error| error.of(step, remedy))
     }
 
     /// Reads the state of Towline on the machine.
@@ -183,9 +192,12 @@ impl<'a> Machine<'a> {
     ) -> Result<Vec<String>, Failure> {
         let output =
             self.run(step, &[[&["reaches".to_owned()], endpoints].concat()], REPEAT).await?;
-        let is_reached =
-            |endpoint: &&String| facts::values(&output, "reached").any(|found| found == *endpoint);
-        Ok(endpoints.iter().filter(is_reached).cloned().collect())
+        let connected: Vec<&str> = facts::values(&output, "reached").collect();
+        Ok(endpoints
+            .iter()
+            .filter(|endpoint| connected.contains(&endpoint.as_str()))
+            .cloned()
+            .collect())
     }
 
     /// Copies a file to the machine, where its name is its digest.
@@ -202,19 +214,21 @@ impl<'a> Machine<'a> {
         self.execute(&command, file, show).await.map(drop).map_err(|error| error.of(step, REPEAT))
     }
 
-    /// Runs calls that print a fact and then wait for the end of their input, and meanwhile runs `work`.
+    /// Runs `work` while a script is running. The script prints the fact `ready`, and then waits for the
+    /// end of its input, which follows `work`.
     pub(crate) async fn while_running<T>(
         &self,
         step: &Step,
         calls: &[Call],
         work: impl Future<Output = T>,
     ) -> Result<T, Failure> {
-        let ran = async {
+        let session = async {
             let mut child = self.spawn("sh -s").await?;
             let stdin =
                 child.stdin.as_mut().ok_or(io::ErrorKind::BrokenPipe).map_err(io::Error::from)?;
-            // A script that has ended explains that with its status.
+            // If the script has already ended, its exit status explains why, so ignore a failed write.
             let _ = stdin.write_all(script(calls).as_bytes()).await;
+
             let stdout =
                 child.stdout.as_mut().ok_or(io::ErrorKind::BrokenPipe).map_err(io::Error::from)?;
             let mut lines = BufReader::new(stdout.take(OUTPUT_MAX)).split(b'\n');
@@ -225,11 +239,12 @@ impl<'a> Machine<'a> {
                     break;
                 }
             }
+
             drop(child.stdin.take());
             finish(child).await?;
             Ok::<T, RunError>(result?)
         };
-        ran.await.map_err(|error| error.of(step, REPEAT))
+        session.await.map_err(|error| error.of(step, REPEAT))
     }
 
     async fn spawn(&self, command: &str) -> io::Result<Child> {
@@ -241,17 +256,21 @@ impl<'a> Machine<'a> {
                 ("sudo -k -S -p '' ", &password[..])
             }
         };
-        // Some versions of sudo-rs also consume the input that follows the password.
+
+        // Some versions of sudo-rs also consume the input that follows the password. The command
+        // therefore prints a marker when it starts, and gets its input only after that.
         let awaits_sudo = matches!(self.root, Root::SudoWithValidPassword(_));
         let command = if awaits_sudo {
             format!("sh -c 'echo {ROOT_MARKER}; exec {command}'")
         } else {
             command.to_owned()
         };
+
         let mut ssh = self.destination.command(&["-T"]);
         ssh.arg(format!("{prefix}{command}")).kill_on_drop(true);
         let mut child =
             ssh.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+
         if let Some(stdin) = &mut child.stdin {
             let _ = stdin.write_all(password).await;
         }
@@ -271,13 +290,14 @@ impl<'a> Machine<'a> {
     ) -> Result<String, RunError> {
         let mut child = self.spawn(command).await?;
         let stdin = child.stdin.take();
+
         let feed = async {
             let Some(mut stdin) = stdin else { return Ok(()) };
             let mut buffer = vec![0; 256 << 10];
             let mut total = 0;
             loop {
                 let length = input.read(&mut buffer).await?;
-                // A command that stops reading explains that with its status.
+                // If the command stops reading, its exit status explains why.
                 if length == 0 || stdin.write_all(&buffer[..length]).await.is_err() {
                     return io::Result::Ok(());
                 }
@@ -285,8 +305,9 @@ impl<'a> Machine<'a> {
                 sent(total);
             }
         };
-        let (fed, output) = tokio::join!(feed, finish(child));
-        fed?;
+
+        let (feed_result, output) = tokio::join!(feed, finish(child));
+        feed_result?;
         output
     }
 }
@@ -296,14 +317,14 @@ async fn log_in(host: &SshDestination, dialog: &dyn Dialog) -> Result<(), Failur
     if dialog.logs_steps() {
         dialog.reporter().note(format!("{host}: connecting with ssh"));
     }
-    let failed = || Failure::new(format!("{host}: connecting with ssh failed"));
+    let failure = Failure::new(format!("{host}: connecting with ssh failed"));
     let mut ssh = host.command(&["-T"]);
     match ssh.arg("true").stdin(Stdio::null()).stdout(Stdio::null()).status().await {
         Ok(status) if status.success() => Ok(()),
-        Ok(_) => Err(failed().hint(format!(
+        Ok(_) => Err(failure.hint(format!(
             "`ssh {host} true` must succeed; put keys, ports and jump hosts in ~/.ssh/config"
         ))),
-        Err(error) => Err(failed().because(error).hint("install OpenSSH's client")),
+        Err(error) => Err(failure.because(error).hint("install OpenSSH's client")),
     }
 }
 
@@ -347,6 +368,7 @@ async fn finish(mut child: Child) -> Result<String, RunError> {
     if status.success() {
         return Ok(stdout);
     }
+
     let lines = stderr.lines().map(str::trim).filter(|line| !line.is_empty());
     let lines: Vec<String> = lines.map(human::printable).collect();
     let message = lines[lines.len().saturating_sub(ERROR_LINES)..].join("\n    ");
@@ -371,8 +393,18 @@ fn script(calls: &[Call]) -> String {
 }
 
 fn lines(calls: &[Call]) -> String {
-    let quote = |word: &String| format!("'{}'", word.replace('\'', r"'\''"));
-    calls.iter().map(|call| call.iter().map(quote).collect::<Vec<_>>().join(" ") + "\n").collect()
+    let mut text = String::new();
+    for call in calls {
+        let words: Vec<String> = call.iter().map(|word| quote(word)).collect();
+        text.push_str(&words.join(" "));
+        text.push('\n');
+    }
+    text
+}
+
+/// Quotes a word for a POSIX shell.
+fn quote(word: &str) -> String {
+    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 #[cfg(test)]

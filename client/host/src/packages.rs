@@ -111,29 +111,35 @@ impl Packages {
         if let Some(directory) = directory {
             return Self::from_debs(directory);
         }
+
         let tow =
             std::env::current_exe().and_then(fs::canonicalize).context("could not locate `tow`")?;
         let bin = tow.parent().unwrap_or(&tow);
         let prefix = bin.parent().unwrap_or(bin);
         let bundled = prefix.join("share/towline/packages");
-        let mut programs = MEMBER.programs.iter().chain(NODE.programs);
-        let has_programs = cfg!(all(target_os = "linux", target_arch = "x86_64"))
-            && programs.all(|name| bin.join(name).is_file());
         if bundled.is_dir() {
             return Self::from_debs(&bundled);
         }
+
+        // Without packages, the programs beside `tow` serve, if they were built for the nodes' platform.
+        let mut programs = MEMBER.programs.iter().chain(NODE.programs);
+        let has_programs = cfg!(all(target_os = "linux", target_arch = "x86_64"))
+            && programs.all(|name| bin.join(name).is_file());
         if !has_programs {
             let refusal =
                 format!("there are no servers to install: `{}` is missing", bundled.display());
             return Err(Failure::new(refusal).hint(packages_hint()));
         }
+
         // The node agent looks for a kernel archive in the same directories.
         let directories =
             [bin.to_owned(), prefix.join("lib/towline"), prefix.join("share/towline")];
         let kernel =
             directories.iter().find_map(|directory| kernel(directory).transpose()).transpose()?;
+
         let member = MEMBER.with_programs(bin)?;
         let node = NODE.with_programs(bin)?;
+
         let mut glibc = 0;
         for Upload { path, .. } in member.uploads.iter().chain(&node.uploads) {
             let needed = needed_glibc(path);
@@ -144,19 +150,14 @@ impl Packages {
     }
 
     fn from_debs(directory: &Path) -> Result<Self> {
-        let unreadable = |error| {
-            Failure::new(format!("could not read `{}`", directory.display())).because(error)
-        };
-        let names = names(directory).map_err(|error| unreadable(error).hint(packages_hint()))?;
-        let part = |recipe: &Recipe| {
-            let name = choose_deb(&names, recipe.name, &debian_version()).map_err(|reason| {
-                Failure::new(format!("`{}` {reason}", directory.display())).hint(packages_hint())
-            })?;
-            Part::of_file(&directory.join(name), "install_upload")
-        };
+        let names = names(directory).map_err(|error| {
+            Failure::new(format!("could not read `{}`", directory.display()))
+                .because(error)
+                .hint(packages_hint())
+        })?;
         Ok(Self {
-            member: part(&MEMBER)?,
-            node: part(&NODE)?,
+            member: MEMBER.deb_in(directory, &names)?,
+            node: NODE.deb_in(directory, &names)?,
             kernel: kernel(directory)?,
             glibc: 0,
         })
@@ -180,18 +181,23 @@ fn names(directory: &Path) -> io::Result<Vec<String>> {
 
 /// Returns the file `PACKAGE_VERSION-REVISION_amd64.deb`, or what the directory has instead.
 fn choose_deb<'a>(names: &'a [String], package: &str, version: &str) -> Result<&'a str, String> {
-    let with_version = |name: &'a String| {
-        let full = name.strip_prefix(package)?.strip_prefix('_')?.strip_suffix("_amd64.deb")?;
-        Some((name.as_str(), full.rsplit_once('-').map_or(full, |(upstream, _)| upstream)))
-    };
-    let found: Vec<(&str, &str)> = names.iter().filter_map(with_version).collect();
-    match (found.iter().rfind(|(_, own)| *own == version), found.last()) {
+    let debs: Vec<(&str, &str)> = names
+        .iter()
+        .filter_map(|name| Some((name.as_str(), deb_version(name, package)?)))
+        .collect();
+    match (debs.iter().rfind(|(_, own)| *own == version), debs.last()) {
         (Some((name, _)), _) => Ok(name),
         (None, Some((_, other))) => {
             Err(format!("has {package} {other}, but this `tow` is {version}"))
         }
         (None, None) => Err(format!("has no {package}_{version}-1_amd64.deb")),
     }
+}
+
+/// Returns the version without the revision, if `file_name` is that of an amd64 build of `package`.
+fn deb_version<'a>(file_name: &'a str, package: &str) -> Option<&'a str> {
+    let full = file_name.strip_prefix(package)?.strip_prefix('_')?.strip_suffix("_amd64.deb")?;
+    Some(full.rsplit_once('-').map_or(full, |(upstream, _)| upstream))
 }
 
 /// Returns the kernel archive in a directory: that of this version, or else the last.
@@ -214,34 +220,45 @@ impl Part {
 
 impl Upload {
     fn read(path: &Path) -> Result<Self> {
-        let read = || {
-            let mut file = File::open(path)?;
-            let mut hasher = Sha256::new();
-            let mut buffer = vec![0; 1 << 20];
-            while let length @ 1.. = file.read(&mut buffer)? {
-                hasher.update(&buffer[..length]);
-            }
-            let digest = hex::encode(hasher.finalize());
-            io::Result::Ok(Self { path: path.to_owned(), size: file.metadata()?.len(), digest })
-        };
-        read().with_context(|| format!("could not read `{}`", path.display()))
+        Self::hash(path).with_context(|| format!("could not read `{}`", path.display()))
+    }
+
+    fn hash(path: &Path) -> io::Result<Self> {
+        let mut file = File::open(path)?;
+        let mut hasher = Sha256::new();
+        let mut buffer = vec![0; 1 << 20];
+        while let length @ 1.. = file.read(&mut buffer)? {
+            hasher.update(&buffer[..length]);
+        }
+
+        let digest = hex::encode(hasher.finalize());
+        Ok(Self { path: path.to_owned(), size: file.metadata()?.len(), digest })
     }
 }
 
 impl Recipe {
+    /// Returns the released package among the `names` in `directory`.
+    fn deb_in(&self, directory: &Path, names: &[String]) -> Result<Part> {
+        let name = choose_deb(names, self.name, &debian_version()).map_err(|reason| {
+            Failure::new(format!("`{}` {reason}", directory.display())).hint(packages_hint())
+        })?;
+        Part::of_file(&directory.join(name), "install_upload")
+    }
+
+    /// Returns the uploads and calls with which a machine builds this package from the programs in `bin`.
     fn with_programs(&self, bin: &Path) -> Result<Part> {
         check_version(&bin.join(self.programs[0]))?;
+
         let Self { name, depends, .. } = self;
-        let stage = |path: &str, mode: &str, text: &str| {
-            ["stage_file", path, mode, text].map(str::to_owned).to_vec()
-        };
         let control = format!(
             "Package: {name}\nVersion: {}-0\nArchitecture: amd64\nDepends: {depends}\n\
              Maintainer: The Towline authors <towline@localhost>\n\
              Description: Towline's programs, as `tow up --host` uploaded them\n",
             debian_version()
         );
-        let mut calls = vec![stage("DEBIAN/control", "644", &control)];
+        let mut calls = vec![stage_file("DEBIAN/control", "644", &control)];
+
+        // The maintainer scripts have a placeholder that Debian's tools would fill in.
         let units = format!("systemctl stop '{name}*.service'");
         for (path, text) in self.files {
             let step = if path.ends_with("/prerm") {
@@ -250,18 +267,26 @@ impl Recipe {
                 "systemctl daemon-reload".to_owned()
             };
             let mode = if path.starts_with("DEBIAN/") { "755" } else { "644" };
-            calls.push(stage(path, mode, &text.replace("#DEBHELPER#", &step)));
+            calls.push(stage_file(path, mode, &text.replace("#DEBHELPER#", &step)));
         }
+
         let mut uploads = Vec::new();
         for program in self.programs {
             let upload = Upload::read(&bin.join(program))?;
             calls.push(["stage_program", program, &upload.digest].map(str::to_owned).to_vec());
             uploads.push(upload);
         }
+
+        // The calls contain every file's text and every program's digest, so they identify the package.
         let digest = hex::encode(Sha256::digest(calls.concat().join("\0")));
         calls.push(vec!["install_staged".to_owned(), digest.clone()]);
         Ok(Part { digest, uploads, calls })
     }
+}
+
+/// Returns the call that adds a file to the package that a machine builds.
+fn stage_file(path: &str, mode: &str, text: &str) -> Vec<String> {
+    ["stage_file", path, mode, text].map(str::to_owned).to_vec()
 }
 
 /// Returns the highest minor version of glibc 2 that a program names; 0 for a static one. The names
@@ -270,8 +295,11 @@ fn needed_glibc(program: &Path) -> io::Result<u32> {
     const START_BYTES: u64 = 1 << 20;
     let mut start = Vec::new();
     File::open(program)?.take(START_BYTES).read_to_end(&mut start)?;
-    let minor = |name: &[u8]| leading_number(str::from_utf8(name.strip_prefix(b"GLIBC_2.")?).ok()?);
-    Ok(start.split(|byte| *byte == 0).filter_map(minor).max().unwrap_or(0))
+
+    let minors = start
+        .split(|byte| *byte == 0)
+        .filter_map(|name| leading_number(str::from_utf8(name.strip_prefix(b"GLIBC_2.")?).ok()?));
+    Ok(minors.max().unwrap_or(0))
 }
 
 fn check_version(program: &Path) -> Result<()> {

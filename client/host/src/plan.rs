@@ -28,6 +28,13 @@ pub(crate) struct Known {
     pub(crate) is_selected: bool,
 }
 
+impl Known {
+    /// Returns the index of the host on which this context expects the member.
+    fn member_among(&self, hosts: &[Host]) -> Option<usize> {
+        hosts.iter().position(|host| self.member.as_ref() == Some(&host.destination))
+    }
+}
+
 /// The cluster that the hosts are set up for.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Plan {
@@ -46,40 +53,27 @@ pub(crate) fn choose(
     named: Option<&str>,
 ) -> Result<Plan, Failure> {
     let existing = hosts.iter().position(|host| host.has_member);
-    let cluster_on_hosts = match existing {
-        Some(at) => hosts[at].member_of.as_ref(),
-        None => hosts.iter().find_map(|host| host.node_of.as_ref()),
-    };
-    let named_at = |known: &Known| {
-        hosts.iter().position(|host| known.member.as_ref() == Some(&host.destination))
-    };
-    let ours = |is_wanted: &dyn Fn(&Known) -> bool| {
-        let found = contexts.iter().filter(|known| known.member.is_some() && is_wanted(known));
-        found.max_by_key(|known| known.is_selected)
-    };
     let known = match named {
         Some(name) => contexts.iter().find(|known| known.name == name),
-        None => ours(&|known| Some(&known.cluster) == cluster_on_hosts)
-            .or_else(|| {
-                ours(&|known| {
-                    named_at(known).is_some_and(|at| existing.is_none_or(|member| member == at))
-                })
-            })
-            .or_else(|| ours(&|known| known.is_selected && existing.is_none())),
+        None => infer_context(hosts, contexts, existing),
     };
+
     let member = match (existing, known) {
         (Some(at), _) => Some(at),
-        // A member's machine that has no member was erased, and starts over.
-        (None, Some(known)) => named_at(known),
+        // If the context expects the member on one of these hosts, that machine was erased, and
+        // founds a new cluster.
+        (None, Some(known)) => known.member_among(hosts),
         (None, None) => Some(0),
     };
     let cluster = match member {
         Some(at) => hosts[at].member_of.as_ref(),
         None => known.map(|known| &known.cluster),
     };
+
+    // Refuse to overwrite or extend a context that was made in another way, or for other machines.
     if let Some(known) = known {
         let is_usable = match member {
-            Some(_) => Some(&known.cluster) == cluster || named_at(known) == member,
+            Some(_) => Some(&known.cluster) == cluster || known.member_among(hosts) == member,
             None => known.member.is_some(),
         };
         if !is_usable {
@@ -88,34 +82,78 @@ pub(crate) fn choose(
             return Err(Failure::new(refusal).hint("choose a new context with --name"));
         }
     }
+
     for (at, host) in hosts.iter().enumerate() {
-        let is_ours = |own: &Option<String>| own.is_some() && own.as_ref() == cluster;
-        let has_other_member = host.has_member && Some(at) != member && !is_ours(&host.member_of);
-        if has_other_member || host.node_of.is_some() && !is_ours(&host.node_of) {
+        let has_other_member = host.has_member
+            && Some(at) != member
+            && (host.member_of.is_none() || host.member_of.as_ref() != cluster);
+        let has_other_node = host.node_of.is_some() && host.node_of.as_ref() != cluster;
+        if has_other_member || has_other_node {
             let host = &host.destination;
             return Err(Failure::new(format!("{host} belongs to another cluster")).hint(format!(
                 "name it together with that cluster's first machine only, or erase it with `tow down --host {host} --purge`"
             )));
         }
     }
+
     let context = match named.or(known.map(|known| known.name.as_str())) {
         Some(name) => name.to_owned(),
         None => {
-            let is_taken =
-                |name: &str| name == EMBEDDED || contexts.iter().any(|known| known.name == name);
-            free_name(&host_of(&hosts[member.unwrap_or(0)].destination), is_taken)
+            let host = host_of(&hosts[member.unwrap_or(0)].destination);
+            free_name(&host, |name| {
+                name == EMBEDDED || contexts.iter().any(|known| known.name == name)
+            })
         }
     };
     Ok(Plan { context, member })
+}
+
+/// Finds the context for a command that names none. `existing` is the host that has a member.
+fn infer_context<'a>(
+    hosts: &[Host],
+    contexts: &'a [Known],
+    existing: Option<usize>,
+) -> Option<&'a Known> {
+    // The best match is a context of the cluster that the machines belong to.
+    let cluster_on_hosts = match existing {
+        Some(at) => hosts[at].member_of.as_ref(),
+        None => hosts.iter().find_map(|host| host.node_of.as_ref()),
+    };
+    let by_cluster = find_own(contexts, |known| Some(&known.cluster) == cluster_on_hosts);
+
+    // The next best expects its member on one of the machines.
+    let by_member = find_own(contexts, |known| {
+        known.member_among(hosts).is_some_and(|at| existing.is_none_or(|member| member == at))
+    });
+
+    // Otherwise, machines without a member join the selected context's cluster.
+    let selected = find_own(contexts, |known| known.is_selected && existing.is_none());
+
+    by_cluster.or(by_member).or(selected)
+}
+
+/// Returns a wanted context that `tow up --host` has made, preferably the selected one.
+fn find_own(contexts: &[Known], is_wanted: impl Fn(&Known) -> bool) -> Option<&Known> {
+    contexts
+        .iter()
+        .filter(|known| known.member.is_some() && is_wanted(known))
+        .max_by_key(|known| known.is_selected)
 }
 
 /// Returns a destination without its user and port.
 fn host_of(destination: &SshDestination) -> String {
     let text = destination.to_string();
     let url = text.strip_prefix("ssh://");
-    let host = url.unwrap_or(&text).rsplit('@').next().unwrap_or_default();
-    let without_port = host.rsplit_once(':').filter(|_| url.is_some() && !host.ends_with(']'));
-    without_port.map_or(host, |(host, _)| host).trim_matches(['[', ']']).to_owned()
+    let mut host = url.unwrap_or(&text).rsplit('@').next().unwrap_or_default();
+
+    // Only a URL can have a port. A colon inside brackets belongs to an IPv6 address.
+    if url.is_some()
+        && !host.ends_with(']')
+        && let Some((name, _port)) = host.rsplit_once(':')
+    {
+        host = name;
+    }
+    host.trim_matches(['[', ']']).to_owned()
 }
 
 /// Derives a valid name from a host name or address, with a number if it is taken.
@@ -125,6 +163,7 @@ pub(crate) fn free_name(host: &str, is_taken: impl Fn(&str) -> bool) -> String {
     let plain = first.replace(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c), "-");
     let plain = plain.trim_start_matches(['.', '_', '-']);
     let stem = if plain.is_empty() { "host" } else { &plain[..plain.len().min(NAME_MAX - 8)] };
+
     let numbered = (2..).map(|number: u32| format!("{stem}-{number}"));
     std::iter::once(stem.to_owned())
         .chain(numbered)

@@ -79,26 +79,30 @@ pub async fn up(
     done: impl Fn(&HostView) -> std::io::Result<()>,
 ) -> Result<()> {
     let packages = Packages::find(options.packages)?;
+
+    // Check all machines before changing any, so that a refusal leaves no partial cluster.
     let mut machines = Vec::new();
     let mut hosts = Vec::new();
     for destination in options.hosts {
         let machine = Machine::open(destination, dialog).await?;
-        let fits = machine.system.check_glibc(packages.glibc);
-        fits.map_err(|error| error.context(format!("{destination} cannot be set up")))?;
+        machine.system.check_glibc(packages.glibc).map_err(|error| refusal(destination, error))?;
         hosts.push(examine(&machine, dialog).await?);
         machines.push(machine);
     }
+
     let plan = plan::choose(&hosts, &contexts::list()?, options.context)?;
     let mut cluster = match plan.member {
         Some(at) => start_member(&machines[at], &packages, &plan.context, dialog).await?,
         None => open_cluster(&plan.context, &options.hosts[0], dialog).await?,
     };
+
     for machine in &machines {
         done(&start_node(machine, &packages, &mut cluster, dialog).await?)?;
     }
     for machine in &machines {
         warn_of_unreachable_nodes(machine, &cluster, dialog).await?;
     }
+
     Ok(())
 }
 
@@ -106,17 +110,24 @@ pub async fn up(
 async fn examine(machine: &Machine<'_>, dialog: &dyn Dialog) -> Result<Host> {
     let destination = machine.destination.clone();
     let state = machine.inspect(&machine.step("looking for an installation")).await?;
-    let refused = |error: Failure| error.context(format!("{destination} cannot be set up"));
-    state.check_version().map_err(refused)?;
-    if let Some(warning) = machine.system.check_disk(&state).map_err(refused)? {
+
+    state.check_version().map_err(|error| refusal(&destination, error))?;
+    let disk_warning =
+        machine.system.check_disk(&state).map_err(|error| refusal(&destination, error))?;
+    if let Some(warning) = disk_warning {
         dialog.reporter().warning(format!("{destination}: {warning}"));
     }
+
     Ok(Host {
         destination,
         has_member: state.has_member(),
         member_of: state.member_ca.map(|ca| ca.cluster().to_owned()),
         node_of: state.node_identity.map(|identity| identity.cluster().to_owned()),
     })
+}
+
+fn refusal(destination: &SshDestination, reason: Failure) -> Failure {
+    reason.context(format!("{destination} cannot be set up"))
 }
 
 /// Uploads and installs the parts that the machine lacks.
@@ -131,12 +142,14 @@ async fn install(
     if missing.is_empty() {
         return Ok(());
     }
+
     let step = machine.step(&format!("uploading {what}"));
     machine.run(&step, &[call!["prepare_uploads"]], REPEAT).await?;
     for upload in missing.iter().flat_map(|part| &part.uploads) {
         machine.upload(&step, upload).await?;
     }
     drop(step);
+
     let mut calls = vec![call!["prepare_apt"], call!["update_lists"]];
     calls.extend(missing.iter().flat_map(|part| part.calls.clone()));
     calls.push(call!["remove_uploads"]);
@@ -154,6 +167,7 @@ async fn start_member(
 ) -> Result<Cluster> {
     let state = machine.inspect(&machine.step("preparing the control plane")).await?;
     install(machine, &state, "the control plane", &[&packages.member]).await?;
+
     let step = machine.step("starting the control plane");
     let config = ServerConfig::member(state.member_config, &machine.system)?;
     let remedy = log_remedy("towline-control-plane");
@@ -170,23 +184,30 @@ async fn start_member(
     let direct =
         first_working(candidates, async |candidate| is_member_at(candidate, &ca).await).await;
     let member = route(machine, config.port(), direct);
-    let known = contexts::load(context)?;
-    let is_replaced = known.as_ref().is_some_and(|(known, _)| known.cluster_id != ca.cluster());
-    let mut cluster = None;
-    if let Some((_, mut routes)) = known.filter(|_| !is_replaced) {
-        (routes.advertised, routes.member) = (advertised.clone(), member.clone());
+
+    // A context from an earlier run gets the member's current addresses. If the machine has founded
+    // another cluster since then, the context's routes and certificate are of no use.
+    let stored = contexts::load(context)?;
+    let is_replaced = stored.as_ref().is_some_and(|(stored, _)| stored.cluster_id != ca.cluster());
+    let routes = if !is_replaced && let Some((_, mut routes)) = stored {
+        routes.advertised = advertised;
+        routes.member = member;
         contexts::select(context, &routes)?;
-        cluster = Some(routes);
-    }
-    if let Some(routes) = &cluster
-        && let Ok(client) = Client::open(Some(context)).await
-        && client.admin().list_tokens().await.is_ok()
-    {
-        return Ok(Cluster { client, routes: routes.clone() });
-    }
-    let routes = cluster.unwrap_or_else(|| SshRoutes::new(advertised, member));
+
+        // Keep the existing login if it still has an operator's rights.
+        if let Ok(client) = Client::open(Some(context)).await
+            && client.admin().list_tokens().await.is_ok()
+        {
+            return Ok(Cluster { client, routes });
+        }
+        routes
+    } else {
+        SshRoutes::new(advertised, member)
+    };
+
     log_in(machine, &step, context, &routes).await?;
     drop(step);
+
     if is_replaced {
         dialog.reporter().warning(format!(
             "{} no longer has the cluster of context `{context}`, which now names its new one",
@@ -196,7 +217,7 @@ async fn start_member(
     Ok(Cluster { client: Client::open(Some(context)).await?, routes })
 }
 
-/// Logs in as an operator, with a secret that the member has only for that long.
+/// Logs in as an operator with a new secret, which the member accepts only during this login.
 async fn log_in(
     machine: &Machine<'_>,
     step: &Step,
@@ -208,6 +229,7 @@ async fn log_in(
     let members = [contexts::endpoint(routes)];
     let user = towline_workspace::user::identity_name();
     let login = Box::pin(login::login_via(context, &members, &token, &user, Some(routes)));
+
     let calls = [call!["use_secret", secret], call!["admit_operator"]];
     let logged_in = machine.while_running(step, &calls, login).await?;
     logged_in.map_err(|error| {
@@ -228,11 +250,13 @@ async fn open_cluster(
 ) -> Result<Cluster> {
     let (_, routes) =
         contexts::load(context)?.with_context(|| format!("context `{context}` was removed"))?;
+
     let step = Step::begin(dialog, host, &format!("joining the cluster of context `{context}`"));
     let remedy = format!(
         "add `--host {}` to repair or upgrade that cluster, or start another one with --name",
         routes.member.destination
     );
+
     let opened = async {
         let client = Client::open(Some(context)).await?;
         let version = client.cluster_status().await?.version;
@@ -246,6 +270,7 @@ async fn open_cluster(
     Ok(Cluster { client, routes })
 }
 
+/// Installs and starts the machine's node, and records how this client reaches it.
 async fn start_node(
     machine: &Machine<'_>,
     packages: &Packages,
@@ -256,14 +281,18 @@ async fn start_node(
     let state = machine.inspect(&step).await?;
     let member = find_member(machine, &step, &state, &cluster.routes).await?;
     let nodes = cluster.client.list_nodes().await.map_err(|error| step.failed(error, REPEAT))?;
-    let is_taken = |name: &str| nodes.iter().any(|node| node.name == name);
-    let name = state
-        .node_name()
-        .map_or_else(|| plan::free_name(&machine.system.hostname, is_taken), str::to_owned);
+    let name = match state.node_name() {
+        Some(name) => name.to_owned(),
+        None => plan::free_name(&machine.system.hostname, |name| {
+            nodes.iter().any(|node| node.name == name)
+        }),
+    };
     let config = ServerConfig::node(state.node_config.clone(), &machine.system, &name, &member)?;
     drop(step);
+
     let parts: Vec<&Part> = [&packages.node].into_iter().chain(&packages.kernel).collect();
     install(machine, &state, "the node", &parts).await?;
+
     let remedy = format!(
         "put towline-kernel-{VERSION}.tar.zst beside the Debian packages, and name their directory with --packages"
     );
@@ -274,12 +303,15 @@ async fn start_node(
     let step = machine.step("starting the node");
     let node = enroll(machine, &step, &cluster.client, &name, &config).await?;
     drop(step);
+
     let step = machine.step("connecting to the node");
     let route = find_route(machine, &cluster.client, &node, config.port()).await;
     let closed = closed_remedy("UDP and TCP", &self::route(machine, config.port(), None));
     let route = route.map_err(|error| step.failed(error, &closed))?;
     cluster.routes.set_node(&name, Some(route.clone()));
     contexts::select(cluster.client.context(), &cluster.routes)?;
+
+    // Later commands that go through SSH cannot answer a prompt, so find out whether there is one.
     let uses_ssh =
         route.direct.is_none() || state.has_member() && cluster.routes.member.direct.is_none();
     let needs_prompt = uses_ssh && !machine::logs_in_unattended(&machine.destination).await;
@@ -294,6 +326,7 @@ async fn start_node(
         kvm: node.drivers.iter().any(|driver| driver.accel == "kvm"),
         gpus: machine.system.gpus,
     };
+
     for warning in warnings(machine, &node, &view, needs_prompt) {
         dialog.reporter().warning(format!("{}: {warning}", view.host));
     }
@@ -306,38 +339,41 @@ fn warnings(
     view: &HostView,
     needs_prompt: bool,
 ) -> Vec<String> {
-    let kvm = match machine.system.has_kvm {
-        true => "`towline-node-agent doctor` there shows why /dev/kvm does not work",
-        false => "enable virtualisation in its firmware, or nested virtualisation at its provider",
-    };
-    let all = [
-        (
-            !view.kvm,
-            format!(
-                "without KVM, QEMU emulates its VMs, which is slow and not a security boundary; {kvm}"
-            ),
-        ),
-        (
-            view.gpus > 0 && node.gpus.is_empty(),
-            format!(
-                "its GPUs ({}) are not offered to sandboxes until you follow \"Set up a node\" on the manual's page \"GPUs\"",
-                view.gpus
-            ),
-        ),
-        (
-            node.cordoned,
-            format!("the node takes no new sandboxes until `tow node uncordon {}`", node.name),
-        ),
-        (
-            needs_prompt,
-            format!(
-                "`ssh` asks for a password or passphrase, which later commands cannot do once this login has \
-             been idle for ten minutes; use `ssh-copy-id {}` and `ssh-add`, or repeat this command then",
-                view.host
-            ),
-        ),
-    ];
-    all.into_iter().filter(|(applies, _)| *applies).map(|(_, warning)| warning).collect()
+    let mut warnings = Vec::new();
+
+    if !view.kvm {
+        let remedy = if machine.system.has_kvm {
+            "`towline-node-agent doctor` there shows why /dev/kvm does not work"
+        } else {
+            "enable virtualisation in its firmware, or nested virtualisation at its provider"
+        };
+        warnings.push(format!(
+"without KVM, QEMU emulates its VMs, which is slow and not a security boundary; {remedy}"
+));
+    }
+    if view.gpus > 0 && node.gpus.is_empty() {
+        warnings.push(format!(
+            "its GPUs ({}) are not offered to sandboxes until you follow \"Set up a node\" on the \
+             manual's page \"GPUs\"",
+            view.gpus
+        ));
+    }
+    if node.cordoned {
+        warnings.push(format!(
+            "the node takes no new sandboxes until `tow node uncordon {}`",
+            node.name
+        ));
+    }
+    if needs_prompt {
+        warnings.push(format!(
+"`ssh` asks for a password or passphrase, which later commands cannot do once this login \
+             has been idle for ten minutes; use `ssh-copy-id {}` and `ssh-add`, or repeat this \
+             command then",
+view.host
+));
+    }
+
+    warnings
 }
 
 /// Returns the `host:port` at which a machine reaches the member.
@@ -350,11 +386,14 @@ async fn find_member(
     if state.has_member() {
         return Ok(routes.member.target.clone());
     }
+
+    // Prefer the address that the node has already, then the advertised one, then the one of `ssh`.
     let first = &routes.member.destination;
     let advertised = &routes.advertised;
     let port = port_of(&routes.member.target).unwrap_or_default();
     let mut endpoints = state.node_config.as_ref().map(ServerConfig::members).unwrap_or_default();
     endpoints.extend(candidates(first, advertised, port).await.into_iter().rev());
+
     machine.reachable(step, &endpoints).await?.into_iter().next().ok_or_else(|| {
         let cause = Failure::new(format!(
             "it cannot reach the control plane at {}",
@@ -377,7 +416,8 @@ async fn enroll(
 ) -> Result<v1::Node, Failure> {
     let admin = client.admin();
     let remedy = log_remedy("towline-node-agent");
-    // A node that is killed while it enrolls uses its token again.
+
+    // The token allows several uses, because a node that is killed while it enrolls presents it again.
     let options = TokenOptions {
         role: TokenRole::Node,
         name: name.to_owned(),
@@ -389,13 +429,14 @@ async fn enroll(
         admin.create_token(&options).await.map_err(|error| step.failed(error, REPEAT))?.token;
     let calls = [call!["use_secret", token], call!["join_node", config.text, config.port()]];
     machine.run(step, &calls, &remedy).await?;
+
     let poll = Poll::new(READY_TIMEOUT, READY_INTERVAL);
-    let is_ready = |node: &v1::Node| {
-        node.name == name && node.state() == NodeState::Ready && node.version == VERSION
-    };
     let node = loop {
         let nodes = client.list_nodes().await.map_err(|error| step.failed(error, REPEAT))?;
-        if let Some(node) = nodes.into_iter().find(is_ready) {
+        let ready_node = nodes.into_iter().find(|node| {
+            node.name == name && node.state() == NodeState::Ready && node.version == VERSION
+        });
+        if let Some(node) = ready_node {
             break node;
         }
         if !poll.pause_with(sleep).await {
@@ -406,7 +447,9 @@ async fn enroll(
             return Err(step.failed(cause, &remedy));
         }
     };
-    // This includes the tokens of killed runs. A token that stays valid expires soon.
+
+    // Revoke all join tokens of this node, including those of runs that were killed. A failure is
+    // ignored, because the token expires soon anyway.
     for token in admin.list_tokens().await.unwrap_or_default() {
         if token.role() == TokenRole::Node
             && token.name == name
@@ -428,17 +471,23 @@ async fn find_route(
     let links =
         LinkClient::new(client.session().store(), client.session().ca()).map_err(Failure::other)?;
     let candidates = candidates(&machine.destination, &node.link_endpoint, port).await;
-    let is_node_at =
-        async |candidate: &str| links.connect(candidate, Some(&node.name)).await.is_ok();
-    let route = route(machine, port, first_working(candidates, is_node_at).await);
+    let direct = first_working(candidates, async |candidate| {
+        links.connect(candidate, Some(&node.name)).await.is_ok()
+    })
+    .await;
+
+    // Without a direct address, make sure that the link works through SSH.
+    let route = route(machine, port, direct);
     if route.direct.is_none() {
         links.connect_via(&route, Some(&node.name)).await.map_err(Failure::other)?;
     }
+
     links.close().await;
     Ok(route)
 }
 
-/// Nodes copy images from each other, which the client's SSH cannot carry.
+/// Warns of the nodes that this machine cannot reach. Nodes copy images directly from each other, so
+/// the client's SSH routes are of no help to them.
 async fn warn_of_unreachable_nodes(
     machine: &Machine<'_>,
     cluster: &Cluster,
@@ -449,10 +498,11 @@ async fn warn_of_unreachable_nodes(
     if nodes.len() < 2 {
         return Ok(());
     }
+
     let endpoints: Vec<String> = nodes.iter().map(|node| node.link_endpoint.clone()).collect();
-    let reached =
+    let reachable =
         machine.reachable(&machine.step("connecting to the other nodes"), &endpoints).await?;
-    for node in nodes.iter().filter(|node| !reached.contains(&node.link_endpoint)) {
+    for node in nodes.iter().filter(|node| !reachable.contains(&node.link_endpoint)) {
         dialog.reporter().warning(format!(
             "{} cannot copy images from node `{}` at {}; open that port for UDP and TCP, or set \
              `link_advertise` in that node's /etc/towline/node-agent.toml",
@@ -465,16 +515,17 @@ async fn warn_of_unreachable_nodes(
 /// Returns the addresses at which a server may be reachable. Behind NAT, the one that `ssh` dials
 /// differs from the one that the server advertises.
 async fn candidates(destination: &SshDestination, advertised: &str, port: u16) -> Vec<String> {
-    let is_local = |host: &String| {
-        host == "localhost"
-            || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
-    };
-    let dialled = machine::dialled_host(destination).await.filter(|host| !is_local(host));
+    let dialled = machine::dialled_host(destination).await.filter(|host| !is_loopback(host));
     let mut candidates: Vec<String> =
         dialled.map(|host| endpoint(&host, port)).into_iter().collect();
     candidates.push(advertised.to_owned());
     candidates.dedup();
     candidates
+}
+
+fn is_loopback(host: &str) -> bool {
+    host == "localhost"
+        || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
 /// Tries all candidates at once, and returns the first in the list that works in time.

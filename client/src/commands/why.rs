@@ -143,7 +143,7 @@ fn view(why: &Why) -> WhyView {
         policy: sandbox.policy,
         kept_by,
         blocked: why.blocked.as_ref().map(|all| all.iter().map(blocked).collect()),
-        held: why.held.iter().map(blocked).collect(),
+        held: why.awaiting_approval.iter().map(blocked).collect(),
         allowances: access::allowances(&why.sandbox).map(|it| (&it).into()).collect(),
         secrets: sandbox.secrets,
         storage: sandbox.storage,
@@ -173,7 +173,7 @@ fn lines(why: &Why) -> Vec<String> {
     if !spec.secrets.is_empty() {
         all.push(format!("secrets: {}", human::printable(&spec.secrets.join(", "))));
     }
-    all.extend(why.held.iter().map(|(_, decision)| events::held_line(decision)));
+    all.extend(why.awaiting_approval.iter().map(|(_, decision)| events::held_line(decision)));
     match &why.blocked {
         None => all.push("blocked connections: unknown, the node did not respond".into()),
         Some(blocked) if blocked.is_empty() => all.push("blocked connections: none".into()),
@@ -306,7 +306,7 @@ mod tests {
             node: Some(node),
             execs: Some(vec![exec]),
             blocked: Some(vec![(0, decision)]),
-            held: Vec::new(),
+            awaiting_approval: Vec::new(),
         }
     }
 

@@ -81,10 +81,12 @@ pub(super) fn folder(path: &Path) -> Result<(), (String, Option<Fix>)> {
         Err(error) => return Err((format!("`{}`: {error}", path.display()), None)),
         Ok(meta) => meta,
     };
-    let ours = meta.uid() == rustix::process::geteuid().as_raw();
-    if !ours && !rustix::process::geteuid().is_root() {
+
+    let is_own = meta.uid() == rustix::process::geteuid().as_raw();
+    if !is_own && !rustix::process::geteuid().is_root() {
         return Err((format!("`{}` belongs to uid {}", path.display(), meta.uid()), None));
     }
+
     let mode = meta.mode() & 0o7777;
     if !meta.is_dir() {
         return Err((format!("`{}` is not a folder", path.display()), None));
@@ -93,6 +95,8 @@ pub(super) fn folder(path: &Path) -> Result<(), (String, Option<Fix>)> {
         let fix = Fix::Mode(path.to_owned(), mode | 0o700);
         return Err((format!("`{}` has mode {mode:04o}", path.display()), Some(fix)));
     }
+
+    // The mode does not show a read-only mount or a full disk, so try to create a file.
     match tempfile::Builder::new().prefix(".tow-doctor-").tempfile_in(path) {
         Ok(_) => Ok(()),
         Err(error) => Err((format!("`{}` is not writable: {error}", path.display()), None)),
@@ -102,21 +106,34 @@ pub(super) fn folder(path: &Path) -> Result<(), (String, Option<Fix>)> {
 /// Returns the embedded node's VMs whose directory was removed. Only a running node agent would
 /// otherwise kill them.
 pub(super) fn orphans(embedded: &dyn EmbeddedCluster) -> Vec<i32> {
+    // The kernel reports a working directory with its symbolic links resolved, so compare both forms.
     let sandboxes = embedded.node_dir().join("sandboxes");
     let parent =
         fs::canonicalize(embedded.data_dir()).unwrap_or_else(|_| embedded.data_dir().to_owned());
     let real = parent.join("node/sandboxes");
-    let is_orphan = |pid: &i32| {
-        let link = |name: &str| fs::read_link(format!("/proc/{pid}/{name}")).ok();
-        let program =
-            link("exe").and_then(|exe| Some(exe.file_name()?.to_string_lossy().into_owned()));
-        let vmm = program.is_some_and(|name| name.starts_with("qemu-system-"));
-        let gone = link("cwd")
-            .and_then(|cwd| Some(PathBuf::from(cwd.to_str()?.strip_suffix(" (deleted)")?)));
-        vmm && gone.is_some_and(|dir| dir.starts_with(&real) || dir.starts_with(&sandboxes))
-    };
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(is_orphan).collect()
+
+    let mut orphans = Vec::new();
+    for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
+        if let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok())
+            && is_qemu(pid)
+            && let Some(dir) = deleted_working_directory(pid)
+            && (dir.starts_with(&real) || dir.starts_with(&sandboxes))
+        {
+            orphans.push(pid);
+        }
+    }
+    orphans
+}
+
+fn is_qemu(pid: i32) -> bool {
+    let Ok(program) = fs::read_link(format!("/proc/{pid}/exe")) else { return false };
+    program.file_name().is_some_and(|name| name.to_string_lossy().starts_with("qemu-system-"))
+}
+
+/// Returns the former path of a process's working directory, if that has been removed.
+fn deleted_working_directory(pid: i32) -> Option<PathBuf> {
+    let target = fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
+    Some(PathBuf::from(target.to_str()?.strip_suffix(" (deleted)")?))
 }
 
 fn kill(pid: i32) -> bool {

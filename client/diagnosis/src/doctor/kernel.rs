@@ -16,11 +16,18 @@ use crate::embedded::EmbeddedCluster;
 /// Timeout for the node agent's answer. It may have to unpack a large package.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// A check as the node agent prints it.
 #[derive(Deserialize)]
 pub(super) struct Answer {
-    pub(super) grade: Grade,
-    pub(super) found: String,
-    pub(super) todo: String,
+    grade: Grade,
+    found: String,
+    todo: String,
+}
+
+impl Answer {
+    pub(super) fn into_check(self, name: &'static str) -> Check {
+        Check { name, grade: self.grade, found: self.found, todo: self.todo, fix: None }
+    }
 }
 
 pub(super) fn architecture() -> Check {
@@ -41,8 +48,9 @@ pub(super) async fn guest_kernel(embedded: &dyn EmbeddedCluster) -> Check {
         args.extend(embedded.configured_kernel()?.map(OsString::from));
         ask(embedded, args).await?.pop().context("the node agent printed no check")
     };
+
     match answer.await {
-        Ok(Answer { grade, found, todo }) => Check { name: NAME, grade, found, todo, fix: None },
+        Ok(answer) => answer.into_check(NAME),
         Err(error) => {
             Check::missing(NAME, format!("not checked: {error:#}"), "fix that, and check again")
         }
@@ -59,8 +67,9 @@ pub(super) async fn microvm(embedded: &dyn EmbeddedCluster) -> Check {
         let args = vec!["--config".into(), config.into_os_string(), "microvm".into()];
         ask(embedded, args).await?.pop().context("the node agent printed no check")
     };
+
     match answer.await {
-        Ok(Answer { grade, found, todo }) => Check { name: NAME, grade, found, todo, fix: None },
+        Ok(answer) => answer.into_check(NAME),
         Err(error) => Check::note(NAME, format!("not tested: {error:#}"), ""),
     }
 }
@@ -79,6 +88,8 @@ pub(super) async fn ask(
     let output = tokio::time::timeout(ANSWER_TIMEOUT, command.output()).await;
     let output = output.context("the node agent did not answer")?;
     let output = output.context("could not run the node agent")?;
+
+    // The checks on stdout count, whatever the exit status is. Only their absence is an error.
     let answers = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Answer>();
     let answers = answers.collect::<Result<Vec<_>, _>>().ok();
     answers.filter(|answers| !answers.is_empty()).with_context(|| {

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use super::Check;
-use super::kernel::{Answer, ask};
+use super::kernel::ask;
 use crate::embedded::EmbeddedCluster;
 
 const NAMES: [&str; 2] = ["syft", "grype"];
@@ -18,16 +18,10 @@ pub(super) async fn check(embedded: &dyn EmbeddedCluster) -> Vec<Check> {
         }
         ask(embedded, args).await
     };
+
     match answers.await {
         Ok(answers) => {
-            let check = |(name, Answer { grade, found, todo })| Check {
-                name,
-                grade,
-                found,
-                todo,
-                fix: None,
-            };
-            NAMES.into_iter().zip(answers).map(check).collect()
+            NAMES.into_iter().zip(answers).map(|(name, answer)| answer.into_check(name)).collect()
         }
         Err(error) => {
             NAMES.map(|name| Check::note(name, format!("not checked: {error:#}"), "")).into()

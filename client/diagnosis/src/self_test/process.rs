@@ -27,12 +27,14 @@ const DESCRIPTORS: usize = 300;
 /// Passes keys through a pseudo-terminal in raw mode, with the waits of a running command.
 pub(super) fn terminal(_: &Path) -> ProbeResult<String> {
     const KEYS: &[u8] = b"\x03\x1a\r";
+
     let keyboard = pty::openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).context("opening one")?;
     fcntl_setfd(&keyboard, FdFlags::CLOEXEC)?;
     pty::grantpt(&keyboard).and_then(|()| pty::unlockpt(&keyboard)).context("unlocking it")?;
     let name = pty::ptsname(&keyboard, Vec::new()).context("naming it")?;
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
     let mut terminal = File::from(rustix::fs::open(&name, flags, Mode::empty())?);
+
     let mut mode = termios::tcgetattr(&terminal)?;
     mode.make_raw();
     termios::tcsetattr(&terminal, OptionalActions::Drain, &mode).context("entering raw mode")?;
@@ -41,6 +43,7 @@ pub(super) fn terminal(_: &Path) -> ProbeResult<String> {
     let size = termios::tcgetwinsize(&terminal)?;
     ensure!((size.ws_row, size.ws_col) == (31, 97), "its size is {size:?}");
 
+    // Outside raw mode, the terminal would turn these keys into signals and a newline.
     let is_readable = descriptors::wait(&terminal, Operation::Read, Some(Duration::ZERO))?;
     ensure!(!is_readable, "it is readable without input");
     descriptors::wait(&terminal, Operation::Write, None)?;
@@ -50,6 +53,7 @@ pub(super) fn terminal(_: &Path) -> ProbeResult<String> {
     let mut keys = [0; KEYS.len()];
     terminal.read_exact(&mut keys)?;
     ensure!(keys == KEYS, "raw mode changed the keys to {keys:?}");
+
     drop(keyboard);
     descriptors::wait(&terminal, Operation::Read, None)?;
     ensure!(!matches!(terminal.read(&mut keys), Ok(1..)), "it has input after it was closed");
@@ -62,9 +66,10 @@ pub(super) fn signals(_: &Path) -> ProbeResult<String> {
     for (name, signal) in received {
         let mut listener = Listener::new(signal)?;
         shell(&format!("kill -s {name} {}", std::process::id())).status()?;
-        let got = wire::name(Handle::current().block_on(listener.recv()));
-        ensure!(got == Some(name), "{name} would be forwarded as {got:?}");
+        let wire_name = wire::name(Handle::current().block_on(listener.recv()));
+        ensure!(wire_name == Some(name), "{name} would be forwarded as {wire_name:?}");
     }
+
     for name in ["USR1", "USR2", "TERM", "KILL"] {
         let how = how_it_ended(shell(&format!("kill -s {name} $$")).status()?);
         ensure!(Some(how) == wire::parse(name).map(How::Signal), "{name} is reported as {how:?}");
@@ -77,18 +82,21 @@ pub(super) fn descriptor_list(_: &Path) -> ProbeResult<String> {
     let (_reader, writer) = io::pipe()?;
     fcntl_setfd(&writer, FdFlags::empty())?;
     let script = format!("echo >/dev/fd/{}", writer.as_raw_fd());
-    let is_inherited = || shell(&script).status().map(|status| status.success());
-    ensure!(is_inherited()?, "a child cannot use a descriptor that it should inherit");
+    ensure!(
+        shell(&script).status()?.success(),
+        "a child cannot use a descriptor that it should inherit"
+    );
+
     descriptors::close_all_on_exec().context("listing them")?;
-    ensure!(!is_inherited()?, "a child still inherits a descriptor");
+    ensure!(!shell(&script).status()?.success(), "a child still inherits a descriptor");
     Ok("children inherit none".into())
 }
 
 /// Raises the limit as the daemon does, and uses it.
 pub(super) fn descriptor_limit(scratch: &Path) -> ProbeResult<String> {
     let limit = descriptors::raise_limit(u64::MAX).context("raising it")?;
-    let opened: io::Result<Vec<_>> = (0..DESCRIPTORS).map(|_| File::open(scratch)).collect();
-    opened.with_context(|| format!("opening {DESCRIPTORS} files with a limit of {limit}"))?;
+    let files: io::Result<Vec<_>> = (0..DESCRIPTORS).map(|_| File::open(scratch)).collect();
+    files.with_context(|| format!("opening {DESCRIPTORS} files with a limit of {limit}"))?;
     Ok(limit.to_string())
 }
 

@@ -39,6 +39,7 @@ pub(super) fn daemon_socket(scratch: &Path) -> ProbeResult<String> {
     let is_short = scratch.as_os_str().len() < longest - 16;
     let folder = tempfile::tempdir_in(if is_short { scratch } else { Path::new("/tmp") })?;
     let path = folder.path().join("s".repeat(longest - folder.path().as_os_str().len() - 1));
+
     let peer = Handle::current().block_on(async {
         let listener = tokio::net::UnixListener::bind(&path).context("listening")?;
         let client = tokio::net::UnixStream::connect(&path).await.context("connecting")?;
@@ -46,6 +47,7 @@ pub(super) fn daemon_socket(scratch: &Path) -> ProbeResult<String> {
         let server = client.peer_cred().context("reading the server's credentials")?;
         ProbeResult::Ok([server.uid(), listener.accept().await?.0.peer_cred()?.uid()])
     })?;
+
     let uid = rustix::process::geteuid().as_raw();
     ensure!(peer == [uid; 2], "the peers have the uids {peer:?} instead of {uid}");
     Ok(format!("a path of {longest} bytes and peer credentials work"))
@@ -64,11 +66,13 @@ pub(super) fn quic(_: &Path) -> ProbeResult<String> {
     let authority = CertificateAuthority::create("test", SystemTime::now())?;
     let node = issue(&authority, Role::Node)?;
     let user = issue(&authority, Role::User)?;
+
     Handle::current().block_on(Box::pin(async {
         let address = (Ipv4Addr::LOCALHOST, 0).into();
         let server = LinkServer::bind(address, &node, authority.certificate())?;
         let client = LinkClient::new(&user, authority.certificate())?;
         let address = server.local_addr()?;
+
         let receive = async {
             let link = server.accept().await.context("the server closed")?.finish().await?;
             let (mut stream, ..) = link.accept().await?.into_io();
@@ -84,6 +88,7 @@ pub(super) fn quic(_: &Path) -> ProbeResult<String> {
             ProbeResult::Ok(link)
         };
         let (bytes, link) = tokio::try_join!(receive, send)?;
+
         ensure!(bytes == vec![7; TRANSFER], "{} of {TRANSFER} bytes arrived", bytes.len());
         let is_direct = link.peer().address.is_some_and(|peer| peer.port() == address.port());
         ensure!(is_direct, "UDP does not work, so the link fell back to TCP");
