@@ -123,6 +123,7 @@ impl Writer {
         self.added += 1;
         let path = self.scratch.path(&format!("blob-{}", self.added));
         let (digest, size) = copy_blob(content, &path, space, |_| {})?;
+
         let to = self.store.blob(&digest);
         File::open(&path)
             .and_then(|file| file.sync_all())
@@ -155,11 +156,14 @@ pub fn open(store: &Store, blob: &Digest) -> Result<File, ImageError> {
 /// Reads a blob of at most `max` bytes, and verifies its digest.
 pub fn read(store: &Store, blob: &Digest, max: u64) -> Result<Vec<u8>, ImageError> {
     let mut bytes = Vec::new();
+    // Read one byte beyond the limit, to tell a blob of exactly `max` bytes from a larger one.
     let read = open(store, blob)?.take(max.saturating_add(1)).read_to_end(&mut bytes);
-    if read.map_err(|error| ImageError::io("read", store.blob(blob), error))? as u64 > max {
+    let size = read.map_err(|error| ImageError::io("read", store.blob(blob), error))?;
+    if size as u64 > max {
         let limit = format!("{max} bytes");
         return Err(ImageError::Limit { what: format!("size of {WHAT}"), limit });
     }
+
     if Digest::of(&bytes) != *blob {
         return Err(damaged(store, WHAT.into(), blob));
     }
@@ -189,7 +193,8 @@ pub fn import(store: &Store, digest: &Digest, archive: impl Read) -> Result<(), 
         if writer.added >= limits::BLOBS_MAX as u64 {
             return Err(too_many_blobs());
         }
-        // A blob is stored under its actual digest, so `finish` misses one that was altered.
+        // A blob is stored under the digest of the bytes that arrived. If it was altered in
+        // transit, `finish` therefore fails, because the expected digest is missing.
         writer.add_sized(&mut reader, header.size)?;
     }
     writer.finish(*digest)
@@ -214,21 +219,27 @@ pub(crate) fn blobs(store: &Store, root: &Digest) -> Result<Vec<Blob>, ImageErro
         if !opened.insert(digest) {
             continue;
         }
+
         let bytes = read(store, &digest, limits::DOCUMENT_MAX)?;
         let document = Document::parse(&bytes)?;
         sizes.insert(digest, bytes.len() as u64);
         sizes.extend(document.blobs().map(|blob| (blob.digest, blob.size)));
         documents.extend(document.manifests.iter().map(|manifest| manifest.digest));
+
         if sizes.len() + documents.len() > limits::BLOBS_MAX {
             return Err(too_many_blobs());
         }
     }
+
     Ok(sizes.into_iter().map(|(digest, size)| Blob { digest, size }).collect())
 }
 
+/// Checks that the store has every blob that `root` leads to, with the expected size.
 fn complete(store: &Store, root: &Digest) -> Result<(), ImageError> {
-    let check = |blob| crate::export::open_blob(store, blob, WHAT).map(drop);
-    blobs(store, root)?.into_iter().try_for_each(check)
+    for blob in blobs(store, root)? {
+        crate::export::open_blob(store, blob, WHAT)?;
+    }
+    Ok(())
 }
 
 fn too_many_blobs() -> ImageError {

@@ -48,6 +48,9 @@ pub fn collect(
     grace: Duration,
 ) -> Result<Collected, ImageError> {
     let _lock = store.lock_for_gc()?;
+
+    // Read all retained images first, so that an unreadable one stops the collection before it
+    // has removed anything.
     let mut needed = Needed::default();
     let mut unwanted = Vec::new();
     for image in store.list()? {
@@ -59,32 +62,41 @@ pub fn collect(
         }
     }
     needed.add_artifacts(store, keep, grace)?;
+
+    // Remove the records before their files, so that no recorded image is ever incomplete.
     let mut collected = Collected::default();
     for path in unwanted {
         collected.images += u64::from(remove(&path)?.is_some());
     }
-    let layer_of = |name: &str| Digest::from_hex(name.split('.').next().unwrap_or("")).ok();
+
     sweep(&store.layers_dir(), grace, &mut collected, |name| {
-        layer_of(name).is_some_and(|key| !needed.layers.contains(&key))
+        leading_digest(name).is_some_and(|key| !needed.layers.contains(&key))
     })?;
     sweep(&store.blobs_dir(), grace, &mut collected, |name| {
         Digest::from_hex(name).is_ok_and(|blob| !needed.blobs.contains(&blob))
     })?;
     sweep(&store.origins_dir(), grace, &mut Collected::default(), |name| {
-        layer_of(name).is_some_and(|image| !needed.blobs.contains(&image))
+        leading_digest(name).is_some_and(|image| !needed.blobs.contains(&image))
     })?;
     for dir in [store.proofs_dir(), store.used_dir()].iter().filter(|dir| dir.exists()) {
         // These files are empty, so they are not counted.
         sweep(dir, grace, &mut Collected::default(), |name| {
-            layer_of(name).is_some_and(|blob| !needed.blobs.contains(&blob))
+            leading_digest(name).is_some_and(|blob| !needed.blobs.contains(&blob))
         })?;
     }
+
     // Remove abandoned downloads. Active ones are locked and are skipped.
     for bytes in store.remove_partials(grace) {
         collected.files += 1;
         collected.bytes += bytes;
     }
+
     Ok(collected)
+}
+
+/// Returns the digest that a file's name has before its first dot.
+fn leading_digest(name: &str) -> Option<Digest> {
+    Digest::from_hex(name.split('.').next().unwrap_or("")).ok()
 }
 
 impl Needed {
@@ -96,15 +108,18 @@ impl Needed {
         grace: Duration,
     ) -> Result<(), ImageError> {
         let dir = store.artifacts_dir();
-        let of_name = |name: &str| Digest::from_hex(name).ok();
         sweep(&dir, grace, &mut Collected::default(), |name| {
-            of_name(name).is_some_and(|digest| !keep.contains(&digest))
+            Digest::from_hex(name).is_ok_and(|digest| !keep.contains(&digest))
         })?;
+
         let records = fs::read_dir(&dir).map_err(|e| ImageError::io("read", &dir, e))?;
-        for digest in records.flatten().filter_map(|entry| of_name(entry.file_name().to_str()?)) {
+        for entry in records.flatten() {
+            let name = entry.file_name();
+            let Some(Ok(digest)) = name.to_str().map(Digest::from_hex) else { continue };
             match self.add_artifact(store, &digest) {
                 Ok(()) => {}
-                // A release without artifacts removes their blobs. The node fetches them again.
+                // An older release that does not know artifacts collects their blobs, but leaves
+                // their records. That is no error, because the node fetches the blobs again.
                 Err(ImageError::LostBlob { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -130,11 +145,13 @@ impl Needed {
     pub(crate) fn add(&mut self, store: &Store, digest: &Digest) -> Result<(), ImageError> {
         let manifest = read_document(&store.blob(digest), digest, "manifest")?;
         let manifest = document::manifest(&manifest)?;
-        let of_config = manifest.config.digest;
-        let config = read_document(&store.blob(&of_config), &of_config, "config")?;
+        let config_digest = manifest.config.digest;
+        let config = read_document(&store.blob(&config_digest), &config_digest, "config")?;
         let config = document::config(&config)?;
-        self.blobs.extend([*digest, of_config]);
+
+        self.blobs.extend([*digest, config_digest]);
         self.blobs.extend(manifest.layers.iter().map(|layer| layer.digest));
+
         let format_version = match &mut self.format_version {
             Some(known) => known,
             none => none.insert(squashfs::version()?),
@@ -155,8 +172,8 @@ fn sweep(
     for entry in entries.flatten() {
         // Files with unrecognised names are left alone.
         let name = entry.file_name();
-        let ours = name.to_str().is_some_and(&unwanted);
-        if !ours || is_recent(&entry.path(), grace) {
+        let is_unwanted = name.to_str().is_some_and(&unwanted);
+        if !is_unwanted || is_recent(&entry.path(), grace) {
             continue;
         }
         if let Some(bytes) = remove(&entry.path())? {

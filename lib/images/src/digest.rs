@@ -16,6 +16,13 @@ pub struct Digest([u8; 32]);
 #[error("`{0}` is not a digest: expected `sha256:` and 64 lower-case hexadecimal digits")]
 pub struct BadDigest(String);
 
+impl BadDigest {
+    /// Quotes the start of the rejected text, which can have any length.
+    fn new(text: &str) -> Self {
+        Self(text.chars().take(80).collect())
+    }
+}
+
 impl Digest {
     /// Returns the digest of some bytes.
     pub fn of(bytes: &[u8]) -> Digest {
@@ -33,14 +40,14 @@ impl Digest {
 
     /// Parses 64 hexadecimal digits, as in the file names of an image layout.
     pub fn from_hex(hex: &str) -> Result<Digest, BadDigest> {
-        let bad = || BadDigest(hex.chars().take(80).collect());
         if hex.len() != 64 || !hex.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')) {
-            return Err(bad());
+            return Err(BadDigest::new(hex));
         }
+
         let mut bytes = [0; 32];
         for (byte, pair) in bytes.iter_mut().zip(hex.as_bytes().chunks(2)) {
-            let pair = std::str::from_utf8(pair).map_err(|_| bad())?;
-            *byte = u8::from_str_radix(pair, 16).map_err(|_| bad())?;
+            let pair = std::str::from_utf8(pair).map_err(|_| BadDigest::new(hex))?;
+            *byte = u8::from_str_radix(pair, 16).map_err(|_| BadDigest::new(hex))?;
         }
         Ok(Digest(bytes))
     }
@@ -50,8 +57,8 @@ impl FromStr for Digest {
     type Err = BadDigest;
 
     fn from_str(text: &str) -> Result<Digest, BadDigest> {
-        let bad = || BadDigest(text.chars().take(80).collect());
-        Digest::from_hex(text.strip_prefix("sha256:").ok_or_else(bad)?).map_err(|_| bad())
+        let hex = text.strip_prefix("sha256:").ok_or_else(|| BadDigest::new(text))?;
+        Digest::from_hex(hex).map_err(|_| BadDigest::new(text))
     }
 }
 

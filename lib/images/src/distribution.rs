@@ -1,5 +1,5 @@
-//! The host's Linux distribution and architecture, and the packages that hold the programs that a
-//! node runs. Both doctors word their advice with it.
+//! The host's Linux distribution and architecture, and the packages that provide the programs that
+//! a node runs. Both doctor commands use them to give advice.
 
 use std::fs;
 use std::path::Path;
@@ -43,29 +43,30 @@ pub enum Package {
 impl Distribution {
     /// Returns the distribution of this host.
     pub fn of_host() -> Self {
-        let read = |path: &&str| fs::read_to_string(path).ok();
-        let text = ["/etc/os-release", "/usr/lib/os-release"].iter().find_map(read);
+        let paths = ["/etc/os-release", "/usr/lib/os-release"];
+        let text = paths.iter().find_map(|path| fs::read_to_string(path).ok());
         Self::parse(&text.unwrap_or_default())
     }
 
     /// Returns the distribution that an `os-release` file describes.
     pub fn parse(os_release: &str) -> Self {
-        let field = |key: &str| {
-            let mut lines = os_release.lines().rev();
-            let value = lines.find_map(|line| line.trim().strip_prefix(key)?.strip_prefix('='));
-            value.unwrap_or_default().trim_matches(['"', '\''])
-        };
-        let id = field("ID");
-        let is = |name| id == name || field("ID_LIKE").split_whitespace().any(|like| like == name);
-        if is("ubuntu") {
+        let id = os_release_field(os_release, "ID");
+        let mut family: Vec<_> =
+            os_release_field(os_release, "ID_LIKE").split_whitespace().collect();
+        family.push(id);
+
+        // A derivative also names its ancestors, so test Ubuntu before Debian, and RHEL before Fedora.
+        if family.contains(&"ubuntu") {
             Self::Ubuntu
-        } else if is("debian") {
-            Self::Debian { version: field("VERSION_ID").parse().ok().filter(|_| id == "debian") }
-        } else if is("rhel") || is("centos") {
+        } else if id == "debian" {
+            Self::Debian { version: os_release_field(os_release, "VERSION_ID").parse().ok() }
+        } else if family.contains(&"debian") {
+            Self::Debian { version: None }
+        } else if family.contains(&"rhel") || family.contains(&"centos") {
             Self::Rhel
-        } else if is("fedora") {
+        } else if family.contains(&"fedora") {
             Self::Fedora
-        } else if is("arch") {
+        } else if family.contains(&"arch") {
             Self::Arch
         } else {
             Self::Other
@@ -81,9 +82,13 @@ impl Distribution {
             Self::Arch => "pacman -S --needed",
             Self::Other => return None,
         };
+
         let offered = packages.iter().filter(|&&package| self.offers(package));
         let names: Vec<_> = offered.map(|&package| self.name(package)).collect();
-        (!names.is_empty()).then(|| format!("{manager} {}", names.join(" ")))
+        if names.is_empty() {
+            return None;
+        }
+        Some(format!("{manager} {}", names.join(" ")))
     }
 
     /// Returns advice on installing a package: the command, or else the package's usual name.
@@ -120,6 +125,14 @@ impl Distribution {
     }
 }
 
+/// Returns the last value that an `os-release` file gives a key, without quotes. It is empty if the
+/// key is missing.
+fn os_release_field<'a>(os_release: &'a str, key: &str) -> &'a str {
+    let mut lines = os_release.lines().rev();
+    let value = lines.find_map(|line| line.trim().strip_prefix(key)?.strip_prefix('='));
+    value.unwrap_or_default().trim_matches(['"', '\''])
+}
+
 /// The next step for a program with a [`known_fault`].
 #[doc(hidden)] // internal
 pub const UPDATE_ADVICE: &str = "update its package";
@@ -130,6 +143,7 @@ pub fn known_fault(package: Package, program: &Path) -> Option<&'static str> {
     if package != Package::SquashfsTools {
         return None;
     }
+
     let output = Command::new(program).arg("-version").stdin(Stdio::null()).output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout);
     let is_faulty = corrupts_sparse_files(text.split_whitespace().nth(2)?);

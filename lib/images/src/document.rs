@@ -79,21 +79,22 @@ pub(crate) fn kind(bytes: &[u8]) -> Result<Kind, ImageError> {
         layers: Option<IgnoredAny>,
         fs_layers: Option<IgnoredAny>,
     }
+
     let fields: Fields =
         serde_json::from_slice(bytes).map_err(|e| ImageError::document("manifest", e))?;
-    let bad = |why: &str| Err(ImageError::document("manifest", why));
     let has_image = fields.config.is_some() || fields.layers.is_some();
-    match (fields.schema_version, fields.manifests.is_some(), has_image) {
+    let why = match (fields.schema_version, fields.manifests.is_some(), has_image) {
         (Some(1), ..) => {
-            bad("it uses Docker schema 1, which is obsolete since 2017 and cannot be verified: \
-             push the image again with a newer Docker")
+            "it uses Docker schema 1, which is obsolete since 2017 and cannot be verified: \
+                 push the image again with a newer Docker"
         }
-        _ if fields.fs_layers.is_some() => bad("it mixes Docker schema 1 with another schema"),
-        (_, true, true) => bad("it is both an index and an image"),
-        (_, true, false) => Ok(Kind::Index),
-        (_, false, true) => Ok(Kind::Manifest),
-        (_, false, false) => bad("it is neither an image nor an index"),
-    }
+        _ if fields.fs_layers.is_some() => "it mixes Docker schema 1 with another schema",
+        (_, true, true) => "it is both an index and an image",
+        (_, true, false) => return Ok(Kind::Index),
+        (_, false, true) => return Ok(Kind::Manifest),
+        (_, false, false) => "it is neither an image nor an index",
+    };
+    Err(ImageError::document("manifest", why))
 }
 
 /// The entries of an index: manifests that match the nodes' platform, and nested indexes.
@@ -120,22 +121,24 @@ pub(crate) fn no_image(others: Vec<(Digest, String)>) -> ImageError {
 pub(crate) fn index(bytes: &[u8]) -> Result<Index, ImageError> {
     let index: ImageIndex =
         serde_json::from_slice(bytes).map_err(|e| ImageError::document("index", e))?;
-    let mut found = Index::default();
-    let mut ours = Vec::new();
+
+    let mut entries = Index::default();
+    let mut ranked = Vec::new();
     for descriptor in index.manifests().iter().take(limits::BLOBS_MAX) {
         let digest = blob(descriptor, "index")?.digest;
-        // oras gives an image the type of its config.
-        let is_image =
-            |it: &String| *it == MediaType::ImageConfig.to_string() || it == DOCKER_CONFIG;
+
         let artifact_type = descriptor.artifact_type().as_ref().map(ToString::to_string);
-        if let Some(artifact_type) = artifact_type.filter(|it| !is_image(it)) {
-            found.artifacts.push((digest, artifact_type));
+        if let Some(artifact_type) = artifact_type
+            && !is_image_type(&artifact_type)
+        {
+            entries.artifacts.push((digest, artifact_type));
             continue;
         }
+
         match descriptor.media_type() {
-            MediaType::ImageIndex => found.indexes.push(digest),
+            MediaType::ImageIndex => entries.indexes.push(digest),
             MediaType::Other(other) if other.contains("manifest.list") => {
-                found.indexes.push(digest);
+                entries.indexes.push(digest);
             }
             _ => match descriptor.platform() {
                 // BuildKit's attestations have the platform unknown/unknown.
@@ -144,18 +147,25 @@ pub(crate) fn index(bytes: &[u8]) -> Result<Index, ImageError> {
                     if platform.os().to_string() != "linux"
                         || platform.architecture().to_string() != AMD64 =>
                 {
-                    found
-                        .others
-                        .push((digest, format!("{}/{}", platform.os(), platform.architecture())));
+                    let platform = format!("{}/{}", platform.os(), platform.architecture());
+                    entries.others.push((digest, platform));
                 }
-                Some(platform) => ours.push((u8::from(platform.variant().is_some()), digest)),
-                None => ours.push((2, digest)),
+                Some(platform) => ranked.push((u8::from(platform.variant().is_some()), digest)),
+                None => ranked.push((2, digest)),
             },
         }
     }
-    ours.sort_by_key(|(rank, _)| *rank);
-    found.manifests = ours.into_iter().map(|(_, digest)| digest).collect();
-    Ok(found)
+
+    // The exact platform has rank 0, a variant of it rank 1, and a manifest without one rank 2.
+    ranked.sort_by_key(|(rank, _)| *rank);
+    entries.manifests = ranked.into_iter().map(|(_, digest)| digest).collect();
+    Ok(entries)
+}
+
+/// Returns whether an artifact type denotes an ordinary image. oras sets an image's artifact type
+/// to the media type of its config.
+fn is_image_type(artifact_type: &str) -> bool {
+    artifact_type == MediaType::ImageConfig.to_string() || artifact_type == DOCKER_CONFIG
 }
 
 pub(crate) fn manifest(bytes: &[u8]) -> Result<Manifest, ImageError> {
@@ -172,22 +182,23 @@ pub(crate) fn manifest(bytes: &[u8]) -> Result<Manifest, ImageError> {
             return Err(ImageError::document("manifest", why));
         }
     }
+
     if manifest.layers().len() > limits::LAYERS_MAX {
         return Err(ImageError::Limit {
             what: format!("an image of {} layers", manifest.layers().len()),
             limit: limits::LAYERS_MAX.to_string(),
         });
     }
-    let layers = manifest.layers().iter().map(|layer| {
+
+    let config = blob(manifest.config(), "manifest")?;
+    let mut layers = Vec::new();
+    for layer in manifest.layers() {
         if layer.media_type().to_string().contains("encrypted") {
             return Err(ImageError::document("manifest", "its layers are encrypted"));
         }
-        blob(layer, "manifest")
-    });
-    Ok(Manifest {
-        config: blob(manifest.config(), "manifest")?,
-        layers: layers.collect::<Result<_, _>>()?,
-    })
+        layers.push(blob(layer, "manifest")?);
+    }
+    Ok(Manifest { config, layers })
 }
 
 /// Returns a manifest's media type for a push or export: its `mediaType` field, or else the type
@@ -215,6 +226,7 @@ pub(crate) fn config(bytes: &[u8]) -> Result<Config, ImageError> {
     if os != "linux" || architecture != AMD64 {
         return Err(ImageError::OtherPlatform { found: format!("{os}/{architecture}") });
     }
+
     if config.rootfs().diff_ids().len() > limits::LAYERS_MAX {
         return Err(ImageError::document("config", "it has too many layers"));
     }
@@ -222,36 +234,43 @@ pub(crate) fn config(bytes: &[u8]) -> Result<Config, ImageError> {
         id.parse().map_err(|e: crate::digest::BadDigest| ImageError::document("config", e))
     });
     let diff_ids = diff_ids.collect::<Result<_, _>>()?;
+
     let declared = config.config().as_ref();
-    let bytes = |list: Option<&Vec<String>>| -> Vec<Vec<u8>> {
-        list.into_iter().flatten().map(|text| text.as_bytes().to_vec()).collect()
-    };
-    let mut env = bytes(declared.and_then(|declared| declared.env().as_ref()));
+
+    // Malformed variables and volumes are dropped. They do not make the image unusable.
+    let mut env = byte_strings(declared.and_then(|declared| declared.env().as_ref()));
     env.retain(|pair| pair.iter().position(|b| *b == b'=').is_some_and(|at| at > 0));
-    let mut volumes = bytes(declared.and_then(|declared| declared.volumes().as_ref()));
+    let mut volumes = byte_strings(declared.and_then(|declared| declared.volumes().as_ref()));
     volumes.retain(|path| path.starts_with(b"/"));
     volumes.sort();
     let stop_signal = declared.and_then(|declared| declared.stop_signal().as_deref());
-    let found = ImageConfig {
+
+    let settings = ImageConfig {
         env,
         user: declared.and_then(|declared| declared.user().clone()).unwrap_or_default(),
         workdir: declared
             .and_then(|declared| declared.working_dir().clone())
             .unwrap_or_default()
             .into(),
-        entrypoint: bytes(declared.and_then(|declared| declared.entrypoint().as_ref())),
-        cmd: bytes(declared.and_then(|declared| declared.cmd().as_ref())),
+        entrypoint: byte_strings(declared.and_then(|declared| declared.entrypoint().as_ref())),
+        cmd: byte_strings(declared.and_then(|declared| declared.cmd().as_ref())),
         stop_signal: stop_signal.and_then(towline_proto::signal::parse),
         volumes,
     };
-    let texts = [&found.workdir].into_iter().chain(&found.env).chain(&found.entrypoint);
-    if texts.chain(&found.cmd).any(|text| text.contains(&0)) || found.user.contains('\0') {
+
+    let texts = [&settings.workdir].into_iter().chain(&settings.env).chain(&settings.entrypoint);
+    if texts.chain(&settings.cmd).any(|text| text.contains(&0)) || settings.user.contains('\0') {
         return Err(ImageError::document("config", "its process settings contain a NUL byte"));
     }
-    if !found.workdir.is_empty() && !found.workdir.starts_with(b"/") {
+    if !settings.workdir.is_empty() && !settings.workdir.starts_with(b"/") {
         return Err(ImageError::document("config", "its WorkingDir is not absolute"));
     }
-    Ok(Config { diff_ids, config: found })
+
+    Ok(Config { diff_ids, config: settings })
+}
+
+fn byte_strings(list: Option<&Vec<String>>) -> Vec<Vec<u8>> {
+    list.into_iter().flatten().map(|text| text.as_bytes().to_vec()).collect()
 }
 
 fn blob(descriptor: &Descriptor, what: &str) -> Result<Blob, ImageError> {

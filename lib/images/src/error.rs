@@ -161,6 +161,7 @@ impl ImageError {
 
 /// Returns the space available to unprivileged users on a path's file system.
 fn free_mib(path: &std::path::Path) -> u64 {
-    let there = path.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
-    there.map_or(0, |vfs| vfs.f_bavail.saturating_mul(vfs.f_frsize) >> 20)
+    // The path itself may not exist, so ask its nearest ancestor that does.
+    let stats = path.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
+    stats.map_or(0, |vfs| vfs.f_bavail.saturating_mul(vfs.f_frsize) >> 20)
 }

@@ -72,8 +72,11 @@ impl Eviction {
         if !store.leases.lock().begin_eviction() {
             return Err(ImageError::Busy);
         }
+
+        // Create the value at once, because its drop ends the eviction if a later step fails.
         let mut eviction =
             Self { store: store.clone(), entries: Vec::new(), parts: BTreeMap::new() };
+
         for dir in store.content_dirs() {
             for (digest, path, meta) in list(&dir)? {
                 let part = eviction.parts.entry(digest).or_default();
@@ -82,6 +85,7 @@ impl Eviction {
                 part.modified = part.modified.max(meta.modified().ok());
             }
         }
+
         eviction.list_entries()?;
         Ok(eviction)
     }
@@ -91,6 +95,7 @@ impl Eviction {
         let mut needed = Needed::default();
         let mut unreferenced: BTreeSet<Digest> = self.parts.keys().copied().collect();
         let mut damaged = Vec::new();
+
         for (kind, dir) in
             [(Kind::Image, store.images_dir()), (Kind::Artifact, store.artifacts_dir())]
         {
@@ -104,22 +109,27 @@ impl Eviction {
                     Err(error @ (ImageError::Io { .. } | ImageError::NoImager(_))) => {
                         return Err(error);
                     }
+                    // The entry's documents are missing or corrupt. It can still be evicted.
                     Err(_) => damaged.push(self.entries.len()),
                 }
+
                 let mut parts = needed.take();
                 parts.retain(|key| self.parts.contains_key(key));
                 for key in &parts {
                     unreferenced.remove(key);
                 }
+
                 let added = meta.modified().unwrap_or(UNIX_EPOCH);
                 let used = self.modified(&digest).max(added);
                 self.entries.push(Entry { kind, digest, added, used, parts });
             }
         }
+
         // Any file without a known owner may belong to an entry whose manifest is unreadable.
         for index in damaged {
             self.entries[index].parts.extend(&unreferenced);
         }
+
         for digest in unreferenced {
             let used = self.modified(&digest);
             let parts = BTreeSet::from([digest]);
@@ -158,6 +168,8 @@ impl Eviction {
     /// Returns the bytes freed.
     pub fn delete(self, chosen: &BTreeSet<usize>) -> Result<u64, ImageError> {
         let store = self.unobserved();
+
+        // Delete the records first. An entry that stays, or is protected, retains all of its parts.
         let mut retained: BTreeSet<&Digest> = BTreeSet::new();
         for (index, entry) in self.entries.iter().enumerate() {
             let record = match entry.kind {
@@ -165,29 +177,44 @@ impl Eviction {
                 Kind::Artifact => Some(artifact::record(&store, &entry.digest)),
                 Kind::Unreferenced => None,
             };
-            if !chosen.contains(&index) || self.unlink(&entry.digest, record.as_slice())?.is_none()
-            {
+            let is_deleted =
+                chosen.contains(&index) && self.unlink(&entry.digest, record.as_slice())?.is_some();
+            if !is_deleted {
                 retained.extend(&entry.parts);
             }
         }
-        // After a power cut, no record may be left without its blobs.
+
+        // Make the deletions durable before deleting any part. Otherwise a power cut could bring
+        // back a record whose blobs are gone.
         for dir in [store.images_dir(), store.artifacts_dir()] {
             let synced = File::open(&dir).and_then(|opened| opened.sync_all());
             synced.map_err(|error| ImageError::io("sync", &dir, error))?;
         }
-        let unneeded = self.parts.iter().filter(|(key, _)| !retained.contains(key));
-        unneeded.map(|(key, part)| Ok(self.unlink(key, &part.files)?.unwrap_or(0))).sum()
+
+        let mut freed_bytes = 0;
+        for (key, part) in &self.parts {
+            if !retained.contains(key) {
+                freed_bytes += self.unlink(key, &part.files)?.unwrap_or(0);
+            }
+        }
+        Ok(freed_bytes)
     }
 
     /// Deletes a digest's files and returns their size, or returns `None` if it is protected.
     fn unlink(&self, digest: &Digest, files: &[PathBuf]) -> Result<Option<u64>, ImageError> {
-        // Freeing a large file is slow. An open one is freed at its close, outside the lock.
+        // Freeing a large file is slow, and the lock blocks every lookup. An open file is freed only
+        // when it is closed, so open the files here and close them after the lock is released.
         let _open: Vec<_> = files.iter().take(2).map(File::open).collect();
+
         let leases = self.store.leases.lock();
         if leases.is_protected(digest) {
             return Ok(None);
         }
-        files.iter().map(|path| Ok(Some(remove(path)?.unwrap_or(0)))).sum()
+        let mut freed_bytes = 0;
+        for path in files {
+            freed_bytes += remove(path)?.unwrap_or(0);
+        }
+        Ok(Some(freed_bytes))
     }
 }
 
@@ -198,18 +225,19 @@ pub fn digest_of(path: &Path) -> Option<Digest> {
 
 /// Lists the files in a directory that are named after a digest.
 fn list(dir: &Path) -> Result<Vec<(Digest, PathBuf, fs::Metadata)>, ImageError> {
-    let failed = |error| ImageError::io("read", dir, error);
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.map_err(failed)?,
+        entries => entries.map_err(|error| ImageError::io("read", dir, error))?,
     };
+
     let mut files = Vec::new();
     for entry in entries {
-        let path = entry.map_err(failed)?.path();
+        let path = entry.map_err(|error| ImageError::io("read", dir, error))?.path();
         let Some(digest) = digest_of(&path) else { continue };
         match fs::symlink_metadata(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            meta => files.push((digest, path, meta.map_err(failed)?)),
+            Err(error) => return Err(ImageError::io("read", dir, error)),
+            Ok(meta) => files.push((digest, path, meta)),
         }
     }
     Ok(files)

@@ -42,6 +42,7 @@ impl Stored {
         if !store.has_image(digest) {
             return Err(ImageError::Unknown(*digest));
         }
+
         let bytes = match read_document(&store.blob(digest), digest, "manifest") {
             Err(ImageError::MissingBlob { .. }) => {
                 return Err(ImageError::LostBlob { what: "the manifest".into(), digest: *digest });
@@ -51,6 +52,7 @@ impl Stored {
             }
             read => read?,
         };
+
         let manifest = document::manifest(&bytes)?;
         let media_type = document::media_type(&bytes)?;
         Ok(Stored { digest: *digest, bytes, media_type, manifest })
@@ -59,12 +61,14 @@ impl Stored {
     /// Returns the distinct layer blobs, each with a description for error messages.
     pub(crate) fn layers(&self) -> Vec<(Blob, String)> {
         let count = self.manifest.layers.len();
-        let layers = self.manifest.layers.iter().enumerate();
-        let mut seen = BTreeSet::new();
+        let mut digests = BTreeSet::new();
+        let mut layers = Vec::new();
+        for (number, layer) in self.manifest.layers.iter().enumerate() {
+            if digests.insert(layer.digest) {
+                layers.push((*layer, format!("layer {} of {count}", number + 1)));
+            }
+        }
         layers
-            .filter(|(_, layer)| seen.insert(layer.digest))
-            .map(|(number, layer)| (*layer, format!("layer {} of {count}", number + 1)))
-            .collect()
     }
 }
 
@@ -78,6 +82,7 @@ pub(crate) fn open_blob(store: &Store, blob: Blob, what: &str) -> Result<File, I
         }
         Err(error) => return Err(ImageError::io("open", path, error)),
     };
+
     let size = file.metadata().map_err(|e| ImageError::io("read", &path, e))?.len();
     if size != blob.size {
         return Err(damaged(store, what.to_owned(), &blob.digest));
@@ -114,13 +119,15 @@ pub fn export_with_referrers(
     let _gc_guard = store.gc_guard()?;
     let store = &store.leased();
     let image = Stored::open(store, digest)?;
-    let of_manifest = Blob { digest: *digest, size: image.bytes.len() as u64 };
+
+    let manifest_blob = Blob { digest: *digest, size: image.bytes.len() as u64 };
     let mut blobs = image.layers();
     blobs.push((image.manifest.config, CONFIG.into()));
-    blobs.push((of_manifest, "the manifest".into()));
+    blobs.push((manifest_blob, "the manifest".into()));
     for referrer in referrers {
         blobs.extend(artifact::described(artifact::blobs(store, &referrer.digest)?));
     }
+
     write_archive(store, &documents(&image, name, referrers), blobs, out, progress)
 }
 
@@ -135,16 +142,19 @@ pub(crate) fn write_archive(
     // Small blobs come first, so that a reader who wants only the config can stop early.
     blobs.sort_by_key(|(blob, _)| (blob.size, blob.digest));
     blobs.dedup_by_key(|(blob, _)| blob.digest);
+
     // Report missing blobs before writing any output.
     for (blob, what) in &blobs {
         open_blob(store, *blob, what)?;
     }
+
     let total = blobs.iter().map(|(blob, _)| blob.size).sum();
-    let mut counted = Counting { inner: out, bytes: 0 };
-    let mut tar = Writer::new(&mut counted);
+    let mut output = Counting { inner: out, bytes: 0 };
+    let mut tar = Writer::new(&mut output);
     for (path, bytes) in files {
         entry(&mut tar, path, bytes.len() as u64, &mut &bytes[..]).map_err(ImageError::Output)?;
     }
+
     let mut done = 0;
     for (blob, what) in blobs {
         let mut reported = 0;
@@ -154,22 +164,25 @@ pub(crate) fn write_archive(
                 progress(Progress { stage: "sending".into(), done: done + read, total });
             }
         };
+
         let file = open_blob(store, blob, &what)?;
-        let mut checked = Checked::new(file, blob, &mut on_read);
-        let path = format!("blobs/sha256/{}", blob.digest.hex());
-        let wrote = entry(&mut tar, &path, blob.size, &mut checked);
-        wrote.map_err(|error| match checked.fault.take() {
+        let mut reader = VerifyingReader::new(file, blob, &mut on_read);
+        let result = entry(&mut tar, &blob_path(&blob.digest), blob.size, &mut reader);
+        // The copy reports one error for both of its sides. The reader knows whether it was its own.
+        result.map_err(|error| match reader.fault.take() {
             Some(ReadFailure::Damaged) => damaged(store, what, &blob.digest),
             Some(ReadFailure::Read(error)) => {
                 ImageError::io("read", store.blob(&blob.digest), error)
             }
             None => ImageError::Output(error),
         })?;
+
         done += blob.size;
         progress(Progress { stage: "sending".into(), done, total });
     }
+
     tar.finish().map_err(ImageError::Output)?;
-    Ok(counted.bytes)
+    Ok(output.bytes)
 }
 
 fn entry<W: Write>(
@@ -193,9 +206,13 @@ fn entry<W: Write>(
     tar.data(size, content)
 }
 
+/// Returns a blob's path in the archive.
+fn blob_path(digest: &Digest) -> String {
+    format!("blobs/sha256/{}", digest.hex())
+}
+
 /// Returns the metadata files of the OCI layout and of Docker's format, with their paths.
 fn documents(image: &Stored, name: &str, referrers: &[Descriptor]) -> [(&'static str, Vec<u8>); 3] {
-    let blob = |digest: &Digest| format!("blobs/sha256/{}", digest.hex());
     let mut descriptor = json!({
         "mediaType": image.media_type,
         "digest": image.digest.to_string(),
@@ -213,9 +230,10 @@ fn documents(image: &Stored, name: &str, referrers: &[Descriptor]) -> [(&'static
         .map(|(key, value)| (key.to_owned(), json!(value)))
         .collect();
     }
+
     let mut manifests = vec![descriptor];
     for referrer in referrers {
-        // BuildKit marks its attestations so, and importers know to skip them.
+        // BuildKit gives its attestations this platform, and importers know to skip it.
         let mut referrer = json!(referrer);
         referrer["platform"] = json!({ "os": "unknown", "architecture": "unknown" });
         manifests.push(referrer);
@@ -225,11 +243,13 @@ fn documents(image: &Stored, name: &str, referrers: &[Descriptor]) -> [(&'static
         "mediaType": "application/vnd.oci.image.index.v1+json",
         "manifests": manifests,
     });
+
     let docker = json!([{
-        "Config": blob(&image.manifest.config.digest),
+        "Config": blob_path(&image.manifest.config.digest),
         "RepoTags": names.map(|(short, _)| vec![short]),
-        "Layers": image.manifest.layers.iter().map(|l| blob(&l.digest)).collect::<Vec<_>>(),
+        "Layers": image.manifest.layers.iter().map(|l| blob_path(&l.digest)).collect::<Vec<_>>(),
     }]);
+
     [
         ("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#.to_vec()),
         ("index.json", index.to_string().into_bytes()),
@@ -245,23 +265,23 @@ enum ReadFailure {
 }
 
 /// Reads a blob and withholds its last bytes unless its digest matches.
-struct Checked<'p> {
+struct VerifyingReader<'p> {
     inner: Hashing<File>,
     blob: Blob,
     read: u64,
-    found: Option<Digest>,
+    actual_digest: Option<Digest>,
     fault: Option<ReadFailure>,
     on_read: &'p mut dyn FnMut(u64),
 }
 
-impl<'p> Checked<'p> {
-    fn new(file: File, blob: Blob, on_read: &'p mut dyn FnMut(u64)) -> Checked<'p> {
+impl<'p> VerifyingReader<'p> {
+    fn new(file: File, blob: Blob, on_read: &'p mut dyn FnMut(u64)) -> VerifyingReader<'p> {
         let inner = Hashing::new(file);
-        Checked { inner, blob, read: 0, found: None, fault: None, on_read }
+        VerifyingReader { inner, blob, read: 0, actual_digest: None, fault: None, on_read }
     }
 }
 
-impl Read for Checked<'_> {
+impl Read for VerifyingReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let n = match self.inner.read(buffer) {
             Ok(n) => n,
@@ -271,15 +291,17 @@ impl Read for Checked<'_> {
                 return Err(io::ErrorKind::Other.into());
             }
         };
+
         self.read += n as u64;
         let ended = n == 0 || self.read >= self.blob.size;
-        if ended && self.found.is_none() {
-            self.found = Some(self.inner.digest());
+        if ended && self.actual_digest.is_none() {
+            self.actual_digest = Some(self.inner.digest());
         }
-        if self.found.is_some_and(|found| found != self.blob.digest) {
+        if self.actual_digest.is_some_and(|actual| actual != self.blob.digest) {
             self.fault = Some(ReadFailure::Damaged);
             return Err(io::ErrorKind::InvalidData.into());
         }
+
         (self.on_read)(self.read);
         Ok(n)
     }

@@ -90,9 +90,9 @@ impl Layer {
     }
 
     fn entry(mut self, header: Header, content: &[u8]) -> Layer {
-        let wrote =
+        let result =
             self.tar.header(&header).and_then(|()| self.tar.data(header.size, &mut { content }));
-        wrote.expect("writing to memory does not fail");
+        result.expect("writing to memory does not fail");
         self
     }
 }
@@ -140,11 +140,7 @@ impl Layout {
     pub fn files(&self) -> (Vec<(String, Vec<u8>)>, Digest) {
         let (os, architecture) = self.platform.split_once('/').unwrap_or(("linux", "amd64"));
         let mut files = Vec::new();
-        let mut blob = |bytes: Vec<u8>| {
-            let described = (Digest::of(&bytes), bytes.len());
-            files.push((format!("blobs/sha256/{}", described.0.hex()), bytes));
-            described
-        };
+
         let diff_ids: Vec<_> =
             self.layers.iter().map(|layer| format!("\"{}\"", Digest::of(layer))).collect();
         let (media, layers): (&str, Vec<_>) = match self.compression {
@@ -155,12 +151,13 @@ impl Layout {
         let layers: Vec<_> = layers
             .into_iter()
             .map(|layer| {
-                let (digest, size) = blob(layer);
+                let (digest, size) = add_blob(&mut files, layer);
                 let media = format!("application/vnd.oci.image.layer.v1.{media}");
                 format!(r#"{{"mediaType":"{media}","digest":"{digest}","size":{size}}}"#)
             })
             .collect();
-        let (config, config_size) = blob(
+
+        let (config, config_size) = add_blob(&mut files,
             format!(
                 r#"{{"os":"{os}","architecture":"{architecture}","config":{},"rootfs":{{"type":"layers","diff_ids":[{}]}}}}"#,
                 self.config,
@@ -168,13 +165,14 @@ impl Layout {
             )
             .into_bytes(),
         );
-        let (manifest, manifest_size) = blob(
+        let (manifest, manifest_size) = add_blob(&mut files,
             format!(
                 r#"{{"schemaVersion":2,"mediaType":"application/vnd.oci.image.manifest.v1+json","config":{{"mediaType":"application/vnd.oci.image.config.v1+json","digest":"{config}","size":{config_size}}},"layers":[{}]}}"#,
                 layers.join(",")
             )
             .into_bytes(),
         );
+
         let index = format!(
             r#"{{"schemaVersion":2,"manifests":[{{"mediaType":"application/vnd.oci.image.manifest.v1+json","digest":"{manifest}","size":{manifest_size},"platform":{{"os":"{os}","architecture":"{architecture}"}}}}]}}"#
         );
@@ -187,6 +185,14 @@ impl Layout {
     pub fn archive(&self) -> Vec<u8> {
         archive_of(&self.files().0)
     }
+}
+
+/// Adds a blob to the files of a layout, and returns its digest and size.
+fn add_blob(files: &mut Vec<(String, Vec<u8>)>, bytes: Vec<u8>) -> (Digest, usize) {
+    let digest = Digest::of(&bytes);
+    let size = bytes.len();
+    files.push((format!("blobs/sha256/{}", digest.hex()), bytes));
+    (digest, size)
 }
 
 /// Returns a tar archive of `files`.

@@ -60,18 +60,22 @@ pub fn layer_stream(bytes: &[u8]) {
     save::entry::fuzz(&entries);
 }
 
-/// Normalises the input as a layer archive, and checks that parsing the output gives the same tree.
-pub fn layer_archive(bytes: &[u8]) {
-    let archive = |bytes: Vec<u8>| Archive {
+fn archive_in_memory(bytes: Vec<u8>) -> Archive<'static> {
+    Archive {
         name: "layer".into(),
         diff_id: None,
         open: Box::new(move || Ok(Box::new(io::Cursor::new(bytes.clone())))),
-    };
-    let archives = [archive(bytes.to_vec())];
+    }
+}
+
+/// Normalises the input as a layer archive, and checks that parsing the output gives the same tree.
+pub fn layer_archive(bytes: &[u8]) {
+    let archives = [archive_in_memory(bytes.to_vec())];
     let empty = Listing::default();
     let Ok(outcome) = normalize::scan(&archives, &empty, &mut BUDGET.clone()) else { return };
     let Ok(written) = normalize::write(&archives, &outcome, Vec::new()) else { return };
-    let again = [archive(written)];
+
+    let again = [archive_in_memory(written)];
     let again = normalize::scan(&again, &empty, &mut Budget::default());
     let again = again.expect("our own output is valid");
     assert_eq!(again.dirs.len(), outcome.dirs.len(), "folders");

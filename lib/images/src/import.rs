@@ -73,6 +73,7 @@ pub fn import_layout(
             Err(error) => return Err(ImageError::io("open", path, error)),
         }
     }
+
     staged.dir = Some(dir.join("blobs/sha256"));
     staged.finish(progress).map(|(imported, _)| imported)
 }
@@ -111,7 +112,7 @@ impl<'s> Staged<'s> {
         progress: OnProgress<'_>,
     ) -> Result<(), ImageError> {
         let mut reader = Reader::new(input);
-        let mut read = 0u64;
+        let mut bytes_read = 0u64;
         let mut entries = 0u64;
         while let Some(header) = reader.next().map_err(damaged)? {
             let entry = describe_entry(entries, &header.path);
@@ -122,19 +123,26 @@ impl<'s> Staged<'s> {
                     limit: limits::BLOBS_MAX.to_string(),
                 });
             }
+
             let path = header.path.strip_prefix(b"./").unwrap_or(&header.path);
             match (header.kind, path) {
                 (Type::Regular, b"oci-layout") => self.document("oci-layout", &mut reader)?,
                 (Type::Regular, b"index.json") => self.document("index.json", &mut reader)?,
                 (Type::Regular, b"manifest.json") => self.document("manifest.json", &mut reader)?,
                 (Type::Regular, path) => {
-                    let mut copied = |n| {
-                        let before = read;
-                        read += n;
-                        if before >> 22 != read >> 22 {
-                            progress(Progress { stage: "reading".into(), done: read, total: 0 });
+                    let mut on_copied = |n| {
+                        let before = bytes_read;
+                        bytes_read += n;
+                        // Report once for every 4 MiB.
+                        if before >> 22 != bytes_read >> 22 {
+                            progress(Progress {
+                                stage: "reading".into(),
+                                done: bytes_read,
+                                total: 0,
+                            });
                         }
                     };
+
                     let name = path.strip_prefix(b"blobs/sha256/");
                     match name.and_then(|name| std::str::from_utf8(name).ok()) {
                         Some(name) => {
@@ -143,12 +151,12 @@ impl<'s> Staged<'s> {
                                 let archive = ARCHIVE.into();
                                 return Err(ImageError::BadEntry { archive, entry, why });
                             };
-                            self.blob(digest, header.size, &mut reader, &mut copied)?;
+                            self.blob(digest, header.size, &mut reader, &mut on_copied)?;
                         }
                         None if docker::is_part(path) => {
                             let number = entries;
                             let size = header.size;
-                            self.part(path, (number, size), &mut reader, &mut copied)?;
+                            self.part(path, (number, size), &mut reader, &mut on_copied)?;
                         }
                         // Ignore other files: Docker adds some of its own.
                         None => {}
@@ -174,6 +182,7 @@ impl<'s> Staged<'s> {
             let limit = format!("{} MiB", limits::DOCUMENT_MAX >> 20);
             return Err(ImageError::Limit { what: format!("size of {name}"), limit });
         }
+
         match name {
             "oci-layout" => self.layout = Some(bytes),
             "manifest.json" => self.docker.set_manifest(bytes),
@@ -188,18 +197,20 @@ impl<'s> Staged<'s> {
         digest: Digest,
         size: u64,
         input: &mut dyn Read,
-        copied: &mut dyn FnMut(u64),
+        on_copied: &mut dyn FnMut(u64),
     ) -> Result<(), ImageError> {
         if self.blobs.contains_key(&digest) || self.store.has_blob(&digest) {
             return Ok(());
         }
+
         let space = self.store.reserve(size)?;
         let path = self.scratch.path(&digest.hex());
         let (found, bytes) =
-            copy_blob(input, &path, space, copied).map_err(|error| match error {
+            copy_blob(input, &path, space, on_copied).map_err(|error| match error {
                 ImageError::Input(error) => input_error(error),
                 other => other,
             })?;
+
         if found != digest {
             let what = format!("blob {}", digest.hex());
             return Err(ImageError::WrongDigest { what, expected: digest, found });
@@ -215,18 +226,18 @@ impl<'s> Staged<'s> {
         path: &[u8],
         (number, size): (u64, u64),
         input: &mut dyn Read,
-        copied: &mut dyn FnMut(u64),
+        on_copied: &mut dyn FnMut(u64),
     ) -> Result<(), ImageError> {
         let space = self.store.reserve(size)?;
         let scratch = self.scratch.path(&format!("part-{number}"));
         let (digest, size) =
-            copy_blob(input, &scratch, space, copied).map_err(|error| match error {
+            copy_blob(input, &scratch, space, on_copied).map_err(|error| match error {
                 ImageError::Input(error) => input_error(error),
                 other => other,
             })?;
         self.docker.add_part(path, Blob { digest, size });
-        let known = self.blobs.contains_key(&digest) || self.store.has_blob(&digest);
-        if known {
+
+        if self.blobs.contains_key(&digest) || self.store.has_blob(&digest) {
             return fs::remove_file(&scratch).map_err(|e| ImageError::io("remove", scratch, e));
         }
         let to = self.scratch.path(&digest.hex());
@@ -237,18 +248,18 @@ impl<'s> Staged<'s> {
 
     /// Stages the OCI manifest that is equivalent to the Docker archive's.
     fn docker_manifest(&mut self) -> Result<Digest, ImageError> {
-        let find = |digest: &Digest| {
+        let manifest = self.docker.to_manifest(&|digest| {
             let size = fs::metadata(self.path_of(digest)).ok()?.len();
             Some(Blob { digest: *digest, size })
-        };
-        let bytes = self.docker.to_manifest(&find)?.into_bytes();
+        })?;
+        let bytes = manifest.into_bytes();
         let digest = Digest::of(&bytes);
         self.blob(digest, bytes.len() as u64, &mut &bytes[..], &mut |_| {})?;
         Ok(digest)
     }
 
-    /// Returns a blob's path in the store or in the scratch directory. Another tenant's blob is in
-    /// neither.
+    /// Returns a blob's path in the store or in the scratch directory. A blob that only another
+    /// tenant has counts as missing, so it gets a path in the scratch directory that does not exist.
     fn path_of(&self, digest: &Digest) -> PathBuf {
         if self.blobs.contains_key(digest) || !self.store.has_blob(digest) {
             return self.scratch.path(&digest.hex());
@@ -265,6 +276,8 @@ impl<'s> Staged<'s> {
         if self.path_of(&digest).exists() {
             return Ok(());
         }
+
+        // A layout in a directory is not read in advance, so copy the blob from there now.
         if let Some(dir) = self.dir.clone() {
             let path = dir.join(digest.hex());
             let mut file = match File::open(&path) {
@@ -277,6 +290,7 @@ impl<'s> Staged<'s> {
             let size = file.metadata().map_or(0, |meta| meta.len());
             self.blob(digest, size, &mut file, &mut |_| {})?;
         }
+
         if !self.path_of(&digest).exists() {
             return Err(ImageError::MissingBlob { what, digest });
         }
@@ -305,7 +319,7 @@ impl<'s> Staged<'s> {
 
     /// Stages the attestations of an image. Returns them, and the digests of all their blobs.
     fn referrers(&mut self, image: &Digest) -> Result<(Vec<Descriptor>, Vec<Digest>), ImageError> {
-        let mut found = Vec::new();
+        let mut attestations = Vec::new();
         let mut digests = Vec::new();
         for (digest, listed_type) in std::mem::take(&mut self.artifacts) {
             self.require(digest, "attestation")?;
@@ -314,13 +328,14 @@ impl<'s> Staged<'s> {
             else {
                 continue;
             };
+
             for blob in &blobs {
                 self.require_sized(blob.blob(), "attestation")?;
             }
             digests.extend(blobs.iter().map(|blob| blob.digest).chain([digest]));
-            found.push(referrer);
+            attestations.push(referrer);
         }
-        Ok((found, digests))
+        Ok((attestations, digests))
     }
 
     /// Selects the image, stages its blobs, builds its layer disks and records it.
@@ -329,21 +344,32 @@ impl<'s> Staged<'s> {
         progress: OnProgress<'_>,
     ) -> Result<(Imported, Vec<Descriptor>), ImageError> {
         let digest = self.choose()?;
-        let (referrers, of_referrers) = self.referrers(&digest)?;
+        let (referrers, referrer_blobs) = self.referrers(&digest)?;
+
         let manifest = document::manifest(&self.read(&digest, "manifest")?)?;
         self.require_sized(manifest.config, "config")?;
         let config = document::config(&self.read(&manifest.config.digest, "config")?)?;
         for layer in &manifest.layers {
             self.require_sized(*layer, "layer")?;
         }
-        let mut path_of = |blob: &Digest| self.path_of(blob);
-        build_disks(self.store, &manifest, &config, &mut path_of, progress)?;
+
+        // Building the disks verifies the layers' content, so nothing is published before it.
+        build_disks(
+            self.store,
+            &manifest,
+            &config,
+            &mut |blob: &Digest| self.path_of(blob),
+            progress,
+        )?;
+
         for blob in [&manifest.config].into_iter().chain(&manifest.layers) {
             self.publish(blob.digest)?;
         }
-        for blob in of_referrers.into_iter().chain([digest]) {
+        for blob in referrer_blobs.into_iter().chain([digest]) {
             self.publish(blob)?;
         }
+
+        // The record comes last, because it makes the image visible.
         let bytes = manifest.layers.iter().map(|layer| layer.size).sum();
         let layers = u32::try_from(manifest.layers.len()).unwrap_or(u32::MAX);
         self.store.record(&StoredImage { digest, bytes, layers })?;
@@ -359,6 +385,7 @@ impl<'s> Staged<'s> {
             let why = "found neither index.json nor manifest.json";
             return Err(ImageError::NotALayout(why.into()));
         };
+
         self.check_layout()?;
         let chosen = choice::choose(&index, &mut |digest, what| {
             self.require(digest, what)?;
@@ -374,6 +401,7 @@ impl<'s> Staged<'s> {
             #[serde(rename = "imageLayoutVersion")]
             version: String,
         }
+
         let Some(bytes) = &self.layout else {
             return Err(ImageError::NotALayout("the file oci-layout is missing".into()));
         };

@@ -16,7 +16,8 @@ use crate::{Digest, Store};
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
     last_id: u64,
-    held: BTreeMap<u64, BTreeSet<Digest>>,
+    /// The digests that each lease protects, by the lease's id.
+    leased: BTreeMap<u64, BTreeSet<Digest>>,
     /// During an eviction, the digests that have been leased or looked up at any time in it.
     protected: Option<BTreeSet<Digest>>,
 }
@@ -25,7 +26,7 @@ impl Leases {
     /// Begins an eviction. Returns false if one is in progress.
     pub(crate) fn begin_eviction(&mut self) -> bool {
         let is_first = self.protected.is_none();
-        self.protected.get_or_insert_default().extend(self.held.values().flatten());
+        self.protected.get_or_insert_default().extend(self.leased.values().flatten());
         is_first
     }
 
@@ -47,7 +48,7 @@ pub(crate) struct Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        self.leases.lock().held.remove(&self.id);
+        self.leases.lock().leased.remove(&self.id);
     }
 }
 
@@ -73,7 +74,7 @@ impl Store {
             protected.insert(*digest);
         }
         if let Some(lease) = &self.lease {
-            leases.held.entry(lease.id).or_default().insert(*digest);
+            leases.leased.entry(lease.id).or_default().insert(*digest);
         }
     }
 }

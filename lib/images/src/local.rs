@@ -134,12 +134,12 @@ impl Reusable {
         let cutoff_ns = coarse_now_ns();
         let root = open_root(root).ok()?;
         let home = checked_home(home).ok()?;
-        self.probes.hold(root.as_fd(), &home).then_some(cutoff_ns)
+        self.probes.still_match(root.as_fd(), &home).then_some(cutoff_ns)
     }
 }
 
-/// Returns the Unix time in nanoseconds by the clock of file systems. A later change has no earlier
-/// timestamp.
+/// Returns the Unix time in nanoseconds by the coarse clock that file systems use. The precise clock
+/// runs ahead of it, so a file that changes later could have a timestamp before that clock's time.
 fn coarse_now_ns() -> i64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::RealtimeCoarse);
     now.tv_sec * 1_000_000_000 + now.tv_nsec
@@ -156,32 +156,45 @@ fn walk_and_store(
     let walk::Walked { manifest: bytes, summary, denied, probes } =
         walk::walk(root.as_fd(), &home, progress)?;
     let denied = denied.into_iter().map(|path| Path::new("/").join(OsStr::from_bytes(&path)));
+
     let dir = cache.join("images/local");
-    let keep = |what, source| LocalError::Io { what, path: dir.clone(), source };
-    std::fs::create_dir_all(&dir).map_err(|e| keep("create", e))?;
+    std::fs::create_dir_all(&dir).map_err(|source| LocalError::Io {
+        what: "create",
+        path: dir.clone(),
+        source,
+    })?;
     let manifest = Manifest::parse(bytes)
         .map_err(|source| LocalError::Damaged { path: dir.clone(), source })?;
     let id = manifest.digest();
     let path = dir.join(format!("{}.manifest", id.hex()));
-    if std::fs::metadata(&path).is_ok_and(|found| found.len() == manifest.bytes().len() as u64) {
+
+    if std::fs::metadata(&path).is_ok_and(|meta| meta.len() == manifest.bytes().len() as u64) {
         // Update the mtime, because eviction retains the newest manifests.
-        let touched = File::options().append(true).open(&path);
-        let _ = touched.and_then(|file| file.set_modified(std::time::SystemTime::now()));
+        let file = File::options().append(true).open(&path);
+        let _ = file.and_then(|file| file.set_modified(std::time::SystemTime::now()));
     } else {
-        write_atomically(&dir, &path, manifest.bytes())
-            .map_err(|e| keep("write a manifest in", e))?;
+        write_atomically(&dir, &path, manifest.bytes()).map_err(|source| LocalError::Io {
+            what: "write a manifest in",
+            path: dir.clone(),
+            source,
+        })?;
         evict_old(&dir);
     }
+
     let manifest = Arc::new(manifest);
     Ok((Built { id, path, manifest, summary, denied: denied.collect() }, probes))
 }
 
 /// Opens a manifest that [`build`] wrote, to resume serving an existing sandbox.
 pub fn open(path: &Path) -> Result<Arc<Manifest>, LocalError> {
-    let read = |source| LocalError::Io { what: "read", path: path.to_owned(), source };
-    let bytes = std::fs::read(path).map_err(read)?;
-    let damaged = |source| LocalError::Damaged { path: path.to_owned(), source };
-    Ok(Arc::new(Manifest::parse(bytes).map_err(damaged)?))
+    let bytes = std::fs::read(path).map_err(|source| LocalError::Io {
+        what: "read",
+        path: path.to_owned(),
+        source,
+    })?;
+    let manifest = Manifest::parse(bytes)
+        .map_err(|source| LocalError::Damaged { path: path.to_owned(), source })?;
+    Ok(Arc::new(manifest))
 }
 
 /// Creates a server for an image of the system under `root`.
@@ -200,16 +213,18 @@ fn open_root(root: &Path) -> Result<OwnedFd, LocalError> {
 
 /// Validates the home directory's path and returns it relative to the root.
 fn checked_home(home: &Path) -> Result<Vec<u8>, LocalError> {
-    let bad = || LocalError::Home(home.display().to_string());
-    let path = home.as_os_str().as_bytes().strip_prefix(b"/").ok_or_else(bad)?;
-    let path = path.strip_suffix(b"/").unwrap_or(path);
-    let plain = |name: &[u8]| {
-        !name.is_empty() && !matches!(name, b"." | b"..") && name.len() <= 255 && !name.contains(&0)
-    };
-    if path.len() > 4000 || !path.split(|b| *b == b'/').all(plain) {
-        return Err(bad());
+    if let Some(path) = home.as_os_str().as_bytes().strip_prefix(b"/") {
+        let path = path.strip_suffix(b"/").unwrap_or(path);
+        if path.len() <= 4000 && path.split(|b| *b == b'/').all(is_plain_name) {
+            return Ok(path.to_vec());
+        }
     }
-    Ok(path.to_vec())
+    Err(LocalError::Home(home.display().to_string()))
+}
+
+/// Returns whether a path component is a valid file name other than `.` and `..`.
+fn is_plain_name(name: &[u8]) -> bool {
+    !name.is_empty() && !matches!(name, b"." | b"..") && name.len() <= 255 && !name.contains(&0)
 }
 
 fn write_atomically(dir: &Path, path: &Path, bytes: &[u8]) -> std::io::Result<()> {
@@ -223,13 +238,14 @@ fn write_atomically(dir: &Path, path: &Path, bytes: &[u8]) -> std::io::Result<()
 /// Removes all but the newest manifests. Errors are ignored, because extra manifests are harmless.
 fn evict_old(dir: &Path) {
     let Ok(entries) = std::fs::read_dir(dir) else { return };
-    let mut found: Vec<_> = entries
+    let mut manifests: Vec<_> = entries
         .flatten()
         .filter(|entry| entry.file_name().as_bytes().ends_with(b".manifest"))
         .filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path())))
         .collect();
-    found.sort();
-    for (_, path) in found.iter().rev().skip(MANIFESTS_RETAINED) {
+
+    manifests.sort();
+    for (_, path) in manifests.iter().rev().skip(MANIFESTS_RETAINED) {
         let _ = std::fs::remove_file(path);
     }
 }

@@ -46,11 +46,14 @@ pub fn prepare(
     if !store.has_image(digest) {
         return Err(ImageError::Unknown(*digest));
     }
+
     let manifest = document::manifest(&read_document(&store.blob(digest), digest, "manifest")?)?;
-    let of_config = manifest.config.digest;
-    let config = document::config(&read_document(&store.blob(&of_config), &of_config, "config")?)?;
-    let mut stored = |blob: &Digest| store.blob(blob);
-    let layers = build_disks(store, &manifest, &config, &mut stored, progress)?;
+    let config_digest = manifest.config.digest;
+    let config =
+        document::config(&read_document(&store.blob(&config_digest), &config_digest, "config")?)?;
+    let layers =
+        build_disks(store, &manifest, &config, &mut |blob: &Digest| store.blob(blob), progress)?;
+
     Ok(Prepared { digest: *digest, layers, config: config.config })
 }
 
@@ -87,7 +90,7 @@ pub(crate) trait Blobs {
         Ok(())
     }
 
-    /// Blocks until a disk build is allowed to start. The permit is held during the build.
+    /// Blocks until a disk build is allowed to start. The build keeps the permit until it ends.
     fn acquire_permit(&mut self) -> Option<OwnedSemaphorePermit> {
         None
     }
@@ -116,6 +119,7 @@ pub(crate) fn build_disks(
         );
         return Err(ImageError::document("manifest", why));
     }
+
     let disks = plan(manifest, config, &squashfs::version()?);
     std::thread::scope(|scope| build_all(store, &disks, blobs, progress, scope))
 }
@@ -136,6 +140,8 @@ fn build_all<'scope>(
     for disk in disks {
         let needed: Vec<_> = disk.layers.iter().map(|(_, blob, _)| *blob).collect();
         let indexed_below = indexed.take();
+
+        // Lock a missing disk, and look again: another build may have finished it meanwhile.
         let mut state = disk_state(store, disk);
         let mut guards = None;
         if state.is_none() {
@@ -145,6 +151,7 @@ fn build_all<'scope>(
             guards = Some((blobs.acquire_permit(), store.lock(&disk.key, progress)?));
             state = disk_state(store, disk);
         }
+
         let is_empty = if let Some(is_empty) = state {
             drop(guards);
             is_empty
@@ -157,6 +164,9 @@ fn build_all<'scope>(
             };
             let outcome = Arc::new(index_disk(store, disk, lower, blobs, &mut budget)?);
             let is_empty = indexed.insert(Arc::clone(&outcome)).is_empty();
+
+            // Write the disk on another thread, while this one indexes the next. Only one disk is
+            // written at a time, and its lock and permit are released when that ends.
             let paths = needed.iter().map(|blob| (blob.digest, blobs.path(&blob.digest)));
             let paths: BTreeMap<_, _> = paths.collect();
             join(writer.take())?;
@@ -166,19 +176,23 @@ fn build_all<'scope>(
             }));
             is_empty
         };
+
         if store.tenant.is_some() {
-            // The disk was found by diff ids that the config only claims: it may be another tenant's.
+            // A disk is found by the diff ids that the config claims. With false ones, an image could
+            // get another tenant's disk, so verify that its own blobs really have those ids.
             blobs.wait(&needed)?;
             for layer @ (_, blob, diff_id) in &disk.layers {
                 let archive = archive(blobs, *layer);
                 store.verify_diff_id((&blob.digest, diff_id), &archive, &mut budget)?;
             }
         }
+
         if !is_empty {
             files.push(store.layer(&disk.key, "squashfs"));
         }
         below = Some(disk);
     }
+
     join(writer)?;
     if files.is_empty() {
         files.push(build_empty_root(store, progress)?);
@@ -193,10 +207,10 @@ fn join(writer: Option<ScopedJoinHandle<'_, Result<(), ImageError>>>) -> Result<
 
 /// Returns the keys of all disks that this node would build for an image, including empty ones.
 pub(crate) fn disks_of(manifest: &Manifest, config: &Config, format_version: &str) -> Vec<Digest> {
-    let mut names: Vec<_> =
+    let mut keys: Vec<_> =
         plan(manifest, config, format_version).into_iter().map(|disk| disk.key).collect();
-    names.push(empty_root(format_version));
-    names
+    keys.push(empty_root(format_version));
+    keys
 }
 
 /// Estimates the size of a layer's disk. If the file system fills anyway, the write reports it.
@@ -215,12 +229,12 @@ fn build_empty_root(store: &Store, progress: OnProgress<'_>) -> Result<PathBuf, 
     let _lock = store.lock(&key, progress)?;
     if !path.exists() {
         let scratch = store.scratch()?;
-        let made = scratch.path("disk");
+        let unfinished = scratch.path("disk");
         let empty = normalize::scan(&[], &Listing::default(), &mut Budget::default())?;
-        squashfs::make(&made, &empty.root, |mut out| {
+        squashfs::make(&unfinished, &empty.root, |mut out| {
             normalize::write(&[], &empty, &mut out).map(drop)
         })?;
-        store.publish_file(&made, &path)?;
+        store.publish_file(&unfinished, &path)?;
     }
     Ok(path)
 }
@@ -234,30 +248,33 @@ fn plan(manifest: &Manifest, config: &Config, format_version: &str) -> Vec<Disk>
         .enumerate()
         .map(|(number, (blob, diff_id))| (number, *blob, *diff_id))
         .collect();
+
+    // Each layer gets its own disk, but the layers that exceed the disk slots share the last one.
     let unsquashed =
         if count > limits::LAYER_DISKS_MAX { limits::LAYER_DISKS_MAX - 1 } else { count };
     let mut groups: Vec<Vec<_>> = layers[..unsquashed].iter().map(|layer| vec![*layer]).collect();
     if unsquashed < count {
         groups.push(layers[unsquashed..].to_vec());
     }
+
     let mut chain = String::new();
-    groups
-        .into_iter()
-        .map(|layers| {
-            for (_, _, diff_id) in &layers {
-                // The OCI specification's chain id.
-                chain = if chain.is_empty() {
-                    diff_id.to_string()
-                } else {
-                    Digest::of(format!("{chain} {diff_id}").as_bytes()).to_string()
-                };
-            }
-            let squashed = layers.len();
-            let name = format!("{format_version}\n{chain}\n{squashed} layers\n");
-            let key = Digest::of(name.as_bytes());
-            Disk { layers, key, count }
-        })
-        .collect()
+    let mut disks = Vec::with_capacity(groups.len());
+    for layers in groups {
+        // The OCI specification's chain id, which identifies a layer with all layers below it.
+        for (_, _, diff_id) in &layers {
+            chain = if chain.is_empty() {
+                diff_id.to_string()
+            } else {
+                Digest::of(format!("{chain} {diff_id}").as_bytes()).to_string()
+            };
+        }
+
+        let squashed = layers.len();
+        let name = format!("{format_version}\n{chain}\n{squashed} layers\n");
+        let key = Digest::of(name.as_bytes());
+        disks.push(Disk { layers, key, count });
+    }
+    disks
 }
 
 /// Returns `None` if a disk has not been built, and otherwise whether it is empty. An empty disk
@@ -267,7 +284,7 @@ fn disk_state(store: &Store, disk: &Disk) -> Option<bool> {
     File::open(store.layer(&disk.key, "listing")).ok()?.read_exact(&mut flag).ok()?;
     match &flag {
         b"e" => Some(true),
-        b"d" => store.layer(&disk.key, "squashfs").exists().then_some(false),
+        b"d" if store.layer(&disk.key, "squashfs").exists() => Some(false),
         _ => None,
     }
 }
@@ -299,12 +316,13 @@ fn write_disk(
         let _space =
             store.reserve(disk.layers.iter().map(|(_, blob, _)| disk_bytes(blob)).sum())?;
         let scratch = store.scratch()?;
-        let made = scratch.path("disk");
-        squashfs::make(&made, &outcome.root, |mut out| {
+        let unfinished = scratch.path("disk");
+        squashfs::make(&unfinished, &outcome.root, |mut out| {
             normalize::write(&disk.archives(blobs), outcome, &mut out).map(drop)
         })?;
-        store.publish_file(&made, &store.layer(&disk.key, "squashfs"))?;
+        store.publish_file(&unfinished, &store.layer(&disk.key, "squashfs"))?;
     }
+
     // The listing is written last, because it marks the disk as built.
     store.publish(&store.layer(&disk.key, "listing"), |file| {
         file.write_all(if is_empty { b"e" } else { b"d" })?;
@@ -318,9 +336,12 @@ pub(crate) fn archives<'a>(
     manifest: &Manifest,
     config: &Config,
 ) -> Vec<Archive<'a>> {
-    let stored = |blob: &Digest| store.blob(blob);
     let layers = manifest.layers.iter().zip(&config.diff_ids).enumerate();
-    layers.map(|(number, (blob, diff_id))| archive(&stored, (number, *blob, *diff_id))).collect()
+    layers
+        .map(|(number, (blob, diff_id))| {
+            archive(&|blob: &Digest| store.blob(blob), (number, *blob, *diff_id))
+        })
+        .collect()
 }
 
 /// Returns the listing of a stored image. The layers are read only if their disks are not built.
@@ -339,12 +360,12 @@ pub(crate) fn listing(
 
 fn read_listing(store: &Store, key: &Digest) -> Result<Listing, ImageError> {
     let path = store.layer(key, "listing");
-    let read = || {
-        let mut file = File::open(&path)?;
+    let listing = File::open(&path).and_then(|mut file| {
+        // Skip the flag that `disk_state` reads.
         file.read_exact(&mut [0])?;
         Listing::read(file)
-    };
-    read().map_err(|error| {
+    });
+    listing.map_err(|error| {
         // Remove the listing, so that the next preparation rebuilds it and the disk.
         let _ = fs::remove_file(&path);
         ImageError::io("read", path.clone(), error)

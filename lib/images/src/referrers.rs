@@ -61,8 +61,9 @@ pub fn created(referrer: &Descriptor) -> &str {
 /// Returns the predicate type and the key id that [`add_bundle`] has noted in a referrer. An
 /// imported referrer may claim any.
 pub fn label(referrer: &Descriptor) -> Option<(&str, &str)> {
-    let get = |name: &str| referrer.annotations.get(name).map(String::as_str);
-    Some((get(PREDICATE_TYPE)?, get(KEY)?))
+    let predicate_type = referrer.annotations.get(PREDICATE_TYPE)?;
+    let key_id = referrer.annotations.get(KEY)?;
+    Some((predicate_type, key_id))
 }
 
 /// Stores a bundle as a referrer of an image in the store.
@@ -74,11 +75,14 @@ pub fn add_bundle(
 ) -> Result<Descriptor, ImageError> {
     let image = Stored::open(store, image)?;
     let subject = Descriptor::new(&image.media_type, image.digest, image.bytes.len() as u64);
+
+    // A manifest must have a config. All referrers share the empty one.
     let config = Descriptor::new(EMPTY, Digest::of(b"{}"), 2);
     if artifact::read(store, &config.digest, config.size).is_err() {
         writer.add(&mut &b"{}"[..])?;
     }
     let layer = Descriptor { media_type: BUNDLE.into(), ..writer.add(&mut &bundle[..])? };
+
     let created = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%S%.3fZ").to_string();
     let annotations = [
         (CONTENT, "dsse-envelope"),
@@ -95,6 +99,7 @@ pub fn add_bundle(
         "subject": subject,
         "annotations": BTreeMap::from(annotations),
     });
+
     let bytes = manifest.to_string().into_bytes();
     writer.add(&mut &bytes[..])?;
     Ok(describe(&bytes, &Document::parse(&bytes)?, BUNDLE))
@@ -107,6 +112,7 @@ pub fn write_index(
 ) -> Result<Digest, ImageError> {
     let bytes = json!({ "schemaVersion": 2, "mediaType": INDEX, "manifests": referrers });
     let index = writer.add(&mut bytes.to_string().as_bytes())?.digest;
+
     let blobs = artifact::blobs(store, &index)?;
     let size = blobs.iter().fold(0, |sum: u64, blob| sum.saturating_add(blob.size));
     if referrers.len() > REFERRERS_MAX || blobs.len() > BLOBS_MAX || size > BYTES_MAX {
@@ -126,22 +132,24 @@ pub fn read(store: &Store, referrer: &Descriptor) -> Result<Vec<Signed>, ImageEr
     if let Some(config) = &manifest.config {
         artifact::read(store, &config.digest, LAYER_MAX)?;
     }
-    let read = |layer: &Descriptor| {
+
+    let mut layers = Vec::new();
+    for layer in &manifest.layers {
         let bytes = artifact::read(store, &layer.digest, LAYER_MAX)?;
-        Ok(match referrer.artifact_type.as_deref() {
+        layers.push(match referrer.artifact_type.as_deref() {
             Some(SIGNATURES) => {
                 let signature = layer.annotations.get(SIGNATURE).cloned().unwrap_or_default();
                 Signed::SimpleSigning { payload: bytes, signature }
             }
             Some(ATTESTATIONS) => Signed::Envelope(bytes),
             _ => Signed::Bundle(bytes),
-        })
-    };
-    manifest.layers.iter().map(read).collect()
+        });
+    }
+    Ok(layers)
 }
 
 /// Validates an untrusted manifest that was listed with an artifact type. Returns its descriptor
-/// and its blobs, or `None` unless it holds attestations of `image`.
+/// and its blobs, or `None` unless it contains attestations of `image`.
 pub(crate) fn parse(
     bytes: &[u8],
     listed_type: Option<&str>,
@@ -155,10 +163,13 @@ pub(crate) fn parse(
         _ if is_bundle => BUNDLE,
         _ => return Ok(None),
     };
-    // Its entries would lead to blobs that the sender has not supplied.
+
+    // The artifact store follows a document's `manifests`. Here they would lead to blobs that the
+    // sender has not supplied, and may have no right to read.
     if !manifest.manifests.is_empty() {
         return Err(ImageError::document("attestation", "it is both an index and a manifest"));
     }
+
     let blobs: Vec<_> = manifest.blobs().cloned().collect();
     if blobs.len() > REFERRERS_MAX || blobs.iter().any(|blob| blob.size > LAYER_MAX) {
         let limit = format!("{REFERRERS_MAX} blobs of {} MiB", LAYER_MAX >> 20);
@@ -167,15 +178,24 @@ pub(crate) fn parse(
     Ok(Some((describe(bytes, &manifest, artifact_type), blobs)))
 }
 
+/// Returns a referrer's entry in an index. Only known annotations of bounded length are repeated.
 fn describe(bytes: &[u8], manifest: &Document, artifact_type: &str) -> Descriptor {
-    let is_short = |text: &&String| text.len() <= ANNOTATION_MAX;
-    let kept = |name: &str| {
-        Some((name.to_owned(), manifest.annotations.get(name).filter(is_short)?.clone()))
+    let mut annotations = BTreeMap::new();
+    for name in [CONTENT, PREDICATE_TYPE, CREATED, KEY] {
+        if let Some(value) = manifest.annotations.get(name)
+            && value.len() <= ANNOTATION_MAX
+        {
+            annotations.insert(name.to_owned(), value.clone());
+        }
+    }
+
+    let media_type = match &manifest.media_type {
+        Some(declared) if declared.len() <= ANNOTATION_MAX => declared,
+        _ => MANIFEST,
     };
-    let media_type = manifest.media_type.as_ref().filter(is_short).map_or(MANIFEST, String::as_str);
     Descriptor {
         artifact_type: Some(artifact_type.to_owned()),
-        annotations: [CONTENT, PREDICATE_TYPE, CREATED, KEY].into_iter().filter_map(kept).collect(),
+        annotations,
         ..Descriptor::new(media_type, Digest::of(bytes), bytes.len() as u64)
     }
 }

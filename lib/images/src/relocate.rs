@@ -51,7 +51,7 @@ pub fn move_out_of(
         }
     }
 
-    // What follows only saves space or a download.
+    // The remaining steps only save space or a download, so their errors do not fail the move.
     if let Err(error) = release_images(cache, store, node) {
         tracing::warn!(%error, "the earlier images remain in the cache directory");
     }
@@ -113,9 +113,7 @@ fn release_images(cache: &Path, store: &Path, node: &Path) -> io::Result<()> {
 
 /// Takes a kernel that was downloaded into the cache directory, unless the store has a later one.
 fn take_newer_kernel(from: &Path, to: &Path) -> io::Result<()> {
-    let chosen =
-        |kernels: &Path| kernels.join("current").metadata().and_then(|it| it.modified()).ok();
-    if chosen(from) <= chosen(to) {
+    if chosen_at(from) <= chosen_at(to) {
         return Ok(());
     }
 
@@ -136,6 +134,11 @@ fn take_newer_kernel(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(unfinished, to.join("current"))
 }
 
+/// Returns the time at which a directory's current kernel was chosen, if it has one.
+fn chosen_at(kernels: &Path) -> Option<std::time::SystemTime> {
+    kernels.join("current").metadata().and_then(|meta| meta.modified()).ok()
+}
+
 /// Returns the data directory of another node that has its images in a cache.
 pub fn other_node(cache: &Path, own: &Path) -> Option<PathBuf> {
     nodes(cache).map(|(_, target)| target).find(|target| target.exists() && !is_same(target, own))
@@ -153,10 +156,10 @@ fn is_same(target: &Path, node: &Path) -> bool {
 
 /// Gives a file or a tree a second name, by hard links or else by a durable copy.
 fn link_tree(from: &Path, to: &Path, method: Method) -> io::Result<()> {
-    let found = from.symlink_metadata()?;
-    if found.is_dir() {
+    let meta = from.symlink_metadata()?;
+    if meta.is_dir() {
         DirBuilder::new().create(to)?;
-        fs::set_permissions(to, found.permissions())?;
+        fs::set_permissions(to, meta.permissions())?;
         for entry in fs::read_dir(from)? {
             let entry = entry?;
             match link_tree(&entry.path(), &to.join(entry.file_name()), method) {
@@ -173,14 +176,14 @@ fn link_tree(from: &Path, to: &Path, method: Method) -> io::Result<()> {
         Err(_) if method == Method::LinkOrCopy => {}
         linked => return linked,
     }
-    if found.is_symlink() {
+    if meta.is_symlink() {
         return symlink(fs::read_link(from)?, to);
     }
 
-    let _space = space::reserve(to.parent().unwrap_or(to), found.len())??;
+    let _space = space::reserve(to.parent().unwrap_or(to), meta.len())??;
     fs::copy(from, to)?;
     let copy = File::open(to)?;
-    copy.set_modified(found.modified()?)?;
+    copy.set_modified(meta.modified()?)?;
     copy.sync_all()
 }
 

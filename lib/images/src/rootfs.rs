@@ -91,6 +91,13 @@ fn absolute(path: &[u8]) -> PathBuf {
     Path::new("/").join(OsStr::from_bytes(path))
 }
 
+/// Returns the names in a path, including `..`, as a stack with the first one on top.
+fn reversed_names(path: &Path) -> Vec<OsString> {
+    let components = path.components().rev();
+    let names = components.filter(|it| !matches!(it, Component::RootDir | Component::CurDir));
+    names.map(|name| name.as_os_str().to_owned()).collect()
+}
+
 impl Files {
     /// Applies layers, lowest first, as a node does.
     pub fn of(layers: &[Layer]) -> Result<Self, ImageError> {
@@ -104,6 +111,7 @@ impl Files {
                 })?;
             }
         }
+
         let outcome = tree.finish();
         let mut files = BTreeMap::new();
         for (path, meta) in outcome.dirs {
@@ -152,6 +160,7 @@ impl Files {
             }
             self.0.insert(above.to_owned(), Entry::new(Kind::Directory, 0o755));
         }
+
         if !entry.is_directory() {
             self.remove(path);
         }
@@ -169,33 +178,32 @@ impl Files {
     /// Resolves every symlink in a path within the tree, and calls `visit` for each entry that the
     /// lookup passes. The result need not exist. Returns `None` for a loop.
     pub fn walk(&self, path: &Path, mut visit: impl FnMut(&Path)) -> Option<PathBuf> {
-        let names = |path: &Path| -> Vec<OsString> {
-            let named = |it: &Component<'_>| !matches!(it, Component::RootDir | Component::CurDir);
-            path.components().rev().filter(named).map(|it| it.as_os_str().to_owned()).collect()
-        };
-        let mut at = PathBuf::from("/");
-        let mut waiting = names(path);
+        let mut resolved = PathBuf::from("/");
+        let mut remaining = reversed_names(path);
         let mut hops = 0;
-        while let Some(name) = waiting.pop() {
+        while let Some(name) = remaining.pop() {
             if name == ".." {
-                at.pop();
+                resolved.pop();
                 continue;
             }
-            at.push(name);
-            let Some(entry) = self.get(&at) else { continue };
-            visit(&at);
+
+            resolved.push(name);
+            let Some(entry) = self.get(&resolved) else { continue };
+            visit(&resolved);
             let Kind::Symlink(target) = &entry.kind else { continue };
+
             hops += 1;
             if hops > SYMLINKS_MAX {
                 return None;
             }
-            at.pop();
+            // Replace the link's name with its target.
+            resolved.pop();
             if target.is_absolute() {
-                at = PathBuf::from("/");
+                resolved = PathBuf::from("/");
             }
-            waiting.extend(names(target));
+            remaining.extend(reversed_names(target));
         }
-        Some(at)
+        Some(resolved)
     }
 
     /// Follows a path to its entry, as `open` does.
@@ -205,8 +213,12 @@ impl Files {
 
     /// Resolves the symlinks in a path's parent only, as `lstat` does.
     pub fn locate(&self, path: &Path) -> PathBuf {
-        let located = || Some(self.walk(path.parent()?, |_| ())?.join(path.file_name()?));
-        located().unwrap_or_else(|| path.to_owned())
+        if let (Some(parent), Some(name)) = (path.parent(), path.file_name())
+            && let Some(parent) = self.walk(parent, |_| ())
+        {
+            return parent.join(name);
+        }
+        path.to_owned()
     }
 
     /// Returns the total size of the regular files.

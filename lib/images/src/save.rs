@@ -179,6 +179,10 @@ pub enum SaveError {
 }
 
 impl SaveError {
+    fn content_without_entry() -> Self {
+        Self::Guest("content before the first entry".into())
+    }
+
     fn entry(path: &[u8], why: &str) -> Self {
         let path = String::from_utf8_lossy(&path[..path.len().min(1024)]).into_owned();
         Self::Entry { path, why: why.into() }
@@ -227,25 +231,29 @@ impl Save {
         terms: &ScanTerms,
     ) -> Result<Self, SaveError> {
         let scratch = store.scratch()?;
+
         let base = &request.base;
-        let no_base = || SaveError::NoBase { base: *base };
         if !store.has_image(base) {
-            return Err(no_base());
+            return Err(SaveError::NoBase { base: *base });
         }
+
         let manifest = read_document(&store.blob(base), base, "manifest")?;
         let parts = checked_manifest(&manifest)?;
         if parts.layers.iter().any(|layer| !store.blob(&layer.digest).exists()) {
-            return Err(no_base());
+            return Err(SaveError::NoBase { base: *base });
         }
-        let of_config = parts.config.digest;
-        let config = read_document(&store.blob(&of_config), &of_config, "config")?;
+
+        let config_digest = parts.config.digest;
+        let config = read_document(&store.blob(&config_digest), &config_digest, "config")?;
         let base_parts = (parts, checked_config(&config)?);
         let base = Documents::parse(&manifest, &config)?;
+
         let created_s = match request.times {
             Times::Clamp(seconds) => seconds,
             // Default to the epoch, because using the current time would be irreproducible.
             Times::Base | Times::Keep => base.created_s().unwrap_or(0),
         };
+
         let scan = ScanThread::spawn(Scan::new(request.allowed.clone()).with_terms(terms))
             .map_err(|error| ImageError::io("scan", scratch.path("layer"), error))?;
         Ok(Self {
@@ -279,49 +287,62 @@ impl Save {
         if self.request.squash && entry.r#type() == FileType::Unspecified {
             return Err(SaveError::Guest("whiteout in a squashed layer".into()));
         }
+
+        // Bytecode is later compared with the original time of its source, so record the entry before
+        // its time is clamped.
         self.files.add(&entry.path, &header);
         header.mtime = match self.request.times {
             Times::Keep => header.mtime,
             Times::Base | Times::Clamp(_) => header.mtime.min(self.created_s),
         };
+
         self.path.clone_from(&entry.path);
         for writer in self.layer.iter().chain(&self.deferred) {
             writer.check_complete(&header.path)?;
         }
-        let create =
-            |name, compression| Writer::new(&self.store, self.scratch.path(name), compression);
+
         let layer = match &mut self.layer {
             Some(layer) => layer,
-            none => none.insert(create("layer", self.request.compression)?),
+            none => none.insert(Writer::new(
+                &self.store,
+                self.scratch.path("layer"),
+                self.request.compression,
+            )?),
         };
+
+        // Bytecode goes to a scratch archive, because its correction depends on sources that may not
+        // have arrived yet.
         self.is_deferred = self.request.times != Times::Keep && bytecode::is_deferred(&header);
         let writer = match &mut self.deferred {
             _ if !self.is_deferred => layer,
             Some(deferred) => deferred,
-            none => none.insert(create("bytecode", Compression::Zstd)?),
+            none => none.insert(Writer::new(
+                &self.store,
+                self.scratch.path("bytecode"),
+                Compression::Zstd,
+            )?),
         };
+
         writer.header(&header)?;
         self.scan.entry(&header);
-        match entry.content.is_empty() {
-            true => Ok(()),
-            false => self.data(&entry.content),
+        if !entry.content.is_empty() {
+            self.data(&entry.content)?;
         }
+        Ok(())
     }
 
     /// Appends content to the current file.
     pub fn data(&mut self, bytes: &[u8]) -> Result<(), SaveError> {
-        let none = || SaveError::Guest("content before the first entry".into());
         let writer = if self.is_deferred { &mut self.deferred } else { &mut self.layer };
-        writer.as_mut().ok_or_else(none)?.data(&self.path, bytes)?;
+        writer.as_mut().ok_or_else(SaveError::content_without_entry)?.data(&self.path, bytes)?;
         self.scan.data(bytes);
         Ok(())
     }
 
     /// Appends `zeros` zero bytes to the current file.
     pub fn hole(&mut self, zeros: u64) -> Result<(), SaveError> {
-        let none = || SaveError::Guest("content before the first entry".into());
         let writer = if self.is_deferred { &mut self.deferred } else { &mut self.layer };
-        writer.as_mut().ok_or_else(none)?.hole(&self.path, zeros)?;
+        writer.as_mut().ok_or_else(SaveError::content_without_entry)?.hole(&self.path, zeros)?;
         self.scan.zeros(zeros);
         Ok(())
     }
@@ -332,20 +353,26 @@ impl Save {
         if self.files.has_python && !self.request.squash {
             self.files.base = prepare::listing(&self.store, manifest, config)?;
         }
-        let Some(layer) = self.layer.as_mut().filter(|_| self.request.times != Times::Keep) else {
+
+        // If times are preserved, all bytecode stays as valid as it was.
+        if self.request.times == Times::Keep {
             return Ok(0);
-        };
+        }
+        let Some(layer) = &mut self.layer else { return Ok(0) };
+
         let base = prepare::archives(&self.store, manifest, config);
         let mut bytecode = Bytecode::new(&self.files, self.created_s, &base);
         let affected = self.scratch.path("base-bytecode");
-        let added = match bytecode.extract_affected(&affected)? {
-            true => bytecode.append(&affected, layer)?,
-            false => 0,
+        let base_entries = if bytecode.extract_affected(&affected)? {
+            bytecode.append(&affected, layer)?
+        } else {
+            0
         };
+
         if let Some(deferred) = self.deferred.take() {
             bytecode.append(&deferred.finish()?.path, layer)?;
         }
-        Ok(added)
+        Ok(base_entries)
     }
 
     /// Returns new versions of the base image's layers that have replaced files, by their position.
@@ -358,12 +385,10 @@ impl Save {
         let (manifest, config) = &self.base_parts;
         let mut archives = prepare::archives(&self.store, manifest, config);
         let first = archives.len().saturating_sub(self.base.layers_with_message(message));
-        let create = |position: usize| {
+        let rewritten = replaced::rewrite(archives.split_off(first), newest, |position| {
             let path = self.scratch.path(&format!("step-{position}"));
             Writer::new(&self.store, path, self.request.compression)
-        };
-
-        let rewritten = replaced::rewrite(archives.split_off(first), newest, create)?;
+        })?;
         Ok(rewritten.into_iter().map(|(position, layer)| (first + position, layer)).collect())
     }
 
@@ -372,21 +397,27 @@ impl Save {
         let entries = self.order.entries() + self.append_bytecode()?;
         let layer = self.layer.take().map(Writer::finish).transpose()?;
         let rewritten = self.rewrite_steps(layer.as_ref())?;
+
+        // The scan must pass before anything is published.
         let settings = &self.request.settings;
         let allowed = self.scan.join().finish(&self.files, settings)?;
+
         let mut documents = self.base.clone();
-        let set = documents.set(settings)?;
+        let has_new_settings = documents.set(settings)?;
         for (position, layer) in &rewritten {
             documents.replace(*position, layer, self.request.compression)?;
         }
-        let same_layers = match &layer {
+
+        // A save that changes nothing returns the base image, and creates no new one.
+        let has_same_layers = match &layer {
             None => !self.request.squash,
             // The base may already consist of exactly this squashed layer.
             Some(layer) => self.request.squash && documents.has_only_layer(&layer.digest),
         };
-        if same_layers && !set && settings.message.is_empty() {
+        if has_same_layers && !has_new_settings && settings.message.is_empty() {
             return unchanged(&self.store, self.request.base);
         }
+
         if self.request.squash {
             documents.squash()?;
         }
@@ -395,19 +426,25 @@ impl Save {
         documents.add(layer.as_ref(), compression, &created, &settings.message)?;
         let (config, manifest) =
             documents.finish(&created, &self.request, &scan::record(&allowed, &self.request))?;
+
         // Validate the documents as an import would.
         let checked = checked_manifest(&manifest)?;
         checked_config(&config)?;
+
+        // Publish the layers, then the documents that name them, and last the image's record.
         let mut unpacked = 0;
         let mut layer_bytes = 0;
         if let Some(layer) = layer {
-            (unpacked, layer_bytes) = (layer.unpacked, layer.bytes);
+            unpacked = layer.unpacked;
+            layer_bytes = layer.bytes;
             self.store.publish_file(&layer.path, &self.store.blob(&layer.digest))?;
         }
         for (_, layer) in rewritten {
             self.store.publish_file(&layer.path, &self.store.blob(&layer.digest))?;
         }
-        let digest = publish(&self.store, &config).and_then(|_| publish(&self.store, &manifest))?;
+
+        publish(&self.store, &config)?;
+        let digest = publish(&self.store, &manifest)?;
         let image = StoredImage {
             digest,
             bytes: checked.layers.iter().map(|layer| layer.size).sum(),
@@ -422,11 +459,13 @@ impl Save {
 fn unchanged(store: &Store, digest: Digest) -> Result<SavedImage, SaveError> {
     let image = store.list()?.into_iter().find(|image| image.digest == digest);
     let image = image.ok_or(SaveError::NoBase { base: digest })?;
-    let entries = 0;
-    let layer_bytes = 0;
-    let layer_unpacked_bytes = 0;
-    let allowed = Vec::new();
-    Ok(SavedImage { image, entries, layer_bytes, layer_unpacked_bytes, allowed })
+    Ok(SavedImage {
+        image,
+        entries: 0,
+        layer_bytes: 0,
+        layer_unpacked_bytes: 0,
+        allowed: Vec::new(),
+    })
 }
 
 fn publish(store: &Store, bytes: &[u8]) -> Result<Digest, ImageError> {

@@ -99,6 +99,7 @@ impl Store {
                 .create(&dir)
                 .map_err(|e| ImageError::io("create", dir, e))?;
         }
+
         let store =
             Store { root, tenant: None, leases: Arc::default(), lease: None, collector: None };
         store.remove_leftovers();
@@ -137,15 +138,23 @@ impl Store {
     /// Returns the stored images whose last layer was saved from a sandbox. No registry need have them.
     #[doc(hidden)] // internal
     pub fn saved(&self) -> Vec<Digest> {
-        let read = |digest: &Digest| -> Option<serde_json::Value> {
-            serde_json::from_slice(&fs::read(self.blobs_dir().join(digest.hex())).ok()?).ok()
-        };
-        let is_saved = |digest: &Digest| {
-            let config = read(&read(digest)?["config"]["digest"].as_str()?.parse().ok()?)?;
-            Some(config["history"].as_array()?.last()?["created_by"] == SAVED_BY)
-        };
         let digests = self.list().unwrap_or_default().into_iter().map(|image| image.digest);
-        digests.filter(|digest| is_saved(digest) == Some(true)).collect()
+        digests
+            .filter(|digest| self.last_creator(digest).is_some_and(|it| it == SAVED_BY))
+            .collect()
+    }
+
+    /// Returns the `created_by` of an image's newest history entry.
+    fn last_creator(&self, image: &Digest) -> Option<serde_json::Value> {
+        let manifest = self.read_json(image)?;
+        let config_digest = manifest["config"]["digest"].as_str()?.parse().ok()?;
+        let config = self.read_json(&config_digest)?;
+        Some(config["history"].as_array()?.last()?["created_by"].clone())
+    }
+
+    /// Parses a blob without verifying it. Unlike a lookup with `blob`, this does not protect it.
+    fn read_json(&self, blob: &Digest) -> Option<serde_json::Value> {
+        serde_json::from_slice(&fs::read(self.blobs_dir().join(blob.hex())).ok()?).ok()
     }
 
     /// Returns whether an image is in the store.
@@ -276,17 +285,19 @@ impl Store {
     pub(crate) fn scratch(&self) -> Result<Scratch, ImageError> {
         self.reclaim(0);
         let gc_guard = self.gc_guard()?;
-        // Block cleanup, which would treat the directory as abandoned until its lock is held.
+
+        // Cleanup removes directories that are not locked, so block it until this one is.
         let _tmp_lock = self.lock_tmp(FlockOperation::NonBlockingLockShared)?;
         let tmp = self.root.join("tmp");
         let dir = tempfile::Builder::new()
             .prefix("import-")
             .tempdir_in(&tmp)
             .map_err(|e| ImageError::io("create a directory in", &tmp, e))?;
+
         let path = dir.path().join("lock");
         let lock = File::create(&path).map_err(|e| ImageError::io("create", &path, e))?;
-        let io = |e: rustix::io::Errno| ImageError::io("lock", &path, e.into());
-        rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(io)?;
+        rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive)
+            .map_err(|e| ImageError::io("lock", &path, e.into()))?;
         Ok(Scratch { dir, _lock: lock, _gc_guard: gc_guard })
     }
 
@@ -321,6 +332,7 @@ impl Store {
             .mode(0o600)
             .open(&path)
             .map_err(|e| ImageError::io("create", &path, e))?;
+
         let poll = Poll::new(STORE_LOCK_TIMEOUT, Duration::from_millis(5));
         loop {
             match rustix::fs::flock(&file, how) {
@@ -346,11 +358,16 @@ impl Store {
         to: &Path,
         write: impl FnOnce(&mut File) -> io::Result<()>,
     ) -> Result<(), ImageError> {
-        let failed = |e| ImageError::io("write", to, e);
         let tmp = self.root.join("tmp");
-        let mut file = tempfile::Builder::new().prefix("file-").tempfile_in(tmp).map_err(failed)?;
-        write(file.as_file_mut()).and_then(|()| file.as_file().sync_all()).map_err(failed)?;
-        file.persist(to).map_err(|e| failed(e.error))?;
+        let mut file = tempfile::Builder::new()
+            .prefix("file-")
+            .tempfile_in(tmp)
+            .map_err(|e| ImageError::io("write", to, e))?;
+        write(file.as_file_mut())
+            .and_then(|()| file.as_file().sync_all())
+            .map_err(|e| ImageError::io("write", to, e))?;
+
+        file.persist(to).map_err(|e| ImageError::io("write", to, e.error))?;
         self.sync_parent(to)
     }
 
@@ -368,12 +385,13 @@ impl Store {
 
     /// Reserves disk space for `bytes` more bytes, after a collection if necessary. Blocks.
     pub(crate) fn reserve(&self, bytes: u64) -> Result<Reservation, ImageError> {
-        let failed = |error| ImageError::io("measure", &self.root, error);
-        let of_other_writers = space::reserved_bytes(&self.root).map_err(failed)?;
+        // Other writers have reserved space that they have not used yet. It looks free, but is not.
+        let of_other_writers = space::reserved_bytes(&self.root)
+            .map_err(|error| ImageError::io("measure", &self.root, error))?;
         self.reclaim(bytes.saturating_add(of_other_writers));
 
         space::reserve_leaving(&self.root, bytes, limits::SPACE_LEFT_MIB << 20)
-            .map_err(failed)?
+            .map_err(|error| ImageError::io("measure", &self.root, error))?
             .map_err(|NoSpace { needed_mib, free_mib }| ImageError::NoSpace {
                 at: self.root.clone(),
                 need_mib: needed_mib,
@@ -381,10 +399,9 @@ impl Store {
             })
     }
 
-    /// Takes the lock for building one layer disk, waiting for any current holder.
+    /// Takes the lock for building one layer disk, and waits if another build has it.
     pub(crate) fn lock(&self, key: &Digest, progress: OnProgress<'_>) -> Result<Lock, ImageError> {
         let path = self.root.join("locks").join(key.hex());
-        let failed = |e: io::Error| ImageError::io("lock", &path, e);
         let deadline = Instant::now() + LAYER_LOCK_TIMEOUT;
         loop {
             let file = OpenOptions::new()
@@ -393,15 +410,16 @@ impl Store {
                 .write(true)
                 .mode(0o600)
                 .open(&path)
-                .map_err(failed)?;
+                .map_err(|e| ImageError::io("lock", &path, e))?;
             match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-                // The previous holder unlinks the file, so check that the locked file is still
-                // linked.
+                // A lock's owner unlinks the file when it is done. A lock on an unlinked file
+                // excludes nobody, so open the path again in that case.
                 Ok(()) if is_same_file(&file, &path) => return Ok(Lock { path, _file: file }),
                 Ok(()) => continue,
                 Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => {}
-                Err(error) => return Err(failed(error.into())),
+                Err(error) => return Err(ImageError::io("lock", &path, error.into())),
             }
+
             progress(Progress {
                 stage: "waiting for another import of the same layer".into(),
                 done: 0,
@@ -414,21 +432,25 @@ impl Store {
     /// Removes partial downloads that have been idle for longer than `older`, and returns their
     /// sizes.
     pub(crate) fn remove_partials(&self, older: Duration) -> Vec<u64> {
-        let mut removed = Vec::new();
-        let Ok(entries) = fs::read_dir(self.root.join("partial")) else { return removed };
+        let mut sizes = Vec::new();
+        let Ok(entries) = fs::read_dir(self.root.join("partial")) else { return sizes };
         for entry in entries.flatten() {
             let age = entry.metadata().and_then(|meta| meta.modified());
             let age = age.ok().and_then(|at| at.elapsed().ok());
             if age.is_none_or(|age| age <= older) {
                 continue;
             }
+
+            // A download that is in progress has the file's lock.
             let Ok(file) = File::open(entry.path()) else { continue };
             if rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {
                 let bytes = file.metadata().map_or(0, |meta| meta.len());
-                removed.extend(fs::remove_file(entry.path()).is_ok().then_some(bytes));
+                if fs::remove_file(entry.path()).is_ok() {
+                    sizes.push(bytes);
+                }
             }
         }
-        removed
+        sizes
     }
 
     /// Removes the files and unlocked directories that dead processes left in `tmp`.
@@ -437,26 +459,28 @@ impl Store {
         const TEMP_FILE_TTL: Duration = Duration::from_secs(24 * 3600);
         // On a lock timeout, leave the cleanup to the next open.
         let Ok(_lock) = self.lock_tmp(FlockOperation::NonBlockingLockExclusive) else { return };
+
         let Ok(entries) = fs::read_dir(self.root.join("tmp")) else { return };
         for entry in entries.flatten() {
             let path = entry.path();
             let Ok(meta) = entry.metadata() else { continue };
-            let old = meta.modified().ok().and_then(|at| at.elapsed().ok());
-            let old = old.is_some_and(|age| age > TEMP_FILE_TTL);
+            let age = meta.modified().ok().and_then(|at| at.elapsed().ok());
+            let is_old = age.is_some_and(|age| age > TEMP_FILE_TTL);
             if !meta.is_dir() {
-                if old {
+                if is_old {
                     let _ = fs::remove_file(&path);
                 }
                 continue;
             }
-            let unheld = match File::open(path.join("lock")) {
+
+            let is_abandoned = match File::open(path.join("lock")) {
                 Ok(lock) => {
                     rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok()
                 }
                 // Without a lock file, the directory is being created or is partly removed.
-                Err(_) => old,
+                Err(_) => is_old,
             };
-            if unheld {
+            if is_abandoned {
                 let _ = fs::remove_dir_all(&path);
             }
         }
@@ -494,11 +518,8 @@ impl Drop for Lock {
 
 /// Returns whether `path` still refers to the open file.
 pub(crate) fn is_same_file(file: &File, path: &Path) -> bool {
-    let id = |meta: fs::Metadata| (meta.dev(), meta.ino());
-    file.metadata()
-        .ok()
-        .map(id)
-        .is_some_and(|locked| fs::metadata(path).ok().map(id) == Some(locked))
+    let (Ok(opened), Ok(named)) = (file.metadata(), fs::metadata(path)) else { return false };
+    (opened.dev(), opened.ino()) == (named.dev(), named.ino())
 }
 
 /// Copies a blob to a sparse file, and returns its digest and size.
@@ -506,13 +527,13 @@ pub(crate) fn copy_blob(
     input: &mut dyn Read,
     to: &Path,
     _space: Reservation,
-    mut copied: impl FnMut(u64),
+    mut on_copied: impl FnMut(u64),
 ) -> Result<(Digest, u64), ImageError> {
-    let failed = |e| ImageError::io("write", to, e);
-    let mut file = File::create_new(to).map_err(failed)?;
+    let mut file = File::create_new(to).map_err(|e| ImageError::io("write", to, e))?;
     let mut input = Hashing::new(input);
     let mut buffer = vec![0; 128 << 10];
     let mut total = 0u64;
+
     loop {
         let n = match input.read(&mut buffer) {
             Ok(0) => break,
@@ -521,14 +542,17 @@ pub(crate) fn copy_blob(
             Err(error) => return Err(ImageError::Input(error)),
         };
         total += n as u64;
-        if buffer[..n].iter().all(|byte| *byte == 0) {
-            file.seek(SeekFrom::Start(total)).map_err(failed)?;
+        let result = if buffer[..n].iter().all(|byte| *byte == 0) {
+            file.seek(SeekFrom::Start(total)).map(drop)
         } else {
-            file.write_all(&buffer[..n]).map_err(failed)?;
-        }
-        copied(n as u64);
+            file.write_all(&buffer[..n])
+        };
+        result.map_err(|e| ImageError::io("write", to, e))?;
+        on_copied(n as u64);
     }
-    file.set_len(total).map_err(failed)?;
+
+    // A seek does not extend the file, so a hole at its end would be lost.
+    file.set_len(total).map_err(|e| ImageError::io("write", to, e))?;
     let (_, digest, bytes) = input.finish();
     Ok((digest, bytes))
 }
@@ -546,6 +570,7 @@ pub(crate) fn read_document(
         }
         Err(error) => return Err(ImageError::io("open", path, error)),
     };
+
     let mut bytes = Vec::new();
     file.take(limits::DOCUMENT_MAX + 1)
         .read_to_end(&mut bytes)
@@ -554,6 +579,7 @@ pub(crate) fn read_document(
         let limit = format!("{} MiB", limits::DOCUMENT_MAX >> 20);
         return Err(ImageError::Limit { what: format!("size of the {what}"), limit });
     }
+
     let found = Digest::of(&bytes);
     if found != *digest {
         return Err(ImageError::WrongDigest { what: what.into(), expected: *digest, found });

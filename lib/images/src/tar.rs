@@ -56,7 +56,8 @@ fn bad<T>(why: impl Into<String>) -> Result<T, TarError> {
 #[derive(Debug)]
 pub(crate) struct Reader<R> {
     input: R,
-    left: u64,
+    /// The unread bytes of the current entry's data.
+    remaining: u64,
     padding: u64,
     ended: bool,
 }
@@ -74,27 +75,29 @@ struct Extensions {
 
 impl<R: Read> Reader<R> {
     pub(crate) fn new(input: R) -> Reader<R> {
-        Reader { input, left: 0, padding: 0, ended: false }
+        Reader { input, remaining: 0, padding: 0, ended: false }
     }
 
     /// Returns the next entry's header, or `None` at the archive's end.
     pub(crate) fn next(&mut self) -> Result<Option<Header>, TarError> {
         let mut extensions = Extensions::default();
-        let mut extended = 0;
+        let mut extension_count = 0;
         loop {
             self.skip_data()?;
             let Some(block) = self.header_block()? else {
-                if extended > 0 {
+                if extension_count > 0 {
                     return bad("an extension header without an entry");
                 }
                 return Ok(None);
             };
+
             let size = number(&block[124..136])?;
             let flag = block[156];
+            // An extension header modifies the entry that follows it, so keep reading until that one.
             match flag {
                 b'x' | b'g' | b'L' | b'K' => {
-                    extended += 1;
-                    if extended > 16 {
+                    extension_count += 1;
+                    if extension_count > 16 {
                         return bad("too many extension headers before one entry");
                     }
                     let content = self.extension(size)?;
@@ -133,14 +136,16 @@ impl<R: Read> Reader<R> {
             b'S' => return bad(SPARSE),
             other => return bad(format!("unknown entry type {:?}", char::from(other))),
         };
+
         let size = extensions.size.unwrap_or(size);
         // A hard link may repeat its target's size, but has no data in any known archive.
         let data = if kind == Type::Regular { size } else { 0 };
         if kind != Type::Regular && kind != Type::HardLink && size != 0 {
             return bad("data in an entry that is not a regular file");
         }
-        self.left = data;
+        self.remaining = data;
         self.padding = data.next_multiple_of(BLOCK as u64) - data;
+
         let device = match kind {
             Type::Character | Type::Block => {
                 (number_u32(&block[329..337])?, number_u32(&block[337..345])?)
@@ -167,6 +172,7 @@ impl<R: Read> Reader<R> {
         if self.ended {
             return Ok(None);
         }
+
         let mut block = [0; BLOCK];
         let got = read_full(&mut self.input, &mut block)?;
         if got == 0 || block.iter().all(|byte| *byte == 0) {
@@ -176,17 +182,10 @@ impl<R: Read> Reader<R> {
         if got < BLOCK {
             return bad("truncated header");
         }
+
         let expected = number(&block[148..156])?;
-        let sum = |block: &[u8; BLOCK], signed: bool| -> i64 {
-            let each = block.iter().enumerate().map(|(at, byte)| match at {
-                148..156 => i64::from(b' '),
-                _ if signed => i64::from(byte.cast_signed()),
-                _ => i64::from(*byte),
-            });
-            each.sum()
-        };
-        let fits = |signed| u64::try_from(sum(&block, signed)).is_ok_and(|sum| sum == expected);
-        if !fits(false) && !fits(true) {
+        // Some old programs compute the checksum from signed bytes.
+        if checksum(&block, false) != Some(expected) && checksum(&block, true) != Some(expected) {
             return bad("header checksum mismatch: not a tar archive, or damaged");
         }
         Ok(Some(block))
@@ -196,6 +195,7 @@ impl<R: Read> Reader<R> {
         if size > limits::EXTENSION_MAX {
             return bad(format!("extension header of {size} bytes is too large"));
         }
+
         let mut content = vec![0; usize::try_from(size).unwrap_or(0)];
         if read_full(&mut self.input, &mut content)? < content.len() {
             return bad("truncated extension header");
@@ -205,13 +205,14 @@ impl<R: Read> Reader<R> {
     }
 
     fn skip_data(&mut self) -> Result<(), TarError> {
-        let rest = self.left + self.padding;
+        let rest = self.remaining + self.padding;
         let skipped = io::copy(&mut (&mut self.input).take(rest), &mut io::sink())?;
         // Tolerate missing padding after the last entry, but not missing data.
-        if skipped < self.left {
+        if skipped < self.remaining {
             return bad("truncated file data");
         }
-        (self.left, self.padding) = (0, 0);
+        self.remaining = 0;
+        self.padding = 0;
         Ok(())
     }
 
@@ -223,14 +224,25 @@ impl<R: Read> Reader<R> {
 
 impl<R: Read> Read for Reader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let most = usize::try_from(self.left).unwrap_or(usize::MAX).min(buffer.len());
-        let n = self.input.read(&mut buffer[..most])?;
-        if n == 0 && most > 0 {
+        let len = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(buffer.len());
+        let n = self.input.read(&mut buffer[..len])?;
+        if n == 0 && len > 0 {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "truncated file data"));
         }
-        self.left -= n as u64;
+        self.remaining -= n as u64;
         Ok(n)
     }
+}
+
+/// Returns the sum of a header's bytes, with blanks in place of its checksum field. Returns `None`
+/// if the sum is negative.
+fn checksum(block: &[u8; BLOCK], signed: bool) -> Option<u64> {
+    let values = block.iter().enumerate().map(|(at, byte)| match at {
+        148..156 => i64::from(b' '),
+        _ if signed => i64::from(byte.cast_signed()),
+        _ => i64::from(*byte),
+    });
+    u64::try_from(values.sum::<i64>()).ok()
 }
 
 const SPARSE: &str = "GNU sparse files are not allowed in OCI layers: create the layer \
@@ -239,12 +251,14 @@ const SPARSE: &str = "GNU sparse files are not allowed in OCI layers: create the
 impl Extensions {
     fn read_pax(&mut self, mut content: &[u8]) -> Result<(), TarError> {
         while !content.is_empty() {
+            // A record has the form `LENGTH KEY=VALUE\n`, and its length counts all of that.
             let space = content.iter().take(20).position(|b| *b == b' ');
             let len = space.and_then(|at| std::str::from_utf8(&content[..at]).ok()?.parse().ok());
             let record = len.and_then(|len: usize| content.split_at_checked(len));
             let (Some(space), Some((record, rest))) = (space, record) else {
                 return bad("malformed PAX record");
             };
+
             let body = record.get(space + 1..).and_then(|body| body.strip_suffix(b"\n"));
             let Some((key, value)) = body.and_then(|body| {
                 let at = body.iter().position(|b| *b == b'=')?;
@@ -252,6 +266,7 @@ impl Extensions {
             }) else {
                 return bad("malformed PAX record");
             };
+
             self.set(key, value)?;
             content = rest;
         }
@@ -259,21 +274,16 @@ impl Extensions {
     }
 
     fn set(&mut self, key: &[u8], value: &[u8]) -> Result<(), TarError> {
-        let text = || std::str::from_utf8(value).map_err(|_| TarError::Bad(BAD_NUMBER.into()));
-        let parse = |text: &str| text.parse().map_err(|_| TarError::Bad(BAD_NUMBER.into()));
         match key {
             b"path" => self.path = Some(value.to_vec()),
             b"linkpath" => self.link = Some(value.to_vec()),
-            b"size" => self.size = Some(parse(text()?)?),
-            b"uid" => self.uid = Some(id(parse(text()?)?)?),
-            b"gid" => self.gid = Some(id(parse(text()?)?)?),
-            b"mtime" => self.mtime = Some(pax_seconds(text()?)?),
+            b"size" => self.size = Some(pax_number(value)?),
+            b"uid" => self.uid = Some(id(pax_number(value)?)?),
+            b"gid" => self.gid = Some(id(pax_number(value)?)?),
+            b"mtime" => self.mtime = Some(pax_seconds(pax_text(value)?)?),
             _ if key.starts_with(b"GNU.sparse.") => return bad(SPARSE),
             _ => {
-                let name = key
-                    .strip_prefix(b"SCHILY.xattr.")
-                    .or_else(|| key.strip_prefix(b"LIBARCHIVE.xattr.").filter(|_| false));
-                if let Some(name) = name {
+                if let Some(name) = key.strip_prefix(b"SCHILY.xattr.") {
                     if self.xattrs.len() >= limits::XATTRS_MAX
                         || value.len() > limits::XATTR_VALUE_MAX
                         || name.len() > limits::NAME_MAX
@@ -293,6 +303,14 @@ const BAD_NUMBER: &str = "invalid number";
 
 fn id(value: u64) -> Result<u32, TarError> {
     u32::try_from(value).map_err(|_| TarError::Bad("uid or gid exceeds 32 bits".into()))
+}
+
+fn pax_text(value: &[u8]) -> Result<&str, TarError> {
+    std::str::from_utf8(value).map_err(|_| TarError::Bad(BAD_NUMBER.into()))
+}
+
+fn pax_number(value: &[u8]) -> Result<u64, TarError> {
+    pax_text(value)?.parse().map_err(|_| TarError::Bad(BAD_NUMBER.into()))
 }
 
 fn pax_seconds(text: &str) -> Result<i64, TarError> {
@@ -315,6 +333,7 @@ fn number(field: &[u8]) -> Result<u64, TarError> {
             _ => bad(BAD_NUMBER),
         };
     }
+
     let text = until_nul(field).trim_ascii();
     text.iter().try_fold(0u64, |value, byte| match byte {
         b'0'..=b'7' => value
@@ -383,6 +402,7 @@ impl<W: Write> Writer<W> {
             self.output.write_all(&pax)?;
             self.pad(pax.len() as u64)?;
         }
+
         let flag = match header.kind {
             Type::Regular => b'0',
             Type::HardLink => b'1',
@@ -441,44 +461,49 @@ impl<W: Write> Writer<W> {
 const OCTAL_7: u32 = 0o777_7777;
 const OCTAL_11: u64 = 0o777_7777_7777;
 
+/// Returns the PAX records for the values that a ustar header cannot store.
 fn pax_records(header: &Header) -> Vec<u8> {
     let mut out = Vec::new();
-    let mut record = |key: &[u8], value: &[u8]| {
-        // The length includes its own digits.
-        let rest = key.len() + value.len() + 3;
-        let mut len = rest + 1;
-        while len != rest + len.to_string().len() {
-            len = rest + len.to_string().len();
-        }
-        out.extend(len.to_string().as_bytes());
-        out.push(b' ');
-        out.extend(key);
-        out.push(b'=');
-        out.extend(value);
-        out.push(b'\n');
-    };
     if header.path.len() > 100 {
-        record(b"path", &header.path);
+        push_record(&mut out, b"path", &header.path);
     }
     if header.link.len() > 100 {
-        record(b"linkpath", &header.link);
+        push_record(&mut out, b"linkpath", &header.link);
     }
+
     if header.size > OCTAL_11 {
-        record(b"size", header.size.to_string().as_bytes());
+        push_record(&mut out, b"size", header.size.to_string().as_bytes());
     }
     if header.uid > OCTAL_7 {
-        record(b"uid", header.uid.to_string().as_bytes());
+        push_record(&mut out, b"uid", header.uid.to_string().as_bytes());
     }
     if header.gid > OCTAL_7 {
-        record(b"gid", header.gid.to_string().as_bytes());
+        push_record(&mut out, b"gid", header.gid.to_string().as_bytes());
     }
     if !u64::try_from(header.mtime).is_ok_and(|mtime| mtime <= OCTAL_11) {
-        record(b"mtime", header.mtime.to_string().as_bytes());
+        push_record(&mut out, b"mtime", header.mtime.to_string().as_bytes());
     }
+
     for (name, value) in &header.xattrs {
-        record(&[b"SCHILY.xattr.", &name[..]].concat(), value);
+        push_record(&mut out, &[b"SCHILY.xattr.", &name[..]].concat(), value);
     }
     out
+}
+
+fn push_record(out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
+    // The length includes its own digits, so repeat the calculation until it is stable.
+    let rest = key.len() + value.len() + 3;
+    let mut len = rest + 1;
+    while len != rest + len.to_string().len() {
+        len = rest + len.to_string().len();
+    }
+
+    out.extend(len.to_string().as_bytes());
+    out.push(b' ');
+    out.extend(key);
+    out.push(b'=');
+    out.extend(value);
+    out.push(b'\n');
 }
 
 #[expect(clippy::too_many_arguments, reason = "the fields of one header block")]
@@ -493,27 +518,37 @@ fn ustar(
     (major, minor): (u32, u32),
 ) -> [u8; BLOCK] {
     let mut block = [0; BLOCK];
-    let mut put = |at: usize, bytes: &[u8], most: usize| {
-        let len = bytes.len().min(most);
-        block[at..at + len].copy_from_slice(&bytes[..len]);
-    };
-    let octal7 = |value: u32| format!("{:07o}", value.min(OCTAL_7));
-    let octal11 = |value: u64| format!("{:011o}", value.min(OCTAL_11));
-    put(0, path, 100);
-    put(100, octal7(mode).as_bytes(), 7);
-    put(108, octal7(uid).as_bytes(), 7);
-    put(116, octal7(gid).as_bytes(), 7);
-    put(124, octal11(size).as_bytes(), 11);
-    put(136, octal11(u64::try_from(mtime).unwrap_or(0)).as_bytes(), 11);
-    put(148, b"        ", 8);
-    put(156, &[flag], 1);
-    put(157, link, 100);
-    put(257, b"ustar\x0000", 8);
-    put(329, octal7(major).as_bytes(), 7);
-    put(337, octal7(minor).as_bytes(), 7);
+    put(&mut block[..100], path);
+    put_octal7(&mut block[100..107], mode);
+    put_octal7(&mut block[108..115], uid);
+    put_octal7(&mut block[116..123], gid);
+    put_octal11(&mut block[124..135], size);
+    put_octal11(&mut block[136..147], u64::try_from(mtime).unwrap_or(0));
+    block[156] = flag;
+    put(&mut block[157..257], link);
+    put(&mut block[257..265], b"ustar\x0000");
+    put_octal7(&mut block[329..336], major);
+    put_octal7(&mut block[337..344], minor);
+
+    // The checksum is computed with blanks in its own field.
+    block[148..156].fill(b' ');
     let sum: u32 = block.iter().map(|byte| u32::from(*byte)).sum();
     block[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
     block
+}
+
+/// Copies as many bytes as fit into a field of a header.
+fn put(field: &mut [u8], bytes: &[u8]) {
+    let len = bytes.len().min(field.len());
+    field[..len].copy_from_slice(&bytes[..len]);
+}
+
+fn put_octal7(field: &mut [u8], value: u32) {
+    put(field, format!("{:07o}", value.min(OCTAL_7)).as_bytes());
+}
+
+fn put_octal11(field: &mut [u8], value: u64) {
+    put(field, format!("{:011o}", value.min(OCTAL_11)).as_bytes());
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Isolates tenants' content from each other, although the store holds each blob and layer disk
-//! once.
+//! Isolates tenants' content from each other, although the store has only one copy of each blob and
+//! layer disk.
 //!
 //! Knowing a digest must not grant access to the content. A tenant's import or pull reuses a blob
 //! only if the same tenant has supplied its bytes before, and a layer disk only if the tenant's
@@ -44,7 +44,10 @@ impl Store {
 
     /// Records that a blob unpacks to a diff id.
     pub(crate) fn record_diff_id(&self, blob: &Digest, diff_id: &Digest) -> Result<(), ImageError> {
-        self.tenant.map_or(Ok(()), |_| self.record_proof(blob, &unpacks_to(diff_id)))
+        if self.tenant.is_none() {
+            return Ok(());
+        }
+        self.record_proof(blob, &unpacks_to(diff_id))
     }
 
     /// Fails unless a tenant's blob, which `archive` opens, unpacks to the diff id.

@@ -4,7 +4,7 @@
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProxyError {
-    /// An environment variable is malformed. Its value is not quoted, because it may hold a
+    /// An environment variable is malformed. Its value is not quoted, because it may contain a
     /// password.
     #[error("{variable} is not a proxy URL: expected http://[USER:PASSWORD@]HOST:PORT")]
     Invalid {

@@ -48,8 +48,9 @@ impl Fallback {
         let proxied = async {
             let proxy = self.proxy.as_ref().map_err(Clone::clone)?;
             let stream = proxy.tunnel(&self.host, self.port).await?;
-            let failed = |error| io::Error::other(format!("through the proxy {proxy}: {error}"));
-            handshake(stream).await.map_err(failed)
+            handshake(stream)
+                .await
+                .map_err(|error| io::Error::other(format!("through the proxy {proxy}: {error}")))
         };
         race("the proxy", head_start, patience, direct, proxied).await
     }
@@ -66,6 +67,8 @@ pub(crate) async fn race<T>(
     let deadline = Instant::now() + patience;
     let mut direct = pin!(direct);
     let mut proxied = pin!(proxied);
+
+    // The other route starts only when it is first polled, that is, after the head start.
     let direct_result = match timeout(head_start, &mut direct).await {
         Ok(result) => result,
         Err(_) => tokio::select! {
@@ -78,6 +81,8 @@ pub(crate) async fn race<T>(
             }
         },
     };
+
+    // The direct route has ended first. If it failed, the other one decides.
     let Err(direct_error) = direct_result else { return direct_result };
     let result = if direct_error.kind() == io::ErrorKind::ConnectionRefused {
         timeout(AFTER_REFUSAL_TIMEOUT, proxied).await.unwrap_or_else(|_| timed_out())

@@ -38,13 +38,10 @@ impl Proxies {
     /// Returns the environment's variables for tunnels as `NAME=VALUE`, or nothing if it names no
     /// proxy. They must not be logged.
     pub fn variables() -> Vec<String> {
-        let pair = |name: &str| {
-            let value = std::env::var(name).ok().filter(|value| !value.is_empty())?;
-            Some(format!("{name}={value}"))
-        };
-        let mut variables: Vec<String> = HTTPS_VARIABLES.into_iter().filter_map(pair).collect();
+        let mut variables: Vec<String> =
+            HTTPS_VARIABLES.into_iter().filter_map(variable_pair).collect();
         if !variables.is_empty() {
-            variables.extend(NO_PROXY_VARIABLES.into_iter().filter_map(pair));
+            variables.extend(NO_PROXY_VARIABLES.into_iter().filter_map(variable_pair));
         }
         variables
     }
@@ -64,19 +61,11 @@ impl Proxies {
 
     /// Reads the variables that `get` returns by name.
     pub fn from_variables(get: impl Fn(&str) -> Option<String>) -> Self {
-        let first = |names: &[&'static str]| {
-            let mut set = names.iter().filter_map(|name| Some((*name, get(name)?)));
-            set.find(|(_, value)| !value.trim().is_empty())
-        };
-        let setting = |names: &[&'static str]| {
-            let (variable, value) = first(names)?;
-            Some(Proxy::parse(variable, value.trim()).ok_or(ProxyError::Invalid { variable }))
-        };
-        let (_, no_proxy) = first(&NO_PROXY_VARIABLES).unwrap_or_default();
+        let (_, no_proxy) = first_set(&NO_PROXY_VARIABLES, &get).unwrap_or_default();
         let no_proxy = no_proxy.split([',', ' ']).filter(|entry| !entry.is_empty());
         Self {
-            https: setting(&HTTPS_VARIABLES),
-            http: setting(&HTTP_VARIABLES),
+            https: read_setting(&HTTPS_VARIABLES, &get),
+            http: read_setting(&HTTP_VARIABLES, &get),
             no_proxy: no_proxy.map(str::to_owned).collect(),
         }
     }
@@ -108,6 +97,7 @@ impl Proxies {
         if is_local(&host) || self.no_proxy.iter().any(|entry| entry == "*") {
             return true;
         }
+
         // The matcher knows neither ports nor `*.example.com`, which Go programs accept.
         let entries = self.no_proxy.iter().filter_map(|entry| host_for_port(entry, port));
         let entries: Vec<&str> = entries.map(|entry| entry.trim_start_matches('*')).collect();
@@ -115,6 +105,27 @@ impl Proxies {
         let uri = format!("https://{}", authority(&host, port)).parse::<Uri>();
         uri.is_ok_and(|uri| matcher.intercept(&uri).is_none())
     }
+}
+
+/// Returns a variable of this process as `NAME=VALUE`, unless it is unset or empty.
+fn variable_pair(name: &str) -> Option<String> {
+    let value = std::env::var(name).ok().filter(|value| !value.is_empty())?;
+    Some(format!("{name}={value}"))
+}
+
+/// Returns the first of these variables that is not blank, with its value.
+fn first_set(
+    names: &[&'static str],
+    get: impl Fn(&str) -> Option<String>,
+) -> Option<(&'static str, String)> {
+    let mut variables = names.iter().filter_map(|name| Some((*name, get(name)?)));
+    variables.find(|(_, value)| !value.trim().is_empty())
+}
+
+/// Parses the proxy in the first of these variables that is not blank.
+fn read_setting(names: &[&'static str], get: impl Fn(&str) -> Option<String>) -> Setting {
+    let (variable, value) = first_set(names, get)?;
+    Some(Proxy::parse(variable, value.trim()).ok_or(ProxyError::Invalid { variable }))
 }
 
 fn selected(setting: &Setting) -> Result<Option<&Proxy>, ProxyError> {
@@ -163,27 +174,35 @@ impl Proxy {
     /// Parses `[SCHEME://][USER:PASSWORD@]HOST[:PORT][/]`.
     fn parse(variable: &'static str, text: &str) -> Option<Self> {
         let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
-        // Passwords are often written without escapes. Splitting at the last `@` keeps all of one
-        // out of the host, which errors quote.
+
+        // Passwords are often written without escapes, and may contain an `@`. Split at the last one,
+        // so that no part of a password ends up in the host, which error messages quote.
         let (user_info, address) = match rest.rsplit_once('@') {
             Some((user_info, address)) => (format!("{}@", escape(user_info)), address),
             None => (String::new(), rest),
         };
         let scheme = scheme.to_ascii_lowercase();
         let url = format!("{scheme}://{user_info}{address}");
+
+        // hyper-util parses a proxy's URL only inside a matcher, so ask one for any destination.
         let matcher = Matcher::builder().all(&url).build();
         let parsed = matcher.intercept(&Uri::from_static("https://any"))?;
         let address = parsed.uri().authority()?;
         let port = match (address.port_u16(), scheme.as_str()) {
             (Some(port), _) => port,
+            // The address has a port, but not a valid one.
             _ if address.as_str() != address.host() => return None,
             (None, "http") => 80,
             (None, "https") => 443,
             (None, _) => 1080,
         };
+
         let host = without_brackets(address.host()).to_owned();
         let authorization = parsed.basic_auth().cloned();
-        (!host.is_empty()).then_some(Self { variable, scheme, host, port, authorization, url })
+        if host.is_empty() {
+            return None;
+        }
+        Some(Self { variable, scheme, host, port, authorization, url })
     }
 
     /// Returns the proxy's name or address.
@@ -209,11 +228,15 @@ impl Proxy {
 
 /// Percent-encodes the characters of `USER:PASSWORD` that a URL does not allow. Escapes stay.
 fn escape(user_info: &str) -> String {
-    let escape = |byte: u8| match byte.is_ascii_alphanumeric() || b"%:-._~".contains(&byte) {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    user_info.bytes().map(escape).collect()
+    let mut escaped = String::new();
+    for byte in user_info.bytes() {
+        if byte.is_ascii_alphanumeric() || b"%:-._~".contains(&byte) {
+            escaped.push(char::from(byte));
+        } else {
+            escaped.push_str(&format!("%{byte:02X}"));
+        }
+    }
+    escaped
 }
 
 impl fmt::Display for Proxy {

@@ -95,21 +95,28 @@ impl FromStr for SshDestination {
     /// name.
     fn from_str(text: &str) -> Result<Self, InvalidDestination> {
         let (name, is_url) = text.strip_prefix("ssh://").map_or((text, false), |name| (name, true));
-        let is_plain = |byte: u8| {
-            byte.is_ascii_alphanumeric()
-                || b"._-:%+".contains(&byte)
-                || is_url && b"[]".contains(&byte)
-        };
-        let is_part =
-            |part: &str| !part.is_empty() && !part.starts_with('-') && part.bytes().all(is_plain);
+        let is_plain = name.split('@').all(|part| is_plain_part(part, is_url));
+
         // Without `ssh://`, only an IPv6 address has a colon.
         let host = name.rsplit('@').next().unwrap_or(name);
         let has_port = !is_url && host.matches(':').count() == 1;
-        match text.len() <= DESTINATION_MAX && name.split('@').all(is_part) && !has_port {
-            true => Ok(Self(text.to_owned())),
-            false => Err(InvalidDestination),
+
+        if text.len() > DESTINATION_MAX || !is_plain || has_port {
+            return Err(InvalidDestination);
         }
+        Ok(Self(text.to_owned()))
     }
+}
+
+/// Returns whether a user or host has only harmless characters, and cannot be taken for an option.
+fn is_plain_part(part: &str, is_url: bool) -> bool {
+    !part.is_empty()
+        && !part.starts_with('-')
+        && part.bytes().all(|byte| {
+            byte.is_ascii_alphanumeric()
+                || b"._-:%+".contains(&byte)
+                || is_url && b"[]".contains(&byte)
+        })
 }
 
 impl fmt::Display for SshDestination {
@@ -149,23 +156,28 @@ impl SshDestination {
 
 /// Returns a directory that only this user can access, or `None` if logins cannot be shared.
 fn login_directory() -> Option<PathBuf> {
+    let runtime_dir = std::env::var("XDG_RUNTIME_DIR").ok();
+    runtime_dir
+        .and_then(|parent| login_directory_in(&parent))
+        .or_else(|| login_directory_in("/tmp"))
+}
+
+/// Creates this user's directory in `parent`, and returns it if it is safe to use.
+fn login_directory_in(parent: &str) -> Option<PathBuf> {
     let uid = rustix::process::geteuid().as_raw();
-    let usable = |parent: &str| {
-        let path = format!("{parent}/tow-{uid}");
-        // `ssh` splits and expands the value of an option.
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte);
-        if !parent.starts_with('/') || path.len() > DIRECTORY_MAX || !path.bytes().all(is_plain) {
-            return None;
-        }
-        let _ = DirBuilder::new().mode(0o700).create(&path);
-        let found = fs::symlink_metadata(&path).ok()?;
-        let is_private = found.is_dir() && found.uid() == uid && found.mode() & 0o077 == 0;
-        is_private.then(|| Path::new(&path).to_owned())
-    };
-    std::env::var("XDG_RUNTIME_DIR")
-        .ok()
-        .and_then(|parent| usable(&parent))
-        .or_else(|| usable("/tmp"))
+    let path = format!("{parent}/tow-{uid}");
+
+    // `ssh` splits and expands the value of an option.
+    let is_plain = path.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte));
+    if !parent.starts_with('/') || path.len() > DIRECTORY_MAX || !is_plain {
+        return None;
+    }
+
+    // Another user may have created the directory first, so check what is really there.
+    let _ = DirBuilder::new().mode(0o700).create(&path);
+    let meta = fs::symlink_metadata(&path).ok()?;
+    let is_private = meta.is_dir() && meta.uid() == uid && meta.mode() & 0o077 == 0;
+    is_private.then(|| Path::new(&path).to_owned())
 }
 
 /// The way to a server that may be reachable only through SSH.
@@ -206,13 +218,14 @@ impl SshRoute {
         H: Future<Output = io::Result<T>>,
     {
         let Self { destination, target, .. } = self;
-        let failed =
-            |cause: &str| io::Error::other(format!("`ssh -W {target} {destination}`: {cause}"));
+
+        // After a recent failure, repeat its message instead of trying to log in again.
         let key = (destination.0.clone(), target.clone());
         FAILURES.lock().retain(|_, (at, _)| at.elapsed() < FAILURE_INTERVAL);
         if let Some((_, message)) = FAILURES.lock().get(&key) {
-            return Err(failed(message));
+            return Err(self.error(message));
         }
+
         let (ours, theirs) = socket_pair().await?;
         let child = destination
             .batch_command(&["-W", target])
@@ -221,9 +234,10 @@ impl SshRoute {
             .stderr(Stdio::piped())
             .current_dir("/")
             .spawn()
-            .map_err(|error| failed(&format!("could not run `ssh`: {error}")))?;
+            .map_err(|error| self.error(&format!("could not run `ssh`: {error}")))?;
         let (established, outcome) = oneshot::channel();
         let exit = tokio::spawn(supervise(child, outcome));
+
         let error = match handshake(ours).await {
             Ok(connection) => {
                 let _ = established.send(());
@@ -231,11 +245,18 @@ impl SshRoute {
             }
             Err(error) => error,
         };
+
+        // If `ssh` itself has failed, its message explains more than the broken handshake does.
         let Ok(Ok(Some(message))) = timeout(EXIT_TIMEOUT, exit).await else {
-            return Err(failed(&error.to_string()));
+            return Err(self.error(&error.to_string()));
         };
         FAILURES.lock().insert(key, (Instant::now(), message.clone()));
-        Err(failed(&message))
+        Err(self.error(&message))
+    }
+
+    fn error(&self, cause: &str) -> io::Error {
+        let Self { destination, target, .. } = self;
+        io::Error::other(format!("`ssh -W {target} {destination}`: {cause}"))
     }
 }
 
@@ -243,6 +264,7 @@ impl SshRoute {
 async fn socket_pair() -> io::Result<(TcpStream, OwnedFd)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let ours = TcpStream::connect(listener.local_addr()?).await?;
+    // Any local process can connect to the listener, so accept only our own connection.
     loop {
         let (theirs, peer) = listener.accept().await?;
         if peer == ours.local_addr()? {
@@ -261,6 +283,8 @@ async fn supervise(mut child: Child, established: oneshot::Receiver<()>) -> Opti
         let _ = tokio::io::copy(&mut stderr, &mut tokio::io::sink()).await;
         child.wait().await
     };
+
+    // A caller that gives up before the connection is established drops the sender.
     let abandoned = async {
         match established.await {
             Ok(()) => std::future::pending().await,
@@ -274,11 +298,16 @@ async fn supervise(mut child: Child, established: oneshot::Receiver<()>) -> Opti
             return None;
         }
     };
+
+    if status.success() {
+        return None;
+    }
+
     let messages = String::from_utf8_lossy(&messages);
     let lines: Vec<&str> =
         messages.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let last = lines[lines.len().saturating_sub(2)..].join("; ").replace(char::is_control, " ");
-    (!status.success()).then(|| if last.is_empty() { status.to_string() } else { last })
+    Some(if last.is_empty() { status.to_string() } else { last })
 }
 
 #[cfg(test)]

@@ -34,26 +34,24 @@ impl Proxy {
         self.check_tunnels()?;
         let proxy = self.to_string();
         let target = authority(host, port);
-        let failed = |reason: String| ProxyError::Failed {
-            proxy: proxy.clone(),
-            target: target.escape_debug().to_string(),
-            reason,
-        };
         if target.contains('@') || target.parse::<Authority>().is_err() {
-            return Err(failed("it is not a host name or address".into()));
+            return Err(tunnel_failed(proxy, &target, "it is not a host name or address"));
         }
+
         let connecting = TcpStream::connect((self.host.as_str(), self.port));
         let mut stream = within(CONNECT_TIMEOUT, connecting).await.map_err(|error| {
             let reason = error.to_string();
             ProxyError::Unreachable { proxy: proxy.clone(), variable: self.variable, reason }
         })?;
+
         let status = within(RESPONSE_TIMEOUT, self.request(&mut stream, &target)).await;
-        match status.map_err(|error| failed(error.to_string()))? {
-            200..300 => Ok(stream),
+        match status {
+            Ok(200..300) => Ok(stream),
             // tinyproxy responds to wrong credentials with 401.
-            401 | 407 => Err(self.unauthorized()),
-            status @ 500.. => Err(failed(format!("HTTP {status}"))),
-            status => Err(ProxyError::Refused { proxy, target, status }),
+            Ok(401 | 407) => Err(self.unauthorized()),
+            Ok(status @ 500..) => Err(tunnel_failed(proxy, &target, format!("HTTP {status}"))),
+            Ok(status) => Err(ProxyError::Refused { proxy, target, status }),
+            Err(error) => Err(tunnel_failed(proxy, &target, error)),
         }
     }
 
@@ -65,6 +63,7 @@ impl Proxy {
         }
         request.extend_from_slice(b"\r\n");
         stream.write_all(&request).await?;
+
         // Read single bytes, because whatever follows the head belongs to the tunnel.
         let mut head = Vec::new();
         while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
@@ -73,7 +72,16 @@ impl Proxy {
             }
             head.push(stream.read_u8().await?);
         }
+
         status(&head).ok_or_else(|| io::Error::other("its response is not HTTP"))
+    }
+}
+
+fn tunnel_failed(proxy: String, target: &str, reason: impl ToString) -> ProxyError {
+    ProxyError::Failed {
+        proxy,
+        target: target.escape_debug().to_string(),
+        reason: reason.to_string(),
     }
 }
 

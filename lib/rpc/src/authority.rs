@@ -100,6 +100,7 @@ impl CaCertificate {
         let roots = CertificateDer::pem_slice_iter(pem.as_bytes())
             .collect::<Result<_, _>>()
             .map_err(|e| IdentityError::Parse { what: "CA certificate", reason: e.to_string() })?;
+
         let generation = pem.lines().next().and_then(|line| line.strip_prefix(GENERATION_PREFIX));
         let generation = generation.and_then(|number| number.parse().ok()).unwrap_or(0);
         let trusted = Trusted { generation, roots, retirements: 0 };
@@ -119,6 +120,8 @@ impl CaCertificate {
         if newer.cluster != self.cluster || generation <= trusted.generation {
             return false;
         }
+
+        // Servers watch this count, and close the connections that a retired CA may have admitted.
         let retires = trusted.roots.iter().any(|root| !roots.contains(root));
         let retirements = trusted.retirements + u64::from(retires);
         *trusted = Trusted { generation, roots, retirements };
@@ -146,6 +149,7 @@ impl CaCertificate {
         let cluster =
             uri.strip_prefix("spiffe://").ok_or_else(|| IdentityError::Uri(uri.into()))?.to_owned();
         check_name(&cluster)?;
+
         if !parsed.is_ca() {
             return Err(IdentityError::Parse {
                 what: "CA certificate",
@@ -190,10 +194,12 @@ impl CertificateAuthority {
     pub fn create(cluster_id: &str, now: SystemTime) -> Result<Self, AuthorityError> {
         check_name(cluster_id)?;
         let key = KeyPair::generate().map_err(|e| generation_error("CA key", &e))?;
+
         let mut parameters = parameters(&format!("spiffe://{cluster_id}"), now, CA_LIFE)?;
         parameters.distinguished_name.push(DnType::CommonName, format!("Towline {cluster_id}"));
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+
         let certificate =
             parameters.self_signed(&key).map_err(|e| generation_error("CA certificate", &e))?;
         Self::from_pem(&certificate.pem(), key)
@@ -215,6 +221,7 @@ impl CertificateAuthority {
     pub fn load(dir: &Path) -> Result<Self, AuthorityError> {
         let key_path = dir.join(KEY_FILE);
         let certificate_pem = read(&dir.join(CERTIFICATE_FILE))?;
+
         let mode = fs::metadata(&key_path).map_err(|e| file(&key_path, e))?.permissions().mode();
         if mode & 0o077 != 0 {
             return Err(AuthorityError::NotPrivate(key_path));
@@ -242,6 +249,7 @@ impl CertificateAuthority {
         let request = CertificateSigningRequestParams::from_pem(csr_pem).map_err(|e| {
             IdentityError::Parse { what: "certificate signing request", reason: e.to_string() }
         })?;
+
         let mut parameters = parameters(&identity.to_string(), now, life)?;
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         parameters.extended_key_usages = match identity.role() {
@@ -251,6 +259,7 @@ impl CertificateAuthority {
             }
         };
         parameters.use_authority_key_identifier_extension = true;
+
         let certificate = parameters
             .signed_by(&request.public_key, &self.issuer)
             .map_err(|e| generation_error("certificate", &e))?;
@@ -292,6 +301,7 @@ fn parameters(
     })?;
     serial[0] &= 0x7f; // a positive number
     let uri = uri.try_into().map_err(|_| IdentityError::Uri(uri.into()))?;
+
     let mut parameters = CertificateParams::default();
     parameters.distinguished_name = DistinguishedName::new();
     parameters.serial_number = Some(SerialNumber::from_slice(&serial));
@@ -304,15 +314,19 @@ fn parameters(
 /// Atomically writes a file that only its owner can read.
 pub fn write_private(path: &Path, text: &str) -> Result<(), AuthorityError> {
     let new = path.with_extension("new");
-    let write = || -> io::Result<()> {
-        let _ = fs::remove_file(&new);
-        let mut out = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
-        out.write_all(text.as_bytes())?;
-        out.sync_all()?;
-        fs::rename(&new, path)?;
-        path.parent().map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())
-    };
-    write().map_err(|e| file(path, e))
+    replace_durably(path, &new, text).map_err(|e| file(path, e))
+}
+
+/// Writes `text` to `new` with mode 0600, and renames that to `path`.
+fn replace_durably(path: &Path, new: &Path, text: &str) -> io::Result<()> {
+    // The mode applies only to a file that is created, so a leftover one must not be reused.
+    let _ = fs::remove_file(new);
+    let mut out = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(new)?;
+    out.write_all(text.as_bytes())?;
+    out.sync_all()?;
+
+    fs::rename(new, path)?;
+    path.parent().map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())
 }
 
 fn read(path: &Path) -> Result<String, AuthorityError> {

@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// Size limit of a configuration file.
 pub const CONFIG_BYTES_MAX: u64 = 1 << 20;
-/// Size limit of a file that holds a join token.
+/// Size limit of a file that contains a join token.
 pub const TOKEN_BYTES_MAX: u64 = 4 << 10;
 
 const ERROR_LINES_MAX: usize = 8;
@@ -26,11 +26,14 @@ pub fn read(path: &Path, limit: u64) -> io::Result<String> {
 
 /// Truncates an error message that may quote a line or value of any length.
 pub fn shorten(message: &str) -> String {
-    let truncate = |line: &str| match line.char_indices().nth(ERROR_LINE_CHARS_MAX) {
+    message.lines().take(ERROR_LINES_MAX).map(truncate).collect::<Vec<_>>().join("\n")
+}
+
+fn truncate(line: &str) -> String {
+    match line.char_indices().nth(ERROR_LINE_CHARS_MAX) {
         Some((end, _)) => format!("{}…", &line[..end]),
         None => line.to_owned(),
-    };
-    message.lines().take(ERROR_LINES_MAX).map(truncate).collect::<Vec<_>>().join("\n")
+    }
 }
 
 #[cfg(test)]

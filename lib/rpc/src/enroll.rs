@@ -89,16 +89,19 @@ impl std::str::FromStr for JoinToken {
         if let Some(token) = Self::from_secret(text.trim()) {
             return Ok(token);
         }
+
         let mut parts = text.trim().split('.');
         let (Some(PREFIX), Some(id), Some(secret), Some(pin), None) =
             (parts.next(), parts.next(), parts.next(), parts.next(), parts.next())
         else {
             return Err(EnrollError::Token);
         };
+
         let id = id.parse().map_err(|_| EnrollError::Token)?;
         let Ok(Trust::Pin(pin)) = Trust::from_pin(pin) else { return Err(EnrollError::Token) };
-        let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_');
-        if secret.is_empty() || secret.len() > 128 || !secret.bytes().all(plain) {
+        let is_plain =
+            secret.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'));
+        if secret.is_empty() || secret.len() > 128 || !is_plain {
             return Err(EnrollError::Token);
         }
         Ok(Self { id, secret: secret.into(), pin })
@@ -168,6 +171,7 @@ async fn enroll_via(
     let pin = pin_for(endpoint, token, router).await?;
     let tls = tls::client_config(None, Trust::Pin(pin), Role::Member, &[ALPN_H2])?;
     let channel = grpc::connect_via(endpoint, tls, router).await?;
+
     let request = EnrollRequest {
         token: token.to_string(),
         csr_pem: key.csr_pem()?,
@@ -177,10 +181,13 @@ async fn enroll_via(
     let answer = grpc::control_plane(channel).enroll(request).await.map_err(RpcError::from)?;
     let EnrollResponse { certificate_pem, ca_pem, identity, cluster_id: _, members } =
         answer.into_inner();
+
+    // The CA in the response will be trusted from now on, so it must be the pinned one.
     let ca = CaCertificate::from_pem(&ca_pem)?;
     if crate::identity::sha256(ca.der()) != pin {
         return Err(EnrollError::OtherCa);
     }
+
     let identity = identity.parse()?;
     let key_pem = key.to_pem();
     let enrolled = Enrolled { identity, certificate_pem, key_pem, ca_pem, ca, members };
@@ -197,6 +204,7 @@ async fn pin_for(
     if !token.is_secret() {
         return Ok(token.pin);
     }
+
     let statement = crate::secret::identify_via(endpoint, token, router).await?;
     if statement.ca_pem.is_empty() {
         let reason = format!("member `{}` has not joined a cluster yet", statement.name);
@@ -228,23 +236,26 @@ pub async fn enroll_at_leader_via(
     let key = LeafKey::generate()?;
     let mut members = Members::new(first, others.iter().cloned());
     let mut backoff = RetrySchedule::new(RetryPolicy::default());
-    let mut unreached = 0;
+    let mut unreachable_in_a_row = 0;
+
     loop {
         let endpoint = members.current().to_owned();
         let error = match enroll_via(&endpoint, token, name, &key, "", router).await {
             Ok(enrolled) => return Ok((endpoint, enrolled)),
             Err(EnrollError::Refused(error)) if error.may_retry() => {
-                unreached = 0;
+                unreachable_in_a_row = 0;
                 members.failed(&error);
                 EnrollError::Refused(error)
             }
-            Err(EnrollError::Transport(error)) if unreached + 1 < members.count() => {
-                unreached += 1;
+            // Try the other members at once, and give up when none of them can be reached.
+            Err(EnrollError::Transport(error)) if unreachable_in_a_row + 1 < members.count() => {
+                unreachable_in_a_row += 1;
                 members.failed(&RpcError::Unreachable(error.to_string()));
                 continue;
             }
             Err(error) => return Err(error),
         };
+
         let Some(pause) = backoff.next(Duration::ZERO) else { return Err(error) };
         tokio::time::sleep(pause).await;
     }
@@ -271,6 +282,7 @@ pub async fn renew_with_ca(
     if answer.ca_pem.is_empty() {
         return Ok((answer, None));
     }
+
     let offered = CaCertificate::from_pem(&answer.ca_pem)?;
     if offered.generation() < ca.generation() {
         let reason = "this member does not have the latest keys yet".to_owned();
@@ -311,8 +323,9 @@ pub async fn renew_expired_via(
         former_pem: certificate_pem.into(),
         ..EnrollRequest::default()
     };
+
     let mut endpoint = endpoint.to_owned();
-    let mut followed = false;
+    let mut was_redirected = false;
     loop {
         let channel = grpc::connect_via(&endpoint, tls.clone(), router).await?;
         let answer = grpc::control_plane(channel).enroll(request.clone()).await;
@@ -321,8 +334,8 @@ pub async fn renew_expired_via(
                 let answer = answer.into_inner();
                 return Ok((answer.certificate_pem, answer.members));
             }
-            Err(RpcError::Elsewhere { ask: Some(leader), .. }) if !followed => {
-                followed = true;
+            Err(RpcError::Elsewhere { ask: Some(leader), .. }) if !was_redirected => {
+                was_redirected = true;
                 endpoint = leader;
             }
             Err(error) => return Err(error.into()),

@@ -140,6 +140,7 @@ pub async fn serve_trusting(
         Listener::Tcp(listener, tls) => acceptor.spawn(accept_tcp(listener, tls, ca, accepted)),
         Listener::Unix(listener) => acceptor.spawn(accept_unix(listener, accepted)),
     };
+
     Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
@@ -163,12 +164,15 @@ async fn accept_tcp(
     let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX));
     let mut handshakes = JoinSet::new();
     loop {
+        // Take the permit first, so that a flood of connections waits in the kernel's backlog.
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         let tcp = tokio::select! {
             tcp = listener.accept() => tcp,
             () = accepted.closed() => return,
         };
         let Some(tcp) = tolerate_accept_error(tcp.map(|(tcp, _)| tcp)).await else { continue };
+
+        // Reap the finished handshakes, and run this one in a task so that it cannot delay others.
         while handshakes.try_join_next().is_some() {}
         let acceptor = acceptor.clone();
         let accepted = accepted.clone();
@@ -365,13 +369,18 @@ fn tls_connector(
         let route = router.route(&address);
         let proxies = proxies();
         Box::pin(async move {
-            let direct =
-                |address| connect_without_ssh(address, &connector, hedge_interval, &proxies);
             let stream = match &route {
                 Some(route) => {
-                    route.connect(direct, |tcp| connect_tls(tcp, connector.clone())).await
+                    route
+                        .connect(
+                            |address| {
+                                connect_without_ssh(address, &connector, hedge_interval, &proxies)
+                            },
+                            |tcp| connect_tls(tcp, connector.clone()),
+                        )
+                        .await
                 }
-                None => direct(&address).await,
+                None => connect_without_ssh(&address, &connector, hedge_interval, &proxies).await,
             };
             stream.map(TokioIo::new)
         })
@@ -384,14 +393,20 @@ async fn connect_without_ssh(
     hedge_interval: Duration,
     proxies: &Proxies,
 ) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
-    let handshake = |tcp| connect_tls(tcp, connector.clone());
     let direct = async {
         let addresses: Vec<_> = tokio::net::lookup_host(address).await?.collect();
         let tcp = hedge(hedge_interval, || TcpStream::connect(&addresses[..])).await?;
-        handshake(tcp).await
+        connect_tls(tcp, connector.clone()).await
     };
+
     match Fallback::to(address, proxies) {
-        Some(proxy) => proxy.race(DIRECT_HEAD_START, DIRECT_TIMEOUT, direct, handshake).await,
+        Some(proxy) => {
+            proxy
+                .race(DIRECT_HEAD_START, DIRECT_TIMEOUT, direct, |tcp| {
+                    connect_tls(tcp, connector.clone())
+                })
+                .await
+        }
         None => direct.await,
     }
 }
@@ -462,12 +477,14 @@ async fn connect_tls(
 }
 
 fn target(endpoint: &str) -> Result<Endpoint, RpcTransportError> {
-    let wrong = || RpcTransportError::Endpoint(endpoint.into());
-    let (host, port) = endpoint.rsplit_once(':').ok_or_else(wrong)?;
-    if host.is_empty() || port.parse::<u16>().is_err() {
-        return Err(wrong());
+    let parts = endpoint.rsplit_once(':');
+    if !parts.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()) {
+        return Err(RpcTransportError::Endpoint(endpoint.into()));
     }
-    let target = Endpoint::from_shared(format!("http://{endpoint}")).map_err(|_| wrong())?;
+
+    let target = Endpoint::from_shared(format!("http://{endpoint}"))
+        .map_err(|_| RpcTransportError::Endpoint(endpoint.into()))?;
+
     Ok(target
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)

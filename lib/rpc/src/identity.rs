@@ -117,9 +117,10 @@ impl Identity {
 
 /// Checks that `name` is safe as a file name and URI segment.
 pub fn check_name(name: &str) -> Result<(), IdentityError> {
-    let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-    let first = name.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric());
-    if !first || name.len() > NAME_MAX || !name.bytes().all(allowed) {
+    let starts_well = name.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric());
+    let is_plain =
+        name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-'));
+    if !starts_well || name.len() > NAME_MAX || !is_plain {
         return Err(IdentityError::Name(name.chars().take(NAME_MAX).collect()));
     }
     Ok(())
@@ -135,23 +136,27 @@ impl FromStr for Identity {
     type Err = IdentityError;
 
     fn from_str(uri: &str) -> Result<Self, IdentityError> {
-        let wrong = || IdentityError::Uri(uri.chars().take(200).collect());
-        let rest = uri.strip_prefix("spiffe://").ok_or_else(wrong)?;
+        let rest = uri.strip_prefix("spiffe://").ok_or_else(|| invalid_uri(uri))?;
         let mut parts = rest.split('/');
         let (Some(cluster), Some(role), Some(name), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())
         else {
-            return Err(wrong());
+            return Err(invalid_uri(uri));
         };
+
         let role = match role {
             "user" => Role::User,
             "node" => Role::Node,
             "member" => Role::Member,
             "operator" => Role::Operator,
-            _ => return Err(wrong()),
+            _ => return Err(invalid_uri(uri)),
         };
         Self::new(cluster, role, name)
     }
+}
+
+fn invalid_uri(uri: &str) -> IdentityError {
+    IdentityError::Uri(uri.chars().take(200).collect())
 }
 
 /// The relevant fields of a leaf certificate.
@@ -220,11 +225,11 @@ pub fn csr_spki_sha256(csr_pem: &str) -> Result<[u8; 32], IdentityError> {
 
 pub(crate) fn uri_names<'a>(certificate: &'a X509Certificate<'_>) -> Vec<&'a str> {
     let Ok(Some(names)) = certificate.subject_alternative_name() else { return Vec::new() };
-    let uri = |name: &GeneralName<'a>| match name {
+    let uris = names.value.general_names.iter().filter_map(|name| match name {
         GeneralName::URI(uri) => Some(*uri),
         _ => None,
-    };
-    names.value.general_names.iter().filter_map(uri).collect()
+    });
+    uris.collect()
 }
 
 pub(crate) fn certificate_der(pem: &str) -> Result<CertificateDer<'static>, IdentityError> {

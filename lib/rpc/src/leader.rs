@@ -32,9 +32,11 @@ where
             },
             Err(error) => RpcError::Unreachable(error.to_string()),
         };
+
         if !error.may_retry() {
             return Err(error);
         }
+
         tracing::debug!(endpoint, %error, "trying another member");
         members.failed(&error);
         let Some(pause) = backoff.next(Duration::ZERO) else { return Err(error) };

@@ -74,6 +74,8 @@ impl Members {
         };
     }
 
+    /// Returns the index of the endpoint to try after a failure. With a front, attempts alternate
+    /// between it and the other members, which take turns.
     fn next(&mut self) -> usize {
         let skipped = match self.front.clone() {
             None => 0,
@@ -87,14 +89,17 @@ impl Members {
     }
 
     fn find_or_insert(&mut self, endpoint: &str) -> usize {
-        if let Some(found) = self.endpoints.iter().position(|known| known == endpoint) {
-            return found;
+        if let Some(index) = self.endpoints.iter().position(|known| known == endpoint) {
+            return index;
         }
+
+        // Evict the oldest endpoint, or the second oldest if the oldest is the current one.
         if self.endpoints.len() == KNOWN_MAX {
             let oldest = usize::from(self.current == 0);
             self.endpoints.remove(oldest);
             self.current -= usize::from(self.current > oldest);
         }
+
         self.endpoints.push(endpoint.to_owned());
         self.endpoints.len() - 1
     }

@@ -55,14 +55,14 @@ impl RetrySchedule {
     }
 }
 
-/// Returns a random duration between half of `most` and `most`.
-fn jitter(most: Duration) -> Duration {
+/// Returns a random duration between half of `longest` and `longest`.
+fn jitter(longest: Duration) -> Duration {
     let mut random = [0u8; 2];
     // Without randomness, fall back to the longest delay.
     if SystemRandom::new().fill(&mut random).is_err() {
-        return most;
+        return longest;
     }
-    most / 2 + (most / 2) * u32::from(u16::from_be_bytes(random)) / u32::from(u16::MAX)
+    longest / 2 + (longest / 2) * u32::from(u16::from_be_bytes(random)) / u32::from(u16::MAX)
 }
 
 /// A token bucket for retries. A retry costs one token and a success earns a tenth.
@@ -103,15 +103,15 @@ pub(crate) async fn hedge<F: Future>(every: Duration, attempt: impl Fn() -> F) -
     let others = async {
         tokio::time::sleep(every).await;
         loop {
-            if let Ok(ended) = tokio::time::timeout(every, attempt()).await {
-                return ended;
+            if let Ok(output) = tokio::time::timeout(every, attempt()).await {
+                return output;
             }
         }
     };
     tokio::select! {
         biased;
-        ended = first => ended,
-        ended = others => ended,
+        output = first => output,
+        output = others => output,
     }
 }
 
@@ -136,12 +136,15 @@ where
             }
             Err(error) => error,
         };
-        // A redirect is followed at once, but members that name each other must not cause a loop.
+
+        // A redirect is followed at once, but never two in a row: members that name each other as
+        // the leader would otherwise cause a busy loop.
         was_redirected =
             !was_redirected && matches!(error, RpcError::Elsewhere { ask: Some(_), .. });
         if was_redirected && Instant::now() < backoff.until {
             continue;
         }
+
         let at_least = match &error {
             RpcError::Busy { retry_after, .. } => *retry_after,
             _ => Duration::ZERO,
@@ -149,6 +152,7 @@ where
         if !error.may_retry() || !budget.withdraw() {
             return Err(error);
         }
+
         let Some(wait) = backoff.next(at_least) else { return Err(error) };
         tracing::debug!(%error, wait_ms = wait.as_millis(), "retrying");
         tokio::time::sleep(wait).await;

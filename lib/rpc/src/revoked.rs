@@ -14,9 +14,10 @@ use crate::authority::CLOCK_SKEW;
 use crate::identity::{Identity, Role};
 use crate::peer::Peer;
 
-/// Margin between a revocation and its cutoff. Older members dated certificates by their own
-/// clocks, which may have been fast. The other half of the backdating is left for slow clocks,
-/// because a readmitted holder's certificate is postdated.
+/// Margin between a revocation and its cutoff. Members of older releases dated certificates by their
+/// own clocks, so with a fast clock, a certificate from before the revocation can seem to be later.
+/// The margin is only half of [`CLOCK_SKEW`]. A readmitted holder's certificate is dated after the
+/// cutoff, and needs the other half to be valid at once on a machine with a slow clock.
 const CUTOFF_MARGIN: Duration = Duration::from_secs(CLOCK_SKEW.as_secs() / 2);
 
 /// The revocation cutoff of each revoked user and node.
@@ -58,7 +59,7 @@ impl Revoked {
         let cutoffs = match identity.role() {
             Role::User | Role::Operator => &self.users,
             Role::Node => &self.nodes,
-            // Members hold the CA key, so revocation cannot exclude them.
+            // Members have the CA key, so revocation cannot exclude them.
             Role::Member => return None,
         };
         cutoffs.get(identity.name()).copied()

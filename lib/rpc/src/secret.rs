@@ -38,6 +38,7 @@ impl JoinToken {
         if !is_valid {
             return None;
         }
+
         let key = hmac::Key::new(HMAC_SHA256, text.as_bytes());
         let id = TokenId::from_bytes(*hmac::sign(&key, b"towline id").as_ref().first_chunk()?);
         Some(Self { id, secret: hex(hmac::sign(&key, b"towline enroll").as_ref()), pin: NO_PIN })
@@ -70,6 +71,7 @@ pub(crate) async fn identify_via(
     SystemRandom::new()
         .fill(&mut nonce)
         .map_err(|_| RpcError::Internal("the system random number generator failed".into()))?;
+
     let channel = grpc::connect_via(endpoint, tls::unverified_client_config()?, router).await?;
     let request = IdentifyRequest { secret_id: secret.id.to_vec(), nonce: nonce.to_vec() };
     let response = BootstrapClient::new(channel).identify(request).await.map_err(|status| {
@@ -80,6 +82,7 @@ pub(crate) async fn identify_via(
             _ => status.into(),
         }
     })?;
+
     verify(secret, &nonce, response.get_ref()).ok_or(EnrollError::OtherCa)
 }
 

@@ -110,10 +110,13 @@ impl From<Status> for RpcError {
             .get(RETRY_AFTER)
             .and_then(|value| value.to_str().ok()?.parse().ok())
             .map(Duration::from_millis);
+
+        // A redirect has the same code as a connection failure, and differs only by this key.
         if let Some(ask) = status.metadata().get(LEADER_HINT) {
             let ask = ask.to_str().ok().filter(|ask| !ask.is_empty()).map(str::to_owned);
             return Self::Elsewhere { reason: text, ask };
         }
+
         match status.code() {
             Code::NotFound => Self::NotFound(text),
             Code::ResourceExhausted => match retry_after {

@@ -183,6 +183,8 @@ impl TicketVerifier {
         context: &TicketContext<'_>,
     ) -> Result<CheckedTicket, TicketError> {
         let ticket = self.verify_signature(signed)?;
+
+        // The ticket is genuine. Check that it is meant for this node, this client and this time.
         if ticket.cluster_id != context.cluster_id {
             return Err(TicketError::Cluster);
         }
@@ -193,6 +195,7 @@ impl TicketVerifier {
             return Err(TicketError::Client);
         }
         check_expiry(ticket.not_after_unix_s, context.now_unix_s)?;
+
         let target = if ticket.sandbox_id.is_empty() {
             TicketTarget::Images
         } else {
@@ -221,12 +224,14 @@ impl TicketVerifier {
         if signed.len() > TICKET_BYTES_MAX {
             return Err(TicketError::Malformed("too long"));
         }
+
         let signed = SignedTicket::decode(signed)
             .map_err(|_| TicketError::Malformed("not a SignedTicket"))?;
         let key = self.keys.get(&signed.key_id).ok_or(TicketError::UnknownKey)?;
         UnparsedPublicKey::new(&ED25519, key)
             .verify(&signed.ticket, &signed.signature)
             .map_err(|_| TicketError::Signature)?;
+
         Ticket::decode(signed.ticket.as_slice())
             .map_err(|_| TicketError::Malformed("the payload is not a Ticket"))
     }

@@ -144,16 +144,11 @@ pub enum Trust {
 impl Trust {
     /// Parses a join token's hexadecimal pin.
     pub fn from_pin(hex: &str) -> Result<Self, TlsError> {
-        let wrong = || TlsError::Pin(hex.chars().take(80).collect());
-        if hex.len() != 64 || !hex.bytes().all(|b| b.is_ascii_hexdigit()) {
-            return Err(wrong());
-        }
         let mut pin = [0u8; 32];
-        for (index, byte) in pin.iter_mut().enumerate() {
-            let digits = &hex[2 * index..2 * index + 2];
-            *byte = u8::from_str_radix(digits, 16).map_err(|_| wrong())?;
+        match hex::decode_to_slice(hex, &mut pin) {
+            Ok(()) => Ok(Self::Pin(pin)),
+            Err(_) => Err(TlsError::Pin(hex.chars().take(80).collect())),
         }
-        Ok(Self::Pin(pin))
     }
 }
 
@@ -180,10 +175,13 @@ pub fn server_config(
         auth: client_auth,
         provider: Arc::clone(&provider),
     });
+
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(Arc::new(store.clone()));
+
+    // Without resumption, every connection has to present a certificate that is valid now.
     config.alpn_protocols = alpn.iter().map(|p| p.to_vec()).collect();
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
@@ -215,6 +213,7 @@ fn build_client_config(
     let provider = provider();
     let algorithms = provider.signature_verification_algorithms;
     let verifier = Arc::new(ServerVerifier { expected, algorithms });
+
     let builder = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
@@ -223,6 +222,7 @@ fn build_client_config(
         Some(store) => builder.with_client_cert_resolver(Arc::new(store.clone())),
         None => builder.with_no_client_auth(),
     };
+
     config.alpn_protocols = alpn.iter().map(|p| p.to_vec()).collect();
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
@@ -264,10 +264,13 @@ pub fn verify_expired(
 ) -> Result<CertificateInfo, TlsError> {
     let der = certificate_der(certificate_pem)?;
     let info = CertificateInfo::from_der(&der)?;
+
+    // Verify the chain as of the certificate's last valid moment.
     let end = info.not_after.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let verifier =
         ClientVerifier { ca: ca.clone(), auth: ClientAuth::Required, provider: provider() };
     verifier.verify_client_cert(&der, &[], UnixTime::since_unix_epoch(end))?;
+
     if csr_spki_sha256(csr_pem)? != info.spki_sha256 {
         return Err(refuse("the request is for another key").into());
     }
@@ -307,10 +310,12 @@ impl ServerCertVerifier for ServerVerifier {
         let Some((trust, role)) = &self.expected else {
             return Ok(ServerCertVerified::assertion());
         };
+
         let ca = trust.ca(intermediates)?;
         let roots = root_store(&ca)?;
         let parsed = ParsedCertificate::try_from(end_entity)?;
         verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], now, self.algorithms.all)?;
+
         let identity = identity_of(end_entity, &ca)?;
         if identity.role() != *role {
             return Err(refuse(format!("{identity} is not a {role}")));

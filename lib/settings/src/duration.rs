@@ -22,6 +22,7 @@ pub fn parse(text: &str) -> Result<Duration, DurationError> {
     if let Ok(seconds) = text.trim().parse() {
         return Ok(Duration::from_secs(seconds));
     }
+
     let duration = humantime::parse_duration(&text.to_ascii_lowercase());
     let duration = duration.map_err(|_| DurationError::Syntax)?;
     let mut units = text.split(|character: char| !character.is_alphabetic());
@@ -42,6 +43,7 @@ pub fn exact(duration: Duration) -> String {
     if duration.subsec_nanos() > 0 {
         return format!("{seconds}s {}ns", duration.subsec_nanos());
     }
+
     let units = [("d", 24 * 3600), ("h", 3600), ("m", 60)];
     let unit = units.into_iter().find(|(_, length)| seconds.is_multiple_of(*length));
     let (name, length) = unit.unwrap_or(("s", 1));

@@ -50,10 +50,11 @@ impl Overrides {
         if self.0.is_empty() {
             return Ok(text.to_owned());
         }
+
         let mut document: DocumentMut = text.parse()?;
-        for (name, given) in &self.0 {
-            let given = given.to_str().ok_or_else(|| OverrideError::Value(name.clone()))?;
-            let value = given.parse().unwrap_or_else(|_| Value::from(given));
+        for (name, text) in &self.0 {
+            let text = text.to_str().ok_or_else(|| OverrideError::Value(name.clone()))?;
+            let value = text.parse().unwrap_or_else(|_| Value::from(text));
             set(&mut document, name, value).ok_or_else(|| OverrideError::Name(name.clone()))?;
         }
         Ok(document.to_string())
@@ -75,6 +76,7 @@ fn set(document: &mut DocumentMut, name: &str, value: Value) -> Option<()> {
     if keys.len() > DEPTH_MAX || keys.iter().any(String::is_empty) {
         return None;
     }
+
     let (key, parents) = keys.split_last()?;
     let mut table: &mut dyn TableLike = document.as_table_mut();
     for parent in parents {

@@ -26,6 +26,10 @@ enum Unit {
     Seconds,
 }
 
+fn invalid_text<E: de::Error>(error: impl fmt::Display) -> E {
+    E::custom(format_args!("the value {error}"))
+}
+
 impl Visitor<'_> for Unit {
     type Value = u64;
 
@@ -52,13 +56,11 @@ impl Visitor<'_> for Unit {
         if text.trim().parse::<f64>().is_ok() {
             return Err(E::invalid_value(Unexpected::Str(text), &self));
         }
-        let invalid = |error: &dyn fmt::Display| E::custom(format_args!("the value {error}"));
+
         Ok(match self {
-            Self::Mebibytes => {
-                size::parse(text).map_err(|error| invalid(&error))?.div_ceil(1 << 20)
-            }
+            Self::Mebibytes => size::parse(text).map_err(invalid_text)?.div_ceil(1 << 20),
             Self::Seconds => {
-                let duration = duration::parse(text).map_err(|error| invalid(&error))?;
+                let duration = duration::parse(text).map_err(invalid_text)?;
                 duration.as_secs().saturating_add(u64::from(duration.subsec_nanos() > 0))
             }
         })

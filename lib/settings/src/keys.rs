@@ -58,9 +58,14 @@ impl UnknownKey {
         let document = DeTable::parse(text).ok()?;
         let path = path_at(document.get_ref(), offset)?;
         let (key, parents) = path.split_last()?;
+
         let tables = layout::tables::<T>();
         let own = tables.iter().find(|table| table.is_at(parents))?;
-        (!own.keys.contains(key)).then(|| Self {
+        if own.keys.contains(key) {
+            return None;
+        }
+
+        Some(Self {
             key: quote(key),
             line: 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count(),
             advice: advise(key, own, &tables),
@@ -94,12 +99,13 @@ impl fmt::Display for UnknownKey {
                 } else {
                     write!(formatter, ": did you mean `{meant}`? It belongs {places}")?;
                 }
-                match tables.as_slice() {
-                    [only] => only
-                        .dotted(meant)
-                        .map_or(Ok(()), |dotted| write!(formatter, " (`{dotted}`)")),
-                    _ => Ok(()),
+
+                if let [only] = tables.as_slice()
+                    && let Some(dotted) = only.dotted(meant)
+                {
+                    write!(formatter, " (`{dotted}`)")?;
                 }
+                Ok(())
             }
             Advice::Known(keys) => write!(formatter, " (known: {})", keys.join(", ")),
         }
@@ -116,6 +122,7 @@ fn advise(key: &str, own: &Table, tables: &[Table]) -> Advice {
             Some((rank, known, table))
         })
         .collect();
+
     match ranked.iter().min_by_key(|(rank, ..)| *rank) {
         None => Advice::Known(own.keys),
         Some((_, meant, table)) if *table == own => Advice::Misspelt(meant),
@@ -145,9 +152,11 @@ fn path_in<'a>(value: &'a DeValue<'_>, offset: usize) -> Option<Vec<&'a str>> {
 }
 
 fn quote(key: &str) -> String {
-    let printable = |character: char| if character.is_control() { '?' } else { character };
-    let mut characters = key.chars().map(printable);
+    let mut characters =
+        key.chars().map(|character| if character.is_control() { '?' } else { character });
     let mut start: String = characters.by_ref().take(QUOTED_MAX).collect();
-    start.extend(characters.next().map(|_| '…'));
+    if characters.next().is_some() {
+        start.push('…');
+    }
     start
 }

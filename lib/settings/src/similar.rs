@@ -28,9 +28,11 @@ fn typos(typed: &str, known: &str) -> Option<usize> {
 pub(crate) fn key_distance(typed: &str, known: &str) -> Option<usize> {
     let folded = fold(typed);
     let rest = match known.strip_prefix(&folded) {
-        Some(rest) => Some(rest).filter(|_| folded.len() >= ABBREVIATION_MIN),
+        Some(rest) if folded.len() >= ABBREVIATION_MIN => Some(rest),
+        Some(_) => None,
         None => folded.strip_prefix(known),
     };
+
     let shortened = rest.map(|rest| match rest {
         "s" => 0,
         _ if rest.starts_with('_') => 1,

@@ -24,6 +24,7 @@ pub fn parse(text: &str) -> Result<u64, SizeError> {
     let lower = text.strip_prefix('+').unwrap_or(text).to_ascii_lowercase();
     let unit = lower.trim_start_matches(|character| matches!(character, '0'..='9' | '.' | ','));
     let number = &lower[..lower.len() - unit.len()];
+
     let shift = match unit.trim_start() {
         "" | "b" => 0,
         "k" | "kb" | "ki" | "kib" => 10,
@@ -32,9 +33,12 @@ pub fn parse(text: &str) -> Result<u64, SizeError> {
         "t" | "tb" | "ti" | "tib" => 40,
         _ => return Err(SizeError::Syntax),
     };
+
     if number.contains(',') {
         return Err(SizeError::Comma);
     }
+
+    // Calculate with integers, so that the result is exact: 1.5g is (15 << 30) / 10.
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits: u128 = format!("{whole}{fraction}").parse().map_err(|_| SizeError::Syntax)?;
     let divisor = u32::try_from(fraction.len()).ok().and_then(|len| 10_u128.checked_pow(len));

@@ -57,8 +57,9 @@ pub fn expand_str(
     bytes_max: usize,
     lookup: &mut dyn FnMut(Reference<'_>) -> Option<String>,
 ) -> Result<String, Problem> {
-    let mut lookup = |reference: Reference<'_>| lookup(reference).map(String::into_bytes);
-    let expanded = expand(text.as_bytes(), dialect, bytes_max, &mut lookup)?;
+    let expanded = expand(text.as_bytes(), dialect, bytes_max, &mut |reference| {
+        lookup(reference).map(String::into_bytes)
+    })?;
     String::from_utf8(expanded).map_err(|_| Problem::Syntax)
 }
 
@@ -76,6 +77,7 @@ impl Expander<'_> {
         if depth > DEPTH_MAX {
             return Err(Problem::Syntax);
         }
+
         let is_quoted = end == Some(b'"');
         let mut text = Vec::new();
         let mut open_braces = 0_usize;
@@ -84,8 +86,10 @@ impl Expander<'_> {
                 return if end.is_none() { Ok(text) } else { Err(Problem::Syntax) };
             };
             self.rest = rest;
+
             match (self.dialect, next, rest.first()) {
                 _ if Some(next) == end && open_braces == 0 => return Ok(text),
+                // An escape, which stands for the next byte.
                 (Compose, b'$', Some(b'$'))
                 | (EnvFile | QuotedEnvFile, b'\\', Some(b'$'))
                 | (QuotedEnvFile | Dockerfile, b'\\', Some(b'\\' | b'"' | b'$')) => {
@@ -101,6 +105,7 @@ impl Expander<'_> {
                     self.take(1);
                 }
                 (Dockerfile, b'"', _) => text.extend(self.until(Some(b'"'), depth + 1)?),
+                // Text in single quotes is literal.
                 (Dockerfile, b'\'', _) if !is_quoted => {
                     let length = rest.iter().position(|byte| *byte == b'\'');
                     text.extend(self.take(length.ok_or(Problem::Syntax)?));
@@ -128,6 +133,9 @@ impl Expander<'_> {
     fn reference(&mut self, depth: usize) -> Result<Vec<u8>, Problem> {
         let braced = self.rest.strip_prefix(b"{");
         let (name, after) = split_name(braced.unwrap_or(self.rest));
+
+        // A reference without an operator is complete here. With a colon, the operator treats an
+        // empty value like an unset one.
         let (rejects_empty, operator, rest) = match (braced, after) {
             (None, _) if name.is_empty() => return Ok(b"$".to_vec()),
             (None, rest) => {
@@ -152,6 +160,8 @@ impl Expander<'_> {
             _ if self.dialect == Dialect::Template => return Ok(b"$".to_vec()),
             _ => return Err(Problem::Syntax),
         };
+
+        // The word after the operator may have references of its own.
         self.rest = rest;
         let word = self.until(Some(b'}'), depth + 1)?;
         let value = (self.lookup)(Reference { name, has_operator: true });
@@ -166,9 +176,9 @@ impl Expander<'_> {
 
 /// Splits text after the variable name with which it starts, which may be empty.
 fn split_name(text: &[u8]) -> (&str, &[u8]) {
-    let is_part = |byte: &&u8| byte.is_ascii_alphanumeric() || **byte == b'_';
     let starts_with_digit = text.first().is_some_and(u8::is_ascii_digit);
-    let length = if starts_with_digit { 0 } else { text.iter().take_while(is_part).count() };
+    let name_bytes = text.iter().take_while(|byte| byte.is_ascii_alphanumeric() || **byte == b'_');
+    let length = if starts_with_digit { 0 } else { name_bytes.count() };
     let (name, rest) = text.split_at(length);
     (str::from_utf8(name).unwrap_or_default(), rest)
 }

@@ -22,24 +22,36 @@ impl Account {
     /// Looks up a user. With musl, this reads only `/etc/passwd`.
     pub fn of(uid: u32) -> Option<Self> {
         let mut strings: Vec<c_char> = vec![0; RECORD_MAX];
-        let mut found = ptr::null_mut();
+        let mut result = ptr::null_mut();
         // SAFETY: all zeros is a valid `passwd`, and the buffer has the stated size. After a success,
         // each field is null or points to a terminated string, which lives as long as the buffer.
         unsafe {
             let mut record: libc::passwd = mem::zeroed();
             let buffer = strings.as_mut_ptr();
-            let error = libc::getpwuid_r(uid, &raw mut record, buffer, RECORD_MAX, &raw mut found);
-            let bytes = |field: *mut c_char| match field.is_null() {
-                true => Vec::new(),
-                false => CStr::from_ptr(field).to_bytes().to_vec(),
-            };
-            (error == 0 && !found.is_null()).then(|| Self {
-                name: bytes(record.pw_name),
-                home: bytes(record.pw_dir),
-                shell: bytes(record.pw_shell),
+            let error = libc::getpwuid_r(uid, &raw mut record, buffer, RECORD_MAX, &raw mut result);
+            if error != 0 || result.is_null() {
+                return None;
+            }
+            Some(Self {
+                name: field_bytes(record.pw_name),
+                home: field_bytes(record.pw_dir),
+                shell: field_bytes(record.pw_shell),
             })
         }
     }
+}
+
+/// Copies a field of a `passwd` record. A null one is empty.
+///
+/// # Safety
+///
+/// `field` must be null or point to a string that ends with a NUL.
+unsafe fn field_bytes(field: *const c_char) -> Vec<u8> {
+    if field.is_null() {
+        return Vec::new();
+    }
+    // SAFETY: the caller guarantees that the string is valid.
+    unsafe { CStr::from_ptr(field) }.to_bytes().to_vec()
 }
 
 #[cfg(test)]

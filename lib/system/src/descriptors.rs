@@ -21,8 +21,12 @@ pub fn close_all_on_exec() -> io::Result<()> {
         Calls::Linux => "/proc/self/fd",
         Calls::Portable => "/dev/fd",
     };
-    let number = |entry: io::Result<fs::DirEntry>| entry.ok()?.file_name().to_str()?.parse().ok();
-    let numbers: Vec<RawFd> = fs::read_dir(directory)?.filter_map(number).collect();
+
+    // Collect the numbers first, so that the listing's own descriptor is closed before the loop.
+    let entries = fs::read_dir(directory)?;
+    let numbers: Vec<RawFd> =
+        entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect();
+
     for number in numbers.into_iter().filter(|&number| number > 2) {
         // SAFETY: the borrow is used only to get and set the descriptor's flags, immediately. A
         // descriptor that has been closed since, such as that of the listing itself, yields
@@ -73,10 +77,11 @@ pub fn wait(fd: impl AsFd, operation: Operation, timeout: Option<Duration>) -> R
             Operation::Read => (Some(&mut set[..]), None),
             Operation::Write => (None, Some(&mut set[..])),
         };
-        let left = timeout.map(|timeout| timeout.saturating_sub(began.elapsed()));
-        let left = left.map(Timespec::try_from).transpose().map_err(|_| Errno::INVAL)?;
+
+        let remaining = timeout.map(|timeout| timeout.saturating_sub(began.elapsed()));
+        let remaining = remaining.map(Timespec::try_from).transpose().map_err(|_| Errno::INVAL)?;
         // SAFETY: the set has only one descriptor, which `fd` keeps open.
-        match unsafe { select(number + 1, read, write, None, left.as_ref()) } {
+        match unsafe { select(number + 1, read, write, None, remaining.as_ref()) } {
             Err(Errno::INTR) => {}
             ready => return Ok(ready? > 0),
         }

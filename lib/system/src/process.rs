@@ -33,11 +33,12 @@ impl Process {
 /// Makes the kernel kill this process when the thread that started it ends. Async-signal-safe.
 pub fn die_with(parent: Pid) -> io::Result<()> {
     calls::die_with_parent()?;
-    match rustix::process::getppid() == Some(parent) {
-        true => Ok(()),
-        // The parent died before the call above, so the signal would never arrive.
-        false => Err(io::ErrorKind::BrokenPipe.into()),
+
+    // If the parent died before the call above, the signal would never arrive.
+    if rustix::process::getppid() != Some(parent) {
+        return Err(io::ErrorKind::BrokenPipe.into());
     }
+    Ok(())
 }
 
 #[cfg(target_os = "linux")]

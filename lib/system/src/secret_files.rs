@@ -1,4 +1,4 @@
-//! The files that conventionally hold secrets, by their path.
+//! The files that conventionally contain secrets, by their path.
 //!
 //! Sync, volumes, the local image and the scan of saved images all use this one list. They differ only
 //! in how far down it they go, because a wrong guess costs each of them a different amount. Paths are
@@ -317,7 +317,7 @@ pub fn find(path: &[u8]) -> Option<SecretFile> {
 
     let candidates = named.chain(&INDEX.others);
     let matching = candidates.filter(|(_, pattern, _)| pattern.matches(path, name));
-    matching.min_by_key(|(position, ..)| *position).map(|(.., found)| *found)
+    matching.min_by_key(|(position, ..)| *position).map(|(.., file)| *file)
 }
 
 fn file_name(path: &[u8]) -> &[u8] {

@@ -18,7 +18,7 @@ fn reserved() -> MutexGuard<'static, BTreeMap<u64, u64>> {
     RESERVED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Space for a write. Hold it until the write has ended.
+/// Space for a write. Keep it until the write has ended.
 #[derive(Debug)]
 #[must_use]
 pub struct Reservation {
@@ -65,8 +65,8 @@ fn fits(needed: u64, free_bytes: u64) -> Result<(), NoSpace> {
     Err(NoSpace { needed_mib: needed.div_ceil(1 << 20), free_mib: free_bytes >> 20 })
 }
 
-/// Reserves `bytes` on the file system of `path`. What the holder has written so far counts twice, so
-/// a refusal errs on the safe side.
+/// Reserves `bytes` on the file system of `path`. The bytes that a writer has written so far count
+/// twice, as used and as reserved, so a refusal errs on the safe side.
 pub fn reserve(path: &Path, bytes: u64) -> io::Result<Result<Reservation, NoSpace>> {
     reserve_leaving(path, bytes, SPARE_BYTES)
 }
@@ -87,14 +87,17 @@ pub fn reserve_leaving(
 ) -> io::Result<Result<Reservation, NoSpace>> {
     let device = fs::metadata(path)?.dev();
 
-    // A write that ends between the measurement and the lock would be counted in neither.
+    // Measure under the lock. Otherwise a write could end between the measurement and the lock, and
+    // its bytes would count neither as used nor as reserved.
     let mut reserved = reserved();
     let free = free_bytes(path)?;
     let others = reserved.entry(device).or_default();
-    Ok(fits(bytes.saturating_add(spare_bytes), free.saturating_sub(*others)).map(|()| {
-        *others += bytes;
-        Reservation { device, bytes }
-    }))
+    if let Err(shortage) = fits(bytes.saturating_add(spare_bytes), free.saturating_sub(*others)) {
+        return Ok(Err(shortage));
+    }
+
+    *others += bytes;
+    Ok(Ok(Reservation { device, bytes }))
 }
 
 impl Drop for Reservation {
@@ -108,7 +111,8 @@ impl Drop for Reservation {
 /// that nobody can evict everybody else.
 #[doc(hidden)] // internal
 pub fn eviction_order<Owner: Ord>(oldest_first: &[(Owner, u64)]) -> Vec<usize> {
-    // An entry's turn comes when its owner is left with that entry and the newer ones.
+    // An entry is the next of its owner to go once all older ones are gone. The owner then has the
+    // size of this entry and the newer ones, so sorting by that total, largest first, gives the order.
     let mut totals: BTreeMap<&Owner, u64> = BTreeMap::new();
     let mut turns = Vec::new();
     for (position, (owner, size)) in oldest_first.iter().enumerate().rev() {

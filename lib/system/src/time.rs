@@ -33,15 +33,17 @@ impl Poll {
     }
 
     /// Returns the pause before the next check. The last one ends at the deadline, so that a condition
-    /// that holds in time is always seen.
+    /// that becomes true in time is always seen.
     fn next_pause(&self) -> Option<Duration> {
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        (!left.is_zero()).then(|| left.min(self.interval))
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() { None } else { Some(remaining.min(self.interval)) }
     }
 
     /// Blocks until the next check is due. Returns false instead once the deadline has passed.
     pub fn pause(&self) -> bool {
-        self.next_pause().map(std::thread::sleep).is_some()
+        let Some(pause) = self.next_pause() else { return false };
+        std::thread::sleep(pause);
+        true
     }
 
     /// Like [`Self::pause`], with the `sleep` of an async runtime.

@@ -57,11 +57,11 @@ pub enum Event {
 /// Returns whether every change to a file system goes through this kernel, so that a watcher can
 /// see it.
 pub fn is_local(directory: BorrowedFd<'_>) -> io::Result<bool> {
-    let found = rustix::fs::fstatfs(directory)?;
+    let stat = rustix::fs::fstatfs(directory)?;
     #[cfg(target_os = "linux")]
-    return Ok(!inotify::NETWORK_FILE_SYSTEMS.contains(&found.f_type));
+    return Ok(!inotify::NETWORK_FILE_SYSTEMS.contains(&stat.f_type));
     #[cfg(not(target_os = "linux"))]
-    return Ok(found.f_flags & libc::MNT_LOCAL.cast_unsigned() != 0);
+    return Ok(stat.f_flags & libc::MNT_LOCAL.cast_unsigned() != 0);
 }
 
 #[cfg(not(target_os = "linux"))]

@@ -34,8 +34,17 @@ pub fn local_manifest(bytes: &[u8]) {
 }
 
 fn small_server(root: OwnedFd) -> Server {
+    // Each row has the kind, the parent, `first`, `number`, the name, the link target and the size.
+    let entries = [
+        (Kind::Folder, 0, 1, 3, "", "", 0),
+        (Kind::Folder, 0, 4, 1, "a", "", 0),
+        (Kind::File, 0, 2, 1, "b", "", 100),
+        (Kind::Symlink, 0, 0, 1, "c", "a/d", 0),
+        (Kind::File, 1, 4, 1, "d", "", u64::MAX),
+    ];
+
     let mut writer = Writer::default();
-    let mut push = |kind, parent, first, number, name: &[u8], target: &[u8], size| {
+    for (kind, parent, first, number, name, target, size) in entries {
         let identity = Identity { inode: 1, size, ..Identity::default() };
         let entry = NewEntry {
             kind,
@@ -46,16 +55,12 @@ fn small_server(root: OwnedFd) -> Server {
             parent,
             first,
             number,
-            name,
-            target,
+            name: name.as_bytes(),
+            target: target.as_bytes(),
         };
         writer.push(&entry).expect("a small image fits");
-    };
-    push(Kind::Folder, 0, 1, 3, b"", b"", 0);
-    push(Kind::Folder, 0, 4, 1, b"a", b"", 0);
-    push(Kind::File, 0, 2, 1, b"b", b"", 100);
-    push(Kind::Symlink, 0, 0, 1, b"c", b"a/d", 0);
-    push(Kind::File, 1, 4, 1, b"d", b"", u64::MAX);
+    }
+
     let bytes = writer.finish().expect("a small image fits");
     let manifest = Manifest::parse(bytes).expect("our own output is valid");
     Server::new(Arc::new(manifest), root)

@@ -21,6 +21,7 @@ pub(super) struct Chosen {
 
 /// Follows an index to the single image for the nodes' platform.
 pub(super) fn choose(index: &[u8], read: ReadDocument<'_>) -> Result<Chosen, ImageError> {
+    // Collect the entries of the index and of all indexes nested in it.
     let mut indexes = vec![(document::index(index)?, 0)];
     let mut all = document::Index::default();
     while let Some((index, depth)) = indexes.pop() {
@@ -34,6 +35,7 @@ pub(super) fn choose(index: &[u8], read: ReadDocument<'_>) -> Result<Chosen, Ima
             indexes.push((document::index(&read(digest, "index")?)?, depth + 1));
         }
     }
+
     all.manifests.sort();
     all.manifests.dedup();
     let manifest = match &all.manifests[..] {
@@ -44,21 +46,22 @@ pub(super) fn choose(index: &[u8], read: ReadDocument<'_>) -> Result<Chosen, Ima
             return Err(ImageError::document("index", why));
         }
     };
+
     match read(manifest, "manifest") {
         Ok(_) => Ok(Chosen { manifest, artifacts: all.artifacts }),
         // With containerd's store, `docker save` writes the registry's whole index, but only the
-        // platforms that were pulled.
+        // platforms that were pulled. Name those in the error, which says more than a missing blob.
         Err(missing @ ImageError::MissingBlob { .. }) => {
-            let is_present = |(digest, _): &(Digest, String)| read(*digest, "manifest").is_ok();
+            let others = all.others.into_iter().take(PLATFORMS_MAX);
             let present: Vec<_> =
-                all.others.into_iter().take(PLATFORMS_MAX).filter(is_present).collect();
+                others.filter(|(digest, _)| read(*digest, "manifest").is_ok()).collect();
             Err(if present.is_empty() { missing } else { document::no_image(present) })
         }
         Err(error) => Err(error),
     }
 }
 
-/// Fails if an OCI layout or a `docker save` archive holds only images that no node can run. `file`
+/// Fails if an OCI layout or a `docker save` archive has only images that no node can run. `file`
 /// returns the content at a path in it, which the archive itself may have named.
 ///
 /// This lets a client refuse an archive before its upload. Every other flaw is left to the import.
@@ -69,6 +72,7 @@ pub fn check_platform(file: &mut dyn FnMut(&str) -> Option<Vec<u8>>) -> Result<(
     }
 }
 
+/// Returns the config of the archive's image, or `None` if the files that lead to it are missing.
 fn read_config(
     file: &mut dyn FnMut(&str) -> Option<Vec<u8>>,
 ) -> Option<Result<Vec<u8>, ImageError>> {
@@ -76,6 +80,7 @@ fn read_config(
         let path = docker::config_path(&file("manifest.json")?)?;
         return file(&path).map(Ok);
     };
+
     let mut read = |digest: Digest, what| {
         file(&format!("blobs/sha256/{}", digest.hex()))
             .ok_or(ImageError::MissingBlob { what, digest })

@@ -73,12 +73,12 @@ impl Docker {
         &self,
         blob: &dyn Fn(&Digest) -> Option<Blob>,
     ) -> Result<String, ImageError> {
-        let bad = |why: String| ImageError::document("manifest.json", why);
         let bytes = self.manifest.as_deref().unwrap_or_default();
         let entries: Vec<Entry> =
             serde_json::from_slice(bytes).map_err(|e| ImageError::document("manifest.json", e))?;
         let [entry] = &entries[..] else {
-            return Err(bad(format!("it lists {} images: save a single image", entries.len())));
+            let why = format!("it lists {} images: save a single image", entries.len());
+            return Err(ImageError::document("manifest.json", why));
         };
         let layers = entry.layers.as_deref().unwrap_or_default();
         if layers.len() > limits::LAYERS_MAX {
@@ -87,20 +87,11 @@ impl Docker {
                 limit: limits::LAYERS_MAX.to_string(),
             });
         }
-        let find = |path: &str| {
-            self.find(path.as_bytes(), blob)
-                .ok_or_else(|| bad(format!("the archive lacks `{}`", path.escape_debug())))
-        };
-        let descriptor = |kind: &str, blob: Blob| {
-            format!(
-                r#"{{"mediaType":"application/vnd.oci.image.{kind}","digest":"{}","size":{}}}"#,
-                blob.digest, blob.size
-            )
-        };
-        let config = descriptor("config.v1+json", find(&entry.config)?);
+
+        let config = self.descriptor("config.v1+json", &entry.config, blob)?;
         let layers: Vec<_> = layers
             .iter()
-            .map(|path| Ok(descriptor("layer.v1.tar", find(path)?)))
+            .map(|path| self.descriptor("layer.v1.tar", path, blob))
             .collect::<Result<_, ImageError>>()?;
         Ok(format!(
             r#"{{"schemaVersion":2,"mediaType":"application/vnd.oci.image.manifest.v1+json","config":{config},"layers":[{}]}}"#,
@@ -108,6 +99,23 @@ impl Docker {
         ))
     }
 
+    /// Returns the OCI descriptor of the file at `path`, in JSON. `kind` ends its media type.
+    fn descriptor(
+        &self,
+        kind: &str,
+        path: &str,
+        blob: &dyn Fn(&Digest) -> Option<Blob>,
+    ) -> Result<String, ImageError> {
+        let Some(Blob { digest, size }) = self.find(path.as_bytes(), blob) else {
+            let why = format!("the archive lacks `{}`", path.escape_debug());
+            return Err(ImageError::document("manifest.json", why));
+        };
+        Ok(format!(
+            r#"{{"mediaType":"application/vnd.oci.image.{kind}","digest":"{digest}","size":{size}}}"#
+        ))
+    }
+
+    /// Returns the blob at a path, following links.
     fn find(&self, path: &[u8], blob: &dyn Fn(&Digest) -> Option<Blob>) -> Option<Blob> {
         let mut path = joined(b"", path)?;
         for _ in 0..=LINKS_MAX {

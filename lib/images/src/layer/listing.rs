@@ -81,6 +81,7 @@ impl Listing {
         let mut out = zstd::stream::write::Encoder::new(out, 3)?;
         out.write_all(MAGIC)?;
         out.write_all(&(self.entries.len() as u64).to_le_bytes())?;
+
         for (path, lower) in &self.entries {
             put_bytes(&mut out, path)?;
             match lower {
@@ -103,28 +104,27 @@ impl Listing {
                 Lower::Other => out.write_all(b"-")?,
             }
         }
+
         out.finish()?;
         Ok(())
     }
 
     /// Reads a listing. Corruption is an error, after which the layer is rebuilt.
     pub(crate) fn read(input: impl Read) -> io::Result<Listing> {
-        let damaged = || io::Error::new(io::ErrorKind::InvalidData, "corrupt layer listing");
         let mut input = io::BufReader::new(zstd::stream::read::Decoder::new(input)?);
         if take::<8>(&mut input)? != *MAGIC {
-            return Err(damaged());
+            return Err(corrupt_listing());
         }
         let count = u64::from_le_bytes(take(&mut input)?);
+
         let mut entries = BTreeMap::new();
         for _ in 0..count {
             let path = take_bytes(&mut input)?;
             let lower = match &take::<1>(&mut input)? {
                 b"d" => {
-                    let [mode, uid, gid] = [
-                        u32::from_le_bytes(take(&mut input)?),
-                        u32::from_le_bytes(take(&mut input)?),
-                        u32::from_le_bytes(take(&mut input)?),
-                    ];
+                    let mode = u32::from_le_bytes(take(&mut input)?);
+                    let uid = u32::from_le_bytes(take(&mut input)?);
+                    let gid = u32::from_le_bytes(take(&mut input)?);
                     let mtime = i64::from_le_bytes(take(&mut input)?);
                     let mut xattrs = Vec::new();
                     for _ in 0..u64::from_le_bytes(take(&mut input)?) {
@@ -134,10 +134,11 @@ impl Listing {
                 }
                 b"l" => Lower::Symlink(take_bytes(&mut input)?),
                 b"-" => Lower::Other,
-                _ => return Err(damaged()),
+                _ => return Err(corrupt_listing()),
             };
             entries.insert(path, lower);
         }
+
         Ok(Listing { entries })
     }
 }
@@ -150,11 +151,15 @@ pub(crate) fn subtree<'m, V>(
     let (from, to) = if dir.is_empty() {
         (Bound::Excluded(Vec::new()), Bound::Unbounded)
     } else {
-        // `0` follows `/` in ASCII.
+        // `0` follows `/` in ASCII, so this range has exactly the paths that start with `dir/`.
         let from = [dir, b"/"].concat();
         (Bound::Excluded(from), Bound::Excluded([dir, b"0"].concat()))
     };
     map.range((from, to))
+}
+
+fn corrupt_listing() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "corrupt layer listing")
 }
 
 fn put_bytes(out: &mut impl Write, bytes: &[u8]) -> io::Result<()> {

@@ -60,9 +60,10 @@ fn scan_one(
     let input = compression::unpack_layer((archive.open)()?, budget.bytes)
         .map_err(|error| archive.damaged(TarError::Input(error)))?;
     let mut reader = Reader::new(Hashing::new(input));
+
     let mut entries = 0u64;
     while let Some(header) = reader.next().map_err(|error| archive.damaged(error))? {
-        let shown = describe_entry(entries, &header.path);
+        let description = describe_entry(entries, &header.path);
         if entries >= budget.entries {
             return Err(ImageError::Limit {
                 what: format!("entries in {}", archive.name),
@@ -71,13 +72,14 @@ fn scan_one(
         }
         tree.apply(header, (number, entries)).map_err(|why| ImageError::BadEntry {
             archive: archive.name.clone(),
-            entry: shown,
+            entry: description,
             why,
         })?;
         entries += 1;
     }
-    // The digest also covers any bytes after the end marker.
+
     budget.entries -= entries;
+    // The digest also covers any bytes after the end marker.
     archive.finish(reader.into_inner(), budget)
 }
 
@@ -88,13 +90,17 @@ pub(crate) fn write<W: Write>(
     out: W,
 ) -> Result<W, WriteError> {
     let mut out = Writer::new(out);
+
     for (path, meta) in &outcome.dirs {
         out.header(&header(Type::Directory, path, meta, 0))?;
     }
+    // overlayfs represents a whiteout as a character device with the numbers 0:0.
     for path in &outcome.whiteouts {
         let meta = Meta { mode: 0, ..Meta::default() };
         out.header(&header(Type::Character, path, &meta, 0))?;
     }
+
+    // Write the inodes that have no content. Regular files wait until their archive is read.
     let mut files = BTreeMap::new();
     for (inode, names) in &outcome.inodes {
         let meta = &inode.meta;
@@ -119,16 +125,19 @@ pub(crate) fn write<W: Write>(
         out.header(&plain)?;
         write_links(&mut out, first, others, meta)?;
     }
+
+    // Copy the content of each remaining file, and skip those that a later entry has replaced.
     for (number, archive) in archives.iter().enumerate() {
         let input = compression::unpack_layer((archive.open)()?, limits::IMAGE_BYTES_MAX)
             .map_err(|error| archive.damaged(TarError::Input(error)))?;
         let mut reader = Reader::new(input);
         let mut entry = 0u64;
-        while let Some(found) = reader.next().map_err(|error| archive.damaged(error))? {
+        while let Some(archived) = reader.next().map_err(|error| archive.damaged(error))? {
             let wanted = files.remove(&(number, entry));
             entry += 1;
             let Some((size, meta, first, others)) = wanted else { continue };
-            if found.size != size {
+
+            if archived.size != size {
                 let why = "it changed while it was read";
                 return Err(archive.damaged(TarError::Bad(why.into())).into());
             }
@@ -137,6 +146,7 @@ pub(crate) fn write<W: Write>(
             write_links(&mut out, first, others, meta)?;
         }
     }
+
     Ok(out.finish()?)
 }
 

@@ -55,12 +55,14 @@ pub(crate) fn make(
         .stderr(Stdio::piped())
         .spawn()
         .map_err(ImageError::NoImager)?;
+
     let result = feed(&mut child, write);
     if result.is_err() {
         // The child may be waiting for more input, or writing a disk that is not needed.
         let _ = child.kill();
     }
     let status = child.wait().map_err(|e| ImageError::io("wait for mksquashfs for", path, e))?;
+
     match result {
         Ok(_) if status.success() => {
             let time = u32::try_from(root.mtime.max(0)).unwrap_or(u32::MAX);
@@ -84,21 +86,23 @@ fn set_root_time(path: &Path, time: u32) -> io::Result<()> {
     const BLOCK: u64 = 8192;
     const INODE_TIME: u64 = 8;
 
-    let bad = || io::Error::new(io::ErrorKind::InvalidData, "unexpected squashfs format");
+    const HEAD: usize = 96;
+
     let disk = File::options().read(true).write(true).open(path)?;
-    let mut head = [0; 96];
+    let mut head = [0; HEAD];
     disk.read_exact_at(&mut head, 0)?;
-    let word = |at: usize| {
-        head[at..at + 8].iter().rev().fold(0, |word, byte| (word << 8) | u64::from(*byte))
-    };
-    let root = word(ROOT_INODE);
-    let table = word(INODE_TABLE);
-    let block = table.checked_add(root >> 16).ok_or_else(bad)?;
+
+    // The root's reference has the offset of its metadata block in the upper bits, and its own
+    // offset within that block in the lowest 16.
+    let root = u64_at(&head, ROOT_INODE);
+    let table = u64_at(&head, INODE_TABLE);
+    let block = table.checked_add(root >> 16).ok_or_else(unexpected_format)?;
     let mut length = [0; 2];
     disk.read_exact_at(&mut length, block)?;
     if !head.starts_with(b"hsqs") || length[1] & 0x80 == 0 {
-        return Err(bad());
+        return Err(unexpected_format());
     }
+
     for (at, byte) in (0..).zip(time.to_le_bytes()) {
         let inside = (root & 0xffff) + INODE_TIME + at;
         // An inode that crosses a block boundary continues after the next block's length field.
@@ -106,6 +110,14 @@ fn set_root_time(path: &Path, time: u32) -> io::Result<()> {
         disk.write_all_at(&[byte], block + lengths + inside)?;
     }
     Ok(())
+}
+
+fn u64_at(bytes: &[u8], at: usize) -> u64 {
+    bytes[at..at + 8].iter().rev().fold(0, |word, byte| (word << 8) | u64::from(*byte))
+}
+
+fn unexpected_format() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "unexpected squashfs format")
 }
 
 type FeedResult = Result<String, (WriteError, String)>;
@@ -118,24 +130,28 @@ fn feed(
     let stdin = child.stdin.take();
     let stdout = child.stdout.take();
     let stderr = child.stderr.take();
+
     std::thread::scope(|scope| {
+        // Drain both pipes during the write. A child whose pipe is full would stop reading.
         let out = scope.spawn(move || stdout.map(capture).unwrap_or_default());
         let err = scope.spawn(move || stderr.map(capture).unwrap_or_default());
-        let wrote = match stdin {
+
+        let result = match stdin {
             Some(stdin) => {
                 let mut stdin = BufWriter::with_capacity(256 << 10, stdin);
-                let wrote = write(&mut stdin).and_then(|()| Ok(stdin.flush()?));
-                if wrote.is_err() {
+                let result = write(&mut stdin).and_then(|()| Ok(stdin.flush()?));
+                if result.is_err() {
                     // The stream is incomplete: discard the buffer, which dropping would flush.
                     let _ = stdin.into_parts();
                     let _ = child.kill();
                 }
-                wrote
+                result
             }
             None => Err(io::Error::from(io::ErrorKind::BrokenPipe).into()),
         };
+
         let output = [err.join().unwrap_or_default(), out.join().unwrap_or_default()].concat();
-        match wrote {
+        match result {
             Ok(()) => Ok(output),
             Err(error) => Err((error, output)),
         }

@@ -119,6 +119,8 @@ impl<'l> Tree<'l> {
             self.set_dir(Vec::new(), meta_of(header), archive);
             return Ok(());
         };
+
+        // Whiteouts, and the other names that start with `.wh.`, create no entry of their own.
         if components(parent).any(|name| name.starts_with(b".wh..wh.")) {
             // Skip the contents of an aufs metadata directory.
             return Ok(());
@@ -133,24 +135,27 @@ impl<'l> Tree<'l> {
             return Ok(());
         }
         if let Some(name) = name.strip_prefix(b".wh.") {
-            let why = "whiteout without a valid target name";
             if name.is_empty() || matches!(name, b"." | b"..") {
-                return Err(why.into());
+                return Err("whiteout without a valid target name".into());
             }
             let dir = self.resolve(parent, Some(archive))?;
             self.hide(&join(&dir, name), archive);
             return Ok(());
         }
+
         let dir = self.resolve(parent, Some(archive))?;
         let path = join(&dir, name);
         if path.len() > limits::PATH_MAX {
             return Err("path longer than 4095 bytes".into());
         }
         self.charge(&path)?;
+
         if header.kind == Type::Directory {
             self.set_dir(path, meta_of(header), archive);
             return Ok(());
         }
+
+        // Anything but a directory replaces what is at its path, including a whole tree.
         let inode = self.inode_of(header, source)?;
         self.remove_subtree(&path);
         if matches!(self.lower.get(&path), Some(Lower::Folder(_))) {
@@ -179,6 +184,7 @@ impl<'l> Tree<'l> {
             Type::Fifo => Body::Fifo,
             Type::Directory => return Err("unexpected directory".into()),
         };
+
         self.inodes.push(Inode { meta: meta_of(header), body });
         Ok(self.inodes.len() - 1)
     }
@@ -186,19 +192,20 @@ impl<'l> Tree<'l> {
     /// Returns the inode of a hard link's target.
     fn linked(&mut self, target: &[u8]) -> Result<usize, String> {
         let path = clean(target, true)?;
-        let shown = String::from_utf8_lossy(target).into_owned();
+        let path_text = String::from_utf8_lossy(target).into_owned();
         let Some((parent, name)) = split(&path) else {
             return Err("hard link to the root directory".into());
         };
+
         let path = join(&self.resolve(parent, None)?, name);
         match self.names.get(&path).map(|node| &node.kind) {
             Some(NodeKind::Inode(inode)) => Ok(*inode),
-            Some(NodeKind::Folder(_)) => Err(format!("hard link to the directory `{shown}`")),
+            Some(NodeKind::Folder(_)) => Err(format!("hard link to the directory `{path_text}`")),
             None if self.lower.get(&path).is_some() => Err(format!(
-                "hard link to `{shown}` in a lower layer: rebuild the image with a standard tool, \
+                "hard link to `{path_text}` in a lower layer: rebuild the image with a standard tool, \
                  which copies the file instead"
             )),
-            None => Err(format!("hard link to `{shown}`, which is not in the layer")),
+            None => Err(format!("hard link to `{path_text}`, which is not in the layer")),
         }
     }
 
@@ -213,56 +220,61 @@ impl<'l> Tree<'l> {
     }
 
     /// Resolves a directory path through symlinks within the image. Missing directories are created
-    /// for the archive `make_for`, if it is given.
-    fn resolve(&mut self, path: &[u8], make_for: Option<usize>) -> Result<Vec<u8>, String> {
-        let mut at = Vec::new();
+    /// on behalf of the archive `creator`, if it is given.
+    fn resolve(&mut self, path: &[u8], creator: Option<usize>) -> Result<Vec<u8>, String> {
+        let mut resolved = Vec::new();
         let mut hops = 0;
-        let mut waiting: Vec<Vec<u8>> = components(path).rev().map(<[u8]>::to_vec).collect();
-        while let Some(name) = waiting.pop() {
+        // The components that are still to be resolved, as a stack with the next one on top.
+        let mut remaining: Vec<Vec<u8>> = components(path).rev().map(<[u8]>::to_vec).collect();
+        while let Some(name) = remaining.pop() {
             match &*name {
                 b"." => continue,
                 b".." => {
-                    at.truncate(at.iter().rposition(|b| *b == b'/').unwrap_or(0));
+                    resolved.truncate(resolved.iter().rposition(|b| *b == b'/').unwrap_or(0));
                     continue;
                 }
                 _ => {}
             }
-            let next = join(&at, &name);
+
+            let next = join(&resolved, &name);
             let target = match self.lookup(&next) {
                 Lookup::Folder(lower) => {
-                    if let (Some(archive), Some(meta)) = (make_for, lower) {
+                    // A directory of a lower layer is repeated on this disk, with the same metadata.
+                    if let (Some(archive), Some(meta)) = (creator, lower) {
                         self.set_dir(next.clone(), meta, archive);
                     }
-                    at = next;
+                    resolved = next;
                     continue;
                 }
                 Lookup::Missing => {
-                    if let Some(archive) = make_for {
+                    if let Some(archive) = creator {
                         if name.starts_with(b".wh.") {
                             return Err("directory with a whiteout name".into());
                         }
                         self.charge(&next)?;
                         self.set_dir(next.clone(), Meta::default(), archive);
                     }
-                    at = next;
+                    resolved = next;
                     continue;
                 }
                 Lookup::File => {
-                    let shown = String::from_utf8_lossy(&next).into_owned();
-                    return Err(format!("`{shown}` is not a directory"));
+                    let path_text = String::from_utf8_lossy(&next).into_owned();
+                    return Err(format!("`{path_text}` is not a directory"));
                 }
                 Lookup::Symlink(target) => target,
             };
+
+            // Continue with the link's target. An absolute one starts at the image's root.
             hops += 1;
-            if hops > SYMLINKS_MAX || waiting.len() > limits::PATH_MAX {
+            if hops > SYMLINKS_MAX || remaining.len() > limits::PATH_MAX {
                 return Err("symlink loop".into());
             }
             if target.starts_with(b"/") {
-                at.clear();
+                resolved.clear();
             }
-            waiting.extend(components(&target).rev().map(<[u8]>::to_vec));
+            remaining.extend(components(&target).rev().map(<[u8]>::to_vec));
         }
-        Ok(at)
+        Ok(resolved)
     }
 
     /// Looks up a path whose parent is resolved.
@@ -276,6 +288,7 @@ impl<'l> Tree<'l> {
                 },
             };
         }
+
         if !self.is_lower_visible(path) {
             return Lookup::Missing;
         }
@@ -317,6 +330,7 @@ impl<'l> Tree<'l> {
             .filter(|(_, node)| node.archive < archive)
             .map(|(path, _)| path.clone())
             .collect();
+        // In reverse order, children precede their parents, so an emptied directory goes too.
         for path in inside.into_iter().rev() {
             if subtree(&self.names, &path).next().is_none() {
                 self.names.remove(&path);
@@ -341,12 +355,15 @@ impl<'l> Tree<'l> {
                 _ => Meta::default(),
             },
         };
+
+        // Derive the merged listing from the lower one: remove what is hidden, then add our entries.
         let whiteouts = self.whiteouts();
         let mut merged = self.lower.clone();
         for path in &whiteouts {
             merged.remove(path);
         }
         merged.set(b"", Lower::Folder(root.clone()));
+
         let mut dirs = Vec::new();
         let mut names: BTreeMap<usize, Vec<Vec<u8>>> = BTreeMap::new();
         for (path, node) in self.names {
@@ -357,17 +374,16 @@ impl<'l> Tree<'l> {
                 }
                 NodeKind::Inode(inode) => {
                     merged.remove(&path);
-                    merged.set(
-                        &path,
-                        match &self.inodes[inode].body {
-                            Body::Symlink(target) => Lower::Symlink(target.clone()),
-                            _ => Lower::Other,
-                        },
-                    );
+                    let lower = match &self.inodes[inode].body {
+                        Body::Symlink(target) => Lower::Symlink(target.clone()),
+                        _ => Lower::Other,
+                    };
+                    merged.set(&path, lower);
                     names.entry(inode).or_default().push(path);
                 }
             }
         }
+
         let inodes =
             names.into_iter().map(|(inode, names)| (self.inodes[inode].clone(), names)).collect();
         Outcome { root, dirs, whiteouts: whiteouts.into_iter().collect(), inodes, merged }
@@ -376,17 +392,18 @@ impl<'l> Tree<'l> {
     /// Returns the lower paths that need a whiteout: hidden paths that exist, and the children of
     /// opaque directories.
     fn whiteouts(&self) -> BTreeSet<Vec<u8>> {
-        let mut found = BTreeSet::new();
+        let mut whiteouts = BTreeSet::new();
         for path in &self.hidden {
-            self.hide_lower(path, &mut found);
+            self.hide_lower(path, &mut whiteouts);
         }
         for dir in self.opaque.iter().filter(|dir| self.is_dir(dir)) {
-            self.hide_lower_children(dir, &mut found);
+            self.hide_lower_children(dir, &mut whiteouts);
         }
+
         // A whiteout needs its parent on this disk. If the parent is gone, the path is already
         // hidden.
-        found.retain(|path| split(path).is_some_and(|(parent, _)| self.is_dir(parent)));
-        found
+        whiteouts.retain(|path| split(path).is_some_and(|(parent, _)| self.is_dir(parent)));
+        whiteouts
     }
 
     fn is_dir(&self, path: &[u8]) -> bool {
@@ -394,27 +411,27 @@ impl<'l> Tree<'l> {
             || self.names.get(path).is_some_and(|node| matches!(node.kind, NodeKind::Folder(_)))
     }
 
-    fn hide_lower(&self, path: &[u8], found: &mut BTreeSet<Vec<u8>>) {
+    fn hide_lower(&self, path: &[u8], whiteouts: &mut BTreeSet<Vec<u8>>) {
         let Some(lower) = self.lower.get(path) else { return };
         match self.names.get(path).map(|node| &node.kind) {
             None => {
-                found.insert(path.to_vec());
+                whiteouts.insert(path.to_vec());
             }
             Some(NodeKind::Folder(_)) if matches!(lower, Lower::Folder(_)) => {
-                self.hide_lower_children(path, found);
+                self.hide_lower_children(path, whiteouts);
             }
             // Any other entry replaces the lower one.
             Some(_) => {}
         }
     }
 
-    fn hide_lower_children(&self, dir: &[u8], found: &mut BTreeSet<Vec<u8>>) {
+    fn hide_lower_children(&self, dir: &[u8], whiteouts: &mut BTreeSet<Vec<u8>>) {
         if !dir.is_empty() && !matches!(self.lower.get(dir), Some(Lower::Folder(_))) {
             return;
         }
         // Depth is bounded by the longest path.
         for child in self.lower.children(dir) {
-            self.hide_lower(child, found);
+            self.hide_lower(child, whiteouts);
         }
     }
 }
@@ -447,6 +464,7 @@ fn clean(path: &[u8], may_begin_with_slash: bool) -> Result<Vec<u8>, String> {
     if path.len() > limits::PATH_MAX + 1 {
         return Err("path longer than 4095 bytes".into());
     }
+
     let names: Vec<&[u8]> = components(path).filter(|name| *name != b".").collect();
     for name in &names {
         if *name == b".." {

@@ -1,8 +1,8 @@
 //! A node's content-addressed cache of remote host images: manifests and file blocks. Each project
 //! has its own directory and cannot see another project's content.
 //!
-//! `content/DIGEST` holds the data. `known/KEY` is a symlink from a block's
-//! [`Server::block_key`](super::Server::block_key) to its content. The cache never holds the only
+//! `content/DIGEST` has the data. `known/KEY` is a symlink from a block's
+//! [`Server::block_key`](super::Server::block_key) to its content. The cache never has the only
 //! copy: corrupt content counts as a miss, and the least recently used content of the project that has
 //! the most is evicted. `users/HASH` marks each user whose files may be among the content.
 
@@ -64,12 +64,15 @@ impl BlockCache {
         projects: impl Iterator<Item = &'a str>,
         removed_users: &[&str],
     ) -> io::Result<()> {
-        let kept: BTreeSet<PathBuf> = projects.map(|name| self.dir.join(file_name(name))).collect();
+        let retained: BTreeSet<PathBuf> =
+            projects.map(|name| self.dir.join(file_name(name))).collect();
         for part in entries(&self.dir) {
-            // Earlier releases did not mark the users.
+            // Earlier releases did not mark the users, so a part without marks may have anyone's files.
             let users = part.join(USERS);
-            let may_have = |user: &&str| !users.exists() || users.join(file_name(user)).exists();
-            if !kept.contains(&part) || removed_users.iter().any(may_have) {
+            let may_have_removed_user = removed_users
+                .iter()
+                .any(|user| !users.exists() || users.join(file_name(user)).exists());
+            if !retained.contains(&part) || may_have_removed_user {
                 fs::remove_dir_all(&part)?;
             }
         }
@@ -87,18 +90,20 @@ impl BlockCache {
     /// Evicts the least recently used content if the cache is over its limit. After an error, the
     /// cache stays too large until the next pass.
     fn evict(&self) {
-        let mut found = Vec::new();
+        let mut files = Vec::new();
         for path in entries(&self.dir).flat_map(|project| entries(&project.join(CONTENT))) {
             let Ok(meta) = fs::metadata(&path) else { continue };
-            found.push((meta.modified().ok(), meta.len().next_multiple_of(4096), path));
+            files.push((meta.modified().ok(), meta.len().next_multiple_of(4096), path));
         }
-        let mut total: u64 = found.iter().map(|(_, bytes, _)| bytes).sum();
+
+        // Evict down to nine tenths of the limit, which leaves room for the writes until the next pass.
+        let mut total: u64 = files.iter().map(|(_, bytes, _)| bytes).sum();
         if total > self.bytes_max {
-            found.sort_unstable();
+            files.sort_unstable();
             let by_project: Vec<_> =
-                found.iter().map(|(_, bytes, path)| (path.parent(), *bytes)).collect();
+                files.iter().map(|(_, bytes, path)| (path.parent(), *bytes)).collect();
             for position in eviction_order(&by_project) {
-                let (_, bytes, path) = &found[position];
+                let (_, bytes, path) = &files[position];
                 if total <= self.bytes_max / 10 * 9 {
                     break;
                 }
@@ -106,6 +111,8 @@ impl BlockCache {
                 let _ = fs::remove_file(path);
             }
         }
+
+        // Remove the keys whose content is gone (`exists` follows the link), and those beyond the limit.
         let mut room = self.bytes_max / BYTES_PER_KEY;
         for key in entries(&self.dir).flat_map(|project| entries(&project.join(KEYS))) {
             if room > 0 && key.exists() {
@@ -133,6 +140,8 @@ impl ProjectCache {
             let _ = fs::remove_file(path);
             return None;
         }
+
+        // Record the use for eviction, but not so often that every read causes a write.
         let last_used = file.metadata().and_then(|meta| meta.modified()).ok();
         if last_used
             .is_none_or(|last_used| last_used.elapsed().is_ok_and(|age| age > TOUCH_INTERVAL))

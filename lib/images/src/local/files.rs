@@ -2,9 +2,9 @@
 //!
 //! A file is opened beneath the root by its path in the manifest, without following symlinks. Its
 //! inode, size and times must match the manifest when it is opened, and before and after each read.
-//! The device number need not, because a reboot can change it. A file replaced by rename is still served from the old inode while its descriptor is
-//! cached. Otherwise a changed file is an error, so a guest never sees a mix of old and new
-//! content.
+//! The device number need not, because a reboot can change it. A file replaced by rename is still
+//! served from the old inode while its descriptor is cached. Otherwise a changed file is an error,
+//! so a guest never sees a mix of old and new content.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -58,16 +58,26 @@ impl Files {
         let Ok(stat) = rustix::fs::statat(&self.root, path, AtFlags::SYMLINK_NOFOLLOW) else {
             return Some(entry);
         };
-        let then = entry.identity;
-        let now = identity(&stat);
-        if now.inode != then.inode || now.ctime_ns <= then.ctime_ns || now.ctime_ns >= cutoff_ns {
+
+        let built = entry.identity;
+        let current = identity(&stat);
+        if current.inode != built.inode
+            || current.ctime_ns <= built.ctime_ns
+            || current.ctime_ns >= cutoff_ns
+        {
             return Some(entry);
         }
+
         let permissions = u16::try_from(stat.st_mode & 0o7777).unwrap_or_default();
+        if permissions & 0o004 == 0 {
+            return None;
+        }
         let mut entry = entry;
-        (entry.identity, entry.permissions) = (now, permissions);
-        (entry.uid, entry.gid) = (stat.st_uid, stat.st_gid);
-        (permissions & 0o004 != 0).then_some(entry)
+        entry.identity = current;
+        entry.permissions = permissions;
+        entry.uid = stat.st_uid;
+        entry.gid = stat.st_gid;
+        Some(entry)
     }
 
     /// Reads at `offset` into `buffer` and returns the number of bytes read.
@@ -81,6 +91,7 @@ impl Files {
     ) -> Result<usize, ReadError> {
         let file = self.open(manifest, index, expected)?;
         unchanged(&file, expected)?;
+
         let mut done = 0;
         while done < buffer.len() {
             match rustix::io::pread(&*file, &mut buffer[done..], offset + done as u64) {
@@ -90,6 +101,8 @@ impl Files {
                 Err(error) => return Err(ReadError::Os(error)),
             }
         }
+
+        // A write during the read could have left a mix of old and new content in the buffer.
         unchanged(&file, expected)?;
         Ok(done)
     }
@@ -103,6 +116,7 @@ impl Files {
         if let Some(file) = self.lock().get(index) {
             return Ok(file);
         }
+
         let path = manifest.path(index);
         let flags =
             OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -120,6 +134,7 @@ impl Files {
             ) => return Err(ReadError::Changed),
             Err(error) => return Err(ReadError::Os(error)),
         };
+
         unchanged(&file, expected)?;
         self.lock().insert(index, &file);
         Ok(file)

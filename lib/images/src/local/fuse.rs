@@ -151,8 +151,6 @@ impl Reply {
     }
 
     fn attributes(&mut self, a: &Attributes) {
-        let seconds = |ns: i64| ns.div_euclid(1_000_000_000).cast_unsigned();
-        let nanos = |ns: i64| u32::try_from(ns.rem_euclid(1_000_000_000)).unwrap_or_default();
         self.u64(a.node);
         self.u64(a.size);
         self.u64(a.size.div_ceil(512));
@@ -191,6 +189,16 @@ impl Reply {
             self.u32(value);
         }
     }
+}
+
+/// Returns the whole seconds of a time in nanoseconds, as `fuse_attr` stores them.
+fn seconds(ns: i64) -> u64 {
+    ns.div_euclid(1_000_000_000).cast_unsigned()
+}
+
+/// Returns the nanoseconds that remain after [`seconds`].
+fn nanos(ns: i64) -> u32 {
+    u32::try_from(ns.rem_euclid(1_000_000_000)).unwrap_or_default()
 }
 
 /// Size of `fuse_attr`.

@@ -32,7 +32,8 @@ struct Version {
 }
 
 impl Version {
-    /// Returns `None` for an entry that a layer cannot represent. A hard link would part from its other names.
+    /// Returns `None` for an entry that a layer cannot represent. That includes a hard-linked file,
+    /// because its copy in the layer would no longer share an inode with its other names.
     fn of(entry: &Entry) -> Option<Self> {
         let Entry { kind, permissions, uid, gid, identity, names, .. } = *entry;
         let mtime_s = identity.mtime_ns.div_euclid(1_000_000_000).try_into().ok()?;
@@ -65,17 +66,21 @@ impl HotSet {
         read: &BTreeSet<u32>,
         is_available: impl Fn(u32) -> bool,
     ) -> Option<Self> {
-        let known = self.entries.keys().filter_map(|path| image.manifest().find(path));
+        let current_files = self.entries.keys().filter_map(|path| image.manifest().find(path));
         let mut next = Self::default();
-        for file in known.chain(read.iter().copied()) {
+        for file in current_files.chain(read.iter().copied()) {
             next.add(image, file, &is_available);
         }
+
+        // A layer with an outdated file cannot be used, so all of the next one counts as a gain.
         let (bytes, entries) =
             if self.is_part_of(image) { (self.bytes, self.entries.len()) } else { (0, 0) };
-        (next.bytes >= bytes + NEW_BYTES_MIN || next.entries.len() >= entries + NEW_ENTRIES_MIN)
-            .then_some(next)
+        let is_worthwhile =
+            next.bytes >= bytes + NEW_BYTES_MIN || next.entries.len() >= entries + NEW_ENTRIES_MIN;
+        is_worthwhile.then_some(next)
     }
 
+    /// Adds a file and its directories. Returns `None`, and adds nothing, if it has to be left out.
     fn add(&mut self, image: &Server, file: u32, is_available: impl Fn(u32) -> bool) -> Option<()> {
         let path = image.manifest().path(file);
         let version = lookup(image, &path).filter(|version| version.kind == Kind::File)?;
@@ -85,9 +90,14 @@ impl HotSet {
         if !fits || self.entries.contains_key(&path) || !is_available(file) {
             return None;
         }
-        let parents = (0..path.len()).filter(|end| path[*end] == b'/').map(|end| &path[..end]);
-        let parents = parents.map(|parent| Some((parent.to_vec(), lookup(image, parent)?)));
-        self.entries.extend(parents.collect::<Option<Vec<_>>>()?);
+
+        let mut parents = Vec::new();
+        for end in memchr::memchr_iter(b'/', &path) {
+            let parent = &path[..end];
+            parents.push((parent.to_vec(), lookup(image, parent)?));
+        }
+
+        self.entries.extend(parents);
         self.entries.insert(path, version);
         self.bytes += version.bytes();
         Some(())
@@ -114,7 +124,6 @@ impl HotSet {
         out: &mut dyn Write,
         read: &dyn Fn(LocalContentWanted) -> Option<Vec<u8>>,
     ) -> io::Result<()> {
-        let changed = || io::Error::other("a file has changed");
         let mut archive = Writer::new(out);
         for (path, version) in &self.entries {
             let size = version.bytes();
@@ -130,17 +139,23 @@ impl HotSet {
                 device: (0, 0),
                 xattrs: Vec::new(),
             })?;
-            let entry = image.manifest().find(path).ok_or_else(changed)?;
+
+            let entry = image.manifest().find(path).ok_or_else(file_changed)?;
             for (block, offset) in (0..).zip((0..size).step_by(BLOCK)) {
                 let len = (size - offset).min(BLOCK as u64);
-                let bytes = read(LocalContentWanted { entry, block });
-                archive
-                    .piece(&bytes.filter(|bytes| bytes.len() as u64 == len).ok_or_else(changed)?)?;
+                match read(LocalContentWanted { entry, block }) {
+                    Some(bytes) if bytes.len() as u64 == len => archive.piece(&bytes)?,
+                    _ => return Err(file_changed()),
+                }
             }
             archive.pad(size)?;
         }
         archive.finish().map(drop)
     }
+}
+
+fn file_changed() -> io::Error {
+    io::Error::other("a file has changed")
 }
 
 fn lookup(image: &Server, path: &[u8]) -> Option<Version> {
@@ -151,7 +166,7 @@ impl Server {
     /// Returns all blocks of a file.
     #[doc(hidden)] // internal
     pub fn blocks_of(&self, entry: u32) -> impl Iterator<Item = LocalContentWanted> {
-        let size = self.entry(entry).map_or(0, |found| found.identity.size);
+        let size = self.entry(entry).map_or(0, |file| file.identity.size);
         (0..size.div_ceil(BLOCK as u64)).map(move |block| LocalContentWanted { entry, block })
     }
 
@@ -159,8 +174,9 @@ impl Server {
     #[doc(hidden)] // internal
     pub fn local_block(&self, wanted: LocalContentWanted) -> Option<Vec<u8>> {
         let offset = wanted.block * BLOCK as u64;
-        let left = self.entry(wanted.entry)?.identity.size.saturating_sub(offset);
-        let mut block = vec![0; usize::try_from(left).map_or(BLOCK, |left| left.min(BLOCK))];
+        let remaining = self.entry(wanted.entry)?.identity.size.saturating_sub(offset);
+        let mut block =
+            vec![0; usize::try_from(remaining).map_or(BLOCK, |remaining| remaining.min(BLOCK))];
         self.content(wanted.entry, offset, &mut block).ok().map(|()| block)
     }
 }

@@ -95,6 +95,7 @@ impl Manifest {
     pub fn parse(bytes: impl Into<Vec<u8>>) -> Result<Manifest, BadManifest> {
         let bytes = bytes.into();
         let digest = Digest::of(&bytes);
+
         let mut rest = bytes.strip_prefix(MAGIC).ok_or(BadManifest("bad magic number"))?;
         let count = take_u32(&mut rest)?;
         let strings_len = take_u32(&mut rest)? as usize;
@@ -105,10 +106,13 @@ impl Manifest {
         if count == 0 || count as usize > ENTRIES_MAX || devices_len > 256 {
             return Err(BadManifest("counts out of range"));
         }
+
+        // The header is followed by the devices, the records and the strings, and by nothing else.
         let records_len = count as usize * RECORD;
         if rest.len() != devices_len * 8 + records_len + strings_len {
             return Err(BadManifest("truncated"));
         }
+
         let devices = rest[..devices_len * 8].chunks_exact(8).map(le_u64).collect();
         let strings_at = bytes.len() - strings_len;
         let records_at = strings_at - records_len;
@@ -125,6 +129,7 @@ impl Manifest {
                 return Err(BadManifest("invalid entry type or device"));
             }
             let entry = self.decode(raw);
+
             if self.string(entry.name.0, entry.name.1 as usize).is_none()
                 || self.string(entry.target.0, entry.target.1 as usize).is_none()
             {
@@ -137,10 +142,13 @@ impl Manifest {
             if matches!(name, b"." | b"..") {
                 return Err(BadManifest("invalid name"));
             }
+
             // A parent precedes its children, so walking up the tree always terminates.
             if (index > 0 && entry.parent >= index) || entry.canonical > index {
                 return Err(BadManifest("entry out of order"));
             }
+
+            // In breadth-first order, a directory's children follow those of the previous directory.
             if entry.kind == Kind::Folder {
                 if entry.children > 0 && entry.first_child != next_child {
                     return Err(BadManifest("invalid child range"));
@@ -242,34 +250,33 @@ impl Manifest {
             1 => Kind::File,
             _ => Kind::Symlink,
         };
-        let word = |at: usize| le_u32(&raw[at..at + 4]);
-        let long = |at: usize| le_u64(&raw[at..at + 8]);
-        let a = word(44);
-        let b = word(48);
-        let c = word(52);
+        // The meaning of these two depends on the kind: see `NewEntry` and `Writer::push`.
+        let first = le_u32(&raw[48..52]);
+        let number = le_u32(&raw[52..56]);
         let name_len = raw[56];
         let target_len = u16::from_le_bytes([raw[57], raw[58]]);
-        let dir = kind == Kind::Folder;
+        let is_dir = kind == Kind::Folder;
+
         Entry {
             kind,
             permissions: u16::from_le_bytes([raw[2], raw[3]]),
-            uid: word(4),
-            gid: word(8),
+            uid: le_u32(&raw[4..8]),
+            gid: le_u32(&raw[8..12]),
             identity: Identity {
                 device: self.devices.get(raw[1] as usize).copied().unwrap_or_default(),
-                inode: long(12),
-                size: long(20),
-                mtime_ns: long(28).cast_signed(),
-                ctime_ns: long(36).cast_signed(),
-                links: word(60),
+                inode: le_u64(&raw[12..20]),
+                size: le_u64(&raw[20..28]),
+                mtime_ns: le_u64(&raw[28..36]).cast_signed(),
+                ctime_ns: le_u64(&raw[36..44]).cast_signed(),
+                links: le_u32(&raw[60..64]),
             },
-            parent: a,
-            first_child: if dir { b } else { 0 },
-            children: if dir { c } else { 0 },
-            canonical: if kind == Kind::File { b } else { 0 },
-            names: if kind == Kind::File { c } else { 1 },
-            name: (word(64), name_len),
-            target: if kind == Kind::Symlink { (b, target_len) } else { (0, 0) },
+            parent: le_u32(&raw[44..48]),
+            first_child: if is_dir { first } else { 0 },
+            children: if is_dir { number } else { 0 },
+            canonical: if kind == Kind::File { first } else { 0 },
+            names: if kind == Kind::File { number } else { 1 },
+            name: (le_u32(&raw[64..68]), name_len),
+            target: if kind == Kind::Symlink { (first, target_len) } else { (0, 0) },
         }
     }
 }
@@ -303,6 +310,7 @@ pub(crate) struct Writer {
 impl Writer {
     /// Adds an entry. Fails if there are too many devices, or a name is longer than Linux allows.
     pub(crate) fn push(&mut self, entry: &NewEntry<'_>) -> Result<(), BadManifest> {
+        // A record has one byte for its device: an index into the manifest's table of devices.
         let device = match self.devices.iter().position(|d| *d == entry.identity.device) {
             Some(at) => at,
             None => {
@@ -315,14 +323,17 @@ impl Writer {
             u8::try_from(entry.name.len()).map_err(|_| BadManifest("a name is too long"))?;
         let target_len =
             u16::try_from(entry.target.len()).map_err(|_| BadManifest("a symlink is too long"))?;
+
         let name_at = self.push_string(entry.name)?;
         let target_at = self.push_string(entry.target)?;
+        // A symlink has no children and no canonical index, so `first` locates its target instead.
         let first = if entry.kind == Kind::Symlink { target_at } else { entry.first };
         let kind = match entry.kind {
             Kind::Folder => 0,
             Kind::File => 1,
             Kind::Symlink => 2,
         };
+
         let out = &mut self.records;
         out.extend([kind, device]);
         out.extend(entry.permissions.to_le_bytes());
@@ -352,13 +363,14 @@ impl Writer {
 
     /// Returns the manifest's bytes.
     pub(crate) fn finish(self) -> Result<Vec<u8>, BadManifest> {
-        let too_many = |_| BadManifest("too many names");
         let mut out = Vec::with_capacity(HEADER + self.records.len() + self.strings.len() + 64);
         out.extend(MAGIC);
         out.extend(self.count.to_le_bytes());
-        out.extend(u32::try_from(self.strings.len()).map_err(too_many)?.to_le_bytes());
-        out.extend(u32::try_from(self.devices.len()).map_err(too_many)?.to_le_bytes());
-        out.extend(u32::try_from(RECORD).map_err(too_many)?.to_le_bytes());
+        for len in [self.strings.len(), self.devices.len(), RECORD] {
+            let len = u32::try_from(len).map_err(|_| BadManifest("too many names"))?;
+            out.extend(len.to_le_bytes());
+        }
+
         for device in &self.devices {
             out.extend(device.to_le_bytes());
         }

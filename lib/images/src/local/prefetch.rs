@@ -47,6 +47,7 @@ impl Prefetcher {
             return Vec::new();
         };
         self.blocks[position].1 = true;
+
         let mut next = Vec::new();
         let mut bytes = 0;
         for (wanted, is_requested) in self.blocks[position + 1..].iter_mut().take(BLOCKS_MAX) {
@@ -55,7 +56,8 @@ impl Prefetcher {
             if bytes > BYTES_MAX {
                 break;
             }
-            if !std::mem::replace(is_requested, true) && len > 0 {
+            let was_requested = std::mem::replace(is_requested, true);
+            if !was_requested && len > 0 {
                 next.push(*wanted);
             }
         }

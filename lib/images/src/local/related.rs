@@ -54,30 +54,37 @@ impl RelatedFiles {
 
     /// Returns the blocks to prefetch when the guest has to wait for a file.
     pub fn after_miss(&mut self, manifest: &Manifest, file: u32) -> Vec<LocalContentWanted> {
-        let Some(entry) = manifest.entry(file).filter(|_| !self.has(file)) else {
+        if self.has(file) {
             return Vec::new();
-        };
+        }
+        let Some(entry) = manifest.entry(file) else { return Vec::new() };
         let mut blocks = self.request(&entry);
+
         let name = manifest.name(&entry);
-        let wanted = file_type(name);
-        let is_program = wanted.is_empty() && entry.permissions & 0o111 != 0;
+        let suffix = file_type(name);
+        let is_program = suffix.is_empty() && entry.permissions & 0o111 != 0;
         // The programs or the shared libraries of one directory have nothing to do with each other.
         if is_program || memchr::memmem::find(name, b".so.").is_some() {
             return blocks;
         }
-        let trees = self.count_miss(manifest, entry.parent, wanted);
+
+        // Fetch similar files, the nearest first, until they have used up the allowance.
+        let trees = self.count_miss(manifest, entry.parent, suffix);
         let siblings = entries_below(manifest, entry.parent, false);
         let cousins = trees.into_iter().flat_map(|tree| entries_below(manifest, tree, true));
         let mut room = NEIGHBOURS_BYTES_MAX;
+
         for other in siblings.chain(cousins) {
             let is_similar = other.kind == Kind::File
                 && other.identity.size <= SMALL_BYTES_MAX
-                && file_type(manifest.name(&other)) == wanted;
+                && file_type(manifest.name(&other)) == suffix;
             if !is_similar || self.has(other.canonical) {
                 continue;
             }
-            let Some(left) = room.checked_sub(other.identity.size.max(PAGE_BYTES)) else { break };
-            room = left;
+            let Some(remaining) = room.checked_sub(other.identity.size.max(PAGE_BYTES)) else {
+                break;
+            };
+            room = remaining;
             blocks.extend(self.request(&other));
         }
         blocks
@@ -90,33 +97,44 @@ impl RelatedFiles {
         file: u32,
         first_block: &[u8],
     ) -> Vec<LocalContentWanted> {
-        let Some(entry) = manifest.entry(file).filter(|_| first_block.starts_with(b"\x7fELF"))
-        else {
+        if !first_block.starts_with(b"\x7fELF") {
             return Vec::new();
-        };
+        }
+        let Some(entry) = manifest.entry(file) else { return Vec::new() };
+
+        // Search the file's own directory, then the `lib` beside it, then the standard directories.
         let own = manifest.entry(entry.parent);
         let beside_own = own.and_then(|own| manifest.child(&manifest.entry(own.parent)?, b"lib"));
         let standard = LIBRARY_DIRECTORIES.map(|path| manifest.find(path.as_bytes()));
         let directories = [Some(entry.parent), beside_own].into_iter().chain(standard).flatten();
         let directories: Vec<Entry> = directories.filter_map(|it| manifest.entry(it)).collect();
-        let find = |name: &[u8]| {
-            directories.iter().find_map(|directory| find_file(manifest, directory, name))
-        };
-        let names = LIBRARY_NAME.captures_iter(first_block).take(LIBRARIES_MAX);
-        let libraries = names.filter_map(|name| find(&name[1]));
-        libraries.flat_map(|library| self.request(&library)).collect()
+
+        let mut blocks = Vec::new();
+        for name in LIBRARY_NAME.captures_iter(first_block).take(LIBRARIES_MAX) {
+            let library =
+                directories.iter().find_map(|directory| find_file(manifest, directory, &name[1]));
+            if let Some(library) = library {
+                blocks.extend(self.request(&library));
+            }
+        }
+        blocks
     }
 
     /// Counts a miss in the ancestors of a directory, and returns those whose trees are to be searched.
     fn count_miss(&mut self, manifest: &Manifest, directory: u32, file_type: &[u8]) -> Vec<u32> {
-        let parent_of = |index: &u32| manifest.entry(*index).map(|entry| entry.parent);
-        let ancestors = std::iter::successors(Some(directory), parent_of).take(1 + ANCESTORS);
+        let ancestors = std::iter::successors(Some(directory), |index| parent_of(manifest, *index));
         let mut trees = Vec::new();
-        // Files in a tree such as /usr, or without a suffix, are too diverse.
-        for tree in ancestors.filter(|tree| parent_of(tree) != Some(0) && !file_type.is_empty()) {
+        for tree in ancestors.take(1 + ANCESTORS) {
+            // Files in a tree such as /usr, or without a suffix, are too diverse.
+            if parent_of(manifest, tree) == Some(0) || file_type.is_empty() {
+                continue;
+            }
+
             let misses = self.misses.entry((tree, file_type.to_vec())).or_default();
             *misses += 1;
-            trees.extend((*misses >= MISSES_FOR_TREE).then_some(tree));
+            if *misses >= MISSES_FOR_TREE {
+                trees.push(tree);
+            }
         }
         trees
     }
@@ -134,6 +152,15 @@ impl RelatedFiles {
     }
 }
 
+fn parent_of(manifest: &Manifest, index: u32) -> Option<u32> {
+    manifest.entry(index).map(|entry| entry.parent)
+}
+
+/// Returns the indexes of a directory's children.
+fn children(entry: Entry) -> std::ops::Range<u32> {
+    entry.first_child..entry.first_child.saturating_add(entry.children)
+}
+
 /// Returns the suffix of a file's name.
 fn file_type(name: &[u8]) -> &[u8] {
     memchr::memrchr(b'.', name).map_or(&[], |dot| &name[dot..])
@@ -145,10 +172,8 @@ fn entries_below(
     directory: u32,
     is_recursive: bool,
 ) -> impl Iterator<Item = Entry> {
-    let children =
-        |entry: Entry| entry.first_child..entry.first_child.saturating_add(entry.children);
     let mut pending = VecDeque::from_iter(manifest.entry(directory).map(children));
-    let next = move || {
+    std::iter::from_fn(move || {
         let index = loop {
             match pending.front_mut()?.next() {
                 Some(index) => break index,
@@ -156,10 +181,12 @@ fn entries_below(
             };
         };
         let entry = manifest.entry(index)?;
-        pending.extend((is_recursive && entry.kind == Kind::Folder).then(|| children(entry)));
+        if is_recursive && entry.kind == Kind::Folder {
+            pending.push_back(children(entry));
+        }
         Some(entry)
-    };
-    std::iter::from_fn(next).take(ENTRIES_MAX)
+    })
+    .take(ENTRIES_MAX)
 }
 
 /// Finds a file by its name, following symlinks within its directory.

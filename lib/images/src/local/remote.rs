@@ -38,11 +38,14 @@ impl Server {
     fn read_block(&self, wanted: LocalContentWanted) -> Result<Vec<u8>, ReadError> {
         let from = start(wanted.block);
         let len = self.block_len(wanted);
+
+        // Entry 0 is the root directory, which has no content. It stands for the manifest itself.
         if wanted.entry == 0 {
             let from = usize::try_from(from).unwrap_or(usize::MAX);
             let rest = self.manifest().bytes().get(from..).unwrap_or_default();
             return Ok(rest[..len].to_vec());
         }
+
         let mut bytes = vec![0; len];
         if len > 0 {
             self.content(wanted.entry, from, &mut bytes)?;
@@ -56,8 +59,8 @@ impl Server {
             0 => self.manifest().bytes().len() as u64,
             file => self.manifest().entry(file).map_or(0, |entry| entry.identity.size),
         };
-        let left = size.saturating_sub(start(wanted.block));
-        usize::try_from(left).unwrap_or(usize::MAX).min(BLOCK)
+        let remaining = size.saturating_sub(start(wanted.block));
+        usize::try_from(remaining).unwrap_or(usize::MAX).min(BLOCK)
     }
 
     /// Returns a block's cache key. The key is stable as long as the file is unchanged on the
@@ -66,9 +69,11 @@ impl Server {
     pub fn block_key(&self, owner: &str, wanted: LocalContentWanted) -> Digest {
         let entry = self.manifest().entry(wanted.entry);
         let identity = entry.map(|entry| entry.identity).unwrap_or_default();
-        let [modified, changed] = [identity.mtime_ns, identity.ctime_ns].map(i64::cast_unsigned);
+        let modified = identity.mtime_ns.cast_unsigned();
+        let changed = identity.ctime_ns.cast_unsigned();
         let owner_len = owner.len() as u64;
         let numbers = [identity.inode, identity.size, modified, changed, wanted.block, owner_len];
+
         let mut name = numbers.map(u64::to_le_bytes).concat();
         name.extend(owner.as_bytes());
         name.extend(self.manifest().path(wanted.entry));
@@ -88,8 +93,8 @@ impl ReadRange {
     pub fn blocks(&self) -> impl Iterator<Item = LocalContentWanted> {
         let entry = self.index;
         let last = self.offset + (self.len as u64).saturating_sub(1);
-        let number = |at: u64| at / BLOCK as u64;
-        (number(self.offset)..=number(last)).map(move |block| LocalContentWanted { entry, block })
+        let blocks = self.offset / BLOCK as u64..=last / BLOCK as u64;
+        blocks.map(move |block| LocalContentWanted { entry, block })
     }
 
     /// Returns the FUSE reply, given the concatenated content of [`Self::blocks`].
@@ -108,10 +113,14 @@ pub fn unpack(content: &LocalContent, len: Option<usize>) -> Result<Vec<u8>, Str
     if !content.problem.is_empty() {
         return Err(content.problem.chars().take(PROBLEM_MAX).collect());
     }
-    let bytes = zstd::bulk::decompress(&content.zstd, BLOCK).ok().filter(|bytes| {
-        len.is_none_or(|len| len == bytes.len()) && Digest::of(bytes).to_string() == content.digest
-    });
-    bytes.ok_or_else(|| "was corrupted in transit from the laptop".to_owned())
+
+    if let Ok(bytes) = zstd::bulk::decompress(&content.zstd, BLOCK)
+        && len.is_none_or(|len| len == bytes.len())
+        && Digest::of(&bytes).to_string() == content.digest
+    {
+        return Ok(bytes);
+    }
+    Err("was corrupted in transit from the laptop".to_owned())
 }
 
 fn start(block: u64) -> u64 {

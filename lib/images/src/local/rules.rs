@@ -359,9 +359,11 @@ impl Rules {
             checked_paths: Vec::new(),
             checked_names: Vec::new(),
         };
+
         for (denied, _) in DENY {
             rules.add(*denied);
         }
+
         for checked in CONTENT_CHECKED {
             match checked {
                 Denied::Path(path) => rules.checked_paths.push(path.as_bytes().to_vec()),
@@ -375,6 +377,7 @@ impl Rules {
                 | Denied::EtcSuffix(name) => rules.checked_names.push(name.as_bytes()),
             }
         }
+
         rules
     }
 
@@ -424,26 +427,29 @@ impl Rules {
 
 /// Returns whether content has a private key, a token or a URL with a password. Files that are
 /// `in_home` are tool settings, for which further keywords count as secrets.
-pub(crate) fn holds_secret(content: &[u8], in_home: bool) -> bool {
+pub(crate) fn has_secret(content: &[u8], in_home: bool) -> bool {
     let lower = content.to_ascii_lowercase();
-    let has = |needle: &[u8]| lower.windows(needle.len()).any(|window| window == needle);
-    has(b"private key-----")
-        || has(b"_authtoken")
-        || has(b"aws_secret_access_key")
-        || has(b"putty-user-key-file")
-        || holds_url_with_password(&lower)
-        || (in_home
-            && [&b"token"[..], b"secret", b"password", b"passwd", b"api_key", b"apikey"]
-                .into_iter()
-                .any(has))
+    let markers: [&[u8]; 4] =
+        [b"private key-----", b"_authtoken", b"aws_secret_access_key", b"putty-user-key-file"];
+    let home_markers: [&[u8]; 6] =
+        [b"token", b"secret", b"password", b"passwd", b"api_key", b"apikey"];
+
+    contains_any(&lower, &markers)
+        || has_url_with_password(&lower)
+        || (in_home && contains_any(&lower, &home_markers))
+}
+
+fn contains_any(text: &[u8], needles: &[&[u8]]) -> bool {
+    needles.iter().any(|needle| text.windows(needle.len()).any(|window| window == *needle))
 }
 
 /// Matches `scheme://user:password@host`, and `scheme://token@host` for HTTP and HTTPS.
-fn holds_url_with_password(text: &[u8]) -> bool {
+fn has_url_with_password(text: &[u8]) -> bool {
     let mut rest = text;
     while let Some(at) = rest.windows(3).position(|window| window == b"://") {
-        let https = rest[..at].ends_with(b"http") || rest[..at].ends_with(b"https");
+        let is_http = rest[..at].ends_with(b"http") || rest[..at].ends_with(b"https");
         rest = &rest[at + 3..];
+
         let end = rest
             .iter()
             .position(|b| b.is_ascii_whitespace() || matches!(b, b'/' | b'"' | b'\'' | b'>'))
@@ -451,7 +457,7 @@ fn holds_url_with_password(text: &[u8]) -> bool {
         let authority = &rest[..end];
         if let Some(user_end) = authority.iter().rposition(|b| *b == b'@')
             && user_end > 0
-            && (https || authority[..user_end].contains(&b':'))
+            && (is_http || authority[..user_end].contains(&b':'))
         {
             return true;
         }
@@ -538,12 +544,12 @@ mod tests {
 
     #[test]
     fn content_scan_distinguishes_secrets_from_settings() {
-        assert!(holds_secret(b"-----BEGIN OPENSSH PRIVATE KEY-----", false));
-        assert!(holds_secret(b"deb https://user:pa55@packages.example/ x main", false));
-        assert!(holds_secret(b"url = https://ghp_abc@github.com/x", false));
-        assert!(holds_secret(b"[registries.x]\ntoken = \"y\"", true));
-        assert!(!holds_secret(b"deb http://mirror.example.org/debian bookworm main", false));
-        assert!(!holds_secret(b"# http://example.com/ mail me@example.com", false));
-        assert!(!holds_secret(b"[source.crates-io]\nreplace-with = \"mirror\"", true));
+        assert!(has_secret(b"-----BEGIN OPENSSH PRIVATE KEY-----", false));
+        assert!(has_secret(b"deb https://user:pa55@packages.example/ x main", false));
+        assert!(has_secret(b"url = https://ghp_abc@github.com/x", false));
+        assert!(has_secret(b"[registries.x]\ntoken = \"y\"", true));
+        assert!(!has_secret(b"deb http://mirror.example.org/debian bookworm main", false));
+        assert!(!has_secret(b"# http://example.com/ mail me@example.com", false));
+        assert!(!has_secret(b"[source.crates-io]\nreplace-with = \"mirror\"", true));
     }
 }

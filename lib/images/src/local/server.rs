@@ -91,18 +91,19 @@ impl Server {
     /// Returns whether [`Self::handle`] answers a request quickly and from the manifest alone.
     pub fn is_immediate(&self, request: &[u8]) -> bool {
         let Some(request) = Request::parse(request) else { return true };
-        let entry = |index| self.manifest.entry(index);
-        let Some(node) = u32::try_from(request.node.wrapping_sub(1)).ok().and_then(entry) else {
-            return true;
-        };
+        let index = u32::try_from(request.node.wrapping_sub(1)).ok();
+        let Some(node) = index.and_then(|index| self.manifest.entry(index)) else { return true };
+
         let subject = match (request.opcode, request.body) {
             (op::LOOKUP, [name @ .., 0]) if node.kind == Kind::Folder => {
-                self.manifest.child(&node, name).and_then(entry)
+                self.manifest.child(&node, name).and_then(|index| self.manifest.entry(index))
             }
             (op::GETATTR | op::READLINK, _) => Some(node),
             _ => return false,
         };
-        // Only files are revalidated on the host.
+
+        // With a cutoff, a file's attributes are checked against the host, which can block. Other
+        // entries never are.
         self.cutoff_ns.is_none() || subject.is_none_or(|entry| entry.kind != Kind::File)
     }
 
@@ -162,7 +163,9 @@ impl Server {
         if name.len() > 255 {
             return Err(Errno::NAMETOOLONG);
         }
+
         let mut reply = Reply::new(request.unique, 128);
+        // A missing name is answered with a negative entry, which the guest caches, not with ENOENT.
         let child = self.manifest.child(&dir, name);
         let child = child.and_then(|index| Some((index, self.entry(index)?)));
         let attributes = child.map(|(index, entry)| self.attributes(index, &entry));
@@ -210,9 +213,8 @@ impl Server {
     #[doc(hidden)] // internal
     pub fn entry_read_by(&self, request: &[u8]) -> Option<u32> {
         let request = Request::parse(request).filter(|request| request.opcode == op::READ)?;
-        u32::try_from(request.node.checked_sub(1)?)
-            .ok()
-            .filter(|index| *index < self.manifest.count())
+        let index = u32::try_from(request.node.checked_sub(1)?).ok()?;
+        (index < self.manifest.count()).then_some(index)
     }
 
     /// Returns the range that a request reads, or `None` unless it is a valid, non-empty READ.
@@ -228,12 +230,13 @@ impl Server {
             Kind::Symlink => return Err(Errno::INVAL),
             Kind::File => {}
         }
+
         let args = ReadIn::parse(request.body).ok_or(Errno::INVAL)?;
         // Reject an oversized read, because the kernel would treat a short reply as end of file.
         let size = usize::try_from(args.size).ok().filter(|size| *size <= READ_MAX);
         let size = size.ok_or(Errno::INVAL)?;
-        let left = entry.identity.size.saturating_sub(args.offset);
-        let len = usize::try_from(left).unwrap_or(usize::MAX).min(size);
+        let remaining = entry.identity.size.saturating_sub(args.offset);
+        let len = usize::try_from(remaining).unwrap_or(usize::MAX).min(size);
         Ok(ReadRange { unique: request.unique, index, offset: args.offset, len })
     }
 
@@ -242,36 +245,41 @@ impl Server {
         let args = ReadIn::parse(request.body).ok_or(Errno::INVAL)?;
         let size = usize::try_from(args.size).unwrap_or(usize::MAX).min(READ_MAX);
         let mut reply = Reply::new(request.unique, size.min(64 << 10));
-        let mut at = args.offset;
+
+        let mut position = args.offset;
         loop {
             // Offsets count entries: `.`, `..`, then the children.
-            let (name, index, entry) = match at {
+            let (name, index, entry) = match position {
                 0 => (&b"."[..], index, dir),
                 1 => {
                     let parent = self.manifest.entry(dir.parent).ok_or(Errno::IO)?;
                     (&b".."[..], dir.parent, parent)
                 }
                 _ => {
-                    let child = u32::try_from(at - 2).ok().filter(|n| *n < dir.children);
+                    let child = u32::try_from(position - 2).ok().filter(|n| *n < dir.children);
                     let Some(child) = child else { break };
                     let child = dir.first_child + child;
                     let Some(entry) = self.entry(child) else {
-                        at += 1;
+                        // The file has become private since the manifest was built.
+                        position += 1;
                         continue;
                     };
                     (self.child_name(child), child, entry)
                 }
             };
+
             if reply.payload_len() + fuse::dirent_len(name, plus) > size {
                 break;
             }
+
             let attributes = self.attributes(index, &entry);
             if plus {
-                // The kernel takes no reference to `.` and `..`: node 0.
-                reply.entry(Some(&attributes).filter(|_| at > 1), VALID_S);
+                // The kernel takes no reference to `.` and `..`, so they are sent as node 0.
+                let child_attributes = if position > 1 { Some(&attributes) } else { None };
+                reply.entry(child_attributes, VALID_S);
             }
-            at += 1;
-            reply.dirent(attributes.node, at, entry.kind, name);
+            position += 1;
+            reply.dirent(attributes.node, position, entry.kind, name);
         }
         Ok(reply.finish())
     }

@@ -114,7 +114,7 @@ struct Walk<'a> {
     secret_inodes: BTreeSet<(u64, u64)>,
     denied_inodes: Mutex<BTreeSet<(u64, u64)>>,
     /// Number of entries seen so far, including excluded ones.
-    seen: AtomicU64,
+    examined: AtomicU64,
     entries: AtomicUsize,
     not_world_readable: AtomicU64,
     denied: AtomicU64,
@@ -147,13 +147,14 @@ pub(crate) fn walk(
     let home = &*home;
     let rules = Rules::new(home);
     let plan = Plan::new(root, home, &links);
+
     let walk = Walk {
         root,
         rules: &rules,
         home,
         secret_inodes: secret_inodes(root, home),
         denied_inodes: Mutex::default(),
-        seen: AtomicU64::new(0),
+        examined: AtomicU64::new(0),
         entries: AtomicUsize::new(0),
         not_world_readable: AtomicU64::new(0),
         denied: AtomicU64::new(0),
@@ -161,6 +162,7 @@ pub(crate) fn walk(
         other: AtomicU64::new(0),
         probes: Mutex::default(),
     };
+
     let root_stat = rustix::fs::fstat(root).map_err(|error| open_error(b"/", error))?;
     let first = Job {
         number: 0,
@@ -171,6 +173,7 @@ pub(crate) fn walk(
         walk: false,
     };
     let listings = walk.run(first, progress)?;
+
     let denied_inodes = walk.denied_inodes.into_inner();
     let mut summary = Summary {
         not_world_readable: walk.not_world_readable.into_inner(),
@@ -194,7 +197,9 @@ impl Walk<'_> {
     ) -> Result<Vec<Vec<WalkEntry>>, WalkError> {
         let queue = Mutex::new(Queue { jobs: vec![first], next: 1, ..Queue::default() });
         let more = Condvar::new();
-        let mut all: Vec<(usize, Vec<WalkEntry>)> = std::thread::scope(|scope| {
+        let mut listings: Vec<(usize, Vec<WalkEntry>)> = std::thread::scope(|scope| {
+            // Nothing is ever sent. The channel closes when the last thread drops its sender, which lets
+            // this thread wait for their end with a timeout, and report progress in between.
             let (working, ended) = mpsc::channel::<()>();
             let queue = &queue;
             let more = &more;
@@ -207,27 +212,31 @@ impl Walk<'_> {
                     })
                 })
                 .collect();
+
             drop(working);
             while ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                progress(self.seen.load(Ordering::Relaxed));
+                progress(self.examined.load(Ordering::Relaxed));
             }
             threads.into_iter().flat_map(|thread| thread.join().unwrap_or_default()).collect()
         });
+
         let queue = queue.into_inner();
         if let Some(error) = queue.failed {
             return Err(error);
         }
-        all.sort_unstable_by_key(|(number, _)| *number);
-        Ok(all.into_iter().map(|(_, listing)| listing).collect())
+        listings.sort_unstable_by_key(|(number, _)| *number);
+        Ok(listings.into_iter().map(|(_, listing)| listing).collect())
     }
 
+    /// Lists directories until the queue is finished, and returns each listing with its number.
     fn work<'p>(&self, queue: &Mutex<Queue<'p>>, more: &Condvar) -> Vec<(usize, Vec<WalkEntry>)> {
-        let mut mine = Vec::new();
+        let mut listings = Vec::new();
         let mut buffer = Vec::with_capacity(64 << 10);
         loop {
-            let Some(job) = next_job(queue, more) else { return mine };
+            let Some(job) = next_job(queue, more) else { return listings };
             let number = job.number;
             let listed = self.list(&job, &mut buffer);
+
             let mut queue = queue.lock();
             queue.running -= 1;
             match listed {
@@ -238,7 +247,7 @@ impl Walk<'_> {
                         queue.next += 1;
                         queue.jobs.push(job);
                     }
-                    mine.push((number, listing));
+                    listings.push((number, listing));
                 }
                 Err(error) => queue.failed = Some(error),
             }
@@ -251,29 +260,36 @@ impl Walk<'_> {
         let mut listing = Vec::new();
         let mut dirs = Vec::new();
         let dir = self.open_dir(&job.path)?;
-        if let Some(dir) = dir.as_ref().filter(|_| job.walk) {
+        if job.walk
+            && let Some(dir) = &dir
+        {
             self.read_entries(dir.as_fd(), job, buffer, &mut listing, &mut dirs);
         }
+
+        // The plan has the last word on the names that it mentions.
         if let Some(plan) = job.plan {
             for (name, plan) in &plan.children {
                 let path = rules::join(&job.path, name);
-                let found = self.planned(dir.as_ref(), job.walk, &path, name, plan);
+                let entry = self.planned(dir.as_ref(), job.walk, &path, name, plan);
                 listing.retain(|other: &WalkEntry| other.name != *name);
                 dirs.retain(|(_, other): &(usize, Job<'_>)| other.path != path);
-                let Some((found, walk)) = found else { continue };
-                if found.kind == Kind::Folder {
-                    dirs.push((usize::MAX, self.job(job, path, &found, Some(plan), walk)));
+                let Some((entry, walk)) = entry else { continue };
+                if entry.kind == Kind::Folder {
+                    dirs.push((usize::MAX, self.job(job, path, &entry, Some(plan), walk)));
                 }
-                listing.push(found);
+                listing.push(entry);
             }
         }
+
+        // Sorting moves the entries, so their positions are given to the subdirectories only now.
         listing.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         for (at, job) in &mut dirs {
             let name = job.path.rsplit(|b| *b == b'/').next().unwrap_or_default();
             *at = listing
-                .binary_search_by(|found| found.name.as_slice().cmp(name))
+                .binary_search_by(|entry| entry.name.as_slice().cmp(name))
                 .expect("every subdirectory is in its parent's listing");
         }
+
         if self.entries.fetch_add(listing.len(), Ordering::Relaxed) > ENTRIES_MAX {
             return Err(WalkError::TooMany);
         }
@@ -284,11 +300,11 @@ impl Walk<'_> {
         &self,
         parent: &Job<'p>,
         path: Vec<u8>,
-        found: &WalkEntry,
+        entry: &WalkEntry,
         plan: Option<&'p Plan>,
         walk: bool,
     ) -> Job<'p> {
-        let device = found.identity.device;
+        let device = entry.identity.device;
         Job { number: 0, path, depth: parent.depth + 1, device, plan, walk }
     }
 
@@ -313,31 +329,34 @@ impl Walk<'_> {
     ) {
         let mut entries = RawDir::new(dir, buffer.spare_capacity_mut());
         // If the directory is removed during the read, the entries so far are used.
-        while let Some(Ok(entry)) = entries.next() {
-            let name = entry.file_name().to_bytes();
+        while let Some(Ok(raw)) = entries.next() {
+            let name = raw.file_name().to_bytes();
             if matches!(name, b"." | b"..") {
                 continue;
             }
-            count(&self.seen);
+            count(&self.examined);
+            // `list` handles the names that are in the plan.
             if job.plan.is_some_and(|plan| plan.children.contains_key(name)) {
                 continue;
             }
-            let Ok(stat) = rustix::fs::statat(dir, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW)
+
+            let Ok(stat) = rustix::fs::statat(dir, raw.file_name(), AtFlags::SYMLINK_NOFOLLOW)
             else {
                 continue;
             };
             let path = rules::join(&job.path, name);
-            let Some(found) = self.real(dir, &path, name, &stat) else { continue };
-            if found.kind == Kind::Folder {
+            let Some(entry) = self.real(dir, &path, name, &stat) else { continue };
+
+            if entry.kind == Kind::Folder {
                 if job.depth >= DEPTH_MAX || !self.should_enter(&path, job.device, stat.st_dev) {
                     count(&self.other);
                 } else {
-                    dirs.push((0, self.job(job, path, &found, None, true)));
-                    listing.push(found);
+                    dirs.push((0, self.job(job, path, &entry, None, true)));
+                    listing.push(entry);
                 }
                 continue;
             }
-            listing.push(found);
+            listing.push(entry);
         }
     }
 
@@ -358,41 +377,47 @@ impl Walk<'_> {
                 return None;
             }
         };
-        let found = found(name, kind, stat);
+        let entry = host_entry(name, kind, stat);
+
         if self.rules.denies(path, kind == Kind::Folder) {
             self.deny(path);
-            self.remember_denied(&found);
+            self.remember_denied(&entry);
             return None;
         }
-        let readable = match kind {
+
+        let is_readable = match kind {
             Kind::Folder => stat.st_mode & 0o005 == 0o005,
             Kind::File => stat.st_mode & 0o004 != 0,
             Kind::Symlink => true,
         };
-        if !readable {
+        if !is_readable {
             count(&self.not_world_readable);
             self.probes.lock().push(Probe::access(path, stat));
             return None;
         }
+
         let needs_scan = kind == Kind::File && self.rules.needs_scan(path);
         if needs_scan || kind == Kind::Folder {
             self.probes.lock().push(Probe::content(path, stat));
         }
-        let id = (found.identity.device, found.identity.inode);
+
+        // A harmless name can be a hard link to a secret, or have one in its content.
+        let id = (entry.identity.device, entry.identity.inode);
         if kind == Kind::File && self.secret_inodes.contains(&id) {
             self.deny(path);
             return None;
         }
-        if needs_scan && !self.is_clean(path, &found) {
+        if needs_scan && !self.is_clean(path, &entry) {
             self.deny(path);
-            self.remember_denied(&found);
+            self.remember_denied(&entry);
             return None;
         }
+
         if kind == Kind::Symlink {
             let target = rustix::fs::readlinkat(dir, name, Vec::new()).ok()?;
-            return Some(WalkEntry { target: target.into_bytes(), ..found });
+            return Some(WalkEntry { target: target.into_bytes(), ..entry });
         }
-        Some(found)
+        Some(entry)
     }
 
     fn deny(&self, path: &[u8]) {
@@ -404,18 +429,19 @@ impl Walk<'_> {
     }
 
     /// Records the inode of a denied file, so that its other hard links are excluded too.
-    fn remember_denied(&self, found: &WalkEntry) {
-        if found.kind == Kind::File && found.identity.links > 1 {
-            let id = (found.identity.device, found.identity.inode);
+    fn remember_denied(&self, entry: &WalkEntry) {
+        if entry.kind == Kind::File && entry.identity.links > 1 {
+            let id = (entry.identity.device, entry.identity.inode);
             self.denied_inodes.lock().insert(id);
         }
     }
 
-    /// Reads a small file, and returns whether it is unchanged and holds no secret.
-    fn is_clean(&self, path: &[u8], found: &WalkEntry) -> bool {
-        if found.identity.size > rules::CONTENT_CHECKED_MAX {
+    /// Reads a small file, and returns whether it is unchanged and contains no secret.
+    fn is_clean(&self, path: &[u8], entry: &WalkEntry) -> bool {
+        if entry.identity.size > rules::CONTENT_CHECKED_MAX {
             return false;
         }
+
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let Ok(fd) = rustix::fs::openat2(self.root, path, flags, Mode::empty(), BENEATH) else {
             return false;
@@ -425,8 +451,10 @@ impl Walk<'_> {
         if (&mut file).take(rules::CONTENT_CHECKED_MAX + 1).read_to_end(&mut content).is_err() {
             return false;
         }
-        let same = rustix::fs::fstat(&file).is_ok_and(|stat| identity(&stat) == found.identity);
-        same && !rules::holds_secret(&content, rules::is_under(path, self.home))
+
+        let is_unchanged =
+            rustix::fs::fstat(&file).is_ok_and(|stat| identity(&stat) == entry.identity);
+        is_unchanged && !rules::has_secret(&content, rules::is_under(path, self.home))
     }
 
     /// Returns whether to descend into a directory. Mount points are crossed only into local file
@@ -446,6 +474,7 @@ impl Walk<'_> {
             0x2fc1_2fc1,
             0xca45_1a4e,
         ];
+
         if from == to {
             return true;
         }
@@ -464,16 +493,22 @@ impl Walk<'_> {
         plan: &Plan,
     ) -> Option<(WalkEntry, bool)> {
         let stat = dir.and_then(|fd| rustix::fs::statat(fd, name, AtFlags::SYMLINK_NOFOLLOW).ok());
-        // Below a directory that cannot be opened, its own probe decides.
+        // If the directory cannot be opened, the state of this path does not matter. The directory's
+        // own probe notices when that changes.
         if dir.is_some() {
             self.probes.lock().push(Probe::planned(path, stat.as_ref()));
         }
-        let wanted = plan.walk || (walked && plan.synthetic.is_none());
-        let real = stat.filter(|_| wanted).zip(dir);
-        if let Some(found) = real.and_then(|(stat, fd)| self.real(fd.as_fd(), path, name, &stat)) {
-            let walk = found.kind == Kind::Folder;
-            return Some((found, walk));
+
+        // Prefer the host's entry, if the plan wants it and the rules allow it.
+        let wants_host_entry = plan.walk || (walked && plan.synthetic.is_none());
+        if wants_host_entry
+            && let (Some(stat), Some(dir)) = (stat, dir)
+            && let Some(entry) = self.real(dir.as_fd(), path, name, &stat)
+        {
+            let walk = entry.kind == Kind::Folder;
+            return Some((entry, walk));
         }
+
         match &plan.synthetic {
             Some(Synthetic::Folder(mode)) => Some((synthetic(name, Kind::Folder, *mode), false)),
             Some(Synthetic::EmptyFile) => Some((synthetic(name, Kind::File, 0o644), false)),
@@ -496,7 +531,7 @@ impl Walk<'_> {
     /// Returns a synthetic directory with the owner and mode of the host's, if that exists.
     fn synthetic_dir_like(&self, stat: Option<Stat>, name: &[u8]) -> WalkEntry {
         match stat.filter(|stat| is_dir(*stat)) {
-            Some(stat) => found(name, Kind::Folder, &stat),
+            Some(stat) => host_entry(name, Kind::Folder, &stat),
             None => synthetic(name, Kind::Folder, 0o755),
         }
     }
@@ -506,7 +541,7 @@ fn is_dir(stat: Stat) -> bool {
     FileType::from_raw_mode(stat.st_mode) == FileType::Directory
 }
 
-fn found(name: &[u8], kind: Kind, stat: &Stat) -> WalkEntry {
+fn host_entry(name: &[u8], kind: Kind, stat: &Stat) -> WalkEntry {
     WalkEntry {
         name: name.to_vec(),
         kind,
@@ -534,9 +569,6 @@ fn synthetic(name: &[u8], kind: Kind, permissions: u16) -> WalkEntry {
 
 /// Returns the identity that a file must still have when it is read.
 pub(crate) fn identity(stat: &Stat) -> Identity {
-    let nanoseconds = |seconds: i64, nanos: u64| {
-        seconds.saturating_mul(1_000_000_000).saturating_add_unsigned(nanos)
-    };
     Identity {
         device: stat.st_dev,
         inode: stat.st_ino,
@@ -548,6 +580,11 @@ pub(crate) fn identity(stat: &Stat) -> Identity {
     }
 }
 
+fn nanoseconds(seconds: i64, nanos: u64) -> i64 {
+    seconds.saturating_mul(1_000_000_000).saturating_add_unsigned(nanos)
+}
+
+/// Waits for a directory to list. Returns `None` once the walk has finished or failed.
 fn next_job<'p>(queue: &Mutex<Queue<'p>>, more: &Condvar) -> Option<Job<'p>> {
     let mut queue = queue.lock();
     loop {

@@ -1,9 +1,9 @@
 //! Downloads one blob from a registry into the store.
 //!
 //! Data is written to `partial/<digest>`, which outlives the pull so that the next pull can resume.
-//! The holder of the file's lock downloads; other pulls wait, and take over if the holder fails. A
-//! blob is therefore fetched once per tenant, across processes. It is moved into the store only
-//! after its digest has been verified.
+//! The pull that has the file's lock downloads; other pulls wait, and take over if it fails. A blob
+//! is therefore fetched once per tenant, across processes. It is moved into the store only after
+//! its digest has been verified.
 
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -46,29 +46,38 @@ pub(crate) async fn fetch(
         layer_progress.finish();
         return Ok(());
     };
-    let begun = file.metadata().map_or(0, |meta| meta.len()).min(blob.size);
-    let checked = store.clone();
-    let _space = blocking(move || checked.reserve(blob.size - begun)).await?;
-    let mut sink = Sink::open(file, begun);
-    let resumed = begun > 0;
-    layer_progress.set(begun);
+
+    // Continue after the bytes that an earlier pull has left in the file.
+    let resume_at = file.metadata().map_or(0, |meta| meta.len()).min(blob.size);
+    let reserving_store = store.clone();
+    let _space = blocking(move || reserving_store.reserve(blob.size - resume_at)).await?;
+
+    let mut sink = Sink::open(file, resume_at);
+    let resumed = resume_at > 0;
+    layer_progress.set(resume_at);
     layer_progress.set_note("");
     download(session, blob, what, layer_progress, &mut sink).await?;
-    let (mut file, mut found) = sink.close().await?;
-    if found != blob.digest && resumed {
+    let (mut file, mut actual_digest) = sink.close().await?;
+
+    if actual_digest != blob.digest && resumed {
         // The resumed prefix was corrupt, for example because the disk lost its last writes.
         tracing::info!(digest = %blob.digest, "partial download was corrupt, restarting it");
         let mut sink = Sink::open(file, 0);
         download(session, blob, what, layer_progress, &mut sink).await?;
-        (file, found) = sink.close().await?;
+        (file, actual_digest) = sink.close().await?;
     }
+
     let store = store.clone();
     let what = what.to_owned();
     blocking(move || {
         let partial = store.partial(&blob.digest);
-        if found != blob.digest {
+        if actual_digest != blob.digest {
             let _ = fs::remove_file(&partial);
-            return Err(ImageError::WrongDigest { what, expected: blob.digest, found });
+            return Err(ImageError::WrongDigest {
+                what,
+                expected: blob.digest,
+                found: actual_digest,
+            });
         }
         store.publish_blob(&partial, &blob.digest)?;
         // Unlock only after publishing, so that a waiting pull finds the blob.
@@ -76,6 +85,7 @@ pub(crate) async fn fetch(
         Ok(())
     })
     .await?;
+
     layer_progress.finish();
     Ok(())
 }
@@ -93,23 +103,26 @@ async fn claim(
     what: &str,
     layer_progress: &LayerProgress,
 ) -> Result<Option<File>, PullError> {
-    let mut seen = 0;
-    let mut since = Instant::now();
+    // The progress of the pull that has the lock, and the time at which it last changed.
+    let mut last_size = 0;
+    let mut last_progress = Instant::now();
     loop {
-        let of = store.clone();
+        let store = store.clone();
         let name = what.to_owned();
-        match blocking(move || try_claim(&of, blob, &name)).await? {
+        match blocking(move || try_claim(&store, blob, &name)).await? {
             Claim::Stored => return Ok(None),
             Claim::Locked(file) => return Ok(Some(file)),
-            Claim::Busy(got) => {
-                layer_progress.set(got);
+            Claim::Busy(size) => {
+                layer_progress.set(size);
                 layer_progress.set_note("downloading in another pull");
-                if got != seen {
-                    (seen, since) = (got, Instant::now());
+                if size != last_size {
+                    last_size = size;
+                    last_progress = Instant::now();
                 }
             }
         }
-        if since.elapsed() > STALL_TIMEOUT {
+
+        if last_progress.elapsed() > STALL_TIMEOUT {
             return Err(PullError::Waited { what: what.to_owned() });
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -119,47 +132,52 @@ async fn claim(
 enum Claim {
     Stored,
     Locked(File),
-    /// Another pull holds the lock and has downloaded this many bytes.
+    /// Another pull has the lock and has downloaded this many bytes.
     Busy(u64),
 }
 
 fn try_claim(store: &Store, blob: Blob, what: &str) -> Result<Claim, ImageError> {
-    let is_stored = || -> Result<bool, ImageError> {
-        if !store.has_blob(&blob.digest) {
-            return Ok(false);
-        }
-        let Ok(meta) = fs::metadata(store.blob(&blob.digest)) else { return Ok(false) };
-        if meta.len() != blob.size {
-            let why = format!("{what} has {} bytes, not {}", meta.len(), blob.size);
-            return Err(ImageError::document("manifest", why));
-        }
-        Ok(true)
-    };
-    if is_stored()? {
+    if is_stored(store, blob, what)? {
         return Ok(Claim::Stored);
     }
+
     let path = store.partial(&blob.digest);
-    let failed = |e| ImageError::io("open", &path, e);
     let mut options = File::options();
-    let file =
-        options.create(true).truncate(false).read(true).write(true).open(&path).map_err(failed)?;
-    let got = file.metadata().map_err(failed)?.len();
+    options.create(true).truncate(false).read(true).write(true);
+    let file = options.open(&path).map_err(|e| ImageError::io("open", &path, e))?;
+    let size = file.metadata().map_err(|e| ImageError::io("open", &path, e))?.len();
+
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        // The previous holder may have renamed the file between our open and our lock.
-        Ok(()) if !is_same_file(&file, &path) => Ok(Claim::Busy(got)),
-        Ok(()) if is_stored()? => {
+        // The lock's previous owner may have renamed the file between our open and our lock.
+        Ok(()) if !is_same_file(&file, &path) => Ok(Claim::Busy(size)),
+        // It may also have finished just before our open, which then created a needless file.
+        Ok(()) if is_stored(store, blob, what)? => {
             let _ = fs::remove_file(&path);
             Ok(Claim::Stored)
         }
         Ok(()) => {
-            if got > blob.size {
-                file.set_len(0).map_err(failed)?;
+            if size > blob.size {
+                file.set_len(0).map_err(|e| ImageError::io("open", &path, e))?;
             }
             Ok(Claim::Locked(file))
         }
-        Err(rustix::io::Errno::WOULDBLOCK) => Ok(Claim::Busy(got)),
-        Err(error) => Err(failed(error.into())),
+        Err(rustix::io::Errno::WOULDBLOCK) => Ok(Claim::Busy(size)),
+        Err(error) => Err(ImageError::io("open", &path, error.into())),
     }
+}
+
+/// Returns whether the store has a blob. Fails if it has another size than the manifest declares.
+fn is_stored(store: &Store, blob: Blob, what: &str) -> Result<bool, ImageError> {
+    if !store.has_blob(&blob.digest) {
+        return Ok(false);
+    }
+
+    let Ok(meta) = fs::metadata(store.blob(&blob.digest)) else { return Ok(false) };
+    if meta.len() != blob.size {
+        let why = format!("{what} has {} bytes, not {}", meta.len(), blob.size);
+        return Err(ImageError::document("manifest", why));
+    }
+    Ok(true)
 }
 
 /// Downloads the rest of the blob, reconnecting as needed.
@@ -178,11 +196,13 @@ async fn download(
             Ok(()) => continue,
             Err(error) => error,
         };
+
         if sink.got.saturating_sub(furthest) >= PROGRESS_THRESHOLD {
             failed = 0;
         }
         furthest = furthest.max(sink.got);
         failed += 1;
+
         let Some(backoff) =
             error.transient().and_then(|requested| session.retry.backoff(failed, requested))
         else {
@@ -212,25 +232,29 @@ async fn attempt(
         }
         response => response?,
     };
+
     if sink.got > 0 && !continues(&response, sink.got, blob.size) {
         // The registry cannot resume at this offset, so start again.
         sink.restart().await?;
+        // A whole blob can be used as it is. Another range cannot, so the caller asks again.
         if response.status() == StatusCode::PARTIAL_CONTENT {
             return Ok(());
         }
     }
+
     let host = session.host();
-    let mut window = Instant::now();
-    let mut window_got = 0;
-    let cut =
-        |got| PullError::Cut { host: host.clone(), what: what.to_owned(), got, size: blob.size };
+    let mut window_start = Instant::now();
+    let mut window_bytes = 0;
     loop {
         let bytes = match chunk(&mut response).await {
             Ok(Some(bytes)) => bytes,
             Ok(None) => break,
-            Err(PullError::Unreachable { .. }) => return Err(cut(sink.got)),
+            Err(PullError::Unreachable { .. }) => {
+                return Err(cut_short(host, what, sink.got, blob));
+            }
             Err(error) => return Err(error),
         };
+
         let len = bytes.len() as u64;
         if sink.got + len > blob.size {
             let why = format!("{what} exceeds its declared size of {} bytes", blob.size);
@@ -238,18 +262,27 @@ async fn attempt(
         }
         sink.write(bytes).await?;
         layer_progress.set(sink.got);
-        window_got += len;
-        if window.elapsed() > session.retry.window {
-            if window_got < MIN_BYTES_PER_WINDOW {
+
+        // Give up a connection that only trickles, because it would never reach the read timeout.
+        window_bytes += len;
+        if window_start.elapsed() > session.retry.window {
+            if window_bytes < MIN_BYTES_PER_WINDOW {
                 return Err(PullError::Slow { host, what: "transfer stalled" });
             }
-            (window, window_got) = (Instant::now(), 0);
+            window_start = Instant::now();
+            window_bytes = 0;
         }
     }
+
     if sink.got < blob.size {
-        return Err(cut(sink.got));
+        return Err(cut_short(host, what, sink.got, blob));
     }
     Ok(())
+}
+
+/// Returns the error for a transfer that ended after `got` bytes of a blob.
+fn cut_short(host: String, what: &str, got: u64, blob: Blob) -> PullError {
+    PullError::Cut { host, what: what.to_owned(), got, size: blob.size }
 }
 
 /// Returns whether a response starts at offset `from` of a blob of `size` bytes.
@@ -261,13 +294,12 @@ fn continues(response: &Response, from: u64, size: u64) -> bool {
 
 /// Returns whether a `Content-Range` of the form `bytes FIRST-LAST/SIZE` matches `from` and `size`.
 pub(crate) fn begins_at(range: &str, from: u64, size: u64) -> bool {
-    let parse = || {
-        let (span, of) = range.strip_prefix("bytes ")?.split_once('/')?;
-        let (first, _) = span.split_once('-')?;
-        let sized = of == "*" || of.parse::<u64>().ok()? == size;
-        Some(sized && first.parse::<u64>().ok()? == from)
+    let Some((span, total)) = range.strip_prefix("bytes ").and_then(|rest| rest.split_once('/'))
+    else {
+        return false;
     };
-    parse().unwrap_or(false)
+    let Some((first, _)) = span.split_once('-') else { return false };
+    (total == "*" || total.parse() == Ok(size)) && first.parse() == Ok(from)
 }
 
 /// Writes and hashes downloaded data on a blocking thread, behind a short queue.
@@ -304,8 +336,8 @@ impl Sink {
             return Ok(());
         }
         // The writer exited early: return its error.
-        let ended = (&mut self.writer).await.map_err(|_| PullError::Interrupted)?;
-        Err(ended.map_or_else(PullError::Image, |_| PullError::Interrupted))
+        let result = (&mut self.writer).await.map_err(|_| PullError::Interrupted)?;
+        Err(result.map_or_else(PullError::Image, |_| PullError::Interrupted))
     }
 
     /// Waits for pending writes, and returns the file and its digest.
@@ -320,25 +352,32 @@ fn write(
     keep: u64,
     mut commands: mpsc::Receiver<Command>,
 ) -> Result<(File, Digest), ImageError> {
-    let failed = |e| ImageError::io("write", "the download", e);
-    let from_start = |length| {
-        file.set_len(length)?;
-        let mut file = file.try_clone()?;
-        file.seek(SeekFrom::Start(0))?;
-        Ok(Hashing::new(file))
-    };
-    let mut hashing = from_start(keep).map_err(failed)?;
+    // Reading the resumed prefix hashes it, and leaves the file's position at its end.
+    let mut hashing = truncate_and_rewind(&file, keep).map_err(write_failed)?;
     let mut buffer = vec![0; 128 << 10];
-    // Hash the resumed prefix.
-    while hashing.read(&mut buffer).map_err(failed)? > 0 {}
+    while hashing.read(&mut buffer).map_err(write_failed)? > 0 {}
+
     while let Some(command) = commands.blocking_recv() {
         match command {
-            Command::Write(bytes) => hashing.write_all(&bytes).map_err(failed)?,
-            Command::Restart => hashing = from_start(0).map_err(failed)?,
+            Command::Write(bytes) => hashing.write_all(&bytes).map_err(write_failed)?,
+            Command::Restart => hashing = truncate_and_rewind(&file, 0).map_err(write_failed)?,
         }
     }
+
     let (_, digest, _) = hashing.finish();
     Ok((file, digest))
+}
+
+/// Cuts a file to `length` bytes, and returns a handle that hashes it from its start.
+fn truncate_and_rewind(file: &File, length: u64) -> std::io::Result<Hashing<File>> {
+    file.set_len(length)?;
+    let mut file = file.try_clone()?;
+    file.seek(SeekFrom::Start(0))?;
+    Ok(Hashing::new(file))
+}
+
+fn write_failed(error: std::io::Error) -> ImageError {
+    ImageError::io("write", "the download", error)
 }
 
 #[cfg(test)]

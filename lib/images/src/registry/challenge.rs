@@ -36,19 +36,21 @@ pub(crate) fn challenges(header: &str) -> Vec<Challenge> {
 }
 
 fn known(challenge: &ChallengeRef<'_>) -> Option<Challenge> {
-    let parameter = |name: &str| {
-        let found = challenge.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;
-        Some(found.1.to_unescaped()).filter(|text| !text.is_empty())
-    };
     if challenge.scheme.eq_ignore_ascii_case("basic") {
         return Some(Challenge::Basic);
     }
     if !challenge.scheme.eq_ignore_ascii_case("bearer") {
         return None;
     }
-    let service = parameter("service");
-    let scope = parameter("scope");
-    Some(Challenge::Bearer { realm: parameter("realm")?, service, scope })
+    let service = parameter(challenge, "service");
+    let scope = parameter(challenge, "scope");
+    Some(Challenge::Bearer { realm: parameter(challenge, "realm")?, service, scope })
+}
+
+/// Returns a challenge's parameter, unless it is missing or empty.
+fn parameter(challenge: &ChallengeRef<'_>, name: &str) -> Option<String> {
+    let (_, value) = challenge.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;
+    Some(value.to_unescaped()).filter(|text| !text.is_empty())
 }
 
 #[cfg(test)]

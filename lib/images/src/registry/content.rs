@@ -89,11 +89,11 @@ impl Content {
     pub(crate) fn body(&self, part: Range<u64>) -> reqwest::Body {
         self.bytes_sent.store(0, Ordering::Relaxed);
         let (chunks, receiver) = mpsc::channel(QUEUE);
-        let left = part.end - part.start;
+        let remaining = part.end - part.start;
         let reader = Arc::clone(&self.reader);
         // The task ends with the request, which drops the receiver.
         spawn_blocking(move || reader.read(part, &chunks));
-        reqwest::Body::wrap(Part { receiver, left, bytes_sent: Arc::clone(&self.bytes_sent) })
+        reqwest::Body::wrap(Part { receiver, remaining, bytes_sent: Arc::clone(&self.bytes_sent) })
     }
 
     /// Classifies a failed request as a local read failure or an interrupted transfer, if it is
@@ -116,9 +116,9 @@ impl Content {
     pub(crate) fn verify(&self) -> Result<(), ImageError> {
         self.fault()?;
         let verifier = self.reader.verifier.lock();
-        let right =
+        let is_intact =
             verifier.bytes == self.blob.size && verifier.prefix.digest() == self.blob.digest;
-        right.then_some(()).ok_or_else(|| self.damaged())
+        if is_intact { Ok(()) } else { Err(self.damaged()) }
     }
 
     fn fault(&self) -> Result<(), ImageError> {
@@ -141,15 +141,16 @@ impl BlobReader {
     fn read(&self, part: Range<u64>, chunks: &mpsc::Sender<io::Result<Bytes>>) {
         let mut at = part.start;
         while at < part.end {
-            let most = usize::try_from(part.end - at).unwrap_or(READ_SIZE).min(READ_SIZE);
-            let mut chunk = vec![0; most];
+            let len = usize::try_from(part.end - at).unwrap_or(READ_SIZE).min(READ_SIZE);
+            let mut chunk = vec![0; len];
             let read = self.file.read_exact_at(&mut chunk, at).map_err(ReadFailure::Read);
             if let Err(fault) = read.and_then(|()| self.check(at, &chunk)) {
                 self.verifier.lock().fault = Some(fault);
                 let _ = chunks.blocking_send(Err(io::ErrorKind::InvalidData.into()));
                 return;
             }
-            at += most as u64;
+
+            at += len as u64;
             if chunks.blocking_send(Ok(chunk.into())).is_err() {
                 return;
             }
@@ -160,14 +161,16 @@ impl BlobReader {
     /// of the blob.
     fn check(&self, at: u64, chunk: &[u8]) -> Result<(), ReadFailure> {
         let mut verifier = self.verifier.lock();
-        let known = verifier.bytes.saturating_sub(at);
-        let fresh = usize::try_from(known).ok().and_then(|known| chunk.get(known..));
-        if let Some(fresh) = fresh.filter(|_| at <= verifier.bytes) {
+        if at <= verifier.bytes
+            && let Ok(hashed_len) = usize::try_from(verifier.bytes - at)
+            && let Some(fresh) = chunk.get(hashed_len..)
+        {
             verifier.prefix.write_all(fresh).map_err(ReadFailure::Read)?;
             verifier.bytes += fresh.len() as u64;
         }
-        let last = at + chunk.len() as u64 == self.blob.size;
-        if !last || verifier.prefix.digest() == self.blob.digest {
+
+        let is_last = at + chunk.len() as u64 == self.blob.size;
+        if !is_last || verifier.prefix.digest() == self.blob.digest {
             return Ok(());
         }
         Err(ReadFailure::Damaged)
@@ -177,7 +180,7 @@ impl BlobReader {
 /// Request body for one chunk of a blob.
 struct Part {
     receiver: mpsc::Receiver<io::Result<Bytes>>,
-    left: u64,
+    remaining: u64,
     bytes_sent: Arc<AtomicU64>,
 }
 
@@ -191,7 +194,7 @@ impl http_body::Body for Part {
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         self.receiver.poll_recv(context).map(|chunk| {
             let chunk = chunk?.inspect(|bytes| {
-                self.left -= bytes.len() as u64;
+                self.remaining -= bytes.len() as u64;
                 self.bytes_sent.fetch_add(bytes.len() as u64, Ordering::Relaxed);
             });
             Some(chunk.map(Frame::data))
@@ -199,6 +202,6 @@ impl http_body::Body for Part {
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left)
+        SizeHint::with_exact(self.remaining)
     }
 }

@@ -40,6 +40,7 @@ pub async fn download_artifact(
         scopes: vec![format!("repository:{}:pull", reference.repository)],
     };
     let session = Session::open(&reference, options).await?;
+
     let (name, pinned) = match &reference.version {
         Version::Tag(tag) => (tag.clone(), None),
         Version::Digest(digest) => (digest.to_string(), Some(*digest)),
@@ -51,11 +52,14 @@ pub async fn download_artifact(
         .ok()
         .and_then(|layers| layers.first()?.digest.parse().ok())
         .ok_or_else(|| session.protocol("the manifest has no layer"))?;
+
     let path = format!("blobs/{expected}");
     let get = Get { path: &path, accept: None, from: 0, what: "the layer" };
-    let fetch =
-        || async { read(session.get(get).await?, limit, session.retry.settle, "layer").await };
-    let bytes = session.retrying(fetch).await?;
+    let bytes = session
+        .retrying(|| async {
+            read(session.get(get).await?, limit, session.retry.settle, "layer").await
+        })
+        .await?;
     let found = Digest::of(&bytes);
     if found != expected {
         return Err(PullError::WrongDigest { host: session.host(), expected, found });
@@ -80,6 +84,7 @@ pub async fn download_pinned(
 ) -> Result<Vec<u8>, PullError> {
     let mut response = get(url, true).await?;
     let host = display_host(response.url());
+
     let mut bytes = Vec::new();
     while let Some(chunk) = chunk(&mut response).await? {
         bytes.extend_from_slice(&chunk);
@@ -88,6 +93,7 @@ pub async fn download_pinned(
         }
         progress(bytes.len() as u64);
     }
+
     let found = Digest::of(&bytes);
     if found != expected {
         return Err(PullError::WrongDigest { host, expected, found });
@@ -97,12 +103,11 @@ pub async fn download_pinned(
 
 /// Requests a URL and follows its redirects.
 async fn get(text: &str, allows_plain: bool) -> Result<Response, PullError> {
-    let mut url = Url::parse(text).map_err(|error| PullError::BadReference {
-        reference: text.chars().take(100).collect(),
-        why: error.to_string(),
-    })?;
+    let mut url = Url::parse(text).map_err(|error| PullError::bad_reference(text, error))?;
+
     let host = display_host(&url);
-    let protocol = |why: String| PullError::Protocol { host: host.clone(), why };
+
+    // The transport derives its address policy from a reference, so describe the server as one.
     let server = Reference {
         registry: host.clone(),
         host: url.host_str().unwrap_or_default().to_owned(),
@@ -110,28 +115,33 @@ async fn get(text: &str, allows_plain: bool) -> Result<Response, PullError> {
         repository: String::new(),
         version: Version::Tag(String::new()),
     };
+
     let retry = RetryPolicy::default();
     let is_plain = url.scheme() != "https";
     let insecure = is_plain && allows_plain;
     let transport = Transport::to(&server, insecure, &PrivateRegistries::Any, &retry).await?;
     if is_plain && !allows_plain && !transport.is_loopback() {
-        return Err(protocol("the URL must use HTTPS".into()));
+        return Err(PullError::protocol(&host, "the URL must use HTTPS"));
     }
+
     for _ in 0..=REDIRECTS_MAX {
         let response = transport.send(Request::new(Method::GET, url.clone())).await?;
         let status = response.status();
-        match response.headers().get(LOCATION).filter(|_| status.is_redirection()) {
-            Some(location) => {
-                url = resolve_location(&url, location, is_plain)
-                    .map_err(|error| protocol(format!("redirect location {error}")))?;
-            }
-            None if status.is_success() => return Ok(response),
-            None => {
-                let what = "the file".to_owned();
-                let said = String::new();
-                return Err(PullError::Status { host, status: status.as_u16(), what, said });
-            }
+        if status.is_success() {
+            return Ok(response);
+        }
+
+        if status.is_redirection()
+            && let Some(location) = response.headers().get(LOCATION)
+        {
+            url = resolve_location(&url, location, is_plain).map_err(|error| {
+                PullError::protocol(&host, format!("redirect location {error}"))
+            })?;
+        } else {
+            let what = "the file".to_owned();
+            let said = String::new();
+            return Err(PullError::Status { host, status: status.as_u16(), what, said });
         }
     }
-    Err(protocol("too many redirects".into()))
+    Err(PullError::protocol(&host, "too many redirects"))
 }

@@ -144,7 +144,7 @@ pub enum PullError {
         /// The digest of the received bytes.
         found: Digest,
     },
-    /// Another pull holds the lock of the same blob and has stalled.
+    /// Another pull has the lock of the same blob and has stalled.
     #[error("another pull of {what} has stalled; try again after it ends")]
     Waited {
         /// The blob.
@@ -203,6 +203,18 @@ impl PullError {
             | PullError::Waited { .. }
             | PullError::Image(_)
             | PullError::Interrupted => None,
+        }
+    }
+
+    pub(crate) fn protocol(host: &str, why: impl Into<String>) -> PullError {
+        PullError::Protocol { host: host.to_owned(), why: why.into() }
+    }
+
+    /// Quotes only the start of the reference, which can have any length.
+    pub(crate) fn bad_reference(text: &str, why: impl ToString) -> PullError {
+        PullError::BadReference {
+            reference: text.chars().take(100).collect(),
+            why: why.to_string(),
         }
     }
 

@@ -45,11 +45,13 @@ pub(crate) async fn resolve(
         Version::Tag(tag) => (tag.clone(), None),
         Version::Digest(digest) => (digest.to_string(), Some(*digest)),
     };
+
     for _ in 0..=INDEX_DEPTH_MAX {
         let bytes = match expected.and_then(|digest| stored(store, &digest)) {
             Some(bytes) => bytes,
             None => session.retrying(|| fetch(session, reference, &name, expected)).await?,
         };
+
         match document::kind(&bytes)? {
             Kind::Manifest => {
                 let manifest = document::manifest(&bytes)?;
@@ -57,7 +59,8 @@ pub(crate) async fn resolve(
             }
             Kind::Index => {
                 let next = next(&bytes)?;
-                (name, expected) = (next.to_string(), Some(next));
+                name = next.to_string();
+                expected = Some(next);
             }
         }
     }
@@ -67,8 +70,8 @@ pub(crate) async fn resolve(
 /// Returns the index's best manifest for this platform, or else a nested index.
 fn next(index: &[u8]) -> Result<Digest, ImageError> {
     let index = document::index(index)?;
-    if let Some(found) = index.manifests.first().or(index.indexes.first()) {
-        return Ok(*found);
+    if let Some(digest) = index.manifests.first().or(index.indexes.first()) {
+        return Ok(*digest);
     }
     Err(document::no_image(index.others))
 }
@@ -92,12 +95,14 @@ pub(super) async fn fetch(
     let what = format!("manifest {name} of {}", reference.repository);
     let get = Get { path: &path, accept: Some(ACCEPT), from: 0, what: &what };
     let response = session.get(get).await?;
+
     // The digest header detects a proxy that alters the response, even in a pull by tag.
-    let said = response.headers().get(CONTENT_DIGEST).and_then(|value| value.to_str().ok());
-    let said: Option<Digest> = said.and_then(|text| text.parse().ok());
+    let reported = response.headers().get(CONTENT_DIGEST).and_then(|value| value.to_str().ok());
+    let reported: Option<Digest> = reported.and_then(|text| text.parse().ok());
     let bytes = read(response, limits::DOCUMENT_MAX, session.retry.document, "manifest").await?;
+
     let found = Digest::of(&bytes);
-    for expected in expected.into_iter().chain(said) {
+    for expected in expected.into_iter().chain(reported) {
         if found != expected {
             if is_schema_1(&bytes) {
                 // Its digest omits its signatures, so report the obsolete format instead.

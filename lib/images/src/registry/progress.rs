@@ -29,8 +29,10 @@ pub(crate) struct LayerProgress {
 impl TransferProgress {
     /// Creates the progress of a pull.
     pub(crate) fn new(sizes: impl IntoIterator<Item = u64>) -> TransferProgress {
-        let layer = |size| LayerProgress { size, ..LayerProgress::default() };
-        let layers = sizes.into_iter().map(layer).collect();
+        let layers = sizes
+            .into_iter()
+            .map(|size| LayerProgress { size, ..LayerProgress::default() })
+            .collect();
         TransferProgress { layers, done_label: "downloaded", unpacking: Mutex::default() }
     }
 
@@ -57,10 +59,12 @@ impl TransferProgress {
             let stage = if unpacking.is_empty() { "checking".into() } else { unpacking };
             return Progress { stage, done: 0, total: 0 };
         }
+
         let mut stage = format!("{done} of {count} layers {}", self.done_label);
         if !unpacking.is_empty() {
             stage.push_str(&format!(", {unpacking}"));
         }
+
         let active = self.layers.iter().enumerate().filter(|(_, layer)| layer.is_active());
         for (number, layer) in active {
             let transferred = layer.transferred.load(Ordering::Relaxed);
@@ -69,6 +73,7 @@ impl TransferProgress {
             let note = if note.is_empty() { format!("{percent} %") } else { note };
             stage.push_str(&format!(", layer {}: {note}", number + 1));
         }
+
         let transferred =
             self.layers.iter().map(|layer| layer.transferred.load(Ordering::Relaxed)).sum();
         let total = self.layers.iter().map(|layer| layer.size).sum();
@@ -98,8 +103,8 @@ impl LayerProgress {
     }
 
     fn is_active(&self) -> bool {
-        let begun = self.transferred.load(Ordering::Relaxed) > 0 || !self.note().is_empty();
-        begun && !self.done.load(Ordering::Relaxed)
+        let has_begun = self.transferred.load(Ordering::Relaxed) > 0 || !self.note().is_empty();
+        has_begun && !self.done.load(Ordering::Relaxed)
     }
 }
 

@@ -100,10 +100,12 @@ impl Puller {
         progress: &watch::Sender<Option<Progress>>,
     ) -> Result<(Digest, Vec<Signed>), PullError> {
         let (session, reference, scratch) = self.open(request, progress).await?;
+
         let mut store = Store::open(&scratch.path("inspected"))?;
         store.collector.clone_from(&self.store.collector);
         let resolved = manifest::resolve(&session, &store, &reference).await?;
         self.check(&resolved)?;
+
         let parts = [&[resolved.manifest.config][..], &resolved.manifest.layers[..]].concat();
         let transfer = TransferProgress::new(parts.iter().map(|part| part.size));
         let download = async {
@@ -114,10 +116,12 @@ impl Puller {
             }
             referrers::pull(&session, &store, &resolved.digest).await
         };
-        let found = reporting(Box::pin(download), &transfer, progress).await?;
+        let attestations = reporting(Box::pin(download), &transfer, progress).await?;
+
+        // The temporary store is in the scratch directory, which must outlive the read.
         let read = spawn_blocking(move || {
             let _scratch = scratch;
-            let read = found.iter().map(|referrer| crate::referrers::read(&store, referrer));
+            let read = attestations.iter().map(|referrer| crate::referrers::read(&store, referrer));
             read.collect::<Result<Vec<_>, _>>()
         });
         Ok((resolved.digest, read.await.map_err(|_| PullError::Interrupted)??.concat()))
@@ -132,9 +136,11 @@ impl Puller {
     ) -> Result<(Session, Reference, Scratch), PullError> {
         let reference = Reference::parse(&request.reference)?;
         set_stage(progress, format!("connecting to {}", reference.registry));
+
         let store = self.store.clone();
         let scratch = spawn_blocking(move || store.scratch());
         let scratch = scratch.await.map_err(|_| PullError::Interrupted)??;
+
         let options = Options {
             credentials: request.credentials,
             insecure: request.insecure,
@@ -154,21 +160,26 @@ impl Puller {
     ) -> Result<Imported, PullError> {
         let resolved = manifest::resolve(session, &self.store, reference).await?;
         self.check(&resolved)?;
-        let of_config = resolved.manifest.config;
-        let unreported = TransferProgress::new([of_config.size]);
-        blob::fetch(session, &self.store, of_config, "the config", unreported.layer(0)).await?;
+
+        let config_blob = resolved.manifest.config;
+        let unreported = TransferProgress::new([config_blob.size]);
+        blob::fetch(session, &self.store, config_blob, "the config", unreported.layer(0)).await?;
         let config =
-            read_document(&self.store.blob(&of_config.digest), &of_config.digest, "config")?;
+            read_document(&self.store.blob(&config_blob.digest), &config_blob.digest, "config")?;
         let config = document::config(&config)?;
+
         let transfer = Arc::new(TransferProgress::new(
             resolved.manifest.layers.iter().map(|layer| layer.size),
         ));
-        // Layers download concurrently, so their own checks would each count on the same space.
+
+        // Make room for all layers at once. They download concurrently, so checks of their own would
+        // each count on the same free space.
         let missing =
             resolved.manifest.layers.iter().filter(|layer| !self.store.has_blob(&layer.digest));
         let bytes = missing.map(|layer| layer.size + disk_bytes(layer)).sum();
         let store = self.store.clone();
         spawn_blocking(move || store.reclaim(bytes)).await.map_err(|_| PullError::Interrupted)?;
+
         let work = self.layers(session, &resolved, config, &transfer);
         reporting(Box::pin(work), &transfer, progress).await?;
         self.record(resolved).await
@@ -180,6 +191,7 @@ impl Puller {
             let limit = format!("{} MiB", limits::DOCUMENT_MAX >> 20);
             return Err(ImageError::Limit { what: "size of the config".into(), limit });
         }
+
         let total = manifest.layers.iter().fold(0u64, |sum, layer| sum.saturating_add(layer.size));
         if total > limits::IMAGE_BYTES_MAX {
             let limit = format!("{} GiB", limits::IMAGE_BYTES_MAX >> 30);
@@ -196,6 +208,8 @@ impl Puller {
         config: Config,
         transfer: &Arc<TransferProgress>,
     ) -> Result<(), PullError> {
+        // The disks are built on a blocking thread, which learns of each finished download through
+        // this channel.
         let (downloaded, downloads) = mpsc::channel();
         let aborted = Arc::new(AtomicBool::new(false));
         let pending = PendingBlobs {
@@ -206,14 +220,15 @@ impl Puller {
             turns: Arc::clone(&self.turns),
             runtime: Handle::current(),
         };
+
         let store = self.store.clone();
         let manifest = resolved.manifest.clone();
-        let shown = Arc::clone(transfer);
+        let build_progress = Arc::clone(transfer);
         let building = spawn_blocking(move || {
             let mut pending = pending;
-            let mut on_progress =
-                |step: Progress| shown.set_unpacking(format!("unpacking {}", step.stage));
-            build_disks(&store, &manifest, &config, &mut pending, &mut on_progress)
+            build_disks(&store, &manifest, &config, &mut pending, &mut |step: Progress| {
+                build_progress.set_unpacking(format!("unpacking {}", step.stage));
+            })
         });
         let building = async {
             match building.await {
@@ -225,6 +240,7 @@ impl Puller {
                 Err(_) => Err(PullError::Interrupted),
             }
         };
+
         let count = resolved.manifest.layers.len();
         let mut fetches: Vec<BoxFuture<'_, Result<(), PullError>>> = Vec::with_capacity(count);
         for (number, layer) in resolved.manifest.layers.iter().enumerate() {
@@ -237,7 +253,8 @@ impl Puller {
                 Ok(())
             }));
         }
-        // Each download holds a sender. The channel closes when the last download ends.
+
+        // Each download has its own sender. Without this one, the channel closes when the last ends.
         drop(downloaded);
         let downloading = stream::iter(fetches).buffer_unordered(DOWNLOADS_MAX).try_collect::<()>();
         tokio::try_join!(downloading, building).map(|((), ())| ())
@@ -245,15 +262,15 @@ impl Puller {
 
     async fn record(&self, resolved: Resolved) -> Result<Imported, PullError> {
         let store = self.store.clone();
-        let record = move || {
+        let task = spawn_blocking(move || {
             manifest::publish(&store, &resolved)?;
             let digest = resolved.digest;
             let bytes = resolved.manifest.layers.iter().map(|layer| layer.size).sum();
             let layers = u32::try_from(resolved.manifest.layers.len()).unwrap_or(u32::MAX);
             store.record(&StoredImage { digest, bytes, layers })?;
             Ok::<_, ImageError>(Imported { digest, bytes, layers })
-        };
-        Ok(spawn_blocking(record).await.map_err(|_| PullError::Interrupted)??)
+        });
+        Ok(task.await.map_err(|_| PullError::Interrupted)??)
     }
 }
 
@@ -303,7 +320,7 @@ impl Blobs for PendingBlobs {
     }
 
     fn acquire_permit(&mut self) -> Option<OwnedSemaphorePermit> {
-        // The semaphore is never closed, and a permit is held for one disk only.
+        // The semaphore is never closed, and each permit is released after one disk.
         self.runtime.block_on(Arc::clone(&self.turns).acquire_owned()).ok()
     }
 }

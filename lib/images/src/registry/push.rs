@@ -127,9 +127,8 @@ impl Pusher {
                 return Err(PushError::NamedByDigest { named: *named, digest: request.digest });
             }
         };
-        let set_stage =
-            |stage: String| progress.send_replace(Some(Progress { stage, done: 0, total: 0 }));
-        set_stage(format!("connecting to {}", to.registry));
+
+        set_stage(progress, format!("connecting to {}", to.registry));
         let store = self.store.leased();
         let digest = request.digest;
         let opening = spawn_blocking(move || {
@@ -143,34 +142,47 @@ impl Pusher {
             Ok::<_, ImageError>((image, gc_guard))
         });
         let (image, _gc_guard) = opening.await.map_err(|_| PullError::Interrupted)??;
-        let from = repositories(&to, &request.mount_from);
+
+        // Mounting a blob from another repository takes the right to pull from that one.
+        let mount_sources = repositories(&to, &request.mount_from);
         let scopes = std::iter::once(format!("repository:{}:pull,push", to.repository));
         let options = Options {
             credentials: request.credentials,
             insecure: request.insecure,
             private: &self.private,
             retry: self.pace.clone(),
-            scopes: scopes.chain(from.iter().map(|f| format!("repository:{f}:pull"))).collect(),
+            scopes: scopes
+                .chain(mount_sources.iter().map(|f| format!("repository:{f}:pull")))
+                .collect(),
         };
         let session = Session::open(&to, options).await.map_err(|e| PushError::of(&to, e))?;
+
         let push = Push {
             session: &session,
             store: &self.store,
             chunk_size,
             counters: Counters::default(),
         };
-        let sent = push.blobs(&image, &Mounts::new(from), progress).await;
-        sent.map_err(|error| PushError::of(&to, error))?;
+        let result = push.blobs(&image, &Mounts::new(mount_sources), progress).await;
+        result.map_err(|error| PushError::of(&to, error))?;
+
+        // Attestations need their subject in the registry, but the tag must come last. So the manifest
+        // is first uploaded under its digest alone.
         if !referrers.is_empty() {
-            set_stage("uploading attestations".into());
+            set_stage(progress, "uploading attestations".into());
             push.manifest(&image, &digest.to_string(), &to).await?;
-            let sent = referrers::push(&session, &self.store, &digest, referrers).await;
-            sent.map_err(|error| PushError::Attestations(Box::new(PushError::of(&to, error))))?;
+            let result = referrers::push(&session, &self.store, &digest, referrers).await;
+            result.map_err(|error| PushError::Attestations(Box::new(PushError::of(&to, error))))?;
         }
-        set_stage("uploading the manifest".into());
+
+        set_stage(progress, "uploading the manifest".into());
         push.manifest(&image, &version, &to).await?;
         Ok(push.counters.pushed(digest, to.to_string()))
     }
+}
+
+fn set_stage(progress: &watch::Sender<Option<Progress>>, stage: String) {
+    progress.send_replace(Some(Progress { stage, done: 0, total: 0 }));
 }
 
 /// Returns an image's blobs: its layers, then its config.
@@ -184,15 +196,15 @@ fn parts(image: &Stored) -> Vec<(Blob, String)> {
 
 /// Returns the other repositories of the target registry that `names` refer to.
 fn repositories(to: &Reference, names: &[String]) -> Vec<String> {
-    let mut found: Vec<String> = Vec::new();
+    let mut sources: Vec<String> = Vec::new();
     for name in names {
         let Ok(other) = Reference::parse(name) else { continue };
-        let is_new = other.repository != to.repository && !found.contains(&other.repository);
-        if other.registry == to.registry && is_new && found.len() < MOUNT_SOURCES_MAX {
-            found.push(other.repository);
+        let is_new = other.repository != to.repository && !sources.contains(&other.repository);
+        if other.registry == to.registry && is_new && sources.len() < MOUNT_SOURCES_MAX {
+            sources.push(other.repository);
         }
     }
-    found
+    sources
 }
 
 /// A push in progress.
@@ -221,6 +233,7 @@ impl Push<'_> {
         let mut layers = parts(image);
         let config = layers.pop();
         let transfer = TransferProgress::for_push(layers.iter().map(|(blob, _)| blob.size));
+
         let mut uploads: Vec<BoxFuture<'_, Result<(), PullError>>> =
             Vec::with_capacity(layers.len());
         for (number, (blob, what)) in layers.iter().enumerate() {
@@ -240,6 +253,8 @@ impl Push<'_> {
                 Ok(())
             }));
         }
+
+        // The report never ends, so the selection ends with the uploads.
         let sending = stream::iter(uploads).buffer_unordered(UPLOADS_MAX).try_collect::<()>();
         let report = async {
             loop {
@@ -251,6 +266,7 @@ impl Push<'_> {
             sent = sending => sent?,
             () = report => {}
         }
+
         if let Some((blob, what)) = config {
             let unreported = TransferProgress::for_push([blob.size]);
             let layer_progress = unreported.layer(0);
@@ -276,29 +292,34 @@ impl Push<'_> {
         version: &str,
         to: &Reference,
     ) -> Result<(), PushError> {
-        let wrong = |error| PushError::of(to, error);
         let what = format!("manifest {version} of {}", to.repository);
         let request = RegistryRequest {
             method: Method::PUT,
-            url: self.session.url(&format!("manifests/{version}")).map_err(wrong)?,
+            url: self
+                .session
+                .url(&format!("manifests/{version}"))
+                .map_err(|error| PushError::of(to, error))?,
             headers: vec![(CONTENT_TYPE, image.media_type.clone())],
             body: Body::Bytes(image.bytes.clone().into()),
             what: &what,
         };
-        let response =
-            self.session.retrying(|| self.session.send_request(&request)).await.map_err(wrong)?;
+        let response = self
+            .session
+            .retrying(|| self.session.send_request(&request))
+            .await
+            .map_err(|error| PushError::of(to, error))?;
+
         // The digest header is optional. A different digest means that the registry altered the
         // manifest.
         let Some(reported) = response.headers().get(CONTENT_DIGEST) else { return Ok(()) };
-        let found = reported.to_str().unwrap_or("an unreadable digest");
-        if found == image.digest.to_string() {
+        let reported = reported.to_str().unwrap_or("an unreadable digest");
+        if reported == image.digest.to_string() {
             return Ok(());
         }
-        let printable = |c: &char| !c.is_control();
         Err(PushError::OtherDigest {
             host: self.session.host(),
             expected: image.digest,
-            found: found.chars().filter(printable).take(100).collect(),
+            found: reported.chars().filter(|c| !c.is_control()).take(100).collect(),
         })
     }
 }

@@ -42,32 +42,31 @@ pub(crate) enum Version {
 
 impl Reference {
     pub(crate) fn parse(text: &str) -> Result<Reference, PullError> {
-        let bad = |why: String| PullError::BadReference {
-            reference: text.chars().take(100).collect(),
-            why,
-        };
         if text.len() > TEXT_MAX {
-            return Err(bad(format!("longer than {TEXT_MAX} bytes")));
+            return Err(PullError::bad_reference(text, format!("longer than {TEXT_MAX} bytes")));
         }
-        let parsed: Parsed = text.parse().map_err(|e| bad(format!("{e}")))?;
+        let parsed: Parsed = text.parse().map_err(|e| PullError::bad_reference(text, e))?;
+
         let version = match (parsed.digest(), parsed.tag()) {
-            (Some(digest), _) => Version::Digest(
-                digest
-                    .parse()
-                    .map_err(|_| bad("only SHA-256 digests in lower case are supported".into()))?,
-            ),
+            (Some(digest), _) => Version::Digest(digest.parse().map_err(|_| {
+                PullError::bad_reference(text, "only SHA-256 digests in lower case are supported")
+            })?),
             (None, Some(tag)) => Version::Tag(tag.to_owned()),
-            (None, None) => return Err(bad("missing tag or digest".into())),
+            (None, None) => return Err(PullError::bad_reference(text, "missing tag or digest")),
         };
+
         let registry = parsed.registry().to_owned();
-        let asked = if registry == HUB { HUB_REGISTRY } else { &registry };
-        let (host, port) = match asked.split_once(':') {
+        let authority = if registry == HUB { HUB_REGISTRY } else { &registry };
+        let (host, port) = match authority.split_once(':') {
             Some((host, port)) => {
-                let port = port.parse().map_err(|_| bad(format!("`{port}` is not a port")))?;
+                let port = port.parse().map_err(|_| {
+                    PullError::bad_reference(text, format!("`{port}` is not a port"))
+                })?;
                 (host, Some(port))
             }
-            None => (asked, None),
+            None => (authority, None),
         };
+
         let host = host.to_ascii_lowercase();
         let repository = parsed.repository().to_owned();
         Ok(Reference { registry, host, port, repository, version })
@@ -82,6 +81,7 @@ pub(crate) fn names(text: &str) -> Option<(String, String)> {
     }
     let reference = Reference::parse(text).ok()?;
     let Version::Tag(_) = reference.version else { return None };
+
     let whole = reference.to_string();
     let short = whole.strip_prefix("docker.io/").map(|s| s.strip_prefix("library/").unwrap_or(s));
     Some((short.unwrap_or(&whole).to_owned(), whole))

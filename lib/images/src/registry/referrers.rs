@@ -32,19 +32,21 @@ pub(super) async fn pull(
     store: &Store,
     image: &Digest,
 ) -> Result<Vec<Descriptor>, PullError> {
-    let mut download = Download { session, store, image, bytes: 0, found: Vec::new() };
+    let mut download = Download { session, store, image, bytes: 0, referrers: Vec::new() };
     for listed in newest(listed(session, image).await?) {
         let path = format!("manifests/{}", listed.digest);
         let bytes = session.retrying(|| get(session, &path, ACCEPT)).await?;
         download.add(matching(session, bytes, Some(listed.digest))?, None).await?;
     }
+
+    // cosign 2 does not use referrers, but tags that it derives from the image's digest.
     for (suffix, artifact_type) in TAGGED {
         let path = format!("{}.{suffix}", fallback(image));
         if let Some(bytes) = if_offered(get(session, &path, ACCEPT).await)? {
             download.add(bytes, Some(artifact_type)).await?;
         }
     }
-    Ok(download.found)
+    Ok(download.referrers)
 }
 
 struct Download<'a> {
@@ -52,7 +54,7 @@ struct Download<'a> {
     store: &'a Store,
     image: &'a Digest,
     bytes: u64,
-    found: Vec<Descriptor>,
+    referrers: Vec<Descriptor>,
 }
 
 impl Download<'_> {
@@ -60,10 +62,12 @@ impl Download<'_> {
         let Some((referrer, blobs)) = referrers::parse(&manifest, listed_type, self.image)? else {
             return Ok(());
         };
+
         self.bytes += referrer.size + blobs.iter().map(|blob| blob.size).sum::<u64>();
         if self.bytes > BYTES_MAX {
             return Err(referrers::too_many().into());
         }
+
         for part in &blobs {
             let unreported = TransferProgress::new([part.size]);
             blob::fetch(self.session, self.store, part.blob(), WHAT, unreported.layer(0)).await?;
@@ -72,7 +76,7 @@ impl Download<'_> {
         let path = self.store.blob(&referrer.digest);
         let stored = spawn_blocking(move || store.publish(&path, |file| file.write_all(&manifest)));
         stored.await.map_err(|_| PullError::Interrupted)??;
-        self.found.push(referrer);
+        self.referrers.push(referrer);
         Ok(())
     }
 }
@@ -88,6 +92,7 @@ async fn listed(session: &Session, image: &Digest) -> Result<Vec<Descriptor>, Pu
             None => return Ok(Vec::new()),
         },
     };
+
     let mut listed = index.manifests;
     // cosign lists a bundle under the type of its config.
     listed.retain(|it| matches!(it.artifact_type.as_deref(), None | Some(BUNDLE | EMPTY)));
@@ -98,14 +103,14 @@ async fn listed(session: &Session, image: &Digest) -> Result<Vec<Descriptor>, Pu
 /// registry with the referrers API keeps every one that was ever pushed.
 fn newest(mut listed: Vec<Descriptor>) -> Vec<Descriptor> {
     listed.sort_by(|a, b| referrers::created(b).cmp(referrers::created(a)));
-    let mut kept: Vec<Descriptor> = Vec::new();
+    let mut newest: Vec<Descriptor> = Vec::new();
     for referrer in listed {
-        if kept.len() < REFERRERS_MAX && !kept.iter().any(|newer| replaces(newer, &referrer)) {
-            kept.push(referrer);
+        if newest.len() < REFERRERS_MAX && !newest.iter().any(|newer| replaces(newer, &referrer)) {
+            newest.push(referrer);
         }
     }
-    kept.reverse();
-    kept
+    newest.reverse();
+    newest
 }
 
 fn replaces(newer: &Descriptor, older: &Descriptor) -> bool {
@@ -124,7 +129,7 @@ pub(super) async fn push(
     for referrer in referrers {
         let tagged = TAGGED.iter().find(|(_, it)| referrer.artifact_type.as_deref() == Some(*it));
         let tag = tagged.map(|(suffix, _)| format!("{}.{suffix}", fallback(image)));
-        // A tag of cosign 2 holds all signers' signatures, so an existing one is never replaced.
+        // A tag of cosign 2 has the signatures of all signers, so an existing one is never replaced.
         let is_taken = match &tag {
             Some(tag) => if_found(session.retrying(|| get(session, tag, ACCEPT)).await)?.is_some(),
             None => false,
@@ -132,6 +137,7 @@ pub(super) async fn push(
         if is_taken {
             continue;
         }
+
         let bytes = artifact::read(store, &referrer.digest, limits::DOCUMENT_MAX)?;
         let manifest = Document::parse(&bytes)?;
         let mounts = Mounts::new(Vec::new());
@@ -140,11 +146,15 @@ pub(super) async fn push(
             let unreported = TransferProgress::for_push([part.size]);
             upload(session, store, part, WHAT, &mounts, unreported.layer(0), None).await?;
         }
+
         let path = tag.unwrap_or_else(|| format!("manifests/{}", referrer.digest));
-        if !put(session, &path, &referrer.media_type, bytes).await? && tagged.is_none() {
+        let is_listed = put(session, &path, &referrer.media_type, bytes).await?;
+        if !is_listed && tagged.is_none() {
             unlisted.push(referrer);
         }
     }
+
+    // A registry without the referrers API has not listed them, so add them to the fallback index.
     if unlisted.is_empty() {
         return Ok(());
     }
@@ -159,9 +169,11 @@ fn merged(existing: Option<&[u8]>, added: &[&Descriptor]) -> Result<Vec<u8>, Ima
     struct Index {
         manifests: Vec<Value>,
     }
+
     let existing = existing.map(serde_json::from_slice::<Index>).transpose();
     let existing = existing.map_err(|error| ImageError::document("list of referrers", error))?;
     let mut manifests = existing.map_or_else(Vec::new, |index| index.manifests);
+
     manifests.retain(|entry| {
         let entry = serde_json::from_value::<Descriptor>(entry.clone());
         !entry.is_ok_and(|entry| added.iter().any(|newer| replaces(newer, &entry)))
@@ -177,10 +189,10 @@ fn fallback(image: &Digest) -> String {
 
 async fn get(session: &Session, path: &str, accept: &'static str) -> Result<Vec<u8>, PullError> {
     let response = session.get(Get { path, accept: Some(accept), from: 0, what: path }).await?;
-    let said = response.headers().get(CONTENT_DIGEST);
-    let said = said.and_then(|value| value.to_str().ok()?.parse().ok());
+    let reported = response.headers().get(CONTENT_DIGEST);
+    let reported = reported.and_then(|value| value.to_str().ok()?.parse().ok());
     let bytes = read(response, limits::DOCUMENT_MAX, session.retry.document, "manifest").await?;
-    matching(session, bytes, said)
+    matching(session, bytes, reported)
 }
 
 fn matching(

@@ -103,38 +103,37 @@ impl Session {
     ) -> Result<Session, PullError> {
         let Options { credentials, insecure, private, retry, scopes } = options;
         let host = &reference.host;
-        let port = reference.port;
         let transport = Transport::to(reference, insecure, private, &retry).await?;
-        let local = host
+
+        // Without `insecure`, plain HTTP is allowed only to this machine, and only if the name says so
+        // itself. A public name that resolves to a loopback address is not enough.
+        let is_local = host
             .parse()
             .is_ok_and(|a| address_policy::class(a) == Some(address_policy::Class::Loopback))
             || address_policy::is_local_name(host);
-        let plain = insecure || (local && transport.is_loopback());
-        let url = |scheme: &str| {
-            let port = port.map_or_else(String::new, |port| format!(":{port}"));
-            let url = format!("{scheme}://{host}{port}/").parse::<Url>();
-            url.map_err(|e| PullError::Protocol { host: host.clone(), why: e.to_string() })
-        };
+        let allows_plain = insecure || (is_local && transport.is_loopback());
+
         let mut session = Session {
             retry,
             transport,
             registry: reference.registry.clone(),
             repository: reference.repository.clone(),
-            base: url("https")?,
+            base: base_url("https", reference)?,
             credentials,
             scopes,
             authorization: Mutex::new(None),
             anonymous: Mutex::new(None),
         };
-        let mut pinged = session.ping().await;
-        let no_https = |error: &PullError| {
-            matches!(error, PullError::Unreachable { .. } | PullError::Slow { .. })
-        };
-        if plain && pinged.as_ref().is_err_and(no_https) {
-            session.base = url("http")?;
-            pinged = session.ping().await;
+
+        let mut result = session.ping().await;
+        let lacks_https =
+            matches!(result, Err(PullError::Unreachable { .. } | PullError::Slow { .. }));
+        if allows_plain && lacks_https {
+            session.base = base_url("http", reference)?;
+            result = session.ping().await;
         }
-        match pinged {
+
+        match result {
             Ok(()) => {}
             Err(error) if is_tls_unsupported(&error) => {
                 let why = "TLS is not supported; `--insecure` allows plain HTTP, which is open to \
@@ -142,16 +141,21 @@ impl Session {
                 return Err(session.protocol(why));
             }
             Err(error) => {
-                let mut first = Some(error);
-                let again = || {
-                    let first = first.take();
-                    let session = &session;
-                    async move {
-                        first.map_or(Ok(()), Err)?;
-                        session.ping().await
-                    }
-                };
-                session.retrying(again).await?;
+                // The failed ping counts as the first attempt. The retry policy thus decides whether
+                // its error is transient, and waits before the second.
+                let mut first_error = Some(error);
+                let session = &session;
+                session
+                    .retrying(|| {
+                        let first_error = first_error.take();
+                        async move {
+                            match first_error {
+                                Some(error) => Err(error),
+                                None => session.ping().await,
+                            }
+                        }
+                    })
+                    .await?;
             }
         }
         Ok(session)
@@ -195,6 +199,7 @@ impl Session {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
+
             failed += 1;
             let Some(backoff) =
                 error.transient().and_then(|requested| self.retry.backoff(failed, requested))
@@ -224,16 +229,17 @@ impl Session {
         &self,
         spec: &RegistryRequest<'_>,
     ) -> Result<Response, PullError> {
-        let mut renewed = false;
+        let mut has_renewed = false;
         loop {
-            let shown = self.authorization.lock().await.clone();
-            let response = self.follow(spec, shown.as_ref()).await?;
-            let ours = same_origin(response.url(), &self.base);
-            if response.status() == StatusCode::UNAUTHORIZED && ours && !renewed {
-                renewed = true;
-                self.authenticate(offered(&response), shown.as_ref()).await?;
+            let authorization = self.authorization.lock().await.clone();
+            let response = self.follow(spec, authorization.as_ref()).await?;
+            let is_own_origin = same_origin(response.url(), &self.base);
+            if response.status() == StatusCode::UNAUTHORIZED && is_own_origin && !has_renewed {
+                has_renewed = true;
+                self.authenticate(offered(&response), authorization.as_ref()).await?;
                 continue;
             }
+
             if response.status().is_success() {
                 return Ok(response);
             }
@@ -256,6 +262,7 @@ impl Session {
                 (false, true) => self.send_anonymously(spec, &url).await?,
                 (false, false) => self.send(spec, url.clone(), None).await?,
             };
+
             match (response.status().as_u16(), response.headers().get(LOCATION)) {
                 (301 | 302 | 303 | 307 | 308, Some(location)) if can_redirect => {
                     url = self.resolve_location(&url, location, "redirect location")?;
@@ -273,14 +280,17 @@ impl Session {
         spec: &RegistryRequest<'_>,
         url: &Url,
     ) -> Result<Response, PullError> {
-        let known = self.anonymous.lock().await.clone();
-        let known = known.filter(|(origin, _)| *origin == url.origin()).map(|(_, token)| token);
-        let response = self.send(spec, url.clone(), known.as_ref()).await?;
+        let cached_token = self.anonymous.lock().await.clone();
+        let cached_token =
+            cached_token.filter(|(origin, _)| *origin == url.origin()).map(|(_, token)| token);
+        let response = self.send(spec, url.clone(), cached_token.as_ref()).await?;
+
         let (StatusCode::UNAUTHORIZED, Some(Challenge::Bearer { realm, service, scope })) =
             (response.status(), offered(&response).into_iter().next())
         else {
             return Ok(response);
         };
+
         // The repository may have another name there.
         let scopes: Vec<_> = scope.as_ref().unwrap_or(&self.scopes[0]).split(' ').collect();
         let wanted = TokenRequest {
@@ -309,11 +319,13 @@ impl Session {
     ) -> Result<Response, PullError> {
         let mut request = Request::new(spec.method.clone(), url);
         let headers = request.headers_mut();
+
         for (name, value) in &spec.headers {
             let value = HeaderValue::try_from(value);
             headers.insert(name, value.map_err(|e| self.protocol(&e.to_string()))?);
         }
         headers.extend(authorization.map(|value| (AUTHORIZATION, value.clone())));
+
         match &spec.body {
             Body::Empty => {
                 if !matches!(spec.method, Method::GET | Method::HEAD) {
@@ -325,9 +337,9 @@ impl Session {
                 let length = range.end - range.start;
                 headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
                 *request.body_mut() = Some(content.body(range.clone()));
-                let sent =
+                let upload =
                     self.transport.upload(request, content.bytes_sent(), length, &self.retry);
-                return sent.await.map_err(|error| content.classify_error(error, range.start));
+                return upload.await.map_err(|error| content.classify_error(error, range.start));
             }
         }
         self.transport.send(request).await
@@ -344,30 +356,32 @@ impl Session {
             .map_err(|what| self.protocol(&format!("{subject} {what}")))
     }
 
-    /// Responds to a challenge. `shown` is the header that the rejected request had: another task
+    /// Responds to a challenge. `rejected` is the header that the rejected request had: another task
     /// may have renewed it since.
     async fn authenticate(
         &self,
         offered: Vec<Challenge>,
-        shown: Option<&HeaderValue>,
+        rejected: Option<&HeaderValue>,
     ) -> Result<(), PullError> {
         let mut authorization = self.authorization.lock().await;
-        if authorization.as_ref() != shown {
+        if authorization.as_ref() != rejected {
             return Ok(());
         }
+
         for challenge in offered {
             match (challenge, &self.credentials) {
                 (Challenge::Bearer { realm, service, scope }, _) => {
-                    let got = self.token(&realm, service.as_deref(), scope.as_deref()).await;
-                    *authorization = Some(got.map_err(|refused| match refused {
-                        TokenError::Unauthorized(said) => self.unauthorized(said),
-                        TokenError::Failed(error) => error,
-                    })?);
+                    match self.token(&realm, service.as_deref(), scope.as_deref()).await {
+                        Ok(token) => *authorization = Some(token),
+                        Err(TokenError::Unauthorized(said)) => return Err(self.unauthorized(said)),
+                        Err(TokenError::Failed(error)) => return Err(error),
+                    }
                     return Ok(());
                 }
                 (Challenge::Basic, Some(Credentials::Basic { username, password })) => {
                     let header = basic(username, password);
-                    if shown == Some(&header) {
+                    // The registry has just rejected this very password.
+                    if rejected == Some(&header) {
                         break;
                     }
                     *authorization = Some(header);
@@ -387,13 +401,15 @@ impl Session {
         service: Option<&str>,
         requested: Option<&str>,
     ) -> Result<HeaderValue, TokenError> {
-        let ours: Vec<&str> = self.scopes.iter().map(String::as_str).collect();
+        // First all scopes, then without our optional ones, then only the required one.
+        let own_scopes: Vec<&str> = self.scopes.iter().map(String::as_str).collect();
         let requested = requested.into_iter().flat_map(|requested| requested.split(' '));
-        let further: Vec<&str> = requested.filter(|scope| !ours.contains(scope)).collect();
-        let all = [&ours[..], &further].concat();
-        let required = &ours[..1];
+        let further: Vec<&str> = requested.filter(|scope| !own_scopes.contains(scope)).collect();
+        let all = [&own_scopes[..], &further].concat();
+        let required = &own_scopes[..1];
         let mut attempts = vec![all, [required, &further].concat(), required.to_vec()];
         attempts.dedup();
+
         let credentials = self.credentials.as_ref();
         let plain = self.is_plain();
         let mut said = String::new();
@@ -430,17 +446,21 @@ impl Session {
         let host = display_host(response.url());
         let what = what.to_owned();
         let status = response.status();
-        let ours = same_origin(response.url(), &self.base);
+        let is_own_origin = same_origin(response.url(), &self.base);
         let retry_after = retry_after(response.headers());
-        let said = match ours {
-            true => read(response, ERROR_BODY_MAX, self.retry.read, "error response")
+        let body = if is_own_origin {
+            read(response, ERROR_BODY_MAX, self.retry.read, "error response")
                 .await
-                .unwrap_or_default(),
-            false => Vec::new(),
+                .unwrap_or_default()
+        } else {
+            Vec::new()
         };
-        let said = error_message(&said);
+        let said = error_message(&body);
+
         match status {
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if ours => self.unauthorized(said),
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if is_own_origin => {
+                self.unauthorized(said)
+            }
             StatusCode::UNAUTHORIZED => {
                 let said = format!(
                     ": {} refers to it, but a login is never passed on to another host; use the \
@@ -449,7 +469,7 @@ impl Session {
                 );
                 PullError::Status { host, status: status.as_u16(), what, said }
             }
-            StatusCode::NOT_FOUND if ours => {
+            StatusCode::NOT_FOUND if is_own_origin => {
                 PullError::NotFound { registry: self.registry.clone(), what, said }
             }
             StatusCode::TOO_MANY_REQUESTS => PullError::TooMany { host, retry_after, said },
@@ -471,8 +491,16 @@ impl Session {
     }
 
     pub(crate) fn protocol(&self, why: &str) -> PullError {
-        PullError::Protocol { host: self.host(), why: why.to_owned() }
+        PullError::protocol(&self.host(), why)
     }
+}
+
+/// Returns the URL of a registry's root.
+fn base_url(scheme: &str, reference: &Reference) -> Result<Url, PullError> {
+    let host = &reference.host;
+    let port = reference.port.map_or_else(String::new, |port| format!(":{port}"));
+    let url = format!("{scheme}://{host}{port}/").parse::<Url>();
+    url.map_err(|error| PullError::protocol(host, error.to_string()))
 }
 
 /// Returns the `Authorization` header value for Basic authentication.
@@ -504,6 +532,7 @@ pub(crate) fn resolve_location(
         "http" if plain => {}
         _ => return Err(LocationError::NotHttps),
     }
+
     // Strip user info from the URL, or it would be sent as credentials.
     let cleared = to.set_username("").and_then(|()| to.set_password(None));
     cleared.map_err(|()| LocationError::Invalid)?;
@@ -542,11 +571,13 @@ pub(crate) fn error_message(bytes: &[u8]) -> String {
     struct Message {
         message: String,
     }
+
     let Ok(body) = serde_json::from_slice::<ErrorBody>(bytes) else { return String::new() };
     let first = body.errors.iter().flatten().next().map(|first| first.message.as_str());
     let message = first.or_else(|| body.details.as_ref()?.as_str()).unwrap_or_default();
-    let shown = |c: char| if c.is_control() { ' ' } else { c };
-    let said: String = message.chars().take(MESSAGE_MAX).map(shown).collect();
+
+    let said: String =
+        message.chars().take(MESSAGE_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect();
     if said.trim().is_empty() { String::new() } else { format!(" ({})", said.trim()) }
 }
 

@@ -67,12 +67,13 @@ impl Strategy {
             PullError::Status { status, .. } => Some(*status),
             _ => None,
         };
-        let smaller = |length: u64| Some((length / 4).clamp(CHUNK_SIZE_MIN, CHUNK_SIZE));
+
         match (sent, status) {
             (Piece::Whole, Some(413)) if self.size > CHUNK_SIZE_MIN => {
                 self.whole_refused = true;
-                self.chunk_size = smaller(self.size);
+                self.chunk_size = Some(smaller_chunk_size(self.size));
             }
+            // After repeated interruptions, the next regular retry uses chunks.
             (Piece::Whole, _) => {
                 let is_cut = matches!(error, PullError::Cut { .. } | PullError::Slow { .. });
                 self.interruptions += u32::from(is_cut || matches!(status, Some(408 | 502 | 504)));
@@ -81,12 +82,13 @@ impl Strategy {
                 }
                 return false;
             }
+            // The registry does not take chunks, and has not refused the whole blob: go back to that.
             (Piece::Chunk(_), Some(400 | 405 | 409 | 413 | 416 | 501)) if !self.whole_refused => {
                 self.chunks_refused = true;
                 self.chunk_size = None;
             }
             (Piece::Chunk(length), Some(413)) if length > CHUNK_SIZE_MIN => {
-                self.chunk_size = smaller(length);
+                self.chunk_size = Some(smaller_chunk_size(length));
             }
             (Piece::Chunk(length), Some(416)) if length > SMALL_CHUNK_SIZE => {
                 self.chunk_size = Some(SMALL_CHUNK_SIZE);
@@ -95,6 +97,11 @@ impl Strategy {
         }
         true
     }
+}
+
+/// Returns the chunk size to try after a request of `length` bytes was too large.
+fn smaller_chunk_size(length: u64) -> u64 {
+    (length / 4).clamp(CHUNK_SIZE_MIN, CHUNK_SIZE)
 }
 
 #[cfg(test)]

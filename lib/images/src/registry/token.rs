@@ -38,7 +38,7 @@ struct TokenResponse {
 
 /// A token request failed.
 pub(crate) enum TokenError {
-    /// The service requires credentials, or rejected the given ones. Holds its message.
+    /// The service requires credentials, or rejected the given ones. Contains its message.
     Unauthorized(String),
     /// Any other failure.
     Failed(PullError),
@@ -57,28 +57,32 @@ pub(crate) async fn fetch(
     registry: &str,
     wanted: &TokenRequest<'_>,
 ) -> Result<HeaderValue, TokenError> {
-    let protocol = |why: &str| PullError::Protocol { host: registry.to_owned(), why: why.into() };
-    let realm: Url =
-        wanted.realm.parse().map_err(|_| protocol("token realm is not a valid URL"))?;
+    let realm: Url = wanted
+        .realm
+        .parse()
+        .map_err(|_| PullError::protocol(registry, "token realm is not a valid URL"))?;
     match realm.scheme() {
         "https" => {}
         "http" if wanted.plain => {}
-        _ => return Err(protocol("token realm is not an https URL").into()),
+        _ => return Err(PullError::protocol(registry, "token realm is not an https URL").into()),
     }
+
     let mut response = follow(transport, request(realm.clone(), wanted), wanted.plain).await?;
     if let (404 | 405, Some(Credentials::Identity(token))) =
         (response.status().as_u16(), wanted.credentials)
     {
-        // The service does not support OAuth2.
+        // The service does not support OAuth2. Send the identity token as a password instead.
         let login = Credentials::Basic { username: TOKEN_USER.into(), password: token.clone() };
         let by_get = request(realm, &TokenRequest { credentials: Some(&login), ..*wanted });
         response = follow(transport, by_get, wanted.plain).await?;
     }
+
     if !response.status().is_success() {
         return Err(error_for(response, retry, wanted.credentials).await);
     }
     let bytes = read(response, ANSWER_MAX, retry.document, "the token").await?;
-    Ok(header(&bytes).ok_or_else(|| protocol("token service returned no token"))?)
+    Ok(header(&bytes)
+        .ok_or_else(|| PullError::protocol(registry, "token service returned no token"))?)
 }
 
 /// Sends a request and follows redirects. Credentials are sent only to the realm's origin.
@@ -88,26 +92,26 @@ async fn follow(
     plain: bool,
 ) -> Result<Response, PullError> {
     let host = display_host(request.url());
-    let protocol = |why: String| PullError::Protocol { host: host.clone(), why };
     for _ in 0..=REDIRECTS_MAX {
-        let again = request.try_clone();
+        let repeat = request.try_clone();
         let response = transport.send(request).await?;
         let (301 | 302 | 303 | 307 | 308, Some(location)) =
             (response.status().as_u16(), response.headers().get(LOCATION))
         else {
             return Ok(response);
         };
+
         let to = resolve_location(response.url(), location, plain)
-            .map_err(|what| protocol(format!("token redirect {what}")))?;
-        request = match again.filter(|again| again.url().origin() == to.origin()) {
-            Some(mut again) => {
-                *again.url_mut() = to;
-                again
+            .map_err(|what| PullError::protocol(&host, format!("token redirect {what}")))?;
+        request = match repeat.filter(|repeat| repeat.url().origin() == to.origin()) {
+            Some(mut repeat) => {
+                *repeat.url_mut() = to;
+                repeat
             }
             None => Request::new(Method::GET, to),
         };
     }
-    Err(protocol("too many redirects".into()))
+    Err(PullError::protocol(&host, "too many redirects"))
 }
 
 async fn error_for(
@@ -120,12 +124,14 @@ async fn error_for(
     let retry_after = retry_after(response.headers());
     let body = read(response, ERROR_BODY_MAX, retry.read, "error response").await;
     let body = body.unwrap_or_default();
-    // A service may quote the secret that it rejects.
+
+    // A service may quote the secret that it rejects. Its message must then not reach the user.
     let secret = credentials.map(|credentials| match credentials {
         Credentials::Basic { password: secret, .. } | Credentials::Identity(secret) => secret,
     });
     let has_secret = secret.is_some_and(|s| String::from_utf8_lossy(&body).contains(s.as_str()));
     let said = if has_secret { String::new() } else { error_message(&body) };
+
     match status {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::BAD_REQUEST => {
             TokenError::Unauthorized(said)
@@ -146,6 +152,7 @@ fn header(bytes: &[u8]) -> Option<HeaderValue> {
     Some(header)
 }
 
+/// Builds a token request: a GET, or for an identity token the POST of OAuth2.
 fn request(mut realm: Url, wanted: &TokenRequest<'_>) -> Request {
     let mut fields = Vec::new();
     fields.extend(wanted.service.map(|service| ("service", service)));
@@ -158,6 +165,7 @@ fn request(mut realm: Url, wanted: &TokenRequest<'_>) -> Request {
         }
         return request;
     };
+
     let scopes = wanted.scopes.join(" ");
     fields.extend([
         ("scope", &scopes[..]),
@@ -165,6 +173,7 @@ fn request(mut realm: Url, wanted: &TokenRequest<'_>) -> Request {
         ("client_id", "towline"),
         ("refresh_token", token),
     ]);
+
     let form = url::form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish();
     let mut request = Request::new(Method::POST, realm);
     let kind = HeaderValue::from_static("application/x-www-form-urlencoded");

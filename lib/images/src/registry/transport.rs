@@ -40,7 +40,8 @@ pub(crate) struct Transport {
     /// Client without a read timeout, because the response starts only after the whole body is
     /// sent.
     uploads: Client,
-    most: Class,
+    /// The most private class of address that may be dialled: that of the registry itself.
+    class_max: Class,
     proxies: Proxies,
     private: PrivateRegistries,
     /// Names that `check_name` has allowed.
@@ -58,47 +59,32 @@ impl Transport {
         let host = reference.host.as_str();
         let port = reference.port.unwrap_or(443);
         let proxies = Proxies::from_env();
-        let most = class_of(host, port, &proxies, insecure, private).await?;
-        if most > Class::Public && !private.allows(host, port) {
+
+        let class_max = class_of(host, port, &proxies, insecure, private).await?;
+        if class_max > Class::Public && !private.allows(host, port) {
             let hint = "; the node's operator can list it in `private_registries`";
-            let what = format!("{most}");
+            let what = format!("{class_max}");
             return Err(PullError::Blocked { host: host.to_owned(), what, hint });
         }
+
         // A proxy cannot reach this machine's loopback interface.
-        let proxies = if most == Class::Loopback { Proxies::default() } else { proxies };
+        let proxies = if class_max == Class::Loopback { Proxies::default() } else { proxies };
+
         let registry = reference.registry.clone();
         let tls = tokio::task::spawn_blocking(move || trust::client_config(&registry, insecure));
         let tls = tls.await.map_err(|_| PullError::Interrupted)??;
-        let builder = || {
-            let settings = proxies.clone();
-            let proxy = reqwest::Proxy::custom(move |url| {
-                Some(proxy_for(&settings, url).ok()??.url_with_credentials().to_owned())
-            });
-            Client::builder()
-                .proxy(proxy)
-                .user_agent(concat!("towline/", env!("CARGO_PKG_VERSION")))
-                .tls_backend_preconfigured(tls.clone())
-                .dns_resolver(Arc::new(Resolver {
-                    most,
-                    private: private.clone(),
-                    proxies: proxies.clone(),
-                }))
-                .redirect(Policy::none())
-                .referer(false)
-                .retry(reqwest::retry::never())
-                .http1_only()
-                .http1_max_headers(HEADERS_MAX)
-                .connect_timeout(retry.connect)
-        };
-        let made =
-            |builder: ClientBuilder| builder.build().map_err(|error| unreachable(host, error));
-        let client = made(builder().read_timeout(retry.read))?;
-        let uploads = made(builder())?;
+
+        let resolver = Resolver { class_max, private: private.clone(), proxies: proxies.clone() };
+        let client = client_builder(&resolver, &tls, retry).read_timeout(retry.read).build();
+        let client = client.map_err(|error| unreachable(host, error))?;
+        let uploads = client_builder(&resolver, &tls, retry).build();
+        let uploads = uploads.map_err(|error| unreachable(host, error))?;
+
         Ok(Transport {
             private: private.clone(),
             client,
             uploads,
-            most,
+            class_max,
             proxies,
             checked: Mutex::default(),
         })
@@ -106,7 +92,7 @@ impl Transport {
 
     /// Returns whether the registry runs on this machine.
     pub(crate) fn is_loopback(&self) -> bool {
-        self.most == Class::Loopback
+        self.class_max == Class::Loopback
     }
 
     /// Sends a request and waits for the response headers.
@@ -129,22 +115,27 @@ impl Transport {
         let host = display_host(request.url());
         let url = request.url().clone();
         self.check(&url).await?;
+
+        // Look at the progress after each period. Once the body is sent, the registry gets one longer
+        // period to respond.
         let mut sending = std::pin::pin!(self.uploads.execute(request));
-        let mut before = 0;
-        let mut bound = retry.window;
+        let mut sent_before = 0;
+        let mut period = retry.window;
         loop {
-            if let Ok(answer) = timeout(bound, &mut sending).await {
+            if let Ok(answer) = timeout(period, &mut sending).await {
                 return self.explain(&url, answer).await;
             }
-            let now = bytes_sent.load(Ordering::Relaxed);
-            if now < length && now - before < MIN_BYTES_PER_WINDOW {
+
+            let sent = bytes_sent.load(Ordering::Relaxed);
+            if sent < length && sent - sent_before < MIN_BYTES_PER_WINDOW {
                 return Err(PullError::Slow { host, what: "transfer stalled" });
             }
-            if now == length && before == length {
+            if sent == length && sent_before == length {
                 return Err(PullError::Slow { host, what: "no response to the upload" });
             }
-            bound = if now == length { retry.settle } else { retry.window };
-            before = now;
+
+            period = if sent == length { retry.settle } else { retry.window };
+            sent_before = sent;
         }
     }
 
@@ -193,10 +184,11 @@ impl Transport {
         if !(is_proxy || is_proxied) || self.checked().contains(name) {
             return Ok(());
         }
+
         let limit = if is_proxy { RESOLVE_TIMEOUT } else { PROXIED_RESOLVE_TIMEOUT };
         for address in resolve(name, limit).await.unwrap_or_default() {
             let class = self.private.class(address.ip());
-            if class.is_none_or(|class| class > self.most) {
+            if class.is_none_or(|class| class > self.class_max) {
                 return Err(PullError::blocked(&display_host(url), class, ""));
             }
         }
@@ -220,10 +212,34 @@ impl Transport {
             }
         };
         match self.private.class(address) {
-            Some(class) if class <= self.most => Ok(()),
+            Some(class) if class <= self.class_max => Ok(()),
             class => Err(PullError::blocked(&display_host(url), class, "")),
         }
     }
+}
+
+/// Returns the settings that both clients share. The session handles redirects and retries itself.
+fn client_builder(
+    resolver: &Resolver,
+    tls: &rustls::ClientConfig,
+    retry: &RetryPolicy,
+) -> ClientBuilder {
+    let proxies = resolver.proxies.clone();
+    let proxy = reqwest::Proxy::custom(move |url| {
+        Some(proxy_for(&proxies, url).ok()??.url_with_credentials().to_owned())
+    });
+
+    Client::builder()
+        .proxy(proxy)
+        .user_agent(concat!("towline/", env!("CARGO_PKG_VERSION")))
+        .tls_backend_preconfigured(tls.clone())
+        .dns_resolver(Arc::new(resolver.clone()))
+        .redirect(Policy::none())
+        .referer(false)
+        .retry(reqwest::retry::never())
+        .http1_only()
+        .http1_max_headers(HEADERS_MAX)
+        .connect_timeout(retry.connect)
 }
 
 /// Formats a URL's `host` or `host:port` for messages.
@@ -240,19 +256,21 @@ async fn class_of(
     insecure: bool,
     private: &PrivateRegistries,
 ) -> Result<Class, PullError> {
-    let blocked = || PullError::blocked(host, None, "");
     if let Ok(address) = host.parse::<IpAddr>() {
-        return private.class(address).ok_or_else(blocked);
+        return private.class(address).ok_or_else(|| PullError::blocked(host, None, ""));
     }
     if address_policy::is_local_name(host) {
         return Ok(Class::Loopback);
     }
-    let is_set = |setting: Result<Option<&Proxy>, ProxyError>| !matches!(setting, Ok(None));
-    let is_proxied =
-        is_set(proxies.for_https(host, port)) || (insecure && is_set(proxies.for_http(host, port)));
-    match resolve(host, if is_proxied { PROXIED_RESOLVE_TIMEOUT } else { RESOLVE_TIMEOUT }).await {
+
+    // A malformed proxy variable also counts as a proxy.
+    let is_proxied = !matches!(proxies.for_https(host, port), Ok(None))
+        || (insecure && !matches!(proxies.for_http(host, port), Ok(None)));
+    let limit = if is_proxied { PROXIED_RESOLVE_TIMEOUT } else { RESOLVE_TIMEOUT };
+    match resolve(host, limit).await {
         Ok(addresses) => {
-            addresses.iter().filter_map(|a| private.class(a.ip())).min().ok_or_else(blocked)
+            let class = addresses.iter().filter_map(|address| private.class(address.ip())).min();
+            class.ok_or_else(|| PullError::blocked(host, None, ""))
         }
         // A machine behind a proxy often has no DNS. The proxy then enforces access.
         Err(_) if is_proxied => Ok(Class::Public),
@@ -261,8 +279,8 @@ async fn class_of(
 }
 
 async fn resolve(host: &str, limit: Duration) -> std::io::Result<Vec<SocketAddr>> {
-    let found = timeout(limit, tokio::net::lookup_host((host, 0))).await;
-    found.map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))?.map(Iterator::collect)
+    let lookup = timeout(limit, tokio::net::lookup_host((host, 0))).await;
+    lookup.map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))?.map(Iterator::collect)
 }
 
 fn destination(url: &Url) -> (&str, u16) {
@@ -279,28 +297,31 @@ fn proxy_for<'p>(proxies: &'p Proxies, url: &Url) -> Result<Option<&'p Proxy>, P
 }
 
 /// DNS resolver that returns only allowed addresses, and those of the proxies.
+#[derive(Clone)]
 struct Resolver {
-    most: Class,
+    class_max: Class,
     private: PrivateRegistries,
     proxies: Proxies,
 }
 
 impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
-        let most = self.most;
+        let class_max = self.class_max;
         let private = self.private.clone();
         let is_proxy = self.proxies.is_proxy_host(name.as_str());
         Box::pin(async move {
-            let mut found = resolve(name.as_str(), RESOLVE_TIMEOUT).await?;
+            let mut addresses = resolve(name.as_str(), RESOLVE_TIMEOUT).await?;
             if !is_proxy {
-                let fits = |a: &SocketAddr| private.class(a.ip()).is_some_and(|c| c <= most);
-                let first = found.first().and_then(|a| private.class(a.ip()));
-                found.retain(fits);
-                if found.is_empty() {
+                // The first address explains the refusal if none remains.
+                let first = addresses.first().and_then(|address| private.class(address.ip()));
+                addresses.retain(|address| {
+                    private.class(address.ip()).is_some_and(|class| class <= class_max)
+                });
+                if addresses.is_empty() {
                     return Err(PullError::blocked(name.as_str(), first, "").into());
                 }
             }
-            Ok(Box::new(found.into_iter()) as Addrs)
+            Ok(Box::new(addresses.into_iter()) as Addrs)
         })
     }
 }
@@ -323,16 +344,18 @@ fn failed(host: &str, error: reqwest::Error) -> PullError {
             hint: "",
         };
     }
+
     if error.is_timeout() {
         return PullError::Slow { host: host.to_owned(), what: "request timed out" };
     }
-    let certificate = find::<rustls::Error>(&error).is_some_and(|error| {
+
+    let is_untrusted = find::<rustls::Error>(&error).is_some_and(|error| {
         matches!(
             error,
             rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented
         )
     });
-    if certificate {
+    if is_untrusted {
         return PullError::Certificate { host: host.to_owned(), source: Box::new(error) };
     }
     unreachable(host, error)
@@ -353,22 +376,22 @@ pub(crate) fn is_tls_unsupported(error: &PullError) -> bool {
 fn find<'e, E: StdError + 'static>(error: &'e (dyn StdError + 'static)) -> Option<&'e E> {
     let mut next = Some(error);
     while let Some(error) = next {
-        if let Some(found) = error.downcast_ref::<E>() {
-            return Some(found);
+        if let Some(cause) = error.downcast_ref::<E>() {
+            return Some(cause);
         }
         let inner = error.downcast_ref::<std::io::Error>().and_then(|error| error.get_ref());
-        if let Some(found) = inner.and_then(|inner| find::<E>(inner)) {
-            return Some(found);
+        if let Some(cause) = inner.and_then(|inner| find::<E>(inner)) {
+            return Some(cause);
         }
         next = error.source();
     }
     None
 }
 
-/// Reads a whole response body of at most `most` bytes within `time`.
+/// Reads a whole response body of at most `bytes_max` bytes within `time`.
 pub(crate) async fn read(
     mut response: Response,
-    most: u64,
+    bytes_max: u64,
     time: Duration,
     what: &'static str,
 ) -> Result<Vec<u8>, PullError> {
@@ -376,8 +399,8 @@ pub(crate) async fn read(
     let reading = async {
         let mut bytes = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(|e| failed(&host, e))? {
-            if (bytes.len() + chunk.len()) as u64 > most {
-                let why = format!("{what} exceeds {most} bytes");
+            if (bytes.len() + chunk.len()) as u64 > bytes_max {
+                let why = format!("{what} exceeds {bytes_max} bytes");
                 return Err(PullError::Protocol { host: host.clone(), why });
             }
             bytes.extend_from_slice(&chunk);

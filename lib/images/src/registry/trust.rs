@@ -24,10 +24,10 @@ const DOCKER_DESKTOP_DIR: &str = ".docker/certs.d";
 
 /// Returns the CAs that the system trusts, and the errors in reading them. Blocks meanwhile.
 pub fn system_roots() -> (RootCertStore, Vec<String>) {
-    let found = rustls_native_certs::load_native_certs();
+    let loaded = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(found.certs);
-    (roots, found.errors.iter().map(ToString::to_string).collect())
+    roots.add_parsable_certificates(loaded.certs);
+    (roots, loaded.errors.iter().map(ToString::to_string).collect())
 }
 
 /// Builds the TLS configuration for `registry`, a validated `HOST[:PORT]`. With `insecure`, any
@@ -37,10 +37,12 @@ pub(crate) fn client_config(registry: &str, insecure: bool) -> Result<ClientConf
     trusted.extend(registry_certificates(registry));
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(trusted.iter().cloned());
+
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chains =
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider));
     let chains = chains.build().map_err(|_| PullError::NoRoots)?;
+
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| PullError::Unreachable { host: registry.into(), source: error.into() })?;
@@ -48,14 +50,27 @@ pub(crate) fn client_config(registry: &str, insecure: bool) -> Result<ClientConf
     Ok(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
 }
 
+/// Returns the path in an environment variable, if it is absolute.
+fn dir_from_env(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute())
+}
+
+/// Reads the certificates that Docker or Podman trusts for one registry.
 fn registry_certificates(registry: &str) -> Vec<CertificateDer<'static>> {
-    let dir = |name| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
-    let config = dir("XDG_CONFIG_HOME").or_else(|| Some(dir("HOME")?.join(".config")));
-    let user_dirs = config.iter().flat_map(|config| USER_DIRS.map(|dir| config.join(dir)));
-    let desktop = dir("HOME").filter(|_| cfg!(target_os = "macos"));
-    let desktop = desktop.map(|home| home.join(DOCKER_DESKTOP_DIR));
-    let dirs = SYSTEM_DIRS.map(PathBuf::from).into_iter().chain(user_dirs).chain(desktop);
-    let entries = dirs.filter_map(|dir| dir.join(registry).read_dir().ok()).flatten().flatten();
+    let mut dirs = Vec::from(SYSTEM_DIRS.map(PathBuf::from));
+    let config =
+        dir_from_env("XDG_CONFIG_HOME").or_else(|| Some(dir_from_env("HOME")?.join(".config")));
+    if let Some(config) = config {
+        dirs.extend(USER_DIRS.map(|dir| config.join(dir)));
+    }
+    if cfg!(target_os = "macos")
+        && let Some(home) = dir_from_env("HOME")
+    {
+        dirs.push(home.join(DOCKER_DESKTOP_DIR));
+    }
+
+    let entries =
+        dirs.iter().filter_map(|dir| dir.join(registry).read_dir().ok()).flatten().flatten();
     let mut certificates = Vec::new();
     for path in entries.map(|entry| entry.path()) {
         if path.extension().is_none_or(|extension| extension != "crt") {
@@ -63,7 +78,7 @@ fn registry_certificates(registry: &str) -> Vec<CertificateDer<'static>> {
         }
         match CertificateDer::pem_file_iter(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>)
         {
-            Ok(found) => certificates.extend(found),
+            Ok(parsed) => certificates.extend(parsed),
             Err(error) => tracing::warn!(?path, %error, "could not read a registry's certificate"),
         }
     }

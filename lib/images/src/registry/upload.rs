@@ -79,13 +79,15 @@ pub(crate) async fn upload(
         layer_progress.finish();
         return Ok(Outcome::Existed);
     }
-    let of = store.clone();
+
+    let store = store.clone();
     let name = what.to_owned();
-    let content = spawn_blocking(move || Content::open(&of, blob, &name));
+    let content = spawn_blocking(move || Content::open(&store, blob, &name));
     let content = content.await.map_err(|_| PullError::Interrupted)??;
+
     let mut failed = 0;
-    let mut before = 0;
-    let mut restarted = false;
+    let mut furthest_before = 0;
+    let mut has_restarted = false;
     loop {
         let error = match upload.step(&content, mounts).await {
             Ok(None) => continue,
@@ -95,17 +97,23 @@ pub(crate) async fn upload(
             }
             Err(error) => error,
         };
+
+        // A failed data request may show that the registry wants another size. Trying that one does
+        // not count as a retry.
         if upload.sending.take().is_some_and(|sent| upload.strategy.adapt(sent, &error)) {
             tracing::info!(%error, "blob upload rejected, changing the request size");
             upload.restart().await;
             continue;
         }
-        if upload.furthest.saturating_sub(before) >= PROGRESS_THRESHOLD {
+
+        // Only failures without progress in between count towards the limit.
+        if upload.furthest.saturating_sub(furthest_before) >= PROGRESS_THRESHOLD {
             failed = 0;
         }
-        before = upload.furthest;
+        furthest_before = upload.furthest;
         failed += 1;
-        let backoff = match upload.recover(&error, &mut restarted) {
+
+        let backoff = match upload.recover(&error, &mut has_restarted) {
             Recovery::Abort => None,
             Recovery::Retry => session.retry.backoff(failed, error.transient().flatten()),
         };
@@ -116,6 +124,7 @@ pub(crate) async fn upload(
             }
             return Err(error);
         };
+
         tracing::info!(%error, failed, "blob upload failed, retrying");
         layer_progress.set_note(format!("retrying ({error})"));
         tokio::time::sleep(backoff).await;
@@ -174,6 +183,7 @@ impl Upload<'_> {
                     self.restart().await;
                     return Ok(None);
                 }
+
                 self.state = self.query_offset(url).await?;
                 if let State::At(_, got) = self.state {
                     self.furthest = self.furthest.max(got);
@@ -181,13 +191,14 @@ impl Upload<'_> {
                 }
             }
             State::At(url, offset) => {
+                // If the request fails, the registry may have received any part of it.
                 self.state = State::Unknown(url.clone());
-                let done = self.send_next(url.clone(), offset, content).await;
-                if matches!(done, Err(PullError::TooMany { .. })) {
+                let result = self.send_next(url.clone(), offset, content).await;
+                if matches!(result, Err(PullError::TooMany { .. })) {
                     // A rate-limited request was not processed, so the offset is unchanged.
                     self.state = State::At(url, offset);
                 }
-                return done;
+                return result;
             }
         }
         Ok(None)
@@ -200,11 +211,13 @@ impl Upload<'_> {
         offset: u64,
         content: &Content,
     ) -> Result<Option<Outcome>, PullError> {
-        self.sending = (offset < self.blob.size).then(|| self.strategy.next(offset));
+        self.sending =
+            if offset < self.blob.size { Some(self.strategy.next(offset)) } else { None };
         let Some(Piece::Chunk(length)) = self.sending else {
             self.complete(url, offset, content).await?;
             return Ok(Some(Outcome::Sent));
         };
+
         let (url, offset) = self.send_chunk(url, offset, offset + length, content).await?;
         self.sending = None;
         self.furthest = self.furthest.max(offset);
@@ -214,17 +227,17 @@ impl Upload<'_> {
     }
 
     /// Decides whether to retry after a failed step.
-    fn recover(&mut self, error: &PullError, restarted: &mut bool) -> Recovery {
-        let begun = self.state != State::NotStarted;
+    fn recover(&mut self, error: &PullError, has_restarted: &mut bool) -> Recovery {
+        let is_open = self.state != State::NotStarted;
         // The registry has discarded the upload.
-        if begun && is_absent(error) {
+        if is_open && is_absent(error) {
             self.state = State::NotStarted;
             return Recovery::Retry;
         }
         // The registry rejected the range. Restart from the beginning, once.
-        let bad_range = matches!(error, PullError::Status { status: 400 | 409 | 416, .. });
-        if begun && bad_range && !*restarted {
-            *restarted = true;
+        let is_bad_range = matches!(error, PullError::Status { status: 400 | 409 | 416, .. });
+        if is_open && is_bad_range && !*has_restarted {
+            *has_restarted = true;
             self.state = State::NotStarted;
             return Recovery::Retry;
         }
@@ -242,23 +255,24 @@ impl Upload<'_> {
 
     /// Opens an upload. Returns `None` if the blob was mounted from another repository instead.
     async fn begin(&self, mounts: &Mounts) -> Result<Option<Url>, PullError> {
-        let mut begun: Option<Url> = None;
+        let mut open_upload: Option<Url> = None;
         for (number, from) in mounts.candidates() {
             let path = format!("blobs/uploads/?mount={}&from={from}", self.blob.digest);
             match self.post(&path).await {
                 Ok(None) => {
                     mounts.best.store(number, Ordering::Relaxed);
-                    self.cancel(begun).await;
+                    self.cancel(open_upload).await;
                     return Ok(None);
                 }
                 // The mount failed, and the registry opened an upload instead.
-                Ok(Some(url)) => self.cancel(begun.replace(url)).await,
+                Ok(Some(url)) => self.cancel(open_upload.replace(url)).await,
                 Err(error) if error.transient().is_some() => return Err(error),
                 // The source repository is not readable, or the registry does not support mounts.
                 Err(error) => tracing::debug!(%error, from, "blob mount failed"),
             }
         }
-        match begun {
+
+        match open_upload {
             Some(url) => Ok(Some(url)),
             None => match self.post("blobs/uploads/").await? {
                 Some(url) => Ok(Some(url)),
@@ -290,8 +304,9 @@ impl Upload<'_> {
         let range = (CONTENT_RANGE, format!("{from}-{}", end - 1));
         let headers = vec![binary(), range];
         let body = Body::Part(content, from..end);
-        let sent = self.send_request(Method::PATCH, url, headers, body);
-        let response = self.with_progress(sent, content, from).await?;
+        let request = self.send_request(Method::PATCH, url, headers, body);
+        let response = self.with_progress(request, content, from).await?;
+
         // Amazon ECR stores every chunk, but keeps reporting the end of the first. If a chunk is
         // really lost, the registry rejects the next one or the digest.
         let got = range_end(&response).filter(|got| from == 0 || *got > from).unwrap_or(end);
@@ -315,13 +330,15 @@ impl Upload<'_> {
             }
             Err(error) => return Err(error),
         };
+
         let got = range_end(&response).unwrap_or(0);
         // An offset beyond the blob's size cannot belong to this upload.
         if got > self.blob.size {
             return Ok(State::NotStarted);
         }
-        let moved = response.headers().contains_key(LOCATION);
-        let url = if moved { self.next_url(&response)? } else { response.url().clone() };
+
+        let has_moved = response.headers().contains_key(LOCATION);
+        let url = if has_moved { self.next_url(&response)? } else { response.url().clone() };
         Ok(State::At(url, got))
     }
 
@@ -338,16 +355,17 @@ impl Upload<'_> {
             self.send_request(Method::PUT, url, vec![binary()], Body::Empty).await?;
             return Ok(());
         }
+
         let body = Body::Part(content, 0..self.blob.size);
-        let sent = self.send_request(Method::PUT, url, vec![binary()], body);
-        self.with_progress(sent, content, 0).await?;
+        let request = self.send_request(Method::PUT, url, vec![binary()], body);
+        self.with_progress(request, content, 0).await?;
         Ok(())
     }
 
     /// Updates the progress while a request is being sent.
     async fn with_progress(
         &self,
-        sent: impl Future<Output = Result<Response, PullError>>,
+        request: impl Future<Output = Result<Response, PullError>>,
         content: &Content,
         from: u64,
     ) -> Result<Response, PullError> {
@@ -358,7 +376,7 @@ impl Upload<'_> {
             }
         };
         tokio::select! {
-            response = sent => response,
+            response = request => response,
             () = watch => Err(PullError::Interrupted),
         }
     }
@@ -386,8 +404,8 @@ impl Upload<'_> {
     /// Cancels an upload. Errors are ignored, because registries expire abandoned uploads.
     async fn cancel(&self, url: Option<Url>) {
         if let Some(url) = url {
-            let requested = self.send_request(Method::DELETE, url, Vec::new(), Body::Empty).await;
-            tracing::debug!(ok = requested.is_ok(), "upload cancelled");
+            let result = self.send_request(Method::DELETE, url, Vec::new(), Body::Empty).await;
+            tracing::debug!(ok = result.is_ok(), "upload cancelled");
         }
     }
 

@@ -10,19 +10,19 @@ use std::sync::Arc;
 /// compares the bytes.
 #[derive(Clone)]
 pub struct Content {
-    source: Source,
+    source: Storage,
     size: u64,
 }
 
 #[derive(Clone)]
-enum Source {
+enum Storage {
     Memory(Arc<Vec<u8>>),
     Spool { file: Arc<File>, offset: u64 },
 }
 
 impl Content {
     pub(super) fn spooled(file: Arc<File>, offset: u64, size: u64) -> Self {
-        Self { source: Source::Spool { file, offset }, size }
+        Self { source: Storage::Spool { file, offset }, size }
     }
 
     /// Returns the size in bytes.
@@ -44,25 +44,27 @@ impl Content {
 
     /// Returns whether both have the same bytes.
     pub fn has_same_bytes(&self, other: &Self) -> io::Result<bool> {
-        let digest = |content: &Self| {
-            let mut hashing = crate::digest::Hashing::new(content.reader());
-            io::copy(&mut hashing, &mut io::sink()).map(|_| hashing.digest())
-        };
-        Ok(self == other || self.size == other.size && digest(self)? == digest(other)?)
+        Ok(self == other || self.size == other.size && self.digest()? == other.digest()?)
+    }
+
+    fn digest(&self) -> io::Result<crate::digest::Digest> {
+        let mut hashing = crate::digest::Hashing::new(self.reader());
+        io::copy(&mut hashing, &mut io::sink())?;
+        Ok(hashing.digest())
     }
 
     /// Returns a value that only the hard links of one file share.
     pub(super) fn origin(&self) -> (usize, u64) {
         match &self.source {
-            Source::Memory(bytes) => (Arc::as_ptr(bytes).addr(), 0),
-            Source::Spool { file, offset } => (Arc::as_ptr(file).addr(), *offset),
+            Storage::Memory(bytes) => (Arc::as_ptr(bytes).addr(), 0),
+            Storage::Spool { file, offset } => (Arc::as_ptr(file).addr(), *offset),
         }
     }
 }
 
 impl From<Vec<u8>> for Content {
     fn from(bytes: Vec<u8>) -> Self {
-        Self { size: bytes.len() as u64, source: Source::Memory(Arc::new(bytes)) }
+        Self { size: bytes.len() as u64, source: Storage::Memory(Arc::new(bytes)) }
     }
 }
 
@@ -96,15 +98,16 @@ pub struct ContentReader<'a> {
 
 impl Read for ContentReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let left = self.content.size.saturating_sub(self.at);
-        let len = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
+        let remaining = self.content.size.saturating_sub(self.at);
+        let len = usize::try_from(remaining).unwrap_or(usize::MAX).min(buffer.len());
         if len == 0 {
             return Ok(0);
         }
+
         let buffer = &mut buffer[..len];
         match &self.content.source {
-            Source::Spool { file, offset } => file.read_exact_at(buffer, offset + self.at)?,
-            Source::Memory(bytes) => {
+            Storage::Spool { file, offset } => file.read_exact_at(buffer, offset + self.at)?,
+            Storage::Memory(bytes) => {
                 let at = usize::try_from(self.at).map_err(io::Error::other)?;
                 buffer.copy_from_slice(&bytes[at..at + len]);
             }

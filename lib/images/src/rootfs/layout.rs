@@ -94,17 +94,14 @@ impl Layout {
     pub fn image(&self, digest: &Digest) -> Result<Image, ImageError> {
         let manifest = read_document(&self.blob(digest), digest, "manifest")?;
         let parts = document::manifest(&manifest)?;
-        let of_config = parts.config.digest;
-        let config = read_document(&self.blob(&of_config), &of_config, "config")?;
+        let config_digest = parts.config.digest;
+        let config = read_document(&self.blob(&config_digest), &config_digest, "config")?;
         let checked = document::config(&config)?;
-        let object = |bytes: &[u8], what: &str| {
-            let parsed = serde_json::from_slice(bytes).map(Value::Object);
-            parsed.map_err(|error| ImageError::document(what, error))
-        };
+
         Ok(Image {
             digest: *digest,
-            manifest: object(&manifest, "manifest")?,
-            config: object(&config, "config")?,
+            manifest: json_object(&manifest, "manifest")?,
+            config: json_object(&config, "config")?,
             settings: checked.config,
             layers: parts.layers.iter().map(|layer| layer.digest).collect(),
             diff_ids: checked.diff_ids,
@@ -119,16 +116,15 @@ impl Layout {
         let mut header_bytes = 0;
         let mut unpacked = Vec::new();
         let mut buffer = vec![0; ZEROS.len()];
+
         for (index, digest) in layers.iter().enumerate() {
-            let damaged = |error: &dyn std::error::Error| ImageError::BadArchive {
-                archive: format!("layer {}", index + 1),
-                why: error.to_string(),
-            };
             let path = self.blob(digest);
             let file = File::open(&path).map_err(|e| ImageError::io("open", &path, e))?;
-            let mut tar = Reader::new(unpack_layer(file, budget.bytes).map_err(|e| damaged(&e))?);
+            let input = unpack_layer(file, budget.bytes).map_err(|e| bad_layer(index, &e))?;
+            let mut tar = Reader::new(input);
+
             let mut entries = Vec::new();
-            while let Some(header) = tar.next().map_err(|e| damaged(&e))? {
+            while let Some(header) = tar.next().map_err(|e| bad_layer(index, &e))? {
                 let xattrs = header.xattrs.iter().map(|(name, value)| name.len() + value.len());
                 header_bytes += header.path.len() + header.link.len() + xattrs.sum::<usize>();
                 if budget.entries == 0 || header_bytes > HEADER_BYTES_MAX {
@@ -137,18 +133,21 @@ impl Layout {
                     let limit = format!("{entries} entries and {mib} MiB of names");
                     return Err(ImageError::Limit { what: "the image's layers".into(), limit });
                 }
+
+                // Append the content to the spool. Zeros are skipped, which leaves holes in it.
                 let content = Content::spooled(Arc::clone(&spool), offset, header.size);
                 loop {
-                    let len = tar.read(&mut buffer).map_err(|e| damaged(&e))?;
+                    let len = tar.read(&mut buffer).map_err(|e| bad_layer(index, &e))?;
                     if len == 0 {
                         break;
                     }
                     if !ZEROS.starts_with(&buffer[..len]) {
-                        let written = spool.write_all_at(&buffer[..len], offset);
-                        written.map_err(|e| self.write_error(e))?;
+                        let result = spool.write_all_at(&buffer[..len], offset);
+                        result.map_err(|e| self.write_error(e))?;
                     }
                     offset += len as u64;
                 }
+
                 // The gap gives empty files distinct offsets, so that they are not hard links.
                 offset += 1;
                 budget.entries -= 1;
@@ -157,25 +156,31 @@ impl Layout {
             }
             unpacked.push(Layer { entries });
         }
+
+        // The spool may end in a hole, which no write has covered.
         spool.set_len(offset).map_err(|e| self.write_error(e))?;
         Ok(unpacked)
     }
 
     /// Writes the layer that turns `lower` into `upper`. The output depends only on the two trees.
     pub fn write_layer(&self, lower: &Files, upper: &Files) -> Result<WrittenLayer, ImageError> {
-        let write = || {
-            let file = tempfile::NamedTempFile::new_in(&self.dir)?;
-            let packed = Hashing::new(BufWriter::new(file.as_file()));
-            let mut tar = Writer::new(Hashing::new(zstd::Encoder::new(packed, ZSTD_LEVEL)?));
-            write_changes(&mut tar, lower, upper)?;
-            let (encoder, diff_id, _) = tar.finish()?.finish();
-            let (mut buffered, digest, bytes) = encoder.finish()?.finish();
-            buffered.flush()?;
-            drop(buffered);
-            file.persist(self.blob(&digest))?;
-            io::Result::Ok(WrittenLayer { digest, bytes, diff_id })
-        };
-        write().map_err(|error| self.write_error(error))
+        self.write_layer_blob(lower, upper).map_err(|error| self.write_error(error))
+    }
+
+    fn write_layer_blob(&self, lower: &Files, upper: &Files) -> io::Result<WrittenLayer> {
+        // The stream is hashed twice: before compression for the diff id, and after it for the digest.
+        let file = tempfile::NamedTempFile::new_in(&self.dir)?;
+        let packed = Hashing::new(BufWriter::new(file.as_file()));
+        let mut tar = Writer::new(Hashing::new(zstd::Encoder::new(packed, ZSTD_LEVEL)?));
+        write_changes(&mut tar, lower, upper)?;
+
+        let (encoder, diff_id, _) = tar.finish()?.finish();
+        let (mut buffered, digest, bytes) = encoder.finish()?.finish();
+        buffered.flush()?;
+        drop(buffered);
+
+        file.persist(self.blob(&digest))?;
+        Ok(WrittenLayer { digest, bytes, diff_id })
     }
 
     /// Makes this image the only one in the layout, and deletes all other blobs. `layers` are the
@@ -186,15 +191,7 @@ impl Layout {
         layers: &[Value],
         annotations: &Value,
     ) -> Result<Image, ImageError> {
-        let add = |kind: &str, document: &Value| {
-            let text = document.to_string();
-            let digest = Digest::of(text.as_bytes());
-            fs::write(self.blob(&digest), &text).map_err(|e| self.write_error(e))?;
-            let described =
-                json!({"mediaType": kind, "digest": digest.to_string(), "size": text.len()});
-            Ok::<_, ImageError>((digest, described))
-        };
-        let (of_config, config) = add(CONFIG, config)?;
+        let (config_digest, config) = self.add_document(CONFIG, config)?;
         let manifest = json!({
             "schemaVersion": 2,
             "mediaType": MANIFEST,
@@ -202,53 +199,94 @@ impl Layout {
             "layers": layers,
             "annotations": annotations,
         });
-        let (digest, manifest) = add(MANIFEST, &manifest)?;
+        let (digest, manifest) = self.add_document(MANIFEST, &manifest)?;
+
         let image = self.image(&digest)?;
-        let used = image.layers.iter().chain([&digest, &of_config]);
+        let used = image.layers.iter().chain([&digest, &config_digest]);
         let used: Vec<PathBuf> = used.map(|digest| self.blob(digest)).collect();
-        let finish = || {
-            for blob in fs::read_dir(self.dir.join("blobs/sha256"))? {
-                let path = blob?.path();
-                if !used.contains(&path) {
-                    fs::remove_file(path)?;
-                }
-            }
-            let index = json!({"schemaVersion": 2, "manifests": [manifest]});
-            fs::write(self.dir.join("index.json"), index.to_string())
-        };
-        finish().map_err(|error| self.write_error(error))?;
+        self.remove_blobs_except(&used).map_err(|error| self.write_error(error))?;
+
+        let index = json!({"schemaVersion": 2, "manifests": [manifest]});
+        fs::write(self.dir.join("index.json"), index.to_string())
+            .map_err(|error| self.write_error(error))?;
         Ok(image)
+    }
+
+    /// Stores a JSON document as a blob, and returns its digest and its descriptor.
+    fn add_document(&self, kind: &str, document: &Value) -> Result<(Digest, Value), ImageError> {
+        let text = document.to_string();
+        let digest = Digest::of(text.as_bytes());
+        fs::write(self.blob(&digest), &text).map_err(|e| self.write_error(e))?;
+
+        let descriptor =
+            json!({"mediaType": kind, "digest": digest.to_string(), "size": text.len()});
+        Ok((digest, descriptor))
+    }
+
+    fn remove_blobs_except(&self, used: &[PathBuf]) -> io::Result<()> {
+        for blob in fs::read_dir(self.dir.join("blobs/sha256"))? {
+            let path = blob?.path();
+            if !used.contains(&path) {
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(())
     }
 }
 
+fn json_object(bytes: &[u8], what: &str) -> Result<Value, ImageError> {
+    let parsed = serde_json::from_slice(bytes).map(Value::Object);
+    parsed.map_err(|error| ImageError::document(what, error))
+}
+
+/// Returns the error for the damaged layer at `index`.
+fn bad_layer(index: usize, error: &dyn std::error::Error) -> ImageError {
+    ImageError::BadArchive { archive: format!("layer {}", index + 1), why: error.to_string() }
+}
+
+/// Returns whether a path is the root or a directory of the tree.
+fn is_directory(files: &Files, path: &Path) -> bool {
+    path.parent().is_none() || files.get(path).is_some_and(Entry::is_directory)
+}
+
 fn write_changes<W: Write>(tar: &mut Writer<W>, lower: &Files, upper: &Files) -> io::Result<()> {
-    let is_directory =
-        |path: &Path| path.parent().is_none() || upper.get(path).is_some_and(Entry::is_directory);
+    // A removed path needs a whiteout, unless its directory has been removed or replaced too.
     let whiteout = Entry::new(Kind::File(Content::from("")), 0);
     let mut changes: BTreeMap<PathBuf, &Entry> = BTreeMap::new();
     for (path, _) in lower.iter().filter(|(path, _)| upper.get(path).is_none()) {
-        if let Some(name) = path.file_name().filter(|_| path.parent().is_some_and(is_directory)) {
+        if let (Some(parent), Some(name)) = (path.parent(), path.file_name())
+            && is_directory(upper, parent)
+        {
             let name = [b".wh.", name.as_bytes()].concat();
             changes.insert(path.with_file_name(std::ffi::OsStr::from_bytes(&name)), &whiteout);
         }
     }
+
     let changed = upper.iter().filter(|(path, entry)| lower.get(path) != Some(*entry));
     changes.extend(changed.map(|(path, entry)| (path.clone(), entry)));
+
     // Some runtimes reset the owner and mode of a parent that has no entry.
     for path in changes.keys().cloned().collect::<Vec<_>>() {
         let parents = path.ancestors().skip(1);
         changes.extend(parents.filter_map(|above| Some((above.to_owned(), upper.get(above)?))));
     }
-    let mut written: BTreeMap<(usize, u64), (&Path, &Entry)> = BTreeMap::new();
+
+    // The first name of each content gets the bytes. Later ones become hard links to it, provided
+    // that they have the same metadata.
+    let mut first_names: BTreeMap<(usize, u64), (&Path, &Entry)> = BTreeMap::new();
     for (path, entry) in &changes {
         let mut header = header(path, entry);
         let Some(content) = entry.content().filter(|content| content.size() > 0) else {
             tar.header(&header)?;
             continue;
         };
-        let (first, same) = *written.entry(content.origin()).or_insert((path.as_path(), *entry));
-        if first != path && same == *entry {
-            (header.kind, header.link, header.size) = (Type::HardLink, relative(first), 0);
+
+        let (first, first_entry) =
+            *first_names.entry(content.origin()).or_insert((path.as_path(), *entry));
+        if first != path && first_entry == *entry {
+            header.kind = Type::HardLink;
+            header.link = relative(first);
+            header.size = 0;
         }
         tar.header(&header)?;
         tar.data(header.size, &mut content.reader())?;
@@ -280,6 +318,7 @@ fn header(path: &Path, entry: &Entry) -> Header {
             Type::Block
         }
     };
+
     let Entry { mode, uid, gid, mtime, .. } = *entry;
     let size = entry.content().map_or(0, Content::size);
     let xattrs = entry.xattrs.clone();

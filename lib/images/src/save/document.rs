@@ -49,13 +49,9 @@ impl Documents {
 
     /// Applies the settings to the config, and returns whether it changed.
     pub(super) fn set(&mut self, settings: &Settings) -> Result<bool, ImageError> {
-        let entry = self.config.entry("config").or_insert_with(|| json!({}));
-        if entry.is_null() {
-            *entry = json!({});
-        }
-        let no_object = || ImageError::document("config", "`config` or `Labels` is not an object");
-        let config = entry.as_object_mut().ok_or_else(no_object)?;
+        let config = object_field(&mut self.config, "config")?;
         let before = config.clone();
+
         if let Some(entrypoint) = &settings.entrypoint {
             config.insert("Entrypoint".into(), json!(entrypoint));
             // The old arguments belong to the old entrypoint.
@@ -65,14 +61,16 @@ impl Documents {
             config.insert("Cmd".into(), json!(cmd));
         }
         if let Some(workdir) = &settings.workdir {
-            match workdir.is_empty() {
-                true => config.remove("WorkingDir"),
-                false => config.insert("WorkingDir".into(), json!(workdir)),
-            };
+            if workdir.is_empty() {
+                config.remove("WorkingDir");
+            } else {
+                config.insert("WorkingDir".into(), json!(workdir));
+            }
         }
         if let Some(user) = &settings.user {
             config.insert("User".into(), json!(user));
         }
+
         if !settings.env.is_empty() {
             let mut env: Vec<String> = config
                 .get("Env")
@@ -80,22 +78,19 @@ impl Documents {
                 .unwrap_or_default();
             for (name, value) in &settings.env {
                 let pair = format!("{name}={value}");
-                let is_it = |old: &&mut String| old.split('=').next() == Some(name);
-                match env.iter_mut().find(is_it) {
+                match env.iter_mut().find(|old| old.split('=').next() == Some(name)) {
                     Some(old) => *old = pair,
                     None => env.push(pair),
                 }
             }
             config.insert("Env".into(), json!(env));
         }
+
         if !settings.labels.is_empty() {
-            let labels = config.entry("Labels").or_insert_with(|| json!({}));
-            if labels.is_null() {
-                *labels = json!({});
-            }
-            let labels = labels.as_object_mut().ok_or_else(no_object)?;
+            let labels = object_field(config, "Labels")?;
             labels.extend(settings.labels.iter().map(|(name, value)| (name.clone(), json!(value))));
         }
+
         Ok(*config != before)
     }
 
@@ -123,11 +118,10 @@ impl Documents {
         layer: &Layer,
         compression: Compression,
     ) -> Result<(), ImageError> {
-        let missing = || ImageError::document("manifest", "it has fewer layers than its history");
         let diff_ids = list(self.rootfs()?, "diff_ids", "config")?;
-        *diff_ids.get_mut(position).ok_or_else(missing)? = json!(layer.diff_id.to_string());
+        *diff_ids.get_mut(position).ok_or_else(too_few_layers)? = json!(layer.diff_id.to_string());
         let layers = list(&mut self.manifest, "layers", "manifest")?;
-        *layers.get_mut(position).ok_or_else(missing)? = descriptor(layer, compression);
+        *layers.get_mut(position).ok_or_else(too_few_layers)? = descriptor(layer, compression);
 
         self.is_rewritten = true;
         Ok(())
@@ -162,6 +156,7 @@ impl Documents {
             self.config.remove(key);
         }
         self.config.insert("created".into(), json!(created));
+
         let mut event = json!({ "created": created, "created_by": crate::store::SAVED_BY });
         if !message.is_empty() {
             event["comment"] = json!(message);
@@ -170,6 +165,7 @@ impl Documents {
             event["empty_layer"] = json!(true);
         }
         list(&mut self.config, "history", "config")?.push(event);
+
         let Some(layer) = layer else { return Ok(()) };
         list(self.rootfs()?, "diff_ids", "config")?.push(json!(layer.diff_id.to_string()));
         list(&mut self.manifest, "layers", "manifest")?.push(descriptor(layer, compression));
@@ -183,16 +179,17 @@ impl Documents {
         request: &SaveRequest,
         allowed: &[Value],
     ) -> Result<(Vec<u8>, Vec<u8>), ImageError> {
-        let bytes = |map: &Map<String, Value>, what: &str| {
-            serde_json::to_vec(map).map_err(|e| ImageError::document(what, e))
-        };
-        let config = bytes(&self.config, "config")?;
+        let config =
+            serde_json::to_vec(&self.config).map_err(|e| ImageError::document("config", e))?;
+
+        // The new manifest is an OCI one, even if the base has Docker's media types.
         for layer in list(&mut self.manifest, "layers", "manifest")? {
             let Some(kind) = layer.get_mut("mediaType") else { continue };
-            if let Some(ours) = kind.as_str().and_then(oci_layer) {
-                *kind = json!(ours);
+            if let Some(oci_kind) = kind.as_str().and_then(oci_layer) {
+                *kind = json!(oci_kind);
             }
         }
+
         let mut annotations = json!({ "org.opencontainers.image.created": created });
         if !request.squash && !self.is_rewritten {
             // The specification defines a base as an image whose layers this one starts with.
@@ -202,6 +199,7 @@ impl Documents {
         if !allowed.is_empty() {
             annotations[ALLOWED] = json!(Value::from(allowed.to_vec()).to_string());
         }
+
         let manifest = json!({
             "schemaVersion": 2,
             "mediaType": MANIFEST,
@@ -237,6 +235,25 @@ pub(super) fn time(seconds: i64) -> Result<String, ImageError> {
     Ok(at.to_string())
 }
 
+fn too_few_layers() -> ImageError {
+    ImageError::document("manifest", "it has fewer layers than its history")
+}
+
+/// Returns the object under a key of the config. A missing or null one is created.
+fn object_field<'a>(
+    map: &'a mut Map<String, Value>,
+    key: &str,
+) -> Result<&'a mut Map<String, Value>, ImageError> {
+    let entry = map.entry(key).or_insert_with(|| json!({}));
+    if entry.is_null() {
+        *entry = json!({});
+    }
+    entry
+        .as_object_mut()
+        .ok_or_else(|| ImageError::document("config", "`config` or `Labels` is not an object"))
+}
+
+/// Returns the array under a key of the document `what`. A missing or null one is created.
 fn list<'a>(
     map: &'a mut Map<String, Value>,
     key: &str,

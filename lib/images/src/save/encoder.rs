@@ -1,6 +1,5 @@
-//! Compresses a layer into its file on a thread of its own.
-//!
-//! Everything that comes before the compression runs beside it.
+//! Compresses a layer into its file on a thread of its own, so that receiving, validating and
+//! hashing the entries can continue meanwhile.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -66,9 +65,9 @@ impl Write for Encoder {
         if self.batch.len() == BATCH_BYTES {
             self.flush()?;
         }
-        let taken = bytes.len().min(BATCH_BYTES - self.batch.len());
-        self.batch.extend_from_slice(&bytes[..taken]);
-        Ok(taken)
+        let len = bytes.len().min(BATCH_BYTES - self.batch.len());
+        self.batch.extend_from_slice(&bytes[..len]);
+        Ok(len)
     }
 
     /// Passes the batch on. The compressed stream is not flushed, which would change it.
@@ -103,13 +102,7 @@ fn compress(
     consumed: &AtomicU64,
 ) -> io::Result<Digest> {
     let output = Hashing::new(output);
-    let copy = |to: &mut dyn Write| {
-        batches.iter().try_for_each(|batch| {
-            to.write_all(&batch)?;
-            consumed.fetch_add(batch.len() as u64, Ordering::Release);
-            io::Result::Ok(())
-        })
-    };
+
     let output = match compression {
         Compression::ZstdFrames => {
             let cpus = std::thread::available_parallelism().map_or(1, usize::from);
@@ -124,18 +117,31 @@ fn compress(
         }
         Compression::Zstd => {
             let mut encoder = zstd::Encoder::new(output, ZSTD_LEVEL)?;
-            copy(&mut encoder)?;
+            copy_batches(batches, &mut encoder, consumed)?;
             encoder.finish()?
         }
         Compression::Gzip => {
             // The gzip header has no file name or timestamp.
             let level = flate2::Compression::new(GZIP_LEVEL);
             let mut encoder = flate2::write::GzEncoder::new(output, level);
-            copy(&mut encoder)?;
+            copy_batches(batches, &mut encoder, consumed)?;
             encoder.finish()?
         }
     };
     Ok(output.digest())
+}
+
+/// Writes the batches until the queue is closed, and counts their bytes in `consumed`.
+fn copy_batches(
+    batches: &Receiver<Vec<u8>>,
+    to: &mut dyn Write,
+    consumed: &AtomicU64,
+) -> io::Result<()> {
+    for batch in batches {
+        to.write_all(&batch)?;
+        consumed.fetch_add(batch.len() as u64, Ordering::Release);
+    }
+    Ok(())
 }
 
 /// The layer's file.

@@ -42,42 +42,48 @@ impl Order {
     /// Validates an entry and returns its tar header.
     pub(super) fn header(&mut self, entry: &LayerEntry) -> Result<Header, SaveError> {
         let path = &entry.path;
-        let bad = |why: &str| SaveError::entry(path, why);
-        check_path(path).map_err(bad)?;
+        check_path(path).map_err(|why| SaveError::entry(path, why))?;
+
+        // A directory that seems out of order gets a second chance with the key of its children.
         let mut key = path.clone();
         if self.entries > 0 && key <= self.last {
             key.push(b'/');
             if key <= self.last || entry.r#type() != FileType::Directory {
-                return Err(bad("entry is out of order"));
+                return Err(SaveError::entry(path, "entry is out of order"));
             }
         }
+
         self.entries += 1;
         if self.entries > limits::ENTRIES_MAX {
             return Err(SaveError::Limit(format!("more than {} files", limits::ENTRIES_MAX)));
         }
-        self.check_parents(path, &key).map_err(bad)?;
-        let header = header(entry).map_err(bad)?;
+
+        self.check_parents(path, &key).map_err(|why| SaveError::entry(path, why))?;
+        let header = header(entry).map_err(|why| SaveError::entry(path, why))?;
+
         if header.kind == Type::HardLink && !self.linked.contains(&header.link) {
-            return Err(bad("hard link target is not an earlier file"));
+            return Err(SaveError::entry(path, "hard link target is not an earlier file"));
         }
         if entry.has_links {
             self.linked_len += path.len();
             if header.kind != Type::Regular || self.linked_len > LINKED_MAX {
-                return Err(bad("too many hard-linked files"));
+                return Err(SaveError::entry(path, "too many hard-linked files"));
             }
             self.linked.insert(path.clone());
         }
+
         self.recent.push((path.clone(), header.kind == Type::Directory));
         self.last = key;
         Ok(header)
     }
 
     fn check_parents(&mut self, path: &[u8], key: &[u8]) -> Result<(), &'static str> {
-        // All descendants of `a` sort before `a0`, because `0` follows `/` in ASCII.
-        let is_past = |(recent, _): &(Vec<u8>, bool)| *key >= *[&recent[..], b"0"].concat();
-        while self.recent.last().is_some_and(is_past) {
+        // Forget the paths that can get no more descendants. Those of `a` all sort before `a0`,
+        // because `0` follows `/` in ASCII.
+        while self.recent.last().is_some_and(|(recent, _)| *key >= *[&recent[..], b"0"].concat()) {
             self.recent.pop();
         }
+
         for (recent, is_directory) in &self.recent {
             match path.strip_prefix(&recent[..]) {
                 Some(b"") => return Err("duplicate entry"),
@@ -93,10 +99,11 @@ impl Order {
 
 fn check_path(path: &[u8]) -> Result<(), &'static str> {
     // Leave room for the whiteout prefix.
-    let most = limits::PATH_MAX - WHITEOUT.len();
-    if path.is_empty() || path.len() > most || path.contains(&0) {
+    let len_max = limits::PATH_MAX - WHITEOUT.len();
+    if path.is_empty() || path.len() > len_max || path.contains(&0) {
         return Err("path is empty, too long or contains a NUL byte");
     }
+
     for name in path.split(|&byte| byte == b'/') {
         if name.is_empty() || name == b"." || name == b".." || name.len() > limits::NAME_MAX {
             return Err("path has an invalid component");
@@ -120,6 +127,7 @@ fn header(entry: &LayerEntry) -> Result<Header, &'static str> {
         Ok(FileType::Fifo) => Type::Fifo,
         Err(_) => return Err("unknown file type"),
     };
+
     let is_file = kind == Type::Regular;
     if !is_file && (entry.size > 0 || !entry.content.is_empty() || entry.has_links) {
         return Err("only regular files can have content");
@@ -127,6 +135,7 @@ fn header(entry: &LayerEntry) -> Result<Header, &'static str> {
     if entry.content.len() as u64 > entry.size || entry.size > limits::IMAGE_BYTES_MAX {
         return Err("content exceeds the declared size, or the size is too large");
     }
+
     let is_link = kind == Type::Symlink;
     let target = &entry.target;
     if is_link == target.is_empty() || target.len() > limits::PATH_MAX || target.contains(&0) {
@@ -135,6 +144,7 @@ fn header(entry: &LayerEntry) -> Result<Header, &'static str> {
     if kind != Type::HardLink && !entry.hard_link.is_empty() {
         return Err("only regular files can be hard links");
     }
+
     let device = (entry.device_major, entry.device_minor);
     let is_device = matches!(kind, Type::Character | Type::Block);
     if (!is_device && device != (0, 0)) || (kind == Type::Character && device == (0, 0)) {
@@ -143,6 +153,7 @@ fn header(entry: &LayerEntry) -> Result<Header, &'static str> {
     if entry.mode > 0o7777 {
         return Err("invalid mode bits");
     }
+
     let link = if is_link { target } else { &entry.hard_link };
     Ok(Header {
         kind,
@@ -165,6 +176,7 @@ fn removed(entry: &LayerEntry) -> Result<Header, &'static str> {
     if *entry != plain {
         return Err("removed entry has metadata or content");
     }
+
     let at = path.iter().rposition(|&byte| byte == b'/').map_or(0, |slash| slash + 1);
     Ok(Header {
         kind: Type::Regular,
@@ -184,20 +196,21 @@ fn xattrs(received: &[LayerXattr]) -> Result<Vec<Xattr>, &'static str> {
     if received.len() > limits::XATTRS_MAX {
         return Err("too many extended attributes");
     }
-    let mut all: Vec<Xattr> = Vec::new();
+    let mut xattrs: Vec<Xattr> = Vec::new();
     for LayerXattr { name, value } in received {
         let is_name = !name.is_empty() && name.len() <= limits::NAME_MAX;
         // A PAX record has the form NAME=value.
         if !is_name || name.iter().any(|byte| matches!(byte, 0 | b'=' | b'\n')) {
             return Err("extended attribute name cannot be stored in a tar archive");
         }
-        if value.len() > limits::XATTR_VALUE_MAX || all.last().is_some_and(|(last, _)| name <= last)
+        if value.len() > limits::XATTR_VALUE_MAX
+            || xattrs.last().is_some_and(|(last, _)| name <= last)
         {
             return Err("extended attributes are too large or out of order");
         }
-        all.push((name.clone(), value.clone()));
+        xattrs.push((name.clone(), value.clone()));
     }
-    Ok(all)
+    Ok(xattrs)
 }
 
 /// Writes arbitrary guest entries to an archive in memory, and checks that the import reader
@@ -206,6 +219,7 @@ pub(crate) fn fuzz(entries: &[LayerEntry]) {
     const SMALL: u64 = 64 << 10;
     let mut order = Order::default();
     let mut tar = tar::Writer::new(Vec::new());
+
     for entry in entries {
         // A save ends at the first rejected entry.
         let Ok(header) = order.header(entry) else { break };
@@ -220,6 +234,7 @@ pub(crate) fn fuzz(entries: &[LayerEntry]) {
             .and_then(|()| tar.pad(header.size));
         write.expect("writing to memory does not fail");
     }
+
     let bytes = tar.finish().expect("writing to memory does not fail");
     let archive = Archive {
         name: "layer".into(),

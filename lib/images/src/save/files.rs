@@ -34,7 +34,7 @@ pub(super) struct Changed {
 
 /// The location of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum Location {
     Changed(Changed),
     /// It is unchanged, and has this path in the base image.
     Base(Vec<u8>),
@@ -78,6 +78,7 @@ impl Files {
             }
             _ => Node::Other,
         };
+
         self.has_python |= pyc::is_source(path) || pyc::is_bytecode(path);
         self.changes.insert(first, node);
     }
@@ -87,14 +88,13 @@ impl Files {
     }
 
     /// Returns the source of a bytecode file.
-    pub(super) fn source_of(&self, bytecode: &[u8]) -> Option<Found> {
+    pub(super) fn source_of(&self, bytecode: &[u8]) -> Option<Location> {
         pyc::sources(bytecode).iter().find_map(|path| self.find(path))
     }
 
     /// Returns the file at a path, following symlinks.
-    pub(super) fn find(&self, path: &[u8]) -> Option<Found> {
-        let is_slash = |byte: &u8| *byte == b'/';
-        let mut rest: Vec<&[u8]> = path.rsplit(is_slash).collect();
+    pub(super) fn find(&self, path: &[u8]) -> Option<Location> {
+        let mut rest: Vec<&[u8]> = path.rsplit(|byte| *byte == b'/').collect();
         let mut names: Vec<&[u8]> = Vec::new();
         for _ in 0..STEPS_MAX {
             match rest.pop()? {
@@ -105,19 +105,25 @@ impl Files {
                 }
                 name => names.push(name),
             }
+
+            // A change hides the base image's entry. A file is a result only at the end of the path.
             let path = names.join(&b'/');
             let target = match (self.changes.get(&key(&path)), self.base.get(&path)) {
                 (Some(Node::File(file)), _) => {
-                    return rest.is_empty().then_some(Found::Changed(*file));
+                    return rest.is_empty().then_some(Location::Changed(*file));
                 }
-                (None, Some(Lower::Other)) => return rest.is_empty().then_some(Found::Base(path)),
+                (None, Some(Lower::Other)) => {
+                    return rest.is_empty().then_some(Location::Base(path));
+                }
                 (Some(Node::Other), _) => return None,
                 (Some(Node::Directory), _) | (None, Some(Lower::Folder(_)) | None) => continue,
                 (Some(Node::Symlink(target)), _) => &target[..],
                 (None, Some(Lower::Symlink(target))) => &target[..],
             };
+
+            // Replace the link's name with its target. An absolute one starts at the root.
             names.truncate(if target.starts_with(b"/") { 0 } else { names.len() - 1 });
-            rest.extend(target.rsplit(is_slash));
+            rest.extend(target.rsplit(|byte| *byte == b'/'));
         }
         None
     }

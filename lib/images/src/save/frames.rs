@@ -1,7 +1,7 @@
 //! Compresses a stream as independent zstd frames on several threads.
 //!
-//! Frames hold a fixed amount of input and are written in order, so the result does not depend on the
-//! number of threads.
+//! Frames have a fixed amount of input and are written in order, so the result does not depend on
+//! the number of threads.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -43,9 +43,9 @@ impl<W: Write> Frames<W> {
         Ok(self.output)
     }
 
-    /// Writes the oldest frames, until no more than `left` are being compressed.
-    fn write_all_but(&mut self, left: usize) -> io::Result<()> {
-        for thread in self.compressing.drain(..self.compressing.len().saturating_sub(left)) {
+    /// Writes the oldest frames, until no more than `remaining` are being compressed.
+    fn write_all_but(&mut self, remaining: usize) -> io::Result<()> {
+        for thread in self.compressing.drain(..self.compressing.len().saturating_sub(remaining)) {
             let frame = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
             self.output.write_all(&frame)?;
         }
@@ -62,9 +62,10 @@ impl<W: Write> Write for Frames<W> {
             let thread = std::thread::Builder::new().name("compress-frame".into());
             self.compressing.push_back(thread.spawn(move || zstd::bulk::compress(&input, level))?);
         }
-        let taken = bytes.len().min(FRAME_BYTES - self.input.len());
-        self.input.extend_from_slice(&bytes[..taken]);
-        Ok(taken)
+
+        let len = bytes.len().min(FRAME_BYTES - self.input.len());
+        self.input.extend_from_slice(&bytes[..len]);
+        Ok(len)
     }
 
     /// Does nothing, because ending a frame early would change the digest.

@@ -49,8 +49,8 @@ impl Writer {
         compression: Compression,
     ) -> Result<Self, SaveError> {
         let _space = store.reserve(SPACE_CHECK_BYTES)?;
-        let made = File::create_new(&path).and_then(|file| Encoder::new(file, compression));
-        let encoder = made.map_err(|e| ImageError::io("create", &path, e))?;
+        let encoder = File::create_new(&path).and_then(|file| Encoder::new(file, compression));
+        let encoder = encoder.map_err(|e| ImageError::io("create", &path, e))?;
         let tar = tar::Writer::new(Hashing::new(encoder));
         Ok(Self { tar, path, store: store.clone(), size: 0, rest: 0, space_checked_at: 0, _space })
     }
@@ -59,7 +59,8 @@ impl Writer {
     pub(super) fn header(&mut self, header: &Header) -> Result<(), SaveError> {
         self.check_complete(&header.path)?;
         self.check_limits(&header.path)?;
-        (self.size, self.rest) = (header.size, header.size);
+        self.size = header.size;
+        self.rest = header.size;
         self.tar.header(header).map_err(|e| failed(&self.path, e))
     }
 
@@ -92,11 +93,13 @@ impl Writer {
         self.end_of_file()
     }
 
+    /// Accounts for `len` more bytes of the current file.
     fn take(&mut self, path: &[u8], len: u64) -> Result<(), SaveError> {
         self.check_limits(path)?;
-        let rest = self.rest.checked_sub(len).filter(|_| len > 0);
-        self.rest =
-            rest.ok_or_else(|| SaveError::entry(path, "content exceeds the declared size"))?;
+        if len == 0 || len > self.rest {
+            return Err(SaveError::entry(path, "content exceeds the declared size"));
+        }
+        self.rest -= len;
         Ok(())
     }
 
@@ -112,10 +115,12 @@ impl Writer {
         let unpacked = self.tar.output().bytes();
         let consumed = self.tar.output().inner().consumed();
         let packed = self.tar.output().inner().written();
+
         if unpacked > limits::IMAGE_BYTES_MAX {
             let gib = limits::IMAGE_BYTES_MAX >> 30;
             return Err(SaveError::Limit(format!("more than {gib} GiB of changed files")));
         }
+        // The compression lags behind, so compare its output with the input that it has consumed.
         if is_bomb(consumed, packed) {
             return Err(SaveError::entry(
                 path,
@@ -123,6 +128,7 @@ impl Writer {
                  decompression bomb",
             ));
         }
+
         if packed - self.space_checked_at >= SPACE_CHECK_BYTES {
             self.space_checked_at = packed;
             self._space = self.store.reserve(SPACE_CHECK_BYTES)?;
@@ -134,13 +140,12 @@ impl Writer {
         if self.rest > 0 {
             return Err(SaveError::Guest("the last file is incomplete".into()));
         }
+
         let path = self.path;
-        let finish = || {
-            let (encoder, diff_id, unpacked) = self.tar.finish()?.finish();
-            let (digest, bytes) = encoder.finish()?;
-            io::Result::Ok((diff_id, unpacked, digest, bytes))
-        };
-        let (diff_id, unpacked, digest, bytes) = finish().map_err(|e| failed(&path, e))?;
+        let (encoder, diff_id, unpacked) =
+            self.tar.finish().map_err(|e| failed(&path, e))?.finish();
+        let (digest, bytes) = encoder.finish().map_err(|e| failed(&path, e))?;
+
         if is_bomb(unpacked, bytes) {
             let text = "the changed files are almost all zeros, and would be rejected as a \
                         decompression bomb";

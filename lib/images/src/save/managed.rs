@@ -29,8 +29,10 @@ impl Managed {
         let Some(longest) = self.values.iter().map(|value| value.needle().len()).max() else {
             return;
         };
+
         self.tail.extend_from_slice(bytes);
         self.is_found |= self.values.iter().any(|value| value.find(&self.tail).is_some());
+        // A value may continue in the next piece, so keep as many bytes as its start can have.
         self.tail.drain(..self.tail.len().saturating_sub(longest - 1));
     }
 

@@ -75,7 +75,10 @@ impl Content {
 
     /// Returns the digests, unless the file is too large.
     pub(super) fn digests(&self) -> Option<Digests> {
-        let (sha256, md5) = (self.size <= FILE_MAX).then(|| self.hashers.clone())?;
+        if self.size > FILE_MAX {
+            return None;
+        }
+        let (sha256, md5) = self.hashers.clone();
         let sha256 = sha256.chain_update(&self.buffer).finalize();
         let md5 = md5.chain_update(&self.buffer).finalize();
         Some([*sha256.first_chunk()?, *md5.first_chunk()?])
@@ -102,28 +105,27 @@ impl Published {
         digests.iter().any(|digest| self.digests.contains(digest))
     }
 
-    /// Takes the evidence from a file, if it holds any.
+    /// Takes the evidence from a file, if it has any.
     pub(super) fn read(&mut self, path: &[u8], content: &[u8]) {
-        let is_in = |folder: &str| memchr::memmem::find(path, folder.as_bytes()).is_some();
-        let text = || String::from_utf8_lossy(content);
         if path.ends_with(b".dist-info/RECORD") {
-            let digests = self.bounded(wheel_record(&text()));
+            let digests = self.bounded(wheel_record(&String::from_utf8_lossy(content)));
             self.digests.extend(digests);
-        } else if is_in("/var/lib/dpkg/info/") && path.ends_with(b".md5sums") {
-            let digests = self.bounded(text().lines().filter_map(leading_hex).collect());
+        } else if is_in(path, "/var/lib/dpkg/info/") && path.ends_with(b".md5sums") {
+            let text = String::from_utf8_lossy(content);
+            let digests = self.bounded(text.lines().filter_map(leading_hex).collect());
             self.digests.extend(digests);
-        } else if (is_in("/conda-meta/") && path.ends_with(b".json"))
+        } else if (is_in(path, "/conda-meta/") && path.ends_with(b".json"))
             || path.ends_with(b"/info/paths.json")
         {
             let digests = self.bounded(conda_paths(content));
             self.digests.extend(digests);
-        } else if is_in("/_cacache/content-v2/") {
+        } else if is_in(path, "/_cacache/content-v2/") {
             let digests = self.bounded(npm_download(content));
             if let Some(name) = Sha512::digest(content).first_chunk() {
                 self.cached.insert(*name, digests);
             }
-        } else if is_in("/_cacache/index-v5/") {
-            for name in text().lines().filter_map(npm_request) {
+        } else if is_in(path, "/_cacache/index-v5/") {
+            for name in String::from_utf8_lossy(content).lines().filter_map(npm_request) {
                 self.digests.extend(self.cached.remove(&name).unwrap_or_default());
             }
         }
@@ -147,17 +149,24 @@ impl Published {
     }
 }
 
+/// Returns whether a path contains `folder`, which is given with its slashes.
+pub(super) fn is_in(path: &[u8], folder: &str) -> bool {
+    memchr::memmem::find(path, folder.as_bytes()).is_some()
+}
+
 /// Returns the digests in the `RECORD` of a package that was installed from an index.
 fn wheel_record(record: &str) -> Vec<Key> {
     // An installer adds `direct_url.json` for a folder, file or URL, which may be the user's own.
     if !record.contains(".dist-info/INSTALLER,") || record.contains(".dist-info/direct_url.json,") {
         return Vec::new();
     }
-    let digest = |line: &str| {
-        let encoded = line.rsplit(',').nth(1)?.strip_prefix("sha256=")?;
-        URL_SAFE_NO_PAD.decode(encoded).ok()?.first_chunk().copied()
-    };
-    record.lines().filter_map(digest).collect()
+    record.lines().filter_map(record_digest).collect()
+}
+
+/// Returns the digest in a line of a `RECORD`, which has the form `PATH,sha256=DIGEST,SIZE`.
+fn record_digest(line: &str) -> Option<Key> {
+    let encoded = line.rsplit(',').nth(1)?.strip_prefix("sha256=")?;
+    URL_SAFE_NO_PAD.decode(encoded).ok()?.first_chunk().copied()
 }
 
 /// Returns whether a path is in a source distribution that uv has fetched from an index and unpacked
@@ -183,6 +192,7 @@ fn conda_paths(content: &[u8]) -> Vec<Key> {
         sha256: Option<String>,
         sha256_in_prefix: Option<String>,
     }
+
     let list: List = serde_json::from_slice(content).unwrap_or_default();
     let files = list.paths_data.map_or(list.paths, |installed| installed.paths);
     let digests = files.into_iter().flat_map(|file| [file.sha256, file.sha256_in_prefix]).flatten();
@@ -211,8 +221,11 @@ fn npm_request(line: &str) -> Option<Key> {
         key: String,
         integrity: String,
     }
+
     let entry: Entry = serde_json::from_str(line.split_once('\t')?.1).ok()?;
-    entry.key.strip_prefix("make-fetch-happen:request-cache:")?;
+    if !entry.key.starts_with("make-fetch-happen:request-cache:") {
+        return None;
+    }
     let encoded = entry.integrity.split(' ').find_map(|hash| hash.strip_prefix("sha512-"))?;
     STANDARD.decode(encoded).ok()?.first_chunk().copied()
 }

@@ -19,7 +19,6 @@ pub(super) struct Stamp {
 impl Stamp {
     /// Parses the start of a file. Returns `None` for hash-based bytecode and for other files.
     pub(super) fn parse(head: &[u8]) -> Option<Self> {
-        let word = |at: usize| Some(u32::from_le_bytes(*head.get(at..)?.first_chunk()?));
         let &[low, high, b'\r', b'\n', ..] = head else { return None };
         let (offset, has_size) = match u16::from_le_bytes([low, high]) {
             // Python 3.0 to 3.2, and Python 2.
@@ -27,17 +26,21 @@ impl Stamp {
             // Python 3.3 to 3.6.
             3210..3392 => (4, true),
             // Later versions and other implementations have the flags of PEP 552 first.
-            _ if word(4)? == 0 => (8, true),
+            _ if u32_at(head, 4)? == 0 => (8, true),
             _ => return None,
         };
-        let size = if has_size { Some(word(offset + 4)?) } else { None };
-        Some(Self { offset, mtime: word(offset)?, size })
+        let size = if has_size { Some(u32_at(head, offset + 4)?) } else { None };
+        Some(Self { offset, mtime: u32_at(head, offset)?, size })
     }
 
     /// Returns whether the source may have this size.
     pub(super) fn has_size(&self, size: u64) -> bool {
         self.size.is_none_or(|recorded| u64::from(recorded) == size & u64::from(u32::MAX))
     }
+}
+
+fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
 /// Returns a time as bytecode records it.
@@ -59,11 +62,13 @@ pub(super) fn sources(path: &[u8]) -> Vec<Vec<u8>> {
     let mut folders: Vec<&[u8]> = path.split(|byte| *byte == b'/').collect();
     let name = folders.pop().unwrap_or_default();
     let name = &name[..name.len().saturating_sub(".pyc".len())];
+
     // A tag names the interpreter, as in `mod.cpython-311.opt-1.pyc`.
     let tag = [".cpython-", ".pypy", ".graalpy"]
         .iter()
         .find_map(|tag| memchr::memmem::rfind(name, tag.as_bytes()));
     let name = [&name[..tag.unwrap_or(name.len())], b".py"].concat();
+
     let is_cached = folders.pop_if(|folder| *folder == b"__pycache__").is_some();
     // `PYTHONPYCACHEPREFIX` mirrors the source's directory under an unknown prefix.
     let is_mirrored = tag.is_some() && !is_cached;

@@ -40,22 +40,39 @@ pub(super) fn rewrite(
 
     let mut rewritten = Vec::new();
     for (position, archive) in steps.iter().enumerate().take(count) {
-        let is_replaced = |entry: u64, header: &Header| {
-            header.kind == Type::Regular && header.size > 0 && !visible.contains(&(position, entry))
-        };
-        if has_entry(archive, is_replaced)? {
-            rewritten.push((position, copy(archive, create(position)?, is_replaced)?));
+        let step = Step { position, visible: &visible };
+        if has_replaced_file(archive, &step)? {
+            rewritten.push((position, copy(archive, create(position)?, &step)?));
         }
     }
     Ok(rewritten)
 }
 
+/// One layer of the build, with the files of all layers that the final image shows.
+struct Step<'a> {
+    position: usize,
+    visible: &'a BTreeSet<Source>,
+}
+
+impl Step<'_> {
+    /// Returns whether the entry with this number has content that the final image does not show.
+    fn is_replaced(&self, entry: u64, header: &Header) -> bool {
+        header.kind == Type::Regular
+            && header.size > 0
+            && !self.visible.contains(&(self.position, entry))
+    }
+}
+
 fn archive_of(layer: &Layer) -> Archive<'static> {
     let path = layer.path.clone();
-    let open = move || -> Result<Box<dyn Read>, ImageError> {
-        Ok(Box::new(File::open(&path).map_err(|error| ImageError::io("read", &path, error))?))
-    };
-    Archive { name: "the new layer".to_owned(), diff_id: Some(layer.diff_id), open: Box::new(open) }
+    Archive {
+        name: "the new layer".to_owned(),
+        diff_id: Some(layer.diff_id),
+        open: Box::new(move || {
+            let file = File::open(&path).map_err(|error| ImageError::io("read", &path, error))?;
+            Ok(Box::new(file))
+        }),
+    }
 }
 
 fn open(archive: &Archive<'static>) -> Result<Reader<impl Read>, ImageError> {
@@ -63,14 +80,11 @@ fn open(archive: &Archive<'static>) -> Result<Reader<impl Read>, ImageError> {
     Ok(Reader::new(unpacked.map_err(|error| damaged(archive, &error))?))
 }
 
-fn has_entry(
-    archive: &Archive<'static>,
-    is_wanted: impl Fn(u64, &Header) -> bool,
-) -> Result<bool, ImageError> {
+fn has_replaced_file(archive: &Archive<'static>, step: &Step<'_>) -> Result<bool, ImageError> {
     let mut reader = open(archive)?;
     let mut entry = 0;
     while let Some(header) = reader.next().map_err(|error| damaged(archive, &error))? {
-        if is_wanted(entry, &header) {
+        if step.is_replaced(entry, &header) {
             return Ok(true);
         }
         entry += 1;
@@ -81,13 +95,13 @@ fn has_entry(
 fn copy(
     archive: &Archive<'static>,
     mut writer: Writer,
-    is_replaced: impl Fn(u64, &Header) -> bool,
+    step: &Step<'_>,
 ) -> Result<Layer, SaveError> {
     let mut reader = open(archive)?;
     let mut buffer = vec![0; 64 << 10];
     let mut entry = 0;
     while let Some(header) = reader.next().map_err(|error| damaged(archive, &error))? {
-        if is_replaced(entry, &header) {
+        if step.is_replaced(entry, &header) {
             writer.header(&Header { size: 0, xattrs: Vec::new(), ..header })?;
         } else {
             writer.header(&header)?;

@@ -10,9 +10,9 @@ use std::collections::HashMap;
 
 use serde_json::{Value, json};
 
-use super::files::{Files, Found, Key, key};
+use super::files::{Files, Key, Location, key};
 use super::managed::{self, Managed};
-use super::published::{Content, Digests, Published, is_unpacked_source};
+use super::published::{Content, Digests, Published, is_in, is_unpacked_source};
 use super::pyc::{self, Stamp};
 use super::{Allowed, SaveError, SaveRequest, ScanTerms, Settings};
 use crate::secrets::{FileScan, Finding, scan_text};
@@ -107,15 +107,20 @@ impl Scan {
         let bytes = content.bytes().unwrap_or_default();
         self.published.read(&path, bytes);
         self.report_managed(&path);
+
+        // Whether bytecode is public depends on its source, so remember the digests of all sources.
         let path = path.strip_prefix(b"/").unwrap_or(&path);
         if pyc::is_source(path) {
             self.sources.extend(content.digests().map(|digests| (key(path), digests)));
         }
+
         let findings = scan.finish();
         self.waiting += findings.len();
         if findings.is_empty() || self.waiting > WAITING_MAX {
             return self.report(findings);
         }
+
+        // Postpone the verdict, because the evidence that the file is published may still come.
         self.published.read_suspect(path, bytes);
         self.links.insert(key(path), Vec::new());
         self.suspects.push(Suspect {
@@ -129,18 +134,25 @@ impl Scan {
 
     /// Returns whether a file is published, or compiled from a source that exposes nothing new.
     fn is_public(&self, suspect: &Suspect, files: &Files) -> bool {
-        let is_published = |digests: &Digests| self.published.contains(digests);
-        if suspect.digests.as_ref().is_some_and(is_published) || is_unpacked_source(&suspect.path) {
+        if self.is_published(suspect.digests.as_ref()) || is_unpacked_source(&suspect.path) {
             return true;
         }
-        match suspect.is_compiled.then(|| files.source_of(&suspect.path)).flatten() {
-            Some(Found::Changed(source)) => {
+        if !suspect.is_compiled {
+            return false;
+        }
+
+        match files.source_of(&suspect.path) {
+            Some(Location::Changed(source)) => {
                 suspect.stamp.is_none_or(|stamp| stamp.has_size(source.size))
-                    && self.sources.get(&source.first).is_some_and(is_published)
+                    && self.is_published(self.sources.get(&source.first))
             }
-            Some(Found::Base(_)) => true,
+            Some(Location::Base(_)) => true,
             None => false,
         }
+    }
+
+    fn is_published(&self, digests: Option<&Digests>) -> bool {
+        digests.is_some_and(|digests| self.published.contains(digests))
     }
 
     /// Reports the findings for which no evidence has come.
@@ -159,10 +171,10 @@ impl Scan {
         let first = [b"/", &suspect.path[..]].concat();
         let names = self.links.get(&key(&suspect.path)).into_iter().flatten().chain([&first]);
         let best = names.max_by_key(|name| {
-            let is_in = |folder: &&str| memchr::memmem::find(name, folder.as_bytes()).is_some();
-            let has_package = ["/node_modules/", "/site-packages/"].iter().any(is_in);
+            let has_package = is_in(name, "/node_modules/") || is_in(name, "/site-packages/");
             (covering(&self.allowed, name).is_some(), has_package)
         });
+
         let path = best.unwrap_or(&first);
         suspect
             .findings
@@ -183,9 +195,10 @@ impl Scan {
             let is_allowed = covering(&self.allowed, &finding.path).is_some()
                 || (self.accepts_findings && finding.rule != managed::RULE);
             let list = if is_allowed { &mut self.accepted } else { &mut self.refused };
-            match list.len() < FINDINGS_MAX {
-                true => list.push(finding),
-                false => self.more = true,
+            if list.len() < FINDINGS_MAX {
+                list.push(finding);
+            } else {
+                self.more = true;
             }
         }
     }
@@ -197,6 +210,7 @@ impl Scan {
         settings: &Settings,
     ) -> Result<Vec<Finding>, SaveError> {
         self.judge(files);
+
         // No path allows a finding in a setting.
         self.allowed.clear();
         for (place, text) in texts(settings) {
@@ -204,28 +218,33 @@ impl Scan {
             self.report_managed(place.as_bytes());
             self.report(scan_text(&place, &text));
         }
-        match self.refused.is_empty() {
-            true => Ok(self.accepted),
-            false => Err(SaveError::Secrets { found: self.refused, more: self.more }),
+
+        if !self.refused.is_empty() {
+            return Err(SaveError::Secrets { found: self.refused, more: self.more });
         }
+        Ok(self.accepted)
     }
 }
 
 /// Returns each setting's flag and text.
 fn texts(settings: &Settings) -> Vec<(String, String)> {
     let Settings { cmd, entrypoint, env, labels, message, .. } = settings;
-    let lists = [("--cmd", cmd), ("--entrypoint", entrypoint)];
-    let arguments = lists.iter().filter_map(|(place, list)| {
-        list.as_ref().map(|list| ((*place).to_owned(), list.join(" ")))
-    });
-    let pairs = [("--env", env), ("--label", labels)].into_iter().flat_map(|(place, pairs)| {
-        pairs
-            .iter()
-            .map(move |(name, value)| (format!("{place} {name}"), format!("{name}={value}")))
-    });
-    arguments.chain(pairs).chain([("--message".to_owned(), message.clone())]).collect()
+    let mut texts = Vec::new();
+    for (flag, list) in [("--cmd", cmd), ("--entrypoint", entrypoint)] {
+        if let Some(list) = list {
+            texts.push((flag.to_owned(), list.join(" ")));
+        }
+    }
+    for (flag, pairs) in [("--env", env), ("--label", labels)] {
+        for (name, value) in pairs {
+            texts.push((format!("{flag} {name}"), format!("{name}={value}")));
+        }
+    }
+    texts.push(("--message".to_owned(), message.clone()));
+    texts
 }
 
+/// Returns the first allowed path that is `path` or one of its ancestors.
 fn covering<'a>(allowed: &'a [Allowed], path: &[u8]) -> Option<&'a Allowed> {
     let path = path.strip_prefix(b"/").unwrap_or(path);
     allowed.iter().find(|allowed| {
@@ -248,6 +267,8 @@ pub(super) fn record(accepted: &[Finding], request: &SaveRequest) -> Vec<Value> 
         .collect();
     record.sort_unstable();
     record.dedup();
-    let object = |(path, rule, reason)| json!({"path": path, "rule": rule, "reason": reason});
-    record.into_iter().map(object).collect()
+    record
+        .into_iter()
+        .map(|(path, rule, reason)| json!({"path": path, "rule": rule, "reason": reason}))
+        .collect()
 }

@@ -22,6 +22,10 @@ enum Step {
     Zeros(u64),
 }
 
+fn absolute_path(header: &Header) -> Vec<u8> {
+    [b"/", &header.path[..]].concat()
+}
+
 /// A scan in the background. Dropping it ends the thread.
 pub(super) struct ScanThread {
     batch: Vec<Step>,
@@ -49,14 +53,11 @@ impl ScanThread {
 
     /// Starts an entry. The previous entry's content is complete.
     pub(super) fn entry(&mut self, header: &Header) {
-        let path = || [b"/", &header.path[..]].concat();
         if header.kind == Type::Regular && header.size > 0 {
-            self.push(header.path.len(), Step::File(path()));
+            self.push(header.path.len(), Step::File(absolute_path(header)));
         } else if header.kind == Type::HardLink {
-            self.push(
-                header.path.len() + header.link.len(),
-                Step::Link(path(), header.link.clone()),
-            );
+            let step = Step::Link(absolute_path(header), header.link.clone());
+            self.push(header.path.len() + header.link.len(), step);
         }
     }
 

@@ -31,7 +31,7 @@ pub(super) fn words() -> impl Iterator<Item = &'static str> {
 /// Keywords that count only in settings files, because they are too common elsewhere.
 const WEAK: &str = "psk _key _pass pwd dbpass";
 
-/// Suffixes of names that describe a secret rather than hold one.
+/// Suffixes of names that describe a secret rather than contain one.
 const ABOUT: &str = "\
     id ids name names type types file files filename path paths url uri urls endpoint hash \
     hashes hashed length len size ttl expiry expires expiration expire count limit max min \
@@ -65,35 +65,38 @@ struct Assigned<'w> {
 pub(super) fn check_at(near: &[u8], word: Range<usize>, kind: Kind) -> Option<(Rule, &[u8])> {
     let before = &near[..word.start];
     let name = &near[word.clone()];
-    let settings = match kind {
+    let is_settings = match kind {
         Kind::Lock => return None,
         Kind::Settings(_) => true,
         Kind::Text => is_pair(before, name),
         Kind::Whole(_) | Kind::Plain => false,
     };
-    let weak = WEAK.split(' ').any(|weak| name.eq_ignore_ascii_case(weak.as_bytes()));
-    if weak && !settings || is_harmless(before, name) {
+    let is_weak = WEAK.split(' ').any(|weak| name.eq_ignore_ascii_case(weak.as_bytes()));
+    if is_weak && !is_settings || is_harmless(before, name) {
         return None;
     }
+
     let option = is_option(before);
     // In an env file, dots and brackets are part of the value rather than code.
     let is_code = match kind {
         Kind::Settings(rule) => rule.id != names::ENVIRONMENT,
-        _ => !settings,
+        _ => !is_settings,
     };
     let assigned = assigned(name, &near[word.end..], option, is_code)?;
-    let secret = if settings {
+
+    // The less the context says that this is a secret, the more the value must look like one.
+    let is_secret = if is_settings {
         value::is_set(assigned.value)
     } else if option && matches!(kind, Kind::Text) {
         value::is_plausible_password(assigned.value)
     } else if is_name(&assigned) {
         false
     } else {
-        let password = assigned.quoted || option;
-        value::is_random(assigned.value) || password && value::is_password(assigned.value)
+        let may_be_password = assigned.quoted || option;
+        value::is_random(assigned.value) || may_be_password && value::is_password(assigned.value)
     };
     let rule = if let Kind::Settings(rule) = kind { rule } else { RULE };
-    secret.then_some((rule, assigned.value))
+    is_secret.then_some((rule, assigned.value))
 }
 
 /// Returns whether a value is the name of a type, variable or constant. A password that a person
@@ -105,11 +108,11 @@ fn is_name(assigned: &Assigned<'_>) -> bool {
 
 /// Parses the text after a keyword: the rest of the name, an operator and a value.
 fn assigned<'w>(word: &[u8], after: &'w [u8], option: bool, is_code: bool) -> Option<Assigned<'w>> {
-    let in_name = |b: &u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b'.');
-    let tail = after.iter().take(NAME_MAX).take_while(|b| in_name(b)).count();
+    let tail = after.iter().take(NAME_MAX).take_while(|b| is_alphanumeric_or(b, b"_-.")).count();
     if !is_secret_name(word, &after[..tail]) {
         return None;
     }
+
     let (sign, rest) = sign(&after[tail..], option)?;
     let is_spaced = after[..after.len() - rest.len()].ends_with(b" ");
     // Nested quotes are escaped with a backslash.
@@ -120,16 +123,19 @@ fn assigned<'w>(word: &[u8], after: &'w [u8], option: bool, is_code: bool) -> Op
         let value = value.strip_suffix(b"\\").unwrap_or(value);
         return Some(Assigned { value, quoted: true, is_expression: false });
     }
+
+    // Outside of code, an unquoted value extends to the next blank.
     if !is_code && sign == Separator::Assigns {
         let rest = &rest[..rest.len().min(VALUE_MAX)];
         let end = rest.iter().position(|b| !b.is_ascii_graphic()).unwrap_or(rest.len());
         return Some(Assigned { value: &rest[..end], quoted: false, is_expression: false });
     }
-    let ends = |b: &u8| !b.is_ascii_graphic() || b"\"'`,;<>&(){}[]".contains(b);
-    let end = rest.iter().take(VALUE_MAX).position(ends).unwrap_or(rest.len());
+
+    // In code, it also ends at punctuation.
+    let end = rest.iter().take(VALUE_MAX).position(ends_value_in_code).unwrap_or(rest.len());
     let value = &rest[..end];
     // A call, index, type or member expression is not a literal value.
-    let code = match rest.get(end) {
+    let is_expression_part = match rest.get(end) {
         Some(b'(' | b'[' | b'{') => true,
         Some(b'<') => sign != Separator::Tag || rest.get(end + 1) != Some(&b'/'),
         _ => match sign {
@@ -138,26 +144,41 @@ fn assigned<'w>(word: &[u8], after: &'w [u8], option: bool, is_code: bool) -> Op
             Separator::Blank => false,
         },
     };
-    let in_expression = |b: &u8| b.is_ascii_alphanumeric() || b"_.$".contains(b);
+
     let is_expression = sign == Separator::Assigns
         && (is_spaced || matches!(rest.get(end), Some(b',' | b')' | b'}')))
-        && value.iter().all(in_expression);
-    (!code && end < VALUE_MAX).then_some(Assigned { value, quoted: false, is_expression })
+        && value.iter().all(|b| is_alphanumeric_or(b, b"_.$"));
+    if is_expression_part || end >= VALUE_MAX {
+        return None;
+    }
+    Some(Assigned { value, quoted: false, is_expression })
+}
+
+fn ends_value_in_code(byte: &u8) -> bool {
+    !byte.is_ascii_graphic() || b"\"'`,;<>&(){}[]".contains(byte)
+}
+
+fn is_alphanumeric_or(byte: &u8, others: &[u8]) -> bool {
+    byte.is_ascii_alphanumeric() || others.contains(byte)
 }
 
 /// Returns whether a keyword followed by `tail` names a secret. `tokenizer`, `secret_name` and
 /// `passwordLength` do not.
 fn is_secret_name(word: &[u8], tail: &[u8]) -> bool {
     let Some(first) = tail.first() else { return true };
+
+    // Letters of the same case continue the keyword's word. Only a few such endings, as in `tokens`
+    // and `secretkey`, keep its meaning.
     let same_case = first.is_ascii_lowercase() && word.last().is_some_and(u8::is_ascii_lowercase)
         || first.is_ascii_uppercase() && word.last().is_some_and(u8::is_ascii_uppercase);
-    let attached = same_case.then(|| {
+    if same_case {
         let end = tail.iter().position(|b| !b.is_ascii_alphabetic()).unwrap_or(tail.len());
-        tail[..end].to_ascii_lowercase()
-    });
-    if attached.is_some_and(|rest| !matches!(&rest[..], b"s" | b"key" | b"base" | b"value")) {
-        return false;
+        let ending = tail[..end].to_ascii_lowercase();
+        if !matches!(&ending[..], b"s" | b"key" | b"base" | b"value") {
+            return false;
+        }
     }
+
     let last = last_part(tail).to_ascii_lowercase();
     !ABOUT.split(' ').any(|about| last == about.as_bytes())
 }
@@ -203,40 +224,47 @@ fn sign(rest: &[u8], option: bool) -> Option<(Separator, &[u8])> {
     }
 }
 
-fn skip<'w>(bytes: &'w [u8], these: &[u8], most: usize) -> &'w [u8] {
-    let count = bytes.iter().take(most).take_while(|b| these.contains(b)).count();
+fn skip<'w>(bytes: &'w [u8], these: &[u8], count_max: usize) -> &'w [u8] {
+    let count = bytes.iter().take(count_max).take_while(|b| these.contains(b)).count();
     &bytes[count..]
 }
 
 /// Returns whether the name is an environment variable. It must start the text, as in an image's
 /// environment, or be an upper-case word, like a build argument in a history entry.
 fn is_pair(before: &[u8], word: &[u8]) -> bool {
-    let in_name = |b: &u8| b.is_ascii_alphanumeric() || *b == b'_';
-    let rest = &before[..before.len() - before.iter().rev().take_while(|b| in_name(b)).count()];
+    let name_len = before.iter().rev().take_while(|b| is_alphanumeric_or(b, b"_")).count();
+    let rest = &before[..before.len() - name_len];
     let capitals = !word.iter().any(u8::is_ascii_lowercase);
     rest.last().is_none_or(|b| capitals && b.is_ascii_whitespace())
 }
 
 /// Returns whether the name is a command-line option, such as `--db-password`.
 fn is_option(before: &[u8]) -> bool {
-    let in_option = |b: &u8| b.is_ascii_alphabetic() || *b == b'-';
-    let length = before.iter().rev().take(NAME_MAX).take_while(|b| in_option(b)).count();
+    let nearest_first = before.iter().rev().take(NAME_MAX);
+    let length = nearest_first.take_while(|b| b.is_ascii_alphabetic() || **b == b'-').count();
     before[before.len() - length..].starts_with(b"--")
 }
 
 /// Returns whether the part of the name before the keyword marks the value as harmless.
 fn is_harmless(before: &[u8], word: &[u8]) -> bool {
-    let in_name = |b: &u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-');
-    let length = before.iter().rev().take(NAME_MAX).take_while(|b| in_name(b)).count();
-    let part = before[before.len() - length..].to_ascii_lowercase();
-    let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
-    let has = |mark: &str| value::contains(&part, mark.as_bytes());
-    // An Amazon resource name such as `arn:aws:secretsmanager:REGION:ACCOUNT:secret:NAME`.
-    let in_arn = |b: &u8| b.is_ascii_alphanumeric() || b":-".contains(b);
-    let is_arn = || before.rsplit(|b| !in_arn(b)).next().is_some_and(|it| it.starts_with(b"arn:"));
-    has("public")
-        || before.ends_with(b":") && is_arn()
-        || is(b"token") && before.ends_with(b"page ")
-        || is(b"token") && TRANSIENT.split(' ').any(has)
-        || is(b"_key") && PUBLIC_KEYS.split(' ').any(|name| part.ends_with(name.as_bytes()))
+    let length =
+        before.iter().rev().take(NAME_MAX).take_while(|b| is_alphanumeric_or(b, b"_-")).count();
+    let prefix = before[before.len() - length..].to_ascii_lowercase();
+    if value::contains(&prefix, b"public") || (before.ends_with(b":") && ends_in_arn(before)) {
+        return true;
+    }
+
+    if word.eq_ignore_ascii_case(b"token") {
+        return before.ends_with(b"page ")
+            || TRANSIENT.split(' ').any(|mark| value::contains(&prefix, mark.as_bytes()));
+    }
+    word.eq_ignore_ascii_case(b"_key")
+        && PUBLIC_KEYS.split(' ').any(|name| prefix.ends_with(name.as_bytes()))
+}
+
+/// Returns whether a text ends inside an Amazon resource name, such as
+/// `arn:aws:secretsmanager:REGION:ACCOUNT:secret:NAME`.
+fn ends_in_arn(text: &[u8]) -> bool {
+    let last_word = text.rsplit(|b| !is_alphanumeric_or(b, b":-")).next();
+    last_word.is_some_and(|word| word.starts_with(b"arn:"))
 }

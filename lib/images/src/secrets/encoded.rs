@@ -68,8 +68,8 @@ impl Decoder {
         Self { levels, ..Self::default() }
     }
 
-    /// Consumes the stream's next bytes, and passes each value that ends in them to `found`.
-    pub(super) fn data(&mut self, mut bytes: &[u8], found: &mut impl FnMut(Decoded)) {
+    /// Consumes the stream's next bytes, and passes each value that ends in them to `on_value`.
+    pub(super) fn data(&mut self, mut bytes: &[u8], on_value: &mut impl FnMut(Decoded)) {
         while self.levels > 0 && !bytes.is_empty() {
             if self.run.is_empty() {
                 let (skipped, rest) = bytes.split_at(without_runs(bytes));
@@ -77,31 +77,44 @@ impl Decoder {
                 self.previous = skipped.last().copied().unwrap_or(self.previous);
                 bytes = rest;
             }
+
             // In `\n`, the letter is not part of a value.
             let is_escape = self.previous == b'\\' && matches!(bytes, [b'n' | b'r' | b't', ..]);
-            let is_encoded = |byte: &&u8| !is_escape && IS_ENCODED[usize::from(**byte)];
-            let (encoded, rest) = bytes.split_at(bytes.iter().take_while(is_encoded).count());
+            let len = if is_escape {
+                0
+            } else {
+                bytes.iter().take_while(|byte| IS_ENCODED[usize::from(**byte)]).count()
+            };
+            let (encoded, rest) = bytes.split_at(len);
             self.run.extend(&encoded[..encoded.len().min(RUN_MAX - self.run.len())]);
             self.column += encoded.len();
             self.previous = encoded.last().copied().unwrap_or(self.previous);
+
+            // The next byte ends the value, unless it wraps it: a break after a full line of base64, or
+            // further blanks after such a break.
             let Some((&byte, rest)) = rest.split_first() else { return };
             let is_full_line = self.column >= WRAPPED_LINE_MIN && self.column.is_multiple_of(4);
             let is_break = is_escape || byte == b'\\' || byte.is_ascii_whitespace();
             if !is_break || !(is_full_line || self.column == 0) {
-                self.finish(found);
+                self.finish(on_value);
             }
+
             let newlines = u64::from(byte == b'\n');
-            self.breaks += if self.run.is_empty() { 0 } else { newlines };
-            (self.newlines, self.column, self.previous) = (self.newlines + newlines, 0, byte);
+            if !self.run.is_empty() {
+                self.breaks += newlines;
+            }
+            self.newlines += newlines;
+            self.column = 0;
+            self.previous = byte;
             bytes = rest;
         }
     }
 
     /// Ends the current value.
-    pub(super) fn finish(&mut self, found: &mut impl FnMut(Decoded)) {
+    pub(super) fn finish(&mut self, on_value: &mut impl FnMut(Decoded)) {
         let line = self.newlines - std::mem::take(&mut self.breaks) + 1;
         if let Some((text, levels)) = decode(&self.run, self.levels) {
-            found(Decoded { line, text, levels });
+            on_value(Decoded { line, text, levels });
         }
         self.run.clear();
     }
@@ -123,8 +136,12 @@ fn decode(run: &[u8], levels: u8) -> Option<(Vec<u8>, u8)> {
     let head = run.get(..RUN_MIN)?;
     let text = if run.contains(&b'%') {
         let text: Vec<u8> = run.iter().map(|b| if *b == b'+' { b' ' } else { *b }).collect();
-        Some(percent_encoding::percent_decode(&text).collect())
-            .filter(|decoded: &Vec<u8>| decoded.len() < run.len())?
+        let decoded: Vec<u8> = percent_encoding::percent_decode(&text).collect();
+        // Each valid escape shortens the text. Without any, it was not encoded.
+        if decoded.len() >= run.len() {
+            return None;
+        }
+        decoded
     } else if head.iter().all(u8::is_ascii_hexdigit) && is_text(&hex(head)) {
         hex(run)
     } else if head.starts_with(b"H4sI") && levels > GZIP_LEVELS {
@@ -145,18 +162,19 @@ fn decode(run: &[u8], levels: u8) -> Option<(Vec<u8>, u8)> {
 fn base64(run: &[u8]) -> Option<Vec<u8>> {
     // A single character after the last group encodes nothing.
     let whole = &run[..run.len() - usize::from(run.len() % 4 == 1)];
-    let standard = |byte: &u8| match byte {
+    let standard = whole.iter().map(|byte| match byte {
         b'-' => b'+',
         b'_' => b'/',
         other => *other,
-    };
-    BASE64.decode(whole.iter().map(standard).collect::<Vec<_>>()).ok()
+    });
+    BASE64.decode(standard.collect::<Vec<_>>()).ok()
 }
 
 /// Decodes hexadecimal digits up to the first other character.
 fn hex(run: &[u8]) -> Vec<u8> {
-    let byte = |pair: &[u8]| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok();
-    run.chunks_exact(2).map_while(byte).collect()
+    run.chunks_exact(2)
+        .map_while(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok())
+        .collect()
 }
 
 /// Returns whether the bytes are the beginning of a UTF-8 text.

@@ -31,6 +31,16 @@ pub(super) struct Hit<'w> {
     pub(super) after: &'w [u8],
 }
 
+impl Hit<'_> {
+    /// Returns whether `needle` is within `distance` bytes before or after the match.
+    pub(super) fn has_nearby(&self, needle: &[u8], distance: usize) -> bool {
+        let before = &self.before[self.before.len().saturating_sub(distance)..];
+        let after = &self.after[..self.after.len().min(distance)];
+        memchr::memmem::find(before, needle).is_some()
+            || memchr::memmem::find(after, needle).is_some()
+    }
+}
+
 /// The rule that a keyword triggers.
 #[derive(Debug, Clone, Copy)]
 enum Matcher {
@@ -62,7 +72,7 @@ pub(super) fn search_values(
     kind: Kind,
 ) -> Vec<(usize, Rule, &[u8])> {
     let engine = &*ENGINE;
-    let mut found = Vec::new();
+    let mut matches = Vec::new();
     engine.words.find(window, range, |number, word| {
         let start = word.start.saturating_sub(BEFORE);
         let near = &window[start..window.len().min(word.start + AFTER)];
@@ -71,9 +81,9 @@ pub(super) fn search_values(
             Matcher::Format(number) => engine.check_at(number, near, at.start),
             Matcher::Assignment => assignment::check_at(near, at, kind),
         };
-        found.extend(rule.map(|(rule, value)| (word.start, rule, value)));
+        matches.extend(rule.map(|(rule, value)| (word.start, rule, value)));
     });
-    found
+    matches
 }
 
 impl Engine {
@@ -95,9 +105,10 @@ impl Engine {
         if format.word_boundary && !is_word_boundary(&near[..place]) {
             return None;
         }
-        let found = self.pattern(number).captures(&near[place..])?;
-        let text = found.get(0)?.as_bytes();
-        let value = found.get(1).map_or(text, |group| group.as_bytes());
+
+        let captures = self.pattern(number).captures(&near[place..])?;
+        let text = captures.get(0)?.as_bytes();
+        let value = captures.get(1).map_or(text, |group| group.as_bytes());
         let after = &near[place + text.len()..];
         let hit = Hit { before: &near[..place], text, value, after };
         (format.check)(&hit).then_some((format.rule, value))

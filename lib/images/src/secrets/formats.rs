@@ -73,7 +73,11 @@ impl Format {
 
 /// Returns whether the match ends at a word boundary and its value is not a placeholder.
 fn is_token(hit: &Hit<'_>) -> bool {
-    let word = |b: &u8| b.is_ascii_alphanumeric() || *b == b'_';
-    let goes_on = hit.text.last().is_some_and(word) && hit.after.first().is_some_and(word);
-    !goes_on && value::is_token(hit.value)
+    let continues =
+        hit.text.last().is_some_and(is_word_byte) && hit.after.first().is_some_and(is_word_byte);
+    !continues && value::is_token(hit.value)
+}
+
+fn is_word_byte(byte: &u8) -> bool {
+    byte.is_ascii_alphanumeric() || *byte == b'_'
 }

@@ -18,33 +18,33 @@ const OTHER_MAX: usize = 8;
 /// Returns whether a value reads like a name, or like names joined by punctuation.
 pub(super) fn is_readable(value: &[u8]) -> bool {
     let (words, others): (Vec<&[u8]>, Vec<&[u8]>) = parts(value).partition(|part| is_word(part));
-    let len = |parts: &[&[u8]]| parts.iter().map(|part| part.len()).sum::<usize>();
+    let words_len: usize = words.iter().map(|part| part.len()).sum();
+    let others_len: usize = others.iter().map(|part| part.len()).sum();
+
     // Short words occur by chance, so the evidence is the number of pairs in words.
-    let pairs = len(&words) - words.len();
+    let pairs = words_len - words.len();
     pairs >= (others.len() + 4).max(7)
-        && len(&words) * 3 >= len(&others) * 2
+        && words_len * 3 >= others_len * 2
         && others.len() <= OTHERS_MAX
         && others.iter().all(|part| part.len() <= OTHER_MAX)
 }
 
 /// Returns whether a value is the name of a constant, such as `ECC_NIST_P521`.
 pub(super) fn is_constant(value: &[u8]) -> bool {
-    let is_part = |part: &[u8]| {
-        (1..=OTHER_MAX).contains(&part.len())
-            && part.iter().all(|b| b.is_ascii_uppercase() || b.is_ascii_digit())
-    };
-    value.contains(&b'_') && value.split(|b| *b == b'_').all(is_part)
+    value.contains(&b'_')
+        && value.split(|b| *b == b'_').all(|part| {
+            (1..=OTHER_MAX).contains(&part.len())
+                && part.iter().all(|b| b.is_ascii_uppercase() || b.is_ascii_digit())
+        })
 }
 
 /// Splits a value into numbers, acronyms and words. `APIKey2` has one of each.
 fn parts(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         rest = &rest[rest.iter().position(u8::is_ascii_alphanumeric)?..];
-        let run =
-            |from: usize, is: fn(&u8) -> bool| rest[from..].iter().take_while(|b| is(b)).count();
-        let capitals = run(0, u8::is_ascii_uppercase);
-        let len = match (capitals, run(capitals, u8::is_ascii_lowercase)) {
-            (0, 0) => run(0, u8::is_ascii_digit),
+        let capitals = count_leading(rest, u8::is_ascii_uppercase);
+        let len = match (capitals, count_leading(&rest[capitals..], u8::is_ascii_lowercase)) {
+            (0, 0) => count_leading(rest, u8::is_ascii_digit),
             (0 | 1, small) | (_, small @ 0) => capitals + small,
             // The last capital starts the next word.
             _ => capitals - 1,
@@ -53,13 +53,19 @@ fn parts(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
+fn count_leading(bytes: &[u8], is_wanted: fn(&u8) -> bool) -> usize {
+    bytes.iter().take_while(|byte| is_wanted(byte)).count()
+}
+
 fn is_word(part: &[u8]) -> bool {
-    let is_common = |pair: &[u8; 2]| {
-        let [first, second] = pair.map(|b| b.to_ascii_lowercase());
-        let followers = FOLLOWERS.split(' ').nth(usize::from(first.wrapping_sub(b'a')));
-        followers.is_some_and(|followers| followers.as_bytes().contains(&second))
-    };
-    part.len() >= 3 && part.array_windows().all(is_common)
+    part.len() >= 3 && part.array_windows().all(is_common_pair)
+}
+
+/// Returns whether the second letter is among the first one's [`FOLLOWERS`].
+fn is_common_pair(pair: &[u8; 2]) -> bool {
+    let [first, second] = pair.map(|b| b.to_ascii_lowercase());
+    let followers = FOLLOWERS.split(' ').nth(usize::from(first.wrapping_sub(b'a')));
+    followers.is_some_and(|followers| followers.as_bytes().contains(&second))
 }
 
 #[cfg(test)]

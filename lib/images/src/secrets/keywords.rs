@@ -21,7 +21,9 @@ impl Keywords {
         let table = vec![0; 1 << 16].try_into().expect("the length is that of the array");
         let bitmap = Box::new([0; _]);
         let mut keywords = Self { words: words.clone(), bitmap, table, groups: vec![Vec::new()] };
+
         for (number, word) in words.into_iter().map(str::as_bytes).enumerate() {
+            // A word of two bytes is entered with every possible third byte.
             for third in word.get(2).map_or(0..=u8::MAX, |third| *third..=*third) {
                 keywords.add(hash([word[0], word[1], third]), number);
             }
@@ -41,13 +43,13 @@ impl Keywords {
         }
     }
 
-    /// Calls `found` with the index and position of each word that starts in `range`, in order.
+    /// Calls `on_match` with the index and position of each word that starts in `range`, in order.
     /// A word that starts in the last two bytes of `text` is not found.
     pub(super) fn find(
         &self,
         text: &[u8],
         range: Range<usize>,
-        mut found: impl FnMut(usize, Range<usize>),
+        mut on_match: impl FnMut(usize, Range<usize>),
     ) {
         let prefixes = &text[..text.len().min(range.end + 2)];
         let mut next = range.start;
@@ -56,7 +58,7 @@ impl Keywords {
                 let word = self.words[number].as_bytes();
                 let at = start..start + word.len();
                 if text.get(at.clone()).is_some_and(|text| text.eq_ignore_ascii_case(word)) {
-                    found(number, at);
+                    on_match(number, at);
                 }
             }
             next = start + 1;

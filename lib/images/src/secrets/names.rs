@@ -1,4 +1,4 @@
-//! Classifies files that conventionally hold secrets by their path.
+//! Classifies files that conventionally contain secrets by their path.
 //!
 //! Some files are a finding whenever they are not empty. In others, any value assigned to a
 //! secret-like name is a finding, however simple it is. Paths are compared case-insensitively.
@@ -95,7 +95,7 @@ pub(super) const ALL: &[Named] = &[
 const EXAMPLES: &[&str] =
     &[".example", ".sample", ".template", ".tmpl", ".dist", ".defaults", ".schema", ".md"];
 
-/// Names of key stores that hold only public certificates.
+/// Names of key stores that contain only public certificates.
 const TRUST: &[&str] = &["trust", "cacerts", "keyring-public"];
 
 const LOCKS: &[&str] = &[
@@ -126,6 +126,7 @@ pub(super) fn kind_of(path: &[u8]) -> Kind {
     if !path.starts_with(b"/") {
         path.insert(0, b'/');
     }
+
     let name = path.rsplit(|b| *b == b'/').next().unwrap_or_default();
     if LOCKS.iter().any(|lock| name == lock.as_bytes()) {
         return Kind::Lock;
@@ -133,19 +134,17 @@ pub(super) fn kind_of(path: &[u8]) -> Kind {
     if EXAMPLES.iter().any(|example| name.ends_with(example.as_bytes())) {
         return Kind::Plain;
     }
-    let category = secret_files::find(&path).map(|found| found.category);
-    let named = ALL.iter().find(|named| Some(named.category) == category);
-    match named {
-        None => Kind::Plain,
-        Some(named) => match named.read {
-            Read::Whole
-                if TRUST.iter().any(|word| super::value::contains(name, word.as_bytes())) =>
-            {
-                Kind::Plain
-            }
-            Read::Whole => Kind::Whole(named.rule),
-            Read::Settings => Kind::Settings(named.rule),
-        },
+
+    let category = secret_files::find(&path).map(|file| file.category);
+    let Some(named) = ALL.iter().find(|named| Some(named.category) == category) else {
+        return Kind::Plain;
+    };
+    match named.read {
+        Read::Whole if TRUST.iter().any(|word| super::value::contains(name, word.as_bytes())) => {
+            Kind::Plain
+        }
+        Read::Whole => Kind::Whole(named.rule),
+        Read::Settings => Kind::Settings(named.rule),
     }
 }
 

@@ -17,28 +17,33 @@ pub fn redact_arguments(arguments: &mut [Vec<u8>]) {
         // A rule may match only the start of its secret: of a key, only the first line.
         let start = value.as_ptr().addr() - line.as_ptr().addr();
         let rest = &line[start + value.len()..];
-        let goes_on = |byte: &&u8| byte.is_ascii_alphanumeric() || b"+/=_-.".contains(byte);
-        let more = match rule.id.ends_with("private-key") {
-            true => rest.len(),
-            false => rest.iter().take_while(goes_on).count(),
+        let more = if rule.id.ends_with("private-key") {
+            rest.len()
+        } else {
+            rest.iter()
+                .take_while(|byte| byte.is_ascii_alphanumeric() || b"+/=_-.".contains(byte))
+                .count()
         };
         secrets.push(start..start + value.len() + more);
     }
     secrets.sort_by_key(|secret| secret.start);
+
+    // Rebuild each argument in which a secret starts. Overlapping secrets share one mark.
     let mut secrets = secrets.into_iter().peekable();
     let mut offset = 0;
     for argument in arguments {
         let end = offset + argument.len();
         let mut clean = Vec::new();
-        let mut at = offset;
+        let mut copied_to = offset;
         while let Some(secret) = secrets.next_if(|secret| secret.start <= end) {
-            if secret.start >= at && secret.start < end {
-                clean.extend([&line[at..secret.start], MARK].concat());
+            if secret.start >= copied_to && secret.start < end {
+                clean.extend([&line[copied_to..secret.start], MARK].concat());
             }
-            at = at.max(secret.end.min(end));
+            copied_to = copied_to.max(secret.end.min(end));
         }
+
         if !clean.is_empty() {
-            clean.extend_from_slice(&line[at..end]);
+            clean.extend_from_slice(&line[copied_to..end]);
             *argument = clean;
         }
         offset = end + 1;

@@ -27,7 +27,8 @@ pub struct FileScan {
     lines_before: u64,
     /// Whether the file has any byte other than whitespace and NUL.
     has_content: bool,
-    found: Vec<(u64, Rule)>,
+    /// The findings so far, each with its line.
+    findings: Vec<(u64, Rule)>,
     /// The first two bytes, which may be a byte order mark.
     head: Vec<u8>,
     decoder: Decoder,
@@ -55,7 +56,7 @@ impl FileScan {
             searched: 0,
             lines_before: 0,
             has_content: false,
-            found: Vec::new(),
+            findings: Vec::new(),
             head: Vec::new(),
             decoder: Decoder::new(encoded::LEVELS),
             decoded: Vec::new(),
@@ -66,6 +67,7 @@ impl FileScan {
     pub fn data(&mut self, bytes: &[u8]) {
         self.has_content =
             self.has_content || bytes.iter().any(|b| *b != 0 && !b.is_ascii_whitespace());
+
         let (head, rest) = bytes.split_at(bytes.len().min(2 - self.head.len()));
         self.head.extend(head);
         self.text(head);
@@ -106,29 +108,32 @@ impl FileScan {
         if let Kind::Whole(rule) = self.kind
             && self.has_content
         {
-            self.found.insert(0, (0, rule));
+            self.findings.insert(0, (0, rule));
         }
+
         self.drop_duplicates();
-        self.found.sort_by_key(|(line, rule)| (*line, rule.id));
-        self.found.truncate(FINDINGS_MAX);
+        self.findings.sort_by_key(|(line, rule)| (*line, rule.id));
+        self.findings.truncate(FINDINGS_MAX);
+
         let path = self.path;
-        let finding =
-            |(line, rule): (u64, Rule)| Finding { path: path.clone(), line, rule: rule.id };
-        self.found.into_iter().map(finding).collect()
+        self.findings
+            .into_iter()
+            .map(|(line, rule)| Finding { path: path.clone(), line, rule: rule.id })
+            .collect()
     }
 
     fn search_rest(&mut self) {
         self.search(self.buffer.len());
         self.decoder.finish(&mut |value| scan_decoded(value, &mut self.decoded));
         for finding in std::mem::take(&mut self.decoded) {
-            if !self.is_full() && !self.found.contains(&finding) {
-                self.found.push(finding);
+            if !self.is_full() && !self.findings.contains(&finding) {
+                self.findings.push(finding);
             }
         }
     }
 
     fn is_full(&self) -> bool {
-        self.found.len() >= FINDINGS_MAX
+        self.findings.len() >= FINDINGS_MAX
     }
 
     /// Searches the buffer up to `end`.
@@ -141,8 +146,8 @@ impl FileScan {
             }
             lines += newlines(&self.buffer[counted..at]);
             counted = at;
-            if !self.found.contains(&(lines + 1, rule)) {
-                self.found.push((lines + 1, rule));
+            if !self.findings.contains(&(lines + 1, rule)) {
+                self.findings.push((lines + 1, rule));
             }
         }
         self.searched = end;
@@ -150,36 +155,38 @@ impl FileScan {
 
     /// Discards searched bytes that are no longer needed as context.
     fn trim_buffer(&mut self) {
-        let drop = self.searched.saturating_sub(BEFORE);
-        self.lines_before += newlines(&self.buffer[..drop]);
-        self.buffer.drain(..drop);
-        self.searched -= drop;
+        let unneeded = self.searched.saturating_sub(BEFORE);
+        self.lines_before += newlines(&self.buffer[..unneeded]);
+        self.buffer.drain(..unneeded);
+        self.searched -= unneeded;
     }
 
     /// Drops generic assignment findings on lines that a specific rule also matched.
     fn drop_duplicates(&mut self) {
         let explained: Vec<u64> = self
-            .found
+            .findings
             .iter()
             .filter(|(_, rule)| *rule != assignment::RULE)
             .map(|(line, _)| *line)
             .collect();
-        self.found.retain(|(line, rule)| *rule != assignment::RULE || !explained.contains(line));
+        self.findings.retain(|(line, rule)| *rule != assignment::RULE || !explained.contains(line));
     }
 }
 
 /// Scans a decoded value, and adds its findings under the line on which the value starts.
-fn scan_decoded(value: Decoded, found: &mut Vec<(u64, Rule)>) {
-    if found.len() >= FINDINGS_MAX {
+fn scan_decoded(value: Decoded, findings: &mut Vec<(u64, Rule)>) {
+    if findings.len() >= FINDINGS_MAX {
         return;
     }
+
     let decoder = Decoder::new(value.levels);
     let mut scan = FileScan { decoder, ..FileScan::with(b"", Kind::Plain, WINDOW) };
     scan.data(&value.text);
     scan.search_rest();
-    for (_, rule) in scan.found {
-        if !found.contains(&(value.line, rule)) {
-            found.push((value.line, rule));
+
+    for (_, rule) in scan.findings {
+        if !findings.contains(&(value.line, rule)) {
+            findings.push((value.line, rule));
         }
     }
 }
@@ -189,7 +196,7 @@ impl fmt::Debug for FileScan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("FileScan")
             .field("path", &String::from_utf8_lossy(&self.path))
-            .field("found", &self.found)
+            .field("found", &self.findings)
             .finish_non_exhaustive()
     }
 }

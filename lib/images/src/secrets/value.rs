@@ -1,7 +1,7 @@
 //! Heuristics that distinguish secrets from examples, variables, words, paths and digests.
 //!
 //! A value in a known format needs only [`is_token`]. A value with a secret-like name must satisfy
-//! [`is_random`] or [`is_password`]. In a file that is meant to hold secrets, [`is_set`] is enough.
+//! [`is_random`] or [`is_password`]. In a file that is meant for secrets, [`is_set`] is enough.
 
 use super::identifier;
 
@@ -35,19 +35,23 @@ pub(super) fn is_random(value: &[u8]) -> bool {
     if value.len() < 16 || mix.letters() < 2 || is_placeholder(value) || is_structured(value) {
         return false;
     }
-    let longest = (value.len().min(64) as f64).log2();
+
+    // A value cannot have more entropy than if all of its characters differed.
+    let entropy_max = (value.len().min(64) as f64).log2();
     if value.iter().all(u8::is_ascii_hexdigit) {
-        return mix.digit >= 2 && entropy(value) >= 0.65 * longest.min(4.0);
+        return mix.digit >= 2 && entropy(value) >= 0.65 * entropy_max.min(4.0);
     }
+
     // Lower-case values change character class less often, and short ones are common in examples.
-    let small = mix.upper == 0;
-    let (length_min, digits_min, changes_min) = if small { (20, 2, 0.15) } else { (16, 0, 0.27) };
+    let is_lower_case = mix.upper == 0;
+    let (length_min, digits_min, changes_min) =
+        if is_lower_case { (20, 2, 0.15) } else { (16, 0, 0.27) };
     let changes = changes(value) as f64 / (value.len() - 1) as f64;
     value.len() >= length_min
         && mix.other * 4 <= value.len()
         && mix.digit >= digits_min
         && changes >= changes_min
-        && entropy(value) >= 0.75 * longest
+        && entropy(value) >= 0.75 * entropy_max
 }
 
 /// Returns whether a value looks like a strong password chosen by a person.
@@ -100,14 +104,18 @@ fn has_marker(value: &[u8]) -> bool {
 
 /// Returns whether a value repeats one character, or ascends like `123456` and `abcdef`.
 fn has_run(value: &[u8]) -> bool {
-    let run = |step: u8| {
-        let mut length = 1;
-        value.windows(2).any(|pair| {
-            length = if pair[1] == pair[0].wrapping_add(step) { length + 1 } else { 1 };
-            length > RUN_MAX
-        })
-    };
-    run(0) || run(1)
+    has_run_with_step(value, 0) || has_run_with_step(value, 1)
+}
+
+fn has_run_with_step(value: &[u8], step: u8) -> bool {
+    let mut length = 1;
+    for pair in value.windows(2) {
+        length = if pair[1] == pair[0].wrapping_add(step) { length + 1 } else { 1 };
+        if length > RUN_MAX {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns whether a value is a variable, template, format string, path or call.
@@ -130,10 +138,10 @@ fn is_made_of_words(value: &[u8]) -> bool {
     let mut at = 0;
     let mut covered = 0;
     while at < plain.len() {
-        let here = |word: &&str| {
+        let words_here = WORDS.split(' ').filter(|word| {
             plain[at..].starts_with(word.as_bytes()) || lower[at..].starts_with(word.as_bytes())
-        };
-        let word = WORDS.split(' ').filter(here).map(|word| word.len()).max();
+        });
+        let word = words_here.map(str::len).max();
         covered += word.unwrap_or(0);
         at += word.unwrap_or(1);
     }
@@ -225,10 +233,9 @@ struct Mix {
 
 impl Mix {
     fn of(value: &[u8]) -> Self {
-        let count = |is: fn(&u8) -> bool| value.iter().filter(|b| is(b)).count();
-        let lower = count(u8::is_ascii_lowercase);
-        let upper = count(u8::is_ascii_uppercase);
-        let digit = count(u8::is_ascii_digit);
+        let lower = value.iter().filter(|b| b.is_ascii_lowercase()).count();
+        let upper = value.iter().filter(|b| b.is_ascii_uppercase()).count();
+        let digit = value.iter().filter(|b| b.is_ascii_digit()).count();
         Self { lower, upper, digit, other: value.len() - lower - upper - digit }
     }
 
@@ -244,13 +251,16 @@ impl Mix {
 /// Counts changes of character class between adjacent bytes. They are frequent in random text and
 /// rare in words.
 fn changes(value: &[u8]) -> usize {
-    let kind = |b: u8| match b {
+    value.windows(2).filter(|pair| character_class(pair[0]) != character_class(pair[1])).count()
+}
+
+fn character_class(byte: u8) -> u8 {
+    match byte {
         b'a'..=b'z' => 0,
         b'A'..=b'Z' => 1,
         b'0'..=b'9' => 2,
         _ => 3,
-    };
-    value.windows(2).filter(|pair| kind(pair[0]) != kind(pair[1])).count()
+    }
 }
 
 /// Returns the Shannon entropy in bits per byte.
@@ -259,12 +269,10 @@ pub(super) fn entropy(value: &[u8]) -> f64 {
     for byte in value {
         counts[usize::from(*byte)] += 1;
     }
+
     let total = value.len() as f64;
-    let of = |count: &u32| {
-        let share = f64::from(*count) / total;
-        -share * share.log2()
-    };
-    counts.iter().filter(|count| **count > 0).map(of).sum()
+    let shares = counts.iter().filter(|count| **count > 0).map(|count| f64::from(*count) / total);
+    shares.map(|share| -share * share.log2()).sum()
 }
 
 pub(super) fn contains(text: &[u8], needle: &[u8]) -> bool {

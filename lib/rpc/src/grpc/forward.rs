@@ -61,10 +61,12 @@ async fn forward(
     let response = channel.oneshot(request.map(Body::new)).await;
     let response =
         response.unwrap_or_else(|error| Status::unavailable(error.to_string()).into_http());
+
     // A response has its status in the headers only if the call has failed.
     if let Some(status) = Status::from_header_map(response.headers()) {
         upstream.failed(&endpoint, &status.into());
     }
+
     let metadata = MetadataMap::from_headers(response.headers().clone());
     if let Some(message) = metadata.get_bin(PREFETCH_HEADER).and_then(|text| text.to_bytes().ok()) {
         upstream.prefetched(&message);

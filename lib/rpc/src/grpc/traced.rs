@@ -83,8 +83,10 @@ async fn respond_in_span<R, E>(
     response: impl Future<Output = Result<Response<R>, E>>,
 ) -> Result<Response<R>, E> {
     let response = span.instrument(response).await;
-    let refused = response.as_ref().ok().and_then(|it| Status::from_header_map(it.headers()));
-    if let Some(status) = refused.filter(|status| status.code() != Code::Ok) {
+    if let Ok(response) = &response
+        && let Some(status) = Status::from_header_map(response.headers())
+        && status.code() != Code::Ok
+    {
         span.set_error(status.message());
     }
     response

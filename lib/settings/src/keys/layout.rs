@@ -41,8 +41,10 @@ impl Table {
 
     /// Returns the dotted name of a key, if it has one.
     pub(super) fn dotted(&self, key: &str) -> Option<String> {
-        (!self.path.is_empty() && !self.is_in_list)
-            .then(|| format!("{}.{key}", self.path.join(".")))
+        if self.path.is_empty() || self.is_in_list {
+            return None;
+        }
+        Some(format!("{}.{key}", self.path.join(".")))
     }
 }
 
@@ -52,30 +54,33 @@ pub(super) fn tables<T: DeserializeOwned>() -> Vec<Table> {
     let mut paths = vec![Vec::new()];
     for _ in 0..DEPTH_MAX {
         for path in std::mem::take(&mut paths) {
-            let below = |step: &&'static str| [path.as_slice(), &[*step]].concat();
             match T::deserialize(Probe(&path)) {
-                Err(Found::Table { keys, is_in_list }) => {
-                    paths.extend(keys.iter().map(below));
+                Err(Expected::Table { keys, is_in_list }) => {
+                    paths.extend(keys.iter().map(|key| with_step(&path, key)));
                     tables.push(Table { path, is_in_list, keys });
                 }
-                Err(Found::Map) => paths.push(below(&ANY_NAME)),
-                Err(Found::Value) | Ok(_) => {}
+                Err(Expected::Map) => paths.push(with_step(&path, ANY_NAME)),
+                Err(Expected::Value) | Ok(_) => {}
             }
         }
     }
     tables
 }
 
-/// What a type expects at the end of a path.
+fn with_step(path: &[&'static str], step: &'static str) -> Vec<&'static str> {
+    [path, &[step]].concat()
+}
+
+/// The kind of value that a type expects at the end of a path.
 #[derive(Debug, thiserror::Error)]
 #[error("{self:?}")]
-enum Found {
+enum Expected {
     Table { keys: &'static [&'static str], is_in_list: bool },
     Map,
     Value,
 }
 
-impl de::Error for Found {
+impl de::Error for Expected {
     fn custom<T: std::fmt::Display>(_: T) -> Self {
         Self::Value
     }
@@ -86,41 +91,41 @@ impl de::Error for Found {
 struct Probe<'a>(&'a [&'static str]);
 
 impl<'de> Deserializer<'de> for Probe<'_> {
-    type Error = Found;
+    type Error = Expected;
 
     fn deserialize_struct<V: Visitor<'de>>(
         self,
         name: &'static str,
         keys: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Found> {
+    ) -> Result<V::Value, Expected> {
         match self.0 {
             // The `toml` crate passes positions and dates as structs with such names.
-            _ if name.starts_with('$') => Err(Found::Value),
-            [] => Err(Found::Table { keys, is_in_list: false }),
+            _ if name.starts_with('$') => Err(Expected::Value),
+            [] => Err(Expected::Table { keys, is_in_list: false }),
             _ => visitor.visit_map(self),
         }
     }
 
-    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Found> {
-        if self.0.is_empty() { Err(Found::Map) } else { visitor.visit_map(self) }
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Expected> {
+        if self.0.is_empty() { Err(Expected::Map) } else { visitor.visit_map(self) }
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Found> {
-        visitor.visit_seq(self).map_err(|found| match found {
-            Found::Table { keys, .. } if self.0.is_empty() => {
-                Found::Table { keys, is_in_list: true }
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Expected> {
+        visitor.visit_seq(self).map_err(|expected| match expected {
+            Expected::Table { keys, .. } if self.0.is_empty() => {
+                Expected::Table { keys, is_in_list: true }
             }
             other => other,
         })
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Found> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Expected> {
         visitor.visit_some(self)
     }
 
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Found> {
-        Err(Found::Value)
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Expected> {
+        Err(Expected::Value)
     }
 
     serde::forward_to_deserialize_any! {
@@ -130,29 +135,29 @@ impl<'de> Deserializer<'de> for Probe<'_> {
 }
 
 impl<'de> de::MapAccess<'de> for Probe<'_> {
-    type Error = Found;
+    type Error = Expected;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(
         &mut self,
         seed: K,
-    ) -> Result<Option<K::Value>, Found> {
-        let (key, rest) = self.0.split_first().ok_or(Found::Value)?;
+    ) -> Result<Option<K::Value>, Expected> {
+        let (key, rest) = self.0.split_first().ok_or(Expected::Value)?;
         self.0 = rest;
         seed.deserialize(StrDeserializer::new(key)).map(Some)
     }
 
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Found> {
-        seed.deserialize(*self).and(Err(Found::Value))
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Expected> {
+        seed.deserialize(*self).and(Err(Expected::Value))
     }
 }
 
 impl<'de> de::SeqAccess<'de> for Probe<'_> {
-    type Error = Found;
+    type Error = Expected;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(
         &mut self,
         seed: S,
-    ) -> Result<Option<S::Value>, Found> {
-        seed.deserialize(*self).and(Err(Found::Value))
+    ) -> Result<Option<S::Value>, Expected> {
+        seed.deserialize(*self).and(Err(Expected::Value))
     }
 }

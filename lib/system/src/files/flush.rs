@@ -27,7 +27,7 @@ pub fn flush_drive(file: impl AsFd) -> io::Result<()> {
     }
 }
 
-/// Flushes the whole file system that holds a file. macOS reports no failure to write a file.
+/// Flushes the whole file system that contains a file. macOS reports no failure to write a file.
 #[cfg_attr(target_os = "macos", expect(unsafe_code, reason = "no crate wraps `fsync_volume_np`"))]
 pub fn flush_file_system(file: impl AsFd) -> io::Result<()> {
     #[cfg(target_os = "linux")]

@@ -83,7 +83,7 @@ impl Calls {
                 // Btrfs, ext4, F2FS, OverlayFS, tmpfs and XFS, from `linux/magic.h`.
                 const EXACT: [sys::FsWord; 6] =
                     [0x9123_683e, 0xef53, 0xf2f5_2010, 0x794c_7630, 0x0102_1994, 0x5846_5342];
-                sys::fstatfs(directory).is_ok_and(|found| EXACT.contains(&found.f_type))
+                sys::fstatfs(directory).is_ok_and(|stat| EXACT.contains(&stat.f_type))
             }
             Self::Portable => false,
         }
@@ -107,7 +107,7 @@ impl Calls {
             #[cfg(target_os = "linux")]
             Self::Linux => match sys::seek(file, sys::SeekFrom::Data(offset)) {
                 Err(rustix::io::Errno::NXIO) => None,
-                found => Some(found.unwrap_or(offset)),
+                result => Some(result.unwrap_or(offset)),
             },
             // APFS can report a hole where a file has data.
             Self::Portable => Some(offset),

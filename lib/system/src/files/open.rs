@@ -37,16 +37,21 @@ impl Calls {
         name: &[u8],
         purpose: Purpose,
     ) -> Result<OwnedFd> {
-        let open =
-            |flags| sys::openat(&parent, name, flags | DIRECTORY | OFlags::NOFOLLOW, Mode::empty());
+        let flags = DIRECTORY | OFlags::NOFOLLOW;
         match (self, purpose) {
-            (_, Purpose::Read) => open(OFlags::RDONLY),
+            (_, Purpose::Read) => sys::openat(&parent, name, flags | OFlags::RDONLY, Mode::empty()),
             #[cfg(target_os = "linux")]
-            (Self::Linux, Purpose::Search) => open(SEARCH),
-            (Self::Portable, Purpose::Search) => match open(OFlags::RDONLY) {
-                Err(Errno::ACCESS | Errno::PERM) => open(SEARCH),
-                other => other,
-            },
+            (Self::Linux, Purpose::Search) => {
+                sys::openat(&parent, name, flags | SEARCH, Mode::empty())
+            }
+            (Self::Portable, Purpose::Search) => {
+                match sys::openat(&parent, name, flags | OFlags::RDONLY, Mode::empty()) {
+                    Err(Errno::ACCESS | Errno::PERM) => {
+                        sys::openat(&parent, name, flags | SEARCH, Mode::empty())
+                    }
+                    other => other,
+                }
+            }
         }
     }
 
@@ -90,7 +95,7 @@ impl Calls {
             Self::Portable => {
                 let opened = self.open_directory(&parent, name, Purpose::Read)?;
                 let is_same = sys::fstat(&opened)?.st_dev == sys::fstat(&parent)?.st_dev;
-                is_same.then_some(opened).ok_or(Errno::XDEV)
+                if is_same { Ok(opened) } else { Err(Errno::XDEV) }
             }
         }
     }
@@ -101,18 +106,18 @@ fn names(path: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 fn walk(start: BorrowedFd<'_>, path: &[u8], purpose: Purpose) -> Result<OwnedFd> {
-    let top = path.starts_with(b"/").then_some(&b"/"[..]);
+    let top = if path.starts_with(b"/") { Some(&b"/"[..]) } else { None };
     let mut names = top.into_iter().chain(names(path)).peekable();
-    let mut reached: Option<OwnedFd> = None;
+    let mut directory: Option<OwnedFd> = None;
     while let Some(name) = names.next() {
-        let parent = reached.as_ref().map_or(start, AsFd::as_fd);
+        let parent = directory.as_ref().map_or(start, AsFd::as_fd);
         let purpose = if names.peek().is_some() { Purpose::Search } else { purpose };
-        reached = match Calls::Portable.open_directory(parent, name, purpose) {
+        directory = match Calls::Portable.open_directory(parent, name, purpose) {
             Err(Errno::NOTDIR) if is_symlink(parent, name) => return Err(Errno::LOOP),
             other => Some(other?),
         };
     }
-    reached.ok_or(Errno::NOENT)
+    directory.ok_or(Errno::NOENT)
 }
 
 fn is_symlink(parent: BorrowedFd<'_>, name: &[u8]) -> bool {

@@ -33,21 +33,31 @@ enum Handle<'a> {
 impl Calls {
     /// Pins the file that has a name in a directory.
     pub fn pin<'a>(self, parent: BorrowedFd<'a>, name: &[u8]) -> io::Result<Pinned<'a>> {
-        let open = |flags| sys::openat(parent, name, flags | OFlags::NOFOLLOW, Mode::empty());
-        Ok(Pinned(match self {
+        let handle = match self {
             #[cfg(target_os = "linux")]
-            Self::Linux => Handle::Path(open(OFlags::PATH | OFlags::CLOEXEC)?),
-            Self::Portable => {
-                // Opening a pipe or a device would have effects.
-                let stat = sys::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
-                let kind = FileType::from_raw_mode(stat.st_mode);
-                match (kind.is_file() || kind.is_dir()).then(|| open(READ)) {
-                    None | Some(Err(Errno::ACCESS)) => Handle::Name(parent, CString::new(name)?),
-                    Some(opened) => Handle::Open(opened?),
-                }
+            Self::Linux => {
+                let flags = OFlags::PATH | OFlags::CLOEXEC | OFlags::NOFOLLOW;
+                Handle::Path(sys::openat(parent, name, flags, Mode::empty())?)
             }
-        }))
+            Self::Portable => portable_handle(parent, name)?,
+        };
+        Ok(Pinned(handle))
     }
+}
+
+/// Opens a file if that is harmless and permitted, and otherwise refers to it by its name.
+fn portable_handle<'a>(parent: BorrowedFd<'a>, name: &[u8]) -> io::Result<Handle<'a>> {
+    // Opening a pipe or a device would have effects.
+    let stat = sys::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
+    let kind = FileType::from_raw_mode(stat.st_mode);
+    if kind.is_file() || kind.is_dir() {
+        match sys::openat(parent, name, READ | OFlags::NOFOLLOW, Mode::empty()) {
+            Err(Errno::ACCESS) => {}
+            result => return Ok(Handle::Open(result?)),
+        }
+    }
+
+    Ok(Handle::Name(parent, CString::new(name)?))
 }
 
 impl Pinned<'_> {

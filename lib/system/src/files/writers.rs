@@ -29,16 +29,23 @@ impl Writers {
     /// Lists the files that the user's processes have open for writing.
     pub fn list() -> Self {
         let mut files = HashMap::new();
-        let mut seen = HashSet::new();
-        // A process may hand a descriptor to a new child, and close its own, during a pass.
+        let mut examined = HashSet::new();
+
+        // A process may hand a descriptor to a new child, and close its own, during a pass. So repeat
+        // the search until a pass finds no new process.
         for _ in 0..PASSES_MAX {
-            let known = seen.len();
-            for process in user_processes().into_iter().filter(|process| seen.insert(*process)) {
+            let count_before = examined.len();
+            for process in user_processes() {
+                if !examined.insert(process) {
+                    continue;
+                }
                 for fd in descriptors(process) {
-                    files.extend(written_file(process, fd).map(|file| (file, (process, fd))));
+                    if let Some(file) = written_file(process, fd) {
+                        files.insert(file, (process, fd));
+                    }
                 }
             }
-            if seen.len() == known {
+            if examined.len() == count_before {
                 break;
             }
         }

@@ -119,6 +119,7 @@ impl TreeWatcher {
             let paths = Owned::new(CFArrayCreate(none, &path.0, 1, none), CFRelease)?;
             let queue = dispatch_queue_create(c"towline.watcher".as_ptr(), none);
             let queue = Owned::new(queue, dispatch_release)?;
+
             let context = Context {
                 version: 0,
                 info: Box::into_raw(Box::new(sink)).cast_const().cast(),
@@ -136,12 +137,15 @@ impl TreeWatcher {
                 STREAM_FLAGS,
             );
             let stream = Owned::new(stream, FSEventStreamRelease)?;
+
             FSEventStreamSetDispatchQueue(stream.0, queue.0);
             let is_started = FSEventStreamStart(stream.0) != 0;
+            // Create the watcher even after a failure, because its drop invalidates the stream.
             let watcher = Self { stream, is_started, _parts: [queue, paths, path] };
-            is_started
-                .then_some(watcher)
-                .ok_or_else(|| io::Error::other("could not start FSEvents"))
+            if !is_started {
+                return Err(io::Error::other("could not start FSEvents"));
+            }
+            Ok(watcher)
         }
     }
 }

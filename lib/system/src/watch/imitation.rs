@@ -24,6 +24,8 @@ impl TreeWatcher {
     pub fn start(top: &Path, sink: HintSink) -> io::Result<Self> {
         let mut tree = Tree { watcher: DirectoryWatcher::new()?, directories: HashMap::new() };
         tree.add(top, &|_| {})?;
+
+        // Dropping the watcher closes this pipe, which wakes the thread and ends it.
         let (stopped, running) = io::pipe()?;
         thread::Builder::new().name("watcher".into()).spawn(move || tree.run(&stopped, &sink))?;
         Ok(Self { _running: running })
@@ -48,6 +50,8 @@ impl Tree {
                 }
                 Err(_) => continue,
             };
+
+            // Entries that were created before the watch existed cause no event, so report them all.
             for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
                 sink(Hint::Path(&entry.path()));
                 if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -66,6 +70,7 @@ impl Tree {
             if retry_on_intr(|| poll(&mut waits, None)).is_err() || !waits[0].revents().is_empty() {
                 return;
             }
+
             for event in self.watcher.events().unwrap_or_else(|_| vec![Event::Lost]) {
                 self.report(event, sink);
             }

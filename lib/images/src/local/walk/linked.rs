@@ -21,22 +21,22 @@ impl Plan {
             let (program, links) = follow(root, &link);
             let is_denied = rules.denies(&program, false)
                 || parents(&program).any(|parent| rules.denies(parent, true));
-            let is_virtual = |path: &[u8]| {
-                [&b"proc"[..], b"sys", b"dev"].iter().any(|top| rules::is_under(path, top))
-            };
             let is_volatile = is_virtual(&program) || links.iter().any(|(it, _)| is_virtual(it));
             if is_denied || is_volatile || !is_program(root, &program) {
                 continue;
             }
+
+            // Include the links that lead to the program, and the program itself.
             let outside: Vec<_> = links.into_iter().filter(|(it, _)| !self.covers(it)).collect();
             self.keep_links(&outside);
             if self.covers(&program) {
                 continue;
             }
             self.at(&program).walk = true;
+
             let mut parents = parents(&program);
             let (Some(bin), Some(prefix)) = (parents.next(), parents.next()) else { continue };
-            // These hold more than one program's files.
+            // A prefix such as the home or `~/.local` has much more than this program's installation.
             let is_shared = self.at(prefix).synthetic.is_some()
                 || rules::is_under(home, prefix)
                 || prefix == rules::join(home, b".local");
@@ -61,6 +61,11 @@ impl Plan {
     }
 }
 
+/// Returns whether a path is in one of the kernel's virtual file systems.
+fn is_virtual(path: &[u8]) -> bool {
+    [&b"proc"[..], b"sys", b"dev"].iter().any(|top| rules::is_under(path, top))
+}
+
 /// Returns the parents of a path, innermost first, without the root.
 fn parents(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     (0..path.len()).rev().filter(|at| path[*at] == b'/').map(|at| &path[..at])
@@ -72,8 +77,8 @@ fn links_in(root: BorrowedFd<'_>, directory: &[u8]) -> Vec<Vec<u8>> {
     let opened = rustix::fs::openat2(root, directory, flags, Mode::empty(), BENEATH);
     let entries = opened.and_then(Dir::new).into_iter().flatten().map_while(Result::ok);
     let paths = entries.map(|entry| rules::join(directory, entry.file_name().to_bytes()));
-    let is_link = |path: &Vec<u8>| rustix::fs::readlinkat(root, &**path, Vec::new()).is_ok();
-    let mut links: Vec<Vec<u8>> = paths.filter(is_link).take(LINKS_MAX).collect();
+    let links = paths.filter(|path| rustix::fs::readlinkat(root, &**path, Vec::new()).is_ok());
+    let mut links: Vec<Vec<u8>> = links.take(LINKS_MAX).collect();
     links.sort();
     links
 }

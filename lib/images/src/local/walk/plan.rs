@@ -40,6 +40,8 @@ impl Plan {
     /// original path.
     pub(super) fn new(root: BorrowedFd<'_>, home: &[u8], links: &[Link]) -> Plan {
         let mut plan = Plan::default();
+
+        // The entries that the guest mounts on or writes to, whatever the host has there.
         for (path, mode) in rules::EMPTY_FOLDERS {
             plan.at(path.as_bytes()).synthetic = Some(Synthetic::Folder(*mode));
         }
@@ -50,6 +52,7 @@ impl Plan {
             plan.at(path.as_bytes()).synthetic =
                 Some(Synthetic::Symlink(target.as_bytes().to_vec()));
         }
+
         // Home directories are excluded even if they are inside an allowed directory.
         for other in login_homes(root) {
             let (other, _) = follow(root, &other);
@@ -57,6 +60,7 @@ impl Plan {
         }
         plan.at(home).synthetic = Some(Synthetic::FolderLike);
         plan.keep_links(links);
+
         for allowed in rules::SYSTEM {
             plan.allow(root, allowed.path.as_bytes(), home);
         }
@@ -75,16 +79,18 @@ impl Plan {
         if real == path || real == home || rules::is_under(home, &real) {
             return;
         }
+
         self.keep_links(&links);
-        let at = self.at(&real);
-        at.walk = at.synthetic.is_none();
+        let node = self.at(&real);
+        node.walk = node.synthetic.is_none();
     }
 
+    /// Adds symlinks as synthetic entries, unless the host's own entry is already included.
     pub(super) fn keep_links(&mut self, links: &[Link]) {
         for (path, target) in links {
-            let at = self.at(path);
-            if !at.walk {
-                at.synthetic = Some(Synthetic::Symlink(target.clone()));
+            let node = self.at(path);
+            if !node.walk {
+                node.synthetic = Some(Synthetic::Symlink(target.clone()));
             }
         }
     }
@@ -97,35 +103,39 @@ pub(super) type Link = (Vec<u8>, Vec<u8>);
 pub(super) fn follow(root: BorrowedFd<'_>, path: &[u8]) -> (Vec<u8>, Vec<Link>) {
     /// The same limit as in Linux.
     const SYMLINKS_MAX: usize = 40;
-    let split = |path: &[u8]| -> Vec<Vec<u8>> {
-        path.rsplit(|b| *b == b'/').filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect()
-    };
-    let mut at = Vec::new();
+
+    let mut resolved = Vec::new();
     let mut links = Vec::new();
-    let mut waiting = split(path);
-    while let Some(name) = waiting.pop() {
+    let mut remaining = reversed_components(path);
+    while let Some(name) = remaining.pop() {
         match &*name {
             b"." => continue,
             b".." => {
-                at.truncate(at.iter().rposition(|b| *b == b'/').unwrap_or(0));
+                resolved.truncate(resolved.iter().rposition(|b| *b == b'/').unwrap_or(0));
                 continue;
             }
             _ => {}
         }
-        let next = rules::join(&at, &name);
+
+        let next = rules::join(&resolved, &name);
         match rustix::fs::readlinkat(root, &*next, Vec::new()) {
             Ok(target) if links.len() < SYMLINKS_MAX => {
                 let target = target.into_bytes();
                 if target.starts_with(b"/") {
-                    at.clear();
+                    resolved.clear();
                 }
-                waiting.extend(split(&target));
+                remaining.extend(reversed_components(&target));
                 links.push((next, target));
             }
-            _ => at = next,
+            _ => resolved = next,
         }
     }
-    (at, links)
+    (resolved, links)
+}
+
+/// Returns a path's components as a stack, with the first one on top.
+fn reversed_components(path: &[u8]) -> Vec<Vec<u8>> {
+    path.rsplit(|b| *b == b'/').filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect()
 }
 
 /// Returns the home directories of login users in `/etc/passwd`, relative to the root. They are
@@ -139,13 +149,17 @@ fn login_homes(root: BorrowedFd<'_>) -> Vec<Vec<u8>> {
     if File::from(fd).take(4 << 20).read_to_end(&mut text).is_err() {
         return Vec::new();
     }
-    text.split(|b| *b == b'\n')
-        .filter_map(|line| {
-            let fields: Vec<&[u8]> = line.split(|b| *b == b':').collect();
-            let uid: u32 = std::str::from_utf8(fields.get(2)?).ok()?.parse().ok()?;
-            let home = fields.get(5)?.strip_prefix(b"/")?;
-            let person = (uid == 0 || uid >= 1000) && uid != 65534;
-            (person && !home.is_empty()).then(|| home.to_vec())
-        })
-        .collect()
+
+    text.split(|b| *b == b'\n').filter_map(login_home).collect()
+}
+
+/// Returns the home directory in a line of `/etc/passwd`, if the line is a login user's.
+fn login_home(line: &[u8]) -> Option<Vec<u8>> {
+    let fields: Vec<&[u8]> = line.split(|b| *b == b':').collect();
+    let uid: u32 = std::str::from_utf8(fields.get(2)?).ok()?.parse().ok()?;
+    let home = fields.get(5)?.strip_prefix(b"/")?;
+
+    // The ids below 1000 are system accounts, and 65534 is `nobody`.
+    let is_person = (uid == 0 || uid >= 1000) && uid != 65534;
+    if is_person && !home.is_empty() { Some(home.to_vec()) } else { None }
 }

@@ -1,5 +1,5 @@
-//! The facts on which a walk based its decisions. While they hold, a new walk would list the same
-//! entries, and checking them takes one `stat` for each directory instead of one for each file.
+//! The facts on which a walk based its decisions. While they are true, a new walk would list the
+//! same entries, and checking them takes one `stat` for each directory instead of one for each file.
 //!
 //! They do not cover files that were modified in place: see `Server::with_cutoff`.
 
@@ -17,14 +17,14 @@ const RACY_NS: i64 = 20_000_000;
 
 /// The parts of a `stat` that a decision depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Seen {
+struct PathState {
     inode: (u64, u64),
     access: (u32, u32, u32),
     /// Set if the content matters too.
     ctime_ns: Option<i64>,
 }
 
-impl Seen {
+impl PathState {
     fn of(stat: &Stat, with_content: bool) -> Self {
         Self {
             inode: (stat.st_dev, stat.st_ino),
@@ -36,22 +36,22 @@ impl Seen {
 
 /// One path and its state; `None` if it was missing.
 #[derive(Debug)]
-pub(super) struct Probe(Box<[u8]>, Option<Seen>);
+pub(super) struct Probe(Box<[u8]>, Option<PathState>);
 
 impl Probe {
     /// A directory that was listed, or a file that was searched for secrets.
     pub(super) fn content(path: &[u8], stat: &Stat) -> Self {
-        Self(path.into(), Some(Seen::of(stat, true)))
+        Self(path.into(), Some(PathState::of(stat, true)))
     }
 
     /// An entry that was excluded for its permissions.
     pub(super) fn access(path: &[u8], stat: &Stat) -> Self {
-        Self(path.into(), Some(Seen::of(stat, false)))
+        Self(path.into(), Some(PathState::of(stat, false)))
     }
 
     /// A path of the allow list, whose parent may not have been listed.
     pub(super) fn planned(path: &[u8], stat: Option<&Stat>) -> Self {
-        Self(path.into(), stat.map(|stat| Seen::of(stat, !is_dir(*stat))))
+        Self(path.into(), stat.map(|stat| PathState::of(stat, !is_dir(*stat))))
     }
 }
 
@@ -62,7 +62,7 @@ pub(crate) struct Probes {
     secret_inodes: BTreeSet<(u64, u64)>,
     /// All paths in one allocation. Separate ones would pin the walk's freed memory.
     paths: Vec<u8>,
-    states: Vec<(Range<usize>, Option<Seen>)>,
+    states: Vec<(Range<usize>, Option<PathState>)>,
     /// The start of the walk, in Unix nanoseconds.
     began_ns: i64,
 }
@@ -75,35 +75,49 @@ impl Probes {
         began_ns: i64,
     ) -> Self {
         let mut paths = Vec::new();
-        let state = |Probe(path, seen): &Probe| {
+        let mut states = Vec::with_capacity(probes.len());
+        for Probe(path, state) in probes {
+            let start = paths.len();
             paths.extend_from_slice(path);
-            (paths.len() - path.len()..paths.len(), *seen)
-        };
-        let states = probes.iter().map(state).collect();
+            states.push((start..paths.len(), *state));
+        }
         Self { plan, secret_inodes, paths, states, began_ns }
     }
 
     /// Returns whether a walk for this home directory would list the same entries again.
-    pub(crate) fn hold(&self, root: BorrowedFd<'_>, home: &[u8]) -> bool {
+    pub(crate) fn still_match(&self, root: BorrowedFd<'_>, home: &[u8]) -> bool {
+        // A recent timestamp proves nothing, because a second change within the same clock tick would
+        // not have altered it.
         let racy = self.began_ns - RACY_NS..crate::local::coarse_now_ns() + RACY_NS;
-        let mut times = self.states.iter().filter_map(|(_, seen)| (*seen)?.ctime_ns);
+        let mut times = self.states.iter().filter_map(|(_, state)| (*state)?.ctime_ns);
         if times.any(|ctime_ns| racy.contains(&ctime_ns)) {
             return false;
         }
+
         let (home, links) = follow(root, home);
-        let holds = |(path, then): &(Range<usize>, Option<Seen>)| {
-            let with_content = then.is_some_and(|seen| seen.ctime_ns.is_some());
-            let now =
-                rustix::fs::statat(root, &self.paths[path.clone()], AtFlags::SYMLINK_NOFOLLOW);
-            now.ok().map(|stat| Seen::of(&stat, with_content)) == *then
-        };
         std::thread::scope(|scope| {
             let parts = self.states.chunks(self.states.len().div_ceil(THREADS).max(1));
             let threads: Vec<_> =
-                parts.map(|part| scope.spawn(move || part.iter().all(holds))).collect();
+                parts.map(|part| scope.spawn(move || self.are_unchanged(root, part))).collect();
+
+            // Meanwhile, this thread checks the facts that are not about a single path.
             Plan::new(root, &home, &links) == self.plan
                 && secret_inodes(root, &home) == self.secret_inodes
                 && threads.into_iter().all(|thread| thread.join().unwrap_or(false))
+        })
+    }
+
+    /// Returns whether each of these paths still has its recorded state.
+    fn are_unchanged(
+        &self,
+        root: BorrowedFd<'_>,
+        states: &[(Range<usize>, Option<PathState>)],
+    ) -> bool {
+        states.iter().all(|(path, recorded)| {
+            let with_content = recorded.is_some_and(|state| state.ctime_ns.is_some());
+            let stat =
+                rustix::fs::statat(root, &self.paths[path.clone()], AtFlags::SYMLINK_NOFOLLOW);
+            stat.ok().map(|stat| PathState::of(&stat, with_content)) == *recorded
         })
     }
 }

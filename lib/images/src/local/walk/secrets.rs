@@ -34,34 +34,39 @@ pub(super) fn secret_inodes(root: BorrowedFd<'_>, home: &[u8]) -> BTreeSet<(u64,
         "snap",
         "",
     ];
+
     let mut secret = BTreeSet::new();
-    let mut left = EXAMINED_MAX;
-    let mut waiting: Vec<(Vec<u8>, u32)> = places
+    let mut entries_left = EXAMINED_MAX;
+    let mut pending: Vec<(Vec<u8>, u32)> = places
         .iter()
         // In the home and toolchain directories, only direct children count as secrets.
         .map(|place| {
-            let deep = if matches!(*place, "" | ".cargo" | ".m2" | ".gradle") { 0 } else { 6 };
-            (rules::join(home, place.as_bytes()), deep)
+            let depth_left =
+                if matches!(*place, "" | ".cargo" | ".m2" | ".gradle") { 0 } else { 6 };
+            (rules::join(home, place.as_bytes()), depth_left)
         })
         .collect();
-    while let Some((path, deep)) = waiting.pop() {
+
+    while let Some((path, depth_left)) = pending.pop() {
         let path = path.strip_suffix(b"/").unwrap_or(&path).to_vec();
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let Ok(fd) = rustix::fs::openat2(root, &*path, flags, Mode::empty(), BENEATH) else {
             continue;
         };
         let Ok(dir) = Dir::read_from(&fd) else { continue };
+
         for entry in dir.flatten() {
             let name = entry.file_name();
-            if left == 0 || matches!(name.to_bytes(), b"." | b"..") {
+            if entries_left == 0 || matches!(name.to_bytes(), b"." | b"..") {
                 continue;
             }
-            left -= 1;
+            entries_left -= 1;
+
             let Ok(stat) = rustix::fs::statat(&fd, name, AtFlags::SYMLINK_NOFOLLOW) else {
                 continue;
             };
-            if is_dir(stat) && deep > 0 {
-                waiting.push((rules::join(&path, name.to_bytes()), deep - 1));
+            if is_dir(stat) && depth_left > 0 {
+                pending.push((rules::join(&path, name.to_bytes()), depth_left - 1));
             } else if stat.st_nlink > 1 && !is_dir(stat) {
                 secret.insert((stat.st_dev, stat.st_ino));
             }

@@ -193,10 +193,7 @@ pub(super) const ALL: &[Format] = &[
 
 /// Returns whether the signature is in a URL that also has an expiry and a version.
 fn is_in_signed_url(hit: &Hit<'_>) -> bool {
-    let before = &hit.before[hit.before.len().saturating_sub(400)..];
-    let after = &hit.after[..hit.after.len().min(400)];
-    let near = |needle: &[u8]| value::contains(before, needle) || value::contains(after, needle);
-    near(b"se=") && near(b"sv=") && value::is_token(hit.value)
+    hit.has_nearby(b"se=", 400) && hit.has_nearby(b"sv=", 400) && value::is_token(hit.value)
 }
 
 fn has_digit(hit: &Hit<'_>) -> bool {

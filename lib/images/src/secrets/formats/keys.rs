@@ -83,12 +83,8 @@ pub(super) const ALL: &[Format] = &[
 /// Returns whether a JWK's `kty` member is nearby and the value is a plausible key.
 fn is_in_jwk(hit: &Hit<'_>) -> bool {
     let symmetric = hit.text.starts_with(br#""k""#);
-    let near = |needle: &[u8]| {
-        value::contains(&hit.before[hit.before.len().saturating_sub(2048)..], needle)
-            || value::contains(&hit.after[..hit.after.len().min(2048)], needle)
-    };
-    near(br#""kty""#)
-        && near(br#""oct""#) == symmetric
+    hit.has_nearby(br#""kty""#, 2048)
+        && hit.has_nearby(br#""oct""#, 2048) == symmetric
         && URL_SAFE_NO_PAD.decode(hit.value).is_ok()
         && value::is_token(hit.value)
 }

@@ -97,18 +97,19 @@ pub(super) const ALL: &[Format] = &[
 /// Returns whether the header and claims decode, the token is signed, and it is not a well-known
 /// example.
 fn is_jwt(hit: &Hit<'_>) -> bool {
-    let mut parts = hit.text.split(|b| *b == b'.');
-    let mut json = || URL_SAFE_NO_PAD.decode(parts.next()?).ok();
-    let (Some(header), Some(claims)) = (json(), json()) else { return false };
-    let shown = [&b"John Doe"[..], b"1234567890", b"example.com", b"\"joe\"", b"\"payload\""];
+    let mut parts = hit.text.split(|b| *b == b'.').map(|part| URL_SAFE_NO_PAD.decode(part));
+    let (Some(Ok(header)), Some(Ok(claims))) = (parts.next(), parts.next()) else { return false };
+    let example_claims =
+        [&b"John Doe"[..], b"1234567890", b"example.com", b"\"joe\"", b"\"payload\""];
     value::contains(&header, b"\"alg\"")
         && !value::contains(&header, b"\"none\"")
-        && !shown.iter().any(|name| value::contains(&claims, name))
+        && !example_claims.iter().any(|name| value::contains(&claims, name))
 }
 
 fn is_database_url(hit: &Hit<'_>) -> bool {
-    let in_scheme = |b: &u8| b.is_ascii_alphanumeric() || b"+.-".contains(b);
-    let length = hit.before.iter().rev().take(20).take_while(|b| in_scheme(b)).count();
+    let nearest_first = hit.before.iter().rev().take(20);
+    let length =
+        nearest_first.take_while(|b| b.is_ascii_alphanumeric() || b"+.-".contains(b)).count();
     let scheme = hit.before[hit.before.len() - length..].to_ascii_lowercase();
     // Ignore the driver's name, as in `postgresql+psycopg2` and `jdbc:mysql`.
     let name = scheme.split(|b| *b == b'+').next().unwrap_or_default();
@@ -172,8 +173,9 @@ fn is_login(login: &[u8]) -> bool {
 
 /// Returns whether the line so far is a username.
 fn is_username(before: &[u8]) -> bool {
-    let in_name = |b: &u8| b.is_ascii_alphanumeric() || b"_.@-".contains(b);
-    let length = before.iter().rev().take(64).take_while(|b| in_name(b)).count();
+    let nearest_first = before.iter().rev().take(64);
+    let length =
+        nearest_first.take_while(|b| b.is_ascii_alphanumeric() || b"_.@-".contains(b)).count();
     let rest = &before[..before.len() - length];
     length > 0 && rest.last().is_none_or(|b| !b.is_ascii_graphic() || b"\"'(".contains(b))
         || rest.ends_with(b"\\n")

@@ -186,9 +186,8 @@ pub(super) const ALL: &[Format] = &[
 /// Rejects matches inside base64 data. These tokens' prefixes are common there, because they encode
 /// small numbers.
 fn is_outside_base64(hit: &Hit<'_>) -> bool {
-    let joins = |byte: Option<&u8>| byte.is_some_and(|b| b"+/".contains(b));
     is_token(hit)
-        && !joins(hit.before.last())
-        && !joins(hit.after.first())
+        && !matches!(hit.before.last(), Some(b'+' | b'/'))
+        && !matches!(hit.after.first(), Some(b'+' | b'/'))
         && value::entropy(hit.text) >= 4.5
 }

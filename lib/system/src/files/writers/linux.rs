@@ -37,11 +37,15 @@ pub(super) fn descriptors(process: i32) -> Vec<i32> {
     numbers_in(&format!("/proc/{process}/fd"))
 }
 
-/// Returns the file of a descriptor that is open for writing. Its link has its access mode.
+/// Returns the file of a descriptor that is open for writing. The permissions of the descriptor's
+/// link in `/proc` show its access mode.
 pub(super) fn written_file(process: i32, fd: i32) -> Option<FileId> {
     let link = format!("/proc/{process}/fd/{fd}");
     let is_writable = Mode::from_raw_mode(sys::lstat(&link).ok()?.st_mode).contains(Mode::WUSR);
-    let file = is_writable.then(|| sys::stat(&link).ok())??;
+    if !is_writable {
+        return None;
+    }
+    let file = sys::stat(&link).ok()?;
     Some((file.st_dev, file.st_ino))
 }
 
