@@ -54,16 +54,23 @@ pub fn describe_progress(checkpoint: &v1::Checkpoint) -> Option<String> {
 /// Chooses the checkpoint for a restore that names none, among those of the sandbox, oldest first.
 fn choose_default(sandbox: &v1::Sandbox, all: Vec<v1::Checkpoint>) -> Option<v1::Checkpoint> {
     let needs_recovery = sandbox.is_lost() || sandbox.is_unreachable();
-    let is_usable = |checkpoint: &v1::Checkpoint| {
+    let usable = all.into_iter().filter(|checkpoint| {
         checkpoint.state() == CheckpointState::Ready
             && !matches!(checkpoint.kind(), CheckpointKind::BeforeRestore | CheckpointKind::Disk)
             && (!needs_recovery || has_copy_beside(checkpoint, &sandbox.node_id))
-    };
-    // A newer automatic checkpoint would have the very changes that the user wants to undo.
-    let is_preferred = |checkpoint: &v1::Checkpoint| {
-        !needs_recovery && checkpoint.kind() == CheckpointKind::Manual
-    };
-    all.into_iter().filter(is_usable).max_by_key(is_preferred)
+    });
+
+    // Prefer a manual checkpoint, because a newer automatic one would have the very changes that the
+    // user wants to undo. Among equals, `max_by_key` returns the last, which is the newest.
+    usable.max_by_key(|checkpoint| !needs_recovery && checkpoint.kind() == CheckpointKind::Manual)
+}
+
+/// Returns the error for a checkpoint that did not become ready. `cause` completes the sentence.
+fn wait_error(checkpoint: &v1::Checkpoint, kind: ErrorKind, cause: &str) -> Error {
+    let name = name(checkpoint);
+    let sandbox = sandbox_name(checkpoint);
+    let message = format!("checkpoint {name} of sandbox {sandbox} {cause}");
+    Error::new(kind, message).with_sandbox(sandbox)
 }
 
 impl Client {
@@ -111,6 +118,7 @@ impl Client {
         };
         let pending: v1::Checkpoint =
             call_storage!(self.control_plane(), create_checkpoint, request).await?;
+
         if pending.displaced {
             return Ok(pending);
         }
@@ -148,12 +156,6 @@ impl Client {
         checkpoint: &v1::Checkpoint,
         progress: &impl Progress,
     ) -> Result<v1::Checkpoint> {
-        let failure = |kind: ErrorKind, cause: &str| {
-            let name = name(checkpoint);
-            let sandbox = sandbox_name(checkpoint);
-            let message = format!("checkpoint {name} of sandbox {sandbox} {cause}");
-            Error::new(kind, message).with_sandbox(sandbox)
-        };
         let mut last = checkpoint.clone();
         let mut changed_at = Instant::now();
         let mut pause = FIRST_POLL_INTERVAL;
@@ -161,28 +163,39 @@ impl Client {
             match last.state() {
                 CheckpointState::Ready => return Ok(last),
                 CheckpointState::SetAside if last.problem.is_empty() => {
-                    return Err(failure(ErrorKind::CheckpointFailed, "is not being captured"));
+                    return Err(wait_error(
+                        checkpoint,
+                        ErrorKind::CheckpointFailed,
+                        "is not being captured",
+                    ));
                 }
                 CheckpointState::Failed | CheckpointState::SetAside => {
                     let cause = format!("failed: {}", human::printable(&last.problem));
-                    return Err(failure(ErrorKind::CheckpointFailed, &cause));
+                    return Err(wait_error(checkpoint, ErrorKind::CheckpointFailed, &cause));
                 }
                 _ => progress.checkpoint(&last),
             }
+
             tokio::time::sleep(pause).await;
             pause = (pause * 3 / 2).min(POLL_INTERVAL);
+
+            // Any change of the record counts as progress. An outage of the control plane is
+            // tolerated for as long as a stall is.
             let has_stalled = changed_at.elapsed() >= TRANSFER_STALL_TIMEOUT;
             match self.checkpoint_by_id(&checkpoint.id).await {
-                Ok(Some(now)) if now != last => (last, changed_at) = (now, Instant::now()),
+                Ok(Some(current)) if current != last => {
+                    last = current;
+                    changed_at = Instant::now();
+                }
                 Ok(Some(_)) if has_stalled => {
                     let time = human::duration(TRANSFER_STALL_TIMEOUT);
                     let cause = format!("made no progress for {time}");
-                    return Err(failure(ErrorKind::TimedOut, &cause));
+                    return Err(wait_error(checkpoint, ErrorKind::TimedOut, &cause));
                 }
                 Ok(Some(_)) => {}
                 Ok(None) => {
                     let cause = "was deleted before it was ready";
-                    return Err(failure(ErrorKind::CheckpointFailed, cause));
+                    return Err(wait_error(checkpoint, ErrorKind::CheckpointFailed, cause));
                 }
                 Err(error) if error.is_retryable() && !has_stalled => {}
                 Err(error) => return Err(error),
@@ -208,7 +221,9 @@ impl Client {
         let request = v1::GetCheckpointRequest { which: Some(which) };
         match call_storage!(self.control_plane(), get_checkpoint, request).await {
             Err(error) if error.kind() == ErrorKind::Refused(Reason::NotFound) => Ok(None),
-            found => Ok(Some(found?).filter(|found| self.selection.includes(&found.project))),
+            answer => {
+                Ok(Some(answer?).filter(|checkpoint| self.selection.includes(&checkpoint.project)))
+            }
         }
     }
 

@@ -37,8 +37,9 @@ impl Client {
     pub async fn open(context: Option<&str>) -> Result<Self> {
         crate::scoped::log_in_from_env(context).await?;
         let session = Session::selected(context).await?;
-        let missing = || Error::new(ErrorKind::Context, "no cluster is configured");
-        Ok(Self::from_session(Arc::new(session.ok_or_else(missing)?)))
+        let session =
+            session.ok_or_else(|| Error::new(ErrorKind::Context, "no cluster is configured"))?;
+        Ok(Self::from_session(Arc::new(session)))
     }
 
     /// Opens a context, by default the current one, of the configuration file at `config`.
@@ -101,8 +102,10 @@ impl Client {
     }
 
     pub(crate) async fn connector(&self) -> Result<&Arc<Connector>> {
-        let create = || async { Connector::new(Arc::clone(&self.session)).map(Arc::new) };
-        Ok(self.connector.get_or_try_init(create).await?)
+        let connector = self
+            .connector
+            .get_or_try_init(|| async { Connector::new(Arc::clone(&self.session)).map(Arc::new) });
+        Ok(connector.await?)
     }
 
     /// Returns the connection for a call. A long-running program renews its certificate this way.

@@ -156,16 +156,16 @@ impl Config {
         let Some(wanted) = explicit.or_else(|| self.current.clone()) else {
             return Ok(None);
         };
+
         match self.context.get(&wanted) {
             Some(context) => Ok(Some((wanted, context))),
             None => Err(ConfigError::UnknownContext {
                 name: human::excerpt(&wanted),
                 path: path()?,
-                known: match self.context.is_empty() {
-                    true => "none".into(),
-                    false => {
-                        human::excerpt(&self.context.keys().cloned().collect::<Vec<_>>().join(", "))
-                    }
+                known: if self.context.is_empty() {
+                    "none".into()
+                } else {
+                    human::excerpt(&self.context.keys().cloned().collect::<Vec<_>>().join(", "))
                 },
             }),
         }
@@ -181,6 +181,7 @@ pub fn ensure_private_dir(path: &Path) -> io::Result<()> {
 pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let dir = path.parent().ok_or_else(|| io::Error::other("the path has no parent directory"))?;
     ensure_private_dir(dir)?;
+
     let mut file = tempfile::Builder::new().prefix(".new-").make_in(dir, |path| {
         fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
     })?;

@@ -4,9 +4,9 @@ use std::collections::HashMap;
 
 use towline_proto::v1::{EgressDecision, FeedEntry, feed_entry::What};
 
-/// Age after which a held connection without an outcome no longer waits. A node holds one for a
-/// minute, and its clock may differ from this machine's.
-const HELD_MAX_MS: u64 = 180_000;
+/// Age after which a connection without an outcome no longer counts as waiting for approval. A node
+/// lets one wait for a minute, and its clock may differ from this machine's.
+const APPROVAL_WAIT_MAX_MS: u64 = 180_000;
 
 /// Returns the connections that still wait for approval, oldest first.
 pub fn held(entries: &[FeedEntry], now_ms: u64) -> Vec<(u64, EgressDecision)> {
@@ -14,7 +14,7 @@ pub fn held(entries: &[FeedEntry], now_ms: u64) -> Vec<(u64, EgressDecision)> {
     for entry in entries {
         let Some(What::Egress(decision)) = &entry.what else { continue };
         all.retain(|(_, other)| (&other.target, other.port) != (&decision.target, decision.port));
-        if decision.held && now_ms.saturating_sub(entry.unix_ms) < HELD_MAX_MS {
+        if decision.held && now_ms.saturating_sub(entry.unix_ms) < APPROVAL_WAIT_MAX_MS {
             all.push((entry.unix_ms, decision.clone()));
         }
     }

@@ -59,13 +59,15 @@ impl Client {
     /// gives a name that several projects have.
     pub async fn find_disk(&self, id_or_name: &str) -> Result<Option<v1::Disk>> {
         let id = id_or_name.parse::<DiskId>().map(DiskId::to_vec);
-        let is_wanted = |disk: &v1::Disk| match (&id, id_or_name.split_once('/')) {
-            (Ok(id), _) => disk.id == *id,
-            (_, Some((project, name))) => disk.project == project && disk.name == name,
-            (_, None) => disk.name == id_or_name,
-        };
-        let mut found = self.list_disks().await?.into_iter().filter(is_wanted);
-        match (found.next(), found.next()) {
+        let mut matching = self.list_disks().await?.into_iter().filter(|disk| {
+            match (&id, id_or_name.split_once('/')) {
+                (Ok(id), _) => disk.id == *id,
+                (_, Some((project, name))) => disk.project == project && disk.name == name,
+                (_, None) => disk.name == id_or_name,
+            }
+        });
+
+        match (matching.next(), matching.next()) {
             (Some(first), Some(_)) => {
                 let v1::Disk { project, name, .. } = first;
                 let message = format!(

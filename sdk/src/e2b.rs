@@ -21,7 +21,8 @@ pub fn variables(
     let credential = text.split('@').next().unwrap_or_default();
     // The SDKs derive their URLs from the domain only with TLS.
     let is_derived = ingress.api_url == format!("https://api.{}", ingress.domain);
-    let url = (!is_derived).then(|| ingress.api_url.clone());
+    let url = if is_derived { None } else { Some(ingress.api_url.clone()) };
+
     BTreeMap::from([
         ("E2B_API_KEY", Some(format!("{KEY_PREFIX}{}", hex::encode(credential)))),
         ("E2B_API_URL", url.clone()),
@@ -37,7 +38,8 @@ pub fn token_in_key(key: &str) -> Option<String> {
         None => key.to_owned(),
     };
     let credential = text.split('@').next()?;
-    credential.parse::<JoinToken>().is_ok().then(|| credential.to_owned())
+    credential.parse::<JoinToken>().ok()?;
+    Some(credential.to_owned())
 }
 
 /// Returns the name of a template's image or checkpoint. E2B's tag `default` stands for no tag.

@@ -66,12 +66,15 @@ pub fn get(name: &str) -> Option<OsString> {
 pub struct NoHome(&'static str);
 
 fn base(variable: &'static str, below_home: &str) -> Result<PathBuf, NoHome> {
-    let absolute = |path: PathBuf| path.is_absolute().then_some(path);
-    if let Some(path) = get(variable).map(PathBuf::from).and_then(absolute) {
+    if let Some(path) = absolute_path(variable) {
         return Ok(path);
     }
-    let home = get(HOME).map(PathBuf::from).and_then(absolute).ok_or(NoHome(variable))?;
+    let home = absolute_path(HOME).ok_or(NoHome(variable))?;
     Ok(home.join(below_home))
+}
+
+fn absolute_path(variable: &str) -> Option<PathBuf> {
+    get(variable).map(PathBuf::from).filter(|path| path.is_absolute())
 }
 
 /// Returns `$XDG_CONFIG_HOME/towline`, which holds contexts and client keys.

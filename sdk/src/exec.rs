@@ -196,6 +196,7 @@ impl<I: AsyncRead + Unpin, O: AsyncWrite + Unpin, E: AsyncWrite + Unpin> Exec<I,
                 }
                 result => return result,
             }
+
             self.client.broken();
             backoff.after(began).await;
         }
@@ -217,6 +218,7 @@ impl<I: AsyncRead + Unpin, O: AsyncWrite + Unpin, E: AsyncWrite + Unpin> Exec<I,
         let mut writing = std::pin::pin!(write_queue(writer, queue));
         let mut can_write = true;
         let mut input = BytesMut::new();
+
         let status = loop {
             input.reserve(DATA_CHUNK_MAX);
             let mut stdin = (&mut self.stdin).take(DATA_CHUNK_MAX as u64);
@@ -248,6 +250,7 @@ impl<I: AsyncRead + Unpin, O: AsyncWrite + Unpin, E: AsyncWrite + Unpin> Exec<I,
                 }
             }
         };
+
         if can_write {
             close_queue(&mut self.client, sender, writing).await;
         }

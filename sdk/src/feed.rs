@@ -102,8 +102,11 @@ async fn collect(transport: &impl Transport, kind: Kind) -> Result<Vec<FeedEntry
 /// running, so it resumes after that has been set to paused and back.
 pub fn paused_by_rule(sandbox: &v1::Sandbox) -> Option<&str> {
     let observed = sandbox.observed.as_ref()?;
-    let is_held = sandbox.lifecycle() == Lifecycle::Paused(PausedBy::Rule);
-    is_held.then_some(&observed.reason)
+    if sandbox.lifecycle() == Lifecycle::Paused(PausedBy::Rule) {
+        Some(&observed.reason)
+    } else {
+        None
+    }
 }
 
 /// Adds a call through the MCP gateway to the feed.
@@ -149,10 +152,18 @@ async fn follow_open<E: From<crate::Error>>(
     loop {
         let reading = read_stream(transport, open.clone(), |entry| {
             let is_selected = events::is_selected(&open, &entry);
-            (open.after_sequence, open.last, reconnects) = (entry.sequence, 0, 0);
-            let passed = if is_selected { on_entry(&entry) } else { Ok(()) };
-            passed.map_or_else(ControlFlow::Break, ControlFlow::Continue)
+
+            // A new stream must continue after this entry, and no longer skip to the newest ones.
+            open.after_sequence = entry.sequence;
+            open.last = 0;
+            reconnects = 0;
+
+            if is_selected && let Err(error) = on_entry(&entry) {
+                return ControlFlow::Break(error);
+            }
+            ControlFlow::Continue(())
         });
+
         match reading.await {
             Ok(Some(error)) => return Err(error),
             Err(error) if reconnects >= MAX_RECONNECTS => return Err(error.into()),

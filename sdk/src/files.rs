@@ -46,12 +46,13 @@ impl Client {
 
 /// Returns the file rules of a policy and its ceilings.
 pub(crate) fn rules_of(access: &towline_proto::v1::SandboxAccess) -> Result<Restrictions> {
-    let unusable = |error: &dyn std::error::Error| {
-        Error::protocol(format!("the policy's file rules are unusable: {error}"))
-    };
     let rules = towline_policy::Rules::new(access).map_err(|error| unusable(&error))?;
     let files = rules.files();
     Restrictions::new(&files.hide, &files.read_only).map_err(|error| unusable(&error))
+}
+
+fn unusable(error: &dyn std::error::Error) -> Error {
+    Error::protocol(format!("the policy's file rules are unusable: {error}"))
 }
 
 /// Copies a local file or directory into a sandbox, as `user` or else as the sandbox's user.
@@ -225,6 +226,8 @@ pub async fn send_archive(
         archive.finish()?;
         Ok(totals)
     });
+
+    // An empty chunk ends the archive. If the channel closes without one, the writer has failed.
     let send = async {
         let mut sent = 0;
         while let Some(chunk) = chunks.recv().await {
@@ -246,6 +249,7 @@ pub async fn send_archive(
         // The guest may refuse the copy at any point.
         frame = receive(&mut reader, OPERATION) => return Err(unexpected(&frame?, OPERATION)),
     };
+
     drop(chunks);
     let skipped = local_result(writing.await)?.skipped;
     if !is_complete {
@@ -280,6 +284,7 @@ async fn read_archive(
         archive.drain()?;
         Ok(totals)
     });
+
     let mut received = 0;
     let mut next_frame = Ok(first_frame);
     let is_complete = loop {
@@ -300,6 +305,8 @@ async fn read_archive(
         }
         next_frame = receive_within(&mut stream.reader, OPERATION, STALL_TIMEOUT).await;
     };
+
+    // Closing the channel ends the reader's input, so that its thread returns.
     drop(chunks);
     let read = local_result(reading.await);
     // A broken stream makes the reader fail too, so report the stream first.
@@ -308,6 +315,7 @@ async fn read_archive(
     if !is_complete {
         return Err(truncated());
     }
+
     let frame = receive_within(&mut stream.reader, OPERATION, STALL_TIMEOUT).await?;
     Ok(Totals { skipped: totals(&frame)?.skipped.saturating_add(read.skipped), ..read })
 }

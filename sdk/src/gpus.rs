@@ -37,23 +37,26 @@ pub fn parse(text: &str) -> Result<GpuRequest, InvalidGpus> {
 
 /// Converts a parsed request to the field of a spec, in which an empty request would mean one GPU.
 pub fn for_spec(request: GpuRequest) -> Option<GpuRequest> {
-    (request != GpuRequest::default()).then_some(request)
+    if request == GpuRequest::default() { None } else { Some(request) }
 }
 
 fn request(text: &str) -> Result<GpuRequest, Problem> {
     if text.contains("DEVICE=") {
         return Err(Problem::Devices);
     }
+
     let is_amount = matches!(text, "ALL" | "NONE") || !text.contains(char::is_alphabetic);
     let (models, amount) = match text.split_once(':') {
         Some((models, amount)) => (Some(models), amount.trim()),
         None if is_amount => (None, text),
         None => (Some(text), "1"),
     };
+
     let models = models.into_iter().flat_map(|models| models.split('|'));
     let mut models = models.map(model).collect::<Result<Vec<_>, _>>()?;
     models.sort();
     models.dedup();
+
     let milli = match amount {
         "ALL" => return Ok(GpuRequest { all: true, models, ..GpuRequest::default() }),
         "NONE" => 0,
@@ -83,7 +86,10 @@ pub fn parse_milli(text: &str) -> Option<u64> {
         return None;
     }
     let fraction = fraction.trim_end_matches('0');
-    (fraction.len() <= 3).then(|| format!("{whole}{fraction:0<3}").parse().ok())?
+    if fraction.len() > 3 {
+        return None;
+    }
+    format!("{whole}{fraction:0<3}").parse().ok()
 }
 
 /// Formats thousandths as a number of GPUs, such as `2` or `0.5`.
@@ -103,9 +109,10 @@ pub fn format(request: Option<&GpuRequest>) -> String {
     };
     let mut models = request.models.clone();
     models.sort();
-    match models.is_empty() {
-        true => amount,
-        false => format!("{}:{amount}", human::printable(&models.join("|"))),
+    if models.is_empty() {
+        amount
+    } else {
+        format!("{}:{amount}", human::printable(&models.join("|")))
     }
 }
 

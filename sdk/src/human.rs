@@ -11,10 +11,13 @@ pub fn table(rows: &[Vec<String>]) -> Vec<String> {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let cells: Vec<Vec<String>> =
         rows.iter().map(|row| row.iter().map(|cell| printable(cell)).collect()).collect();
-    let width = |column: usize| {
-        cells.iter().filter_map(|row| row.get(column)).map(|c| c.chars().count()).max().unwrap_or(0)
-    };
-    let widths: Vec<usize> = (0..columns).map(width).collect();
+
+    let mut widths = vec![0; columns];
+    for row in &cells {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = cell.chars().count().max(*width);
+        }
+    }
     cells.iter().map(|row| line(row, &widths)).collect()
 }
 
@@ -82,7 +85,7 @@ pub fn timeout(seconds: u64) -> String {
 pub fn until(unix_ms: u64) -> String {
     let now = Duration::from_millis(now_ms());
     match Duration::from_millis(unix_ms).checked_sub(now) {
-        Some(left) => format!("in {}", duration(left)),
+        Some(remaining) => format!("in {}", duration(remaining)),
         None => "now".into(),
     }
 }

@@ -66,9 +66,10 @@ pub async fn save(
     let mut stream = sandbox.open_stream(Kind::Save(open)).await?;
     let kinds = [FrameKind::Saved, FrameKind::SaveSecrets];
     let frame = result(&mut stream.reader, "save", &kinds, progress).await?;
-    match frame.is(FrameKind::Saved) {
-        true => Ok(SaveOutcome::Saved(frame.decode()?)),
-        false => Ok(SaveOutcome::Secrets(frame.decode()?)),
+    if frame.is(FrameKind::Saved) {
+        Ok(SaveOutcome::Saved(frame.decode()?))
+    } else {
+        Ok(SaveOutcome::Secrets(frame.decode()?))
     }
 }
 

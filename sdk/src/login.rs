@@ -32,13 +32,16 @@ impl SignOnCode {
         let text: String = text.split_whitespace().collect();
         let (user, rest) = text.split_once('@')?;
         let (members, token) = rest.split_once('/')?;
-        let is_address = |it: &str| it.contains(':') && it.bytes().all(|b| b.is_ascii_graphic());
         if check_name(user).is_err() || !members.split(',').all(is_address) {
             return None;
         }
         let members = members.split(',').map(str::to_owned).collect();
         Some(Self { user: user.to_owned(), members, token: token.parse().ok()? })
     }
+}
+
+fn is_address(text: &str) -> bool {
+    text.contains(':') && text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 /// Fails unless `name` is valid for a new context.
@@ -75,14 +78,16 @@ pub async fn login_via(
     let router = routes.map(SshRoutes::router).unwrap_or_default();
     let enrolled = enroll::enroll_at_leader_via(members, token, user, &router).await;
     let (endpoint, enrolled) = enrolled.map_err(|error| convert(error, &members.join(", ")))?;
+
     let dir = config::login_dir(context)?;
-    let failed = |error| Error::io(format!("could not write to `{}`", dir.display()), error);
-    let stored = store_enrolled(&dir, &endpoint, &enrolled).map_err(failed)?;
+    let stored =
+        store_enrolled(&dir, &endpoint, &enrolled).map_err(|error| write_error(&dir, error))?;
     match routes {
-        Some(routes) => routes.store(&stored).map_err(failed)?,
+        Some(routes) => routes.store(&stored).map_err(|error| write_error(&dir, error))?,
         // An earlier context of this name may have had routes.
         None => drop(std::fs::remove_file(SshRoutes::path(&stored))),
     }
+
     let mut config = Config::load()?;
     config.context.insert(context.to_owned(), stored);
     config.current = Some(context.to_owned());
@@ -105,6 +110,11 @@ pub fn logout(context: &str) -> Result<()> {
         }
         _ => Ok(()),
     }
+}
+
+/// Returns the error for a failure to store credentials in `dir`.
+pub(crate) fn write_error(dir: &std::path::Path, error: std::io::Error) -> Error {
+    Error::io(format!("could not write to `{}`", dir.display()), error)
 }
 
 pub(crate) fn convert(error: EnrollError, members: &str) -> Error {

@@ -107,8 +107,10 @@ pub async fn read_command_after(transport: &impl Transport, last: &LogPart) -> R
     match exchange(transport, Kind::CommandLog(open)).await {
         Err(error) if error.kind() == ErrorKind::Stream(Unsupported) => {
             let newest = read_after(transport, last).await?;
-            let replaced = || Error::new(ErrorKind::Stream(UnknownExec), "a newer log replaced it");
-            if newest.exec_id == last.exec_id { Ok(newest) } else { Err(replaced()) }
+            if newest.exec_id != last.exec_id {
+                return Err(Error::new(ErrorKind::Stream(UnknownExec), "a newer log replaced it"));
+            }
+            Ok(newest)
         }
         answer => answer,
     }
@@ -145,6 +147,7 @@ impl Follower {
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         };
+
         self.has_begun = true;
         self.position.offset = part.end();
         self.position.ended = part.ended;
@@ -152,13 +155,14 @@ impl Follower {
     }
 
     async fn read(&self, transport: &impl Transport) -> Result<LogPart> {
-        let rest = || read_command(transport, self.id, self.position.offset);
         if !self.has_begun {
-            return rest().await;
+            return read_command(transport, self.id, self.position.offset).await;
         }
+
         match read_command_after(transport, &self.position).await {
             Err(error) if matches!(error.kind(), ErrorKind::Stream(NotRunning | UnknownExec)) => {
-                let rest = rest().await?;
+                // The guest no longer serves the log, but the node's copy may have the rest of it.
+                let rest = read_command(transport, self.id, self.position.offset).await?;
                 if rest.ended || !rest.records.is_empty() { Ok(rest) } else { Err(error) }
             }
             answer => answer,

@@ -78,7 +78,7 @@ impl Filter {
         Ok(Self::State(state))
     }
 
-    fn holds(&self, sandbox: &v1::Sandbox) -> bool {
+    fn matches(&self, sandbox: &v1::Sandbox) -> bool {
         let spec = sandbox.spec.as_ref();
         match self {
             Self::Metadata { key, value } => {
@@ -110,9 +110,10 @@ impl FromStr for Filter {
 /// one of those on the state, and one of those on the name.
 pub fn matches(filters: &[Filter], sandbox: &v1::Sandbox) -> bool {
     filters.iter().all(|filter| match filter {
-        Filter::Metadata { .. } => filter.holds(sandbox),
+        Filter::Metadata { .. } => filter.matches(sandbox),
         _ => filters.iter().any(|other| {
-            std::mem::discriminant(other) == std::mem::discriminant(filter) && other.holds(sandbox)
+            std::mem::discriminant(other) == std::mem::discriminant(filter)
+                && other.matches(sandbox)
         }),
     })
 }

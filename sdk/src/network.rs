@@ -30,8 +30,9 @@ pub async fn changed() {
     static LISTENING: Once = Once::new();
     LISTENING.call_once(|| {
         let thread = std::thread::Builder::new().name("network".into());
-        let spawn = |monitor| thread.spawn(move || listen(&monitor));
-        if let Err(error) = RouteMonitor::open().and_then(spawn) {
+        if let Err(error) =
+            RouteMonitor::open().and_then(|monitor| thread.spawn(move || listen(&monitor)))
+        {
             tracing::debug!(%error, "could not subscribe to network changes");
         }
     });
@@ -64,7 +65,7 @@ where
     F: Future<Output = Result<T, E>>,
 {
     let mut attempts = FuturesUnordered::from_iter([attempt()]);
-    let mut made = 1;
+    let mut attempts_started = 1;
     loop {
         tokio::select! {
             Some(ended) = attempts.next() => {
@@ -72,9 +73,9 @@ where
                     return ended;
                 }
             }
-            () = changed(), if made < ATTEMPTS_MAX => {
+            () = changed(), if attempts_started < ATTEMPTS_MAX => {
                 attempts.push(attempt());
-                made += 1;
+                attempts_started += 1;
             }
         }
     }
@@ -109,11 +110,11 @@ impl ReconnectBackoff {
     /// An attempt that lasted as long as the cap resets the backoff. The first response after an
     /// outage may be that the node is not ready yet, and that should be retried quickly.
     fn next_delay(&mut self, took: Duration) -> Duration {
-        let left = self.backoff.next_delay().saturating_sub(took);
+        let remaining = self.backoff.next_delay().saturating_sub(took);
         if took >= self.max {
             self.backoff.reset();
         }
-        left.max(INITIAL_BACKOFF)
+        remaining.max(INITIAL_BACKOFF)
     }
 }
 

@@ -84,17 +84,14 @@ impl Admin {
     /// Fails if the project does not exist, if a user names another one than their own, or if a member
     /// of the control plane is too old to honour the choice.
     pub async fn in_project(mut self, name: &str) -> Result<Self> {
-        let explain = |status: Status| match status.code() {
-            Code::Unimplemented => Status::failed_precondition(
-                "this cluster's version cannot select a project: upgrade its control plane",
-            ),
-            _ => status,
-        };
-        let select = |mut rpc: RpcClient| {
-            let request = v1::SelectProjectRequest { name: name.to_owned() };
-            async move { rpc.select_project(request).await.map_err(explain) }
-        };
-        self.selection = Selection(Some(Arc::new(self.control_plane().call(select).await?)));
+        let selected = self
+            .control_plane()
+            .call(|mut rpc: RpcClient| {
+                let request = v1::SelectProjectRequest { name: name.to_owned() };
+                async move { rpc.select_project(request).await.map_err(explain_unimplemented) }
+            })
+            .await?;
+        self.selection = Selection(Some(Arc::new(selected)));
         Ok(self)
     }
 
@@ -114,12 +111,8 @@ impl Admin {
     /// a node would ignore that project.
     pub async fn stream_open(&self, kind: Kind) -> Result<v1::StreamOpen> {
         let project = if needs_project(&kind) { self.selection.field() } else { String::new() };
-        let is_outdated = |node: &&v1::Node| {
-            node.state() == NodeState::Ready
-                && !node.features.contains(&NodeFeature::ProjectSelection.into())
-        };
         if !project.is_empty()
-            && let Some(node) = self.list_nodes().await?.iter().find(is_outdated)
+            && let Some(node) = self.list_nodes().await?.iter().find(|node| ignores_selection(node))
         {
             let message = format!(
                 "the node agent on `{}` cannot handle images for a selected project: upgrade it",
@@ -129,6 +122,21 @@ impl Admin {
         }
         Ok(v1::StreamOpen { kind: Some(kind), project, ..Default::default() })
     }
+}
+
+fn explain_unimplemented(status: Status) -> Status {
+    match status.code() {
+        Code::Unimplemented => Status::failed_precondition(
+            "this cluster's version cannot select a project: upgrade its control plane",
+        ),
+        _ => status,
+    }
+}
+
+/// Returns whether a node is ready, but too old to act in a selected project.
+fn ignores_selection(node: &v1::Node) -> bool {
+    node.state() == NodeState::Ready
+        && !node.features.contains(&NodeFeature::ProjectSelection.into())
 }
 
 /// Returns whether a node reads or changes a project's records of an image for this kind of stream.

@@ -30,8 +30,11 @@ impl Client {
         let spec = self.requested_spec(spec);
         let has_storage = spec.storage.is_some();
         let request = v1::CreateSandboxRequest { idempotency_key: new_key(), spec: Some(spec) };
-        let attempt = || call!(self.control_plane(), create_sandbox, request.clone());
-        let created = Box::new(repeat(timeout, progress, attempt).await?);
+        let created = repeat(timeout, progress, || {
+            call!(self.control_plane(), create_sandbox, request.clone())
+        })
+        .await?;
+        let created = Box::new(created);
         self.check_storage_kept(has_storage, from_ref(&created)).await?;
         Ok(*created)
     }
@@ -47,8 +50,10 @@ impl Client {
         let specs = gang_specs(&self.requested_spec(spec.clone()), count);
         let has_storage = specs.iter().any(|spec| spec.storage.is_some());
         let request = v1::CreateGangRequest { idempotency_key: new_key(), specs };
-        let attempt = || call!(self.control_plane(), create_gang, request.clone());
-        let created = repeat(timeout, progress, attempt).await?.sandboxes;
+        let created =
+            repeat(timeout, progress, || call!(self.control_plane(), create_gang, request.clone()))
+                .await?
+                .sandboxes;
         self.check_storage_kept(has_storage, &created).await?;
         Ok(created)
     }
@@ -69,14 +74,16 @@ where
             Ok(created) => return Ok(created),
             Err(error) => error,
         };
+
         // Once the sandbox is queued, the wait outlasts an outage of the control plane.
         is_queued = error.kind() == ErrorKind::Refused(Reason::NoCapacity)
             || (is_queued && error.is_retryable());
-        let left = timeout.saturating_sub(began.elapsed());
-        if !is_queued || left.is_zero() {
+        let remaining = timeout.saturating_sub(began.elapsed());
+        if !is_queued || remaining.is_zero() {
             return Err(error);
         }
+
         progress.waiting(&human::printable(&error.to_string()));
-        tokio::time::sleep(RETRY_INTERVAL.min(left)).await;
+        tokio::time::sleep(RETRY_INTERVAL.min(remaining)).await;
     }
 }

@@ -27,6 +27,7 @@ pub fn describe(sandbox: &v1::Sandbox) -> Option<String> {
             _ => format!("leaving for context {}", human::printable(&transit.context)),
         });
     }
+
     let relocation = sandbox.relocation()?;
     let is_move = relocation.restore_id.is_empty();
     let step = match relocation.step() {
@@ -35,9 +36,10 @@ pub fn describe(sandbox: &v1::Sandbox) -> Option<String> {
         RelocationStep::Sending if is_move => "sending the last changes",
         RelocationStep::Sending => "saving the current disk",
     };
-    Some(match is_move {
-        true => format!("moving to {}: {step}", human::printable(&relocation.node_name)),
-        false => format!("restoring: {step}"),
+    Some(if is_move {
+        format!("moving to {}: {step}", human::printable(&relocation.node_name))
+    } else {
+        format!("restoring: {step}")
     })
 }
 
@@ -55,6 +57,9 @@ pub(crate) fn has_succeeded(started: &v1::Sandbox, now: &v1::Sandbox) -> Result<
     {
         return Ok(false);
     }
+
+    // A new epoch means that the sandbox was placed again. That is the requested relocation, unless
+    // the sandbox has been restored after the loss of its node in the meantime.
     let status = *now.storage.clone().unwrap_or_default();
     let before = started.storage.as_ref().and_then(|storage| storage.restored.as_ref());
     let recovery = status.restored.filter(|it| Some(it) != before && !it.lost_node.is_empty());
@@ -68,6 +73,7 @@ pub(crate) fn has_succeeded(started: &v1::Sandbox, now: &v1::Sandbox) -> Result<
         None if status.problem.is_empty() => "the request was cancelled".to_owned(),
         None => status.problem,
     };
+
     let name = sandboxes::name(now);
     let verb = if relocation.restore_id.is_empty() { "moved" } else { "restored" };
     let message = format!("sandbox {name} was not {verb}: {}", human::printable(&cause));

@@ -57,8 +57,11 @@ impl Client {
                 let why = "only `tow` on the machine with its folder can do that";
                 facts.losses.push(Loss::Unknown(why.to_owned()));
             }
-            // As with a folder that cannot be examined, the caller is told and not stopped.
+
+            // The loss of replaced data is only reported to the caller. It is not among the facts,
+            // so it does not prevent the removal.
             let replaced = self.replaced_data(&facts.sandbox, |_| false).await.unwrap_or_default();
+
             let removal = match decide(&facts, intent) {
                 Decision::Remove(removal) => removal,
                 Decision::Keep(losses) => return Err(refusal(sandbox, &losses)),
@@ -84,12 +87,14 @@ impl Client {
         if sandbox.storage.as_ref().is_none_or(|storage| storage.restored.is_none()) {
             return Ok(Vec::new());
         }
+
         let writes_disks = !disks::written_by(sandbox).is_empty();
         let mut all = match self.list_checkpoints(Some(&sandbox.id)).await {
             // A scoped token may remove a sandbox without the right to list its checkpoints.
             Err(error) if !error.is_retryable() => Vec::new(),
             listed => listed?,
         };
+
         all.retain(|checkpoint| {
             checkpoint.kind() == v1::CheckpointKind::BeforeRestore
                 && (writes_disks || has_work(checkpoint))

@@ -12,6 +12,12 @@ fn step(sandbox: &v1::Sandbox, size: v1::BootSize) -> v1::RestartStepRequest {
     v1::RestartStepRequest { idempotency_key: new_key(), id: sandbox.id.clone(), size: Some(size) }
 }
 
+/// Returns whether a refused boot may succeed in separate steps. The sandbox may still reserve CPUs and
+/// memory, or a member may be too old to know the command.
+fn needs_steps(kind: ErrorKind) -> bool {
+    matches!(kind, ErrorKind::Refused(Reason::FailedPrecondition | Reason::InvalidArgument))
+}
+
 impl Client {
     /// Requests that a sandbox stops, unless it could not start again with `size` right now.
     ///
@@ -31,6 +37,7 @@ impl Client {
             knows_sleep: true,
             keep_disk: false,
         };
+
         self.call(move |mut rpc| {
             let request = request.clone();
             let stop = stop.clone();
@@ -56,20 +63,20 @@ impl Client {
         size: v1::BootSize,
         progress: &impl Progress,
     ) -> Result<v1::Sandbox> {
-        // One command suffices if the sandbox holds no CPUs and memory, and every member knows it.
-        let needs_steps = |kind| {
-            matches!(kind, ErrorKind::Refused(Reason::FailedPrecondition | Reason::InvalidArgument))
-        };
         match call!(self.control_plane(), boot_sandbox, step(sandbox, size)).await {
             Err(error) if needs_steps(error.kind()) => {}
             answer => return answer,
         }
+
+        // Stop the sandbox, so that it releases its CPUs and memory, and try again.
         let stopping = self.stop_for_restart(sandbox, size).await?;
         self.wait_stopped(&stopping, progress).await?;
         match call!(self.control_plane(), boot_sandbox, step(sandbox, size)).await {
             Err(error) if needs_steps(error.kind()) => {}
             answer => return answer,
         }
+
+        // Fall back to the commands that every control plane knows.
         if size != v1::BootSize::default() {
             self.resize_sandbox(sandbox, Some(size.cpus), Some(size.memory_mib)).await?;
         }

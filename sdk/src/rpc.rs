@@ -72,17 +72,21 @@ impl ControlPlane {
         match self {
             Self::Session(session) => {
                 // `RpcError` has no room for details, so those of the last attempt are kept here.
-                let last = Mutex::new(None);
-                let record = |status: &Status| {
-                    *last.lock() = ErrorDetails::from_status(status);
-                };
-                let attempt = |rpc| {
-                    let response = call(rpc);
-                    async move { response.await.inspect_err(record) }
-                };
+                let last_details = Mutex::new(None);
+                let slot = &last_details;
+
                 // The box keeps the retry loop out of the future of every method of the client.
-                let result = Box::pin(session.call(attempt)).await;
-                let details = last.into_inner();
+                let result = Box::pin(session.call(|rpc| {
+                    let response = call(rpc);
+                    async move {
+                        response
+                            .await
+                            .inspect_err(|status| *slot.lock() = ErrorDetails::from_status(status))
+                    }
+                }))
+                .await;
+
+                let details = last_details.into_inner();
                 result.map_err(|error| Error::from_rpc(&session.context().endpoint, error, details))
             }
             Self::AdminSocket { path, rpc } => {

@@ -25,7 +25,7 @@ impl Client {
         let request = v1::GetRunSetRequest { name: self.selection.qualify::<RunSetId>(id_or_name) };
         match call!(self.control_plane(), get_run_set, request).await {
             Err(error) if error.kind() == ErrorKind::Refused(Reason::NotFound) => Ok(None),
-            found => Ok(Some(found?).filter(|set| self.selection.includes(&set.project))),
+            answer => Ok(Some(answer?).filter(|set| self.selection.includes(&set.project))),
         }
     }
 
@@ -44,14 +44,15 @@ impl Client {
     pub async fn delete_run_set(&self, set: &v1::RunSet, progress: &impl Progress) -> Result<()> {
         let request = v1::DeleteRunSetRequest { idempotency_key: new_key(), id: set.id.clone() };
         let last = call!(self.control_plane(), delete_run_set, request).await?;
+
         // The listing includes the sandboxes of earlier tries, which the set no longer names.
-        let is_of_set = |sandbox: &&v1::Sandbox| {
+        let mut sandboxes = self.list_sandboxes(last.folder.clone()).await?;
+        sandboxes.retain(|sandbox| {
             sandbox.is_deleted()
                 && sandbox.project == last.project
                 && last.spec.as_ref().is_some_and(|spec| spec.name == sandbox.run_set)
-        };
-        let sandboxes = self.list_sandboxes(last.folder.clone()).await?;
-        for sandbox in sandboxes.iter().filter(is_of_set).collect::<Vec<_>>() {
+        });
+        for sandbox in &sandboxes {
             self.wait_removed(sandbox, progress).await?;
         }
         Ok(())

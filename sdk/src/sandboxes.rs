@@ -54,6 +54,7 @@ pub fn describe(sandbox: &v1::Sandbox) -> String {
     if let Some(step) = relocation::describe(sandbox) {
         return format!("{}: {step}", name(sandbox));
     }
+
     let status = match sandbox.lifecycle() {
         Lifecycle::Starting if sandbox.memory_id != 0 => "waking",
         Lifecycle::Starting => match sandbox.boot_step() {
@@ -66,6 +67,7 @@ pub fn describe(sandbox: &v1::Sandbox) -> String {
         Lifecycle::Deleting => "removing",
         state => state.name(),
     };
+
     match reason(sandbox).as_str() {
         "" => format!("{}: {status}", name(sandbox)),
         reason => format!("{}: {status}: {reason}", name(sandbox)),
@@ -86,11 +88,12 @@ pub fn spec(image: &str) -> v1::SandboxSpec {
 
 /// Returns `count` copies of a spec, with numbered names if it has a name.
 pub(crate) fn gang_specs(spec: &v1::SandboxSpec, count: u32) -> Vec<v1::SandboxSpec> {
-    let numbered = |number: u32| match spec.name.as_str() {
-        "" => spec.clone(),
-        name => v1::SandboxSpec { name: format!("{name}-{number}"), ..spec.clone() },
-    };
-    (1..=count).map(numbered).collect()
+    (1..=count)
+        .map(|number| match spec.name.as_str() {
+            "" => spec.clone(),
+            name => v1::SandboxSpec { name: format!("{name}-{number}"), ..spec.clone() },
+        })
+        .collect()
 }
 
 /// The point in the log at which a possibly stale read was served.
@@ -142,7 +145,7 @@ impl Client {
         match call!(self.control_plane(), get_sandbox, self.selector(id_or_name)).await {
             Err(error) if error.is_left_project() => Err(error),
             Err(error) if error.kind() == ErrorKind::Refused(Reason::NotFound) => Ok(None),
-            found => Ok(Some(found?).filter(|found| self.selection.includes(&found.project))),
+            answer => Ok(Some(answer?).filter(|sandbox| self.selection.includes(&sandbox.project))),
         }
     }
 
@@ -158,7 +161,7 @@ impl Client {
     async fn get_sandbox(&self, request: v1::GetSandboxRequest) -> Result<Option<v1::Sandbox>> {
         match call!(self.control_plane(), get_sandbox, request).await {
             Err(error) if error.kind() == ErrorKind::Refused(Reason::NotFound) => Ok(None),
-            found => Ok(Some(found?).filter(|found| self.selection.includes(&found.project))),
+            answer => Ok(Some(answer?).filter(|sandbox| self.selection.includes(&sandbox.project))),
         }
     }
 
@@ -181,11 +184,15 @@ impl Client {
         loop {
             let mut details = None;
             let slot = &mut details;
-            let open = |mut rpc: RpcClient| async move {
-                let opened = rpc.watch(v1::WatchRequest { after_revision: after }).await;
-                opened.inspect_err(|status| *slot = ErrorDetails::from_status(status))
-            };
-            match self.session().call_once(open).await {
+            let opened = self
+                .session()
+                .call_once(|mut rpc: RpcClient| async move {
+                    let opened = rpc.watch(v1::WatchRequest { after_revision: after }).await;
+                    opened.inspect_err(|status| *slot = ErrorDetails::from_status(status))
+                })
+                .await;
+
+            match opened {
                 Ok(stream) => return Ok(stream),
                 Err(RpcError::Elsewhere { ask: Some(_), .. }) if !redirected => redirected = true,
                 Err(error) => {
@@ -293,7 +300,9 @@ impl Client {
             Err(error) if error.kind() == ErrorKind::Refused(Reason::FailedPrecondition) => error,
             result => return result,
         };
-        // Other preconditions have the same reason.
+
+        // Other preconditions are refused with the same reason, so read the generation to find out
+        // whether it was this one that failed.
         match self.sandbox_by_id(&sandbox.id).await? {
             Some(current) if current.generation == sandbox.generation => Err(refusal),
             _ => {
@@ -338,12 +347,14 @@ impl Admin {
             let folder = folder.clone();
             let request = v1::ListSandboxesRequest { limit: 0, page, folder, minimum_revision };
             let response = call!(self.control_plane(), list_sandboxes, request).await?;
-            sandboxes.extend(self.selection.filter(response.sandboxes, |found| &found.project));
+            sandboxes.extend(self.selection.filter(response.sandboxes, |sandbox| &sandbox.project));
+
             let as_of = AsOf { revision: response.revision, unix_ms: response.as_of_ms };
             let first = *first.get_or_insert(as_of);
             if response.next_page.is_empty() {
                 return Ok((sandboxes, first));
             }
+
             page = response.next_page;
             // Another member may serve the next page, and must not be behind the first.
             minimum_revision = minimum_revision.map(|_| first.revision);

@@ -17,7 +17,7 @@ use towline_rpc::identity::CertificateInfo;
 use crate::config::{self, Config, ConfigError, Context};
 use crate::rpc::call;
 use crate::session::{new_key, store_enrolled};
-use crate::{Admin, Error, ErrorKind, Result, env_vars, login, small_file};
+use crate::{Admin, Error, Result, env_vars, login, small_file};
 
 /// Maximum length of a token's text.
 const TEXT_MAX: usize = 4096;
@@ -40,10 +40,6 @@ impl FromStr for ScopedToken {
     fn from_str(text: &str) -> Result<Self, InvalidToken> {
         let (credential, members) = text.trim().split_once('@').ok_or(InvalidToken)?;
         let credential: JoinToken = credential.parse().map_err(|_| InvalidToken)?;
-        let is_address = |member: &str| {
-            let is_plain = member.bytes().all(|byte| byte.is_ascii_graphic());
-            is_plain && member.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok())
-        };
         if text.len() > TEXT_MAX || credential.is_secret() || !members.split(',').all(is_address) {
             return Err(InvalidToken);
         }
@@ -81,22 +77,23 @@ impl ScopedToken {
     /// The current context does not change.
     pub async fn log_in(&self) -> Result<String> {
         let name = self.id().to_string();
-        let has_context =
-            || Ok::<_, Error>(Config::load()?.context.get(&name).is_some_and(is_valid));
-        if has_context()? {
+        if has_valid_context(&name)? {
             return Ok(name);
         }
+
         let enrolled = enroll_at_leader(&self.members, &self.credential, &name).await;
         let (endpoint, enrolled) =
             enrolled.map_err(|error| login::convert(error, &self.members.join(", ")))?;
+
         let dir = config::login_dir(&name)?;
-        let failed = |error| Error::io(format!("could not write to `{}`", dir.display()), error);
-        // The steps of a job may start at the same time.
-        let _lock = lock(&dir).map_err(failed)?;
-        if !has_context()? {
+        // The steps of a job may start at the same time, so another process may have stored the
+        // context meanwhile. Check again under the lock.
+        let _lock = lock(&dir).map_err(|error| login::write_error(&dir, error))?;
+        if !has_valid_context(&name)? {
             let mut config = Config::load()?;
             forget_expired(&mut config);
-            let context = store_enrolled(&dir, &endpoint, &enrolled).map_err(failed)?;
+            let context = store_enrolled(&dir, &endpoint, &enrolled)
+                .map_err(|error| login::write_error(&dir, error))?;
             config.context.insert(name.clone(), context);
             config.store()?;
         }
@@ -121,6 +118,15 @@ fn lock(context_dir: &std::path::Path) -> std::io::Result<File> {
     let file = File::open(all)?;
     flock(&file, FlockOperation::LockExclusive)?;
     Ok(file)
+}
+
+fn is_address(member: &str) -> bool {
+    let is_plain = member.bytes().all(|byte| byte.is_ascii_graphic());
+    is_plain && member.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok())
+}
+
+fn has_valid_context(name: &str) -> Result<bool> {
+    Ok(Config::load()?.context.get(name).is_some_and(is_valid))
 }
 
 fn is_valid(context: &Context) -> bool {
@@ -168,9 +174,11 @@ impl Admin {
             user: options.user.clone(),
         };
         let created = call!(self.control_plane(), create_scoped_token, request).await?;
-        let invalid =
-            |_| Error::new(ErrorKind::Protocol, "the control plane sent an invalid token");
-        Ok(ScopedToken { credential: created.token.parse().map_err(invalid)?, members })
+        let credential = created
+            .token
+            .parse()
+            .map_err(|_| Error::protocol("the control plane sent an invalid token"))?;
+        Ok(ScopedToken { credential, members })
     }
 
     /// Lists the caller's valid scoped tokens, or all of them for an operator.

@@ -29,7 +29,7 @@ use towline_proto::v1;
 use towline_rpc::authority::CaCertificate;
 use towline_rpc::enroll::{self, EnrollError, Enrolled};
 use towline_rpc::grpc::{self, ControlPlaneClient, RpcTransportError};
-use towline_rpc::identity::{CertificateInfo, IdentityError, Role};
+use towline_rpc::identity::{CertificateInfo, Role};
 use towline_rpc::members::Members;
 use towline_rpc::retry::{RetryBudget, RetryPolicy, retry};
 use towline_rpc::route::Router;
@@ -162,24 +162,29 @@ impl Session {
     }
 
     fn load(name: &str, context: &Context) -> Result<Self, SessionError> {
-        let tls = |source: TlsError| SessionError::Tls { context: name.into(), source };
-        let identity = |source: IdentityError| tls(source.into());
-        let read = |path: &Path| read(name, path);
-        let ca = CaCertificate::from_pem(&read(&context.ca_file)?).map_err(identity)?;
-        let certificate = read(&context.cert_file)?;
-        let store = CertStore::new(&certificate, &read(&context.key_file)?, &ca).map_err(tls)?;
+        let ca = CaCertificate::from_pem(&read(name, &context.ca_file)?)
+            .map_err(|error| tls_error(name, error))?;
+        let certificate = read(name, &context.cert_file)?;
+        let key = read(name, &context.key_file)?;
+        let store =
+            CertStore::new(&certificate, &key, &ca).map_err(|error| tls_error(name, error))?;
         if store.info().not_after <= SystemTime::now() {
             return Err(SessionError::Expired { context: name.into() });
         }
+
         let trust = Trust::Ca(ca.clone());
-        let config =
-            tls::client_config(Some(&store), trust, Role::Member, &[ALPN_H2]).map_err(tls)?;
-        let others = read(&context.members_file()).unwrap_or_default();
+        let config = tls::client_config(Some(&store), trust, Role::Member, &[ALPN_H2])
+            .map_err(|error| tls_error(name, error))?;
+
+        let others = read(name, &context.members_file()).unwrap_or_default();
+
         let others = others.lines().map(str::to_owned);
+        // The router reads this file for each connection and ignores errors, so report them here.
         SshRoutes::load(context)
             .map_err(|source| file_error("read", name, &SshRoutes::path(context), source))?;
         let members = Members::reached_through(&context.endpoint, others.collect());
         let channels = Channels::new(members, config, SshRoutes::router_of(context))?;
+
         Ok(Self {
             name: name.into(),
             context: context.clone(),
@@ -203,11 +208,12 @@ impl Session {
         members: Vec<String>,
     ) -> Result<Self, SessionError> {
         let name = ca.cluster().to_owned();
-        let tls = |source| SessionError::Tls { context: name.clone(), source };
-        let store = CertStore::new(certificate_pem, key_pem, &ca).map_err(tls)?;
+        let store = CertStore::new(certificate_pem, key_pem, &ca)
+            .map_err(|error| tls_error(&name, error))?;
         let trust = Trust::Ca(ca.clone());
-        let config =
-            tls::client_config(Some(&store), trust, Role::Member, &[ALPN_H2]).map_err(tls)?;
+        let config = tls::client_config(Some(&store), trust, Role::Member, &[ALPN_H2])
+            .map_err(|error| tls_error(&name, error))?;
+
         let context = Context {
             endpoint: members.first().cloned().unwrap_or_default(),
             ca_file: PathBuf::new(),
@@ -217,17 +223,16 @@ impl Session {
         };
         let channels =
             Channels::new(Members::new(&context.endpoint, members), config, Router::default())?;
-        let (shared, prefetched, budget, announced) = Default::default();
         Ok(Self {
             name,
             context,
             ca,
             store,
             channels,
-            shared,
-            prefetched,
-            budget,
-            announced,
+            shared: Mutex::default(),
+            prefetched: Prefetched::default(),
+            budget: RetryBudget::default(),
+            announced: AtomicU64::new(0),
             is_stored: false,
         })
     }
@@ -273,7 +278,7 @@ impl Session {
         begun: Result<(Route, impl Future<Output = Result<Response<T>, Status>>), RpcError>,
     ) -> Result<T, RpcError> {
         let (route, answer) = begun?;
-        // Both branches would otherwise hold a copy of the call's large future.
+        // Pin it once. Otherwise each branch would contain its own copy of the call's large future.
         let answer = std::pin::pin!(answer);
         let answer = match route {
             Route::Shared => self.finish_shared(answer).await?,
@@ -282,6 +287,7 @@ impl Session {
                 answer.inspect_err(|error| self.note_failure(&endpoint, error))?
             }
         };
+
         let announced = answer.metadata().get(grpc::KEY_GENERATION_HEADER);
         let announced: Option<u64> = announced.and_then(|it| it.to_str().ok()?.parse().ok());
         if let Some(generation) = announced.filter(|it| *it > self.ca.generation()) {
@@ -293,8 +299,9 @@ impl Session {
     fn note_failure(&self, endpoint: &str, error: &RpcError) {
         self.channels.failed(endpoint, error);
         // The keys may have been rotated while this session was idle and others were not.
-        let is_newer = |ca: CaCertificate| ca.generation() > self.ca.generation();
-        if matches!(error, RpcError::Unreachable(_)) && self.stored_ca().is_ok_and(is_newer) {
+        if matches!(error, RpcError::Unreachable(_))
+            && self.stored_ca().is_ok_and(|ca| ca.generation() > self.ca.generation())
+        {
             let _ = self.reload();
         }
     }
@@ -317,24 +324,21 @@ impl Session {
         &self,
         which: v1::GetSandboxRequest,
     ) -> Result<Streaming<v1::Sandbox>, RpcError> {
-        let begin = |mut client: RpcClient| {
-            let which = which.clone();
-            async move { client.watch_sandbox(which).await }
-        };
-        if let Some(answer) = self.begin_shared(|client| Box::pin(begin(client)))
+        if let Some(answer) =
+            self.begin_shared(|client| Box::pin(begin_watch(client, which.clone())))
             && let Ok(changes) = self.finish_shared(answer).await
         {
             return Ok(changes.into_inner());
         }
-        self.stream(begin).await
+        self.stream(|client| begin_watch(client, which.clone())).await
     }
 
     /// Streams the caller's resources and every change after revision `after`. Does not reconnect.
     pub async fn watch_all(&self, after: u64) -> Result<Streaming<v1::WatchEvent>, RpcError> {
-        let begin = |mut client: RpcClient| async move {
+        self.stream(|mut client: RpcClient| async move {
             client.watch(v1::WatchRequest { after_revision: after }).await
-        };
-        self.stream(begin).await
+        })
+        .await
     }
 
     /// Starts a streaming call. Only the leader serves streams, so one redirect from a follower is
@@ -369,13 +373,13 @@ impl Session {
         F: FnMut(RpcClient) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let attempt = || {
+        retry(policy, &self.budget, || {
             self.finish(match self.begin_shared(&mut call) {
                 Some(answer) => Ok((Route::Shared, answer)),
                 None => self.begin(&mut call),
             })
-        };
-        retry(policy, &self.budget, attempt).await
+        })
+        .await
     }
 
     /// Renews the certificate if half of its lifetime has passed, or the keys have changed.
@@ -386,6 +390,7 @@ impl Session {
         if !self.is_renewal_due() {
             return Ok(());
         }
+
         let lock_path = self.context.cert_file.with_extension("lock");
         let lock = fs::OpenOptions::new()
             .create(true)
@@ -395,24 +400,31 @@ impl Session {
         if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
             return Ok(()); // another process is renewing it
         }
+
+        // Another process may have finished a renewal before this one got the lock.
         self.reload()?;
         if !self.is_renewal_due() {
             return Ok(());
         }
+
         let key = read(&self.name, &self.context.key_file)?;
-        let renew = |source| SessionError::Renew { context: self.name.clone(), source };
         let mut rotated = None;
         let (certificate, members) = if self.store.info().not_after <= SystemTime::now() {
             renew_expired(&self.name, &self.context, RENEWAL_TIMEOUT).await?
         } else {
             let (_, channel) = self.channels.current()?;
-            let (answer, newer) =
-                enroll::renew_with_ca(channel, &key, &self.ca).await.map_err(renew)?;
+            let (answer, newer) = enroll::renew_with_ca(channel, &key, &self.ca)
+                .await
+                .map_err(|error| self.renewal_error(error))?;
             rotated = newer.map(|ca| (ca, answer.ca_pem));
             (answer.certificate_pem, answer.members)
         };
-        let tls = |source| renew(EnrollError::Tls(source));
-        self.store.replace(&certificate, &key, &self.ca).map_err(tls)?;
+
+        // Write the CAs last. `reload` reads them first, so it never gets new CAs with an old
+        // certificate.
+        self.store
+            .replace(&certificate, &key, &self.ca)
+            .map_err(|error| self.renewal_error(EnrollError::Tls(error)))?;
         let path = &self.context.cert_file;
         config::write_private(path, certificate.as_bytes())
             .map_err(|e| self.file("write", path, e))?;
@@ -421,16 +433,19 @@ impl Session {
             config::write_private(path, pem.as_bytes()).map_err(|e| self.file("write", path, e))?;
             self.ca.update(&ca);
         }
+
         tracing::info!(context = self.name, "certificate renewed");
         self.store_members(members)
     }
 
     /// Refreshes the member list, so that failover can use members that joined recently.
     async fn refresh_members(&self) -> Result<(), BoxError> {
-        let ask = |mut client: RpcClient| async move {
-            client.list_members(v1::ListMembersRequest {}).await
-        };
-        let members = self.call(ask).await?.members.into_iter().filter_map(|member| member.record);
+        let response = self
+            .call(|mut client: RpcClient| async move {
+                client.list_members(v1::ListMembersRequest {}).await
+            })
+            .await?;
+        let members = response.members.into_iter().filter_map(|member| member.record);
         self.store_members(members.map(|record| record.address).collect())?;
         Ok(())
     }
@@ -445,21 +460,27 @@ impl Session {
 
     /// Reloads the certificate and the CAs if another process has written newer ones.
     fn reload(&self) -> Result<(), SessionError> {
-        let tls = |source| SessionError::Tls { context: self.name.clone(), source };
         // Read the CAs first, because they are written last.
         let ca = self.stored_ca()?;
         let certificate = read(&self.name, &self.context.cert_file)?;
-        let info = CertificateInfo::from_pem(&certificate).map_err(|e| tls(e.into()))?;
+        let info = CertificateInfo::from_pem(&certificate)
+            .map_err(|error| tls_error(&self.name, error))?;
         if self.ca.update(&ca) || info.not_after > self.store.info().not_after {
             let key = read(&self.name, &self.context.key_file)?;
-            self.store.replace(&certificate, &key, &self.ca).map_err(tls)?;
+            self.store
+                .replace(&certificate, &key, &self.ca)
+                .map_err(|error| tls_error(&self.name, error))?;
         }
         Ok(())
     }
 
     fn stored_ca(&self) -> Result<CaCertificate, SessionError> {
         CaCertificate::from_pem(&read(&self.name, &self.context.ca_file)?)
-            .map_err(|error| SessionError::Tls { context: self.name.clone(), source: error.into() })
+            .map_err(|error| tls_error(&self.name, error))
+    }
+
+    fn renewal_error(&self, source: EnrollError) -> SessionError {
+        SessionError::Renew { context: self.name.clone(), source }
     }
 
     fn file(&self, what: &'static str, path: &Path, source: io::Error) -> SessionError {
@@ -498,6 +519,17 @@ impl Session {
             });
         }
     }
+}
+
+async fn begin_watch(
+    mut client: RpcClient,
+    which: v1::GetSandboxRequest,
+) -> Result<Response<Streaming<v1::Sandbox>>, Status> {
+    client.watch_sandbox(which).await
+}
+
+fn tls_error(context: &str, source: impl Into<TlsError>) -> SessionError {
+    SessionError::Tls { context: context.into(), source: source.into() }
 }
 
 fn read(context: &str, path: &Path) -> Result<String, SessionError> {

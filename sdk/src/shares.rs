@@ -29,8 +29,10 @@ pub fn unexpired(sandbox: &v1::Sandbox) -> impl Iterator<Item = &v1::Share> {
 
 /// Returns the time until a share expires by this machine's clock, unless it never does.
 pub fn time_left(share: &v1::Share) -> Option<Duration> {
-    let now = unix_time();
-    (share.expires_ms != 0).then(|| Duration::from_millis(share.expires_ms).saturating_sub(now))
+    if share.expires_ms == 0 {
+        return None;
+    }
+    Some(Duration::from_millis(share.expires_ms).saturating_sub(unix_time()))
 }
 
 /// The options of a new share.
@@ -61,8 +63,9 @@ impl Client {
     pub async fn ingress(&self) -> Result<v1::Ingress> {
         let message = "this cluster has no ingress: ask an operator to add the table `[ingress]` \
                        to a member's configuration";
-        let missing = || Error::new(ErrorKind::Refused(Reason::FailedPrecondition), message);
-        self.find_ingress().await?.ok_or_else(missing)
+        self.find_ingress()
+            .await?
+            .ok_or_else(|| Error::new(ErrorKind::Refused(Reason::FailedPrecondition), message))
     }
 
     /// Opens a port to the holders of the returned token or, if `public`, to everybody. Port 0 is
@@ -84,15 +87,15 @@ impl Client {
         port: u16,
         ShareOptions { public, ttl, keep_host }: ShareOptions,
     ) -> Result<v1::CreateShareResponse> {
-        let invalid = |message: String| Err(Error::new(ErrorKind::InvalidInput, message));
         if port == ENVD_PORT {
-            return invalid(format!("port {port} is reserved for the E2B API: use another port"));
+            let message = format!("port {port} is reserved for the E2B API: use another port");
+            return Err(Error::new(ErrorKind::InvalidInput, message));
         }
         if ttl.is_some_and(|ttl| ttl.as_secs() == 0) {
-            return invalid(
-                "a preview must expire: give it a lifetime of one second or more".into(),
-            );
+            let message = "a preview must expire: give it a lifetime of one second or more";
+            return Err(Error::new(ErrorKind::InvalidInput, message));
         }
+
         let request = v1::CreateShareRequest {
             idempotency_key: new_key(),
             sandbox_id: sandbox.id.clone(),
@@ -102,15 +105,17 @@ impl Client {
             keep_host,
         };
         let created = call!(self.control_plane(), create_share, request).await?;
-        match created.share.as_ref().filter(|share| keep_host && !share.keep_host) {
-            None => Ok(created),
-            Some(share) => {
-                self.delete_share(sandbox, &share.id).await?;
-                invalid(
-                    "the control plane is too old to keep a preview's host name: upgrade it".into(),
-                )
-            }
+
+        // An older control plane ignores `keep_host`, and has then created the wrong kind of preview.
+        if keep_host
+            && let Some(share) = &created.share
+            && !share.keep_host
+        {
+            self.delete_share(sandbox, &share.id).await?;
+            let message = "the control plane is too old to keep a preview's host name: upgrade it";
+            return Err(Error::new(ErrorKind::InvalidInput, message));
         }
+        Ok(created)
     }
 
     /// Revokes a share, which also ends its open connections.

@@ -114,16 +114,16 @@ impl Client {
         self.wait_running(&waking, progress).await
     }
 
-    /// Waits, without waking it, for as long as a sandbox sleeps and `holds` is true of its record.
+    /// Waits, without waking it, for as long as a sandbox sleeps and its record meets `condition`.
     /// Returns whether that was ever so. The wait also ends if this client may no longer watch it.
-    pub async fn outlast_sleep(&self, id: &[u8], holds: impl Fn(&v1::Sandbox) -> bool) -> bool {
+    pub async fn outlast_sleep(&self, id: &[u8], condition: impl Fn(&v1::Sandbox) -> bool) -> bool {
         let mut was_asleep = false;
         let mut backoff = WATCH_BACKOFF;
         loop {
             match timeout(WATCH_TIMEOUT, self.session().watch(id_selector(id))).await {
                 Ok(Ok(mut changes)) => {
                     while let Some(Ok(now)) = changes.next().await {
-                        if now.sleep.is_none() || now.is_deleted() || !holds(&now) {
+                        if now.sleep.is_none() || now.is_deleted() || !condition(&now) {
                             return was_asleep;
                         }
                         was_asleep = true;
@@ -133,6 +133,7 @@ impl Client {
                 Ok(Err(error)) if !error.may_retry() => return was_asleep,
                 Ok(Err(_)) | Err(_) => {}
             }
+
             if !was_asleep || config::is_down(self.context()) {
                 return was_asleep;
             }

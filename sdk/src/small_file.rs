@@ -38,6 +38,7 @@ pub fn read(path: &Path, max: u64) -> io::Result<Vec<u8>> {
     // A FIFO without a writer reads as empty.
     let mut may_lack_writer =
         file.metadata()?.file_type().is_fifo() && !has_writer(&file, began + WRITER_TIMEOUT)?;
+
     let mut bytes = Vec::new();
     let mut limited = (&file).take(max + 1);
     while let Err(error) = limited.read_to_end(&mut bytes) {
@@ -45,12 +46,13 @@ pub fn read(path: &Path, max: u64) -> io::Result<Vec<u8>> {
             return Err(error);
         }
         may_lack_writer = false;
-        let left = READ_TIMEOUT.saturating_sub(began.elapsed());
-        if left.is_zero() || !descriptors::wait(&file, Operation::Read, Some(left))? {
+        let remaining = READ_TIMEOUT.saturating_sub(began.elapsed());
+        if remaining.is_zero() || !descriptors::wait(&file, Operation::Read, Some(remaining))? {
             let text = format!("it did not end within {}", human::duration(READ_TIMEOUT));
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }
     }
+
     if may_lack_writer && bytes.is_empty() {
         return Err(io::Error::new(io::ErrorKind::TimedOut, "it is a FIFO without a writer"));
     }
@@ -65,9 +67,9 @@ pub fn read(path: &Path, max: u64) -> io::Result<Vec<u8>> {
 ///
 /// This uses `poll`, because the `select` of macOS finds a FIFO without a writer readable.
 fn has_writer(file: &File, deadline: Instant) -> io::Result<bool> {
-    while let Some(left) = deadline.checked_duration_since(Instant::now()) {
-        let left = Timespec::try_from(left).map_err(io::Error::other)?;
-        match poll(&mut [PollFd::new(file, PollFlags::IN)], Some(&left)) {
+    while let Some(remaining) = deadline.checked_duration_since(Instant::now()) {
+        let remaining = Timespec::try_from(remaining).map_err(io::Error::other)?;
+        match poll(&mut [PollFd::new(file, PollFlags::IN)], Some(&remaining)) {
             Err(Errno::INTR) => {}
             ready => return Ok(ready? > 0),
         }

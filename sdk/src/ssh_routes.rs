@@ -60,12 +60,11 @@ impl SshRoutes {
     }
 
     fn parse(text: &str) -> io::Result<Self> {
-        let invalid = |error| io::Error::other(crate::suggest::explain_toml(&error));
-        let table: toml::Table = toml::from_str(text).map_err(invalid)?;
+        let table: toml::Table = toml::from_str(text).map_err(|error| invalid_toml(&error))?;
         if table.get("version").and_then(toml::Value::as_integer) > Some(VERSION.into()) {
             return Err(io::Error::other("a newer release wrote it: upgrade this program"));
         }
-        toml::from_str(text).map_err(invalid)
+        toml::from_str(text).map_err(|error| invalid_toml(&error))
     }
 
     /// Replaces a context's routes atomically.
@@ -86,7 +85,7 @@ impl SshRoutes {
     pub fn to_member(&self, endpoint: &str) -> Option<SshRoute> {
         let is_known =
             endpoint == self.advertised || self.member.direct.as_deref() == Some(endpoint);
-        is_known.then(|| self.member.clone())
+        if is_known { Some(self.member.clone()) } else { None }
     }
 
     /// Returns the route to a node that advertises `endpoint`. A node that somebody else added is
@@ -95,8 +94,11 @@ impl SshRoutes {
         if let Some(Node(route)) = self.node.get(name) {
             return Some(route.clone());
         }
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte);
-        endpoint.bytes().all(is_plain).then(|| SshRoute {
+
+        if !endpoint.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte)) {
+            return None;
+        }
+        Some(SshRoute {
             destination: self.member.destination.clone(),
             target: endpoint.to_owned(),
             direct: Some(endpoint.to_owned()),
@@ -114,6 +116,10 @@ impl SshRoutes {
         let context = context.clone();
         Router::new(move |endpoint| Self::load(&context).ok()??.to_member(endpoint))
     }
+}
+
+fn invalid_toml(error: &toml::de::Error) -> io::Error {
+    io::Error::other(crate::suggest::explain_toml(error))
 }
 
 /// The stored form of a route.

@@ -31,6 +31,7 @@ impl StorageOptions {
                            give an interval, or choose another action for the loss";
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
+
         let storage = spec.storage.get_or_insert_default();
         storage.checkpoint_every_s = self.checkpoint_every_s.unwrap_or(storage.checkpoint_every_s);
         storage.disks.extend(self.mounts.iter().cloned());
@@ -49,17 +50,20 @@ fn inherit(spec: &mut v1::SandboxSpec, origin: v1::SandboxSpec) {
             *own = inherited;
         }
     }
+
     let shape = spec.shape.get_or_insert_default();
     let inherited = origin.shape.unwrap_or_default();
     fill(&mut shape.cpus, inherited.cpus);
     fill(&mut shape.memory_mib, inherited.memory_mib);
     fill(&mut shape.processes_max, inherited.processes_max);
+
     if spec.isolation() == Isolation::Unspecified {
         spec.isolation = origin.isolation;
     }
     if spec.priority() == Priority::Unspecified {
         spec.priority = origin.priority;
     }
+
     // Nobody has reviewed the files of a private sandbox, so they must not sync.
     spec.private_folder |= origin.private_folder && spec.folder.is_some();
     fill(&mut spec.user, origin.user);
@@ -97,12 +101,14 @@ impl Client {
         has_storage: bool,
         created: &[v1::Sandbox],
     ) -> Result<()> {
-        let is_kept = |sandbox: &v1::Sandbox| {
-            sandbox.spec.as_ref().is_some_and(|spec| spec.storage.is_some())
-        };
-        if !has_storage || created.iter().all(is_kept) {
+        if !has_storage
+            || created
+                .iter()
+                .all(|sandbox| sandbox.spec.as_ref().is_some_and(|spec| spec.storage.is_some()))
+        {
             return Ok(());
         }
+
         for sandbox in created {
             self.set_desired(sandbox, Desired::Deleted).await?;
         }

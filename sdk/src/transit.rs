@@ -59,7 +59,7 @@ pub enum Outcome {
 /// Returns the id that a sandbox had in the cluster that it comes from, if it has moved.
 pub fn origin_id(sandbox: &v1::Sandbox) -> Option<&[u8]> {
     let id = &sandbox.spec.as_ref()?.storage.as_ref()?.arriving_move_id;
-    (!id.is_empty()).then_some(id)
+    if id.is_empty() { None } else { Some(id) }
 }
 
 /// Returns the destination of a sandbox that a move has stopped.
@@ -129,19 +129,28 @@ impl Transit {
         before: impl AsyncFn(Step, &Records) -> Result<(), E>,
     ) -> Result<Outcome, E> {
         let mut memory = Memory::default();
-        let mut failed: Option<(Next, Error, Instant)> = None;
+        let mut last_failure: Option<(Next, Error, Instant)> = None;
         loop {
             let (source, destination, records) = self.read().await?;
             let next = decision::next(&source, &destination, goal, &memory);
-            // A step that has failed does not matter if the move has passed it meanwhile.
-            let since = match failed.take().filter(|(failed, ..)| *failed == next) {
-                Some((_, error, since)) if !may_retry(&error, since) => return Err(error.into()),
-                earlier => earlier.map(|(.., since)| since),
-            };
+
+            // After a failure, the same step is repeated for a limited time. If the decision is now
+            // another step, the move has got past the failure, which then no longer matters.
+            let mut failing_since = None;
+            if let Some((failed_step, error, since)) = last_failure.take()
+                && failed_step == next
+            {
+                if !may_retry(&error, since) {
+                    return Err(error.into());
+                }
+                failing_since = Some(since);
+            }
+
             let step = match next {
                 Next::Step(step) => step,
                 Next::End(end) => return Ok(self.end(end, goal, records).await?),
             };
+
             before(step, &records).await?;
             let began = Instant::now();
             match self.take(step, &records, progress).await {
@@ -149,11 +158,15 @@ impl Transit {
                 Ok(None) => {}
                 Err(error) => {
                     tracing::debug!(%error, ?step, "a step of the move failed");
-                    // A transfer that breaks once an hour is still making progress.
-                    let is_lasting =
-                        error.kind() != ErrorKind::Disconnected || began.elapsed() < RETRY_TIMEOUT;
-                    let since = since.filter(|_| is_lasting).unwrap_or_else(Instant::now);
-                    failed = Some((next, error, since));
+                    // A transfer that ran for long before it broke is still making progress, so the
+                    // time limit for repeating it starts again.
+                    let has_progressed =
+                        error.kind() == ErrorKind::Disconnected && began.elapsed() >= RETRY_TIMEOUT;
+                    let since = match failing_since {
+                        Some(since) if !has_progressed => since,
+                        _ => Instant::now(),
+                    };
+                    last_failure = Some((next, error, since));
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
@@ -162,8 +175,8 @@ impl Transit {
 
     /// Reads the source, and then the copy.
     async fn read(&self) -> Result<(Source<Vec<u8>>, Destination<Vec<u8>>, Records)> {
-        let exists = |sandbox: &v1::Sandbox| !sandbox.is_deleted();
-        let record = self.from.sandbox_by_id(&self.source_id).await?.filter(exists);
+        let record =
+            self.from.sandbox_by_id(&self.source_id).await?.filter(|record| !record.is_deleted());
         let source = match record.as_ref().map(|record| (record, leaving(record))) {
             None => Source::Gone,
             Some((_, None)) => Source::Usable,
@@ -178,14 +191,17 @@ impl Transit {
                 is_prepared: transit.prepared,
             },
         };
+
         let copy = match &source {
             Source::Leaving { copy, .. } => self.to.sandbox_by_id(copy).await?,
-            _ => self.to.find_sandbox(&self.name).await?.filter(|found| {
-                origin_id(found) == Some(&self.source_id) && found.owner == self.to.user()
+            _ => self.to.find_sandbox(&self.name).await?.filter(|sandbox| {
+                origin_id(sandbox) == Some(&self.source_id) && sandbox.owner == self.to.user()
             }),
         };
-        // A copy that is moving on has arrived, even while it is being removed.
-        let copy = copy.filter(|copy| exists(copy) || leaving(copy).is_some());
+        // A copy that is being removed counts as absent, unless it is itself leaving for another
+        // cluster. That proves that it had arrived.
+        let copy = copy.filter(|copy| !copy.is_deleted() || leaving(copy).is_some());
+
         let destination = match &copy {
             None => Destination::Absent,
             Some(copy) if is_arriving(copy) => Destination::Arriving(copy.id.clone()),
@@ -225,6 +241,7 @@ impl Transit {
         let copy = &records.copy.clone().unwrap_or_default();
         let arrival = v1::Transit { move_id: self.source_id.clone(), ..Default::default() };
         let departure = leaving(source).cloned().unwrap_or_else(|| self.lock(&copy.id));
+
         let (client, id, action, transit) = match step {
             Step::Create => {
                 let from = &self.from;
@@ -241,7 +258,8 @@ impl Transit {
                 if is_sent || is_last || !self.is_source_usable().await? {
                     return Ok(Some(copy.id.clone()));
                 }
-                // The copy is from an abandoned move, and the source may have run since.
+                // The copy already has an installed disk, although the source is usable. It is left from
+                // an abandoned move, and the source may have run since, so discard it.
                 (&self.to, &copy.id, TransitAction::Void, arrival)
             }
             Step::Stop => {
@@ -256,15 +274,16 @@ impl Transit {
             Step::Prepare => (&self.from, &source.id, TransitAction::Prepare, departure),
             Step::Arrive => (&self.to, &copy.id, TransitAction::Arrive, arrival),
             Step::Finish => {
-                // They would outlive the sandbox, and nothing would lead to them afterwards.
+                // The temporary checkpoints would outlive the sandbox, and nothing would find them then.
                 disk::delete_checkpoints(&self.from, &source.id, &[]).await?;
                 (&self.from, &source.id, TransitAction::Finish, departure)
             }
             Step::Void => (&self.to, &copy.id, TransitAction::Void, arrival),
             Step::Stay => (&self.from, &source.id, TransitAction::Stay, departure),
         };
+
         client.set_transit(id, action, transit).await?;
-        Ok((step == Step::Void).then(|| copy.id.clone()))
+        Ok(if step == Step::Void { Some(copy.id.clone()) } else { None })
     }
 
     async fn end(&self, end: End, goal: Goal, records: Records) -> Result<Outcome> {
@@ -274,6 +293,7 @@ impl Transit {
         if end != End::Elsewhere {
             disk::delete_checkpoints(&self.from, &self.source_id, &[]).await?;
         }
+
         let (kind, message) = match end {
             End::Moved => return Ok(Outcome::Moved(records.copy.unwrap_or_default())),
             End::Stayed if goal == Goal::Cancel => return Ok(Outcome::Stayed(source)),

@@ -71,11 +71,13 @@ impl Transport for DirectTransport {
         let (ours, mut theirs) =
             UnixStream::pair().map_err(|error| Error::io("could not create a socket", error))?;
         [&ours, &theirs].into_iter().for_each(towline_system::socket::enlarge_buffers);
+
         let open = Some(self.admin.stream_open(kind).await?);
         let request = v1::OpenSandboxStream { open, ..self.target.clone() };
         // The box keeps dialling and waking out of the future of every stream.
         let pending = Box::pin(self.connector.open(request)).await?;
         let sandbox_id = pending.sandbox_id();
+
         let connector = Arc::clone(&self.connector);
         tokio::spawn(async move { connector.forward(pending, &mut theirs, BytesMut::new()).await });
         let (read, write) = ours.into_split();

@@ -41,7 +41,8 @@ const BUFFER_LEN: usize = 128 << 10;
 pub struct Tunnel {
     io: Pin<Box<dyn Io>>,
     is_broken: Arc<AtomicBool>,
-    _held: Box<dyn Any + Send>,
+    /// Keeps the connection's link or task alive until the tunnel is dropped.
+    _guard: Box<dyn Any + Send>,
 }
 
 trait Io: AsyncRead + AsyncWrite + Send {}
@@ -62,14 +63,15 @@ impl Client {
         let how = Some(How::Connect(connect));
         let kind = Kind::Tcp(v1::TcpOpen { stream_id: ids::random::<16>().to_vec(), how });
         let accepted = self.open_stream(sandbox, kind, FrameKind::TcpConnected).await?;
+
         let pipe = Pipe::new(&self.tunnel_memory);
         let attachment = pipe.attach(0).map_err(|error| Error::protocol(error.to_string()))?;
         let (ours, io) = tokio::io::duplex(BUFFER_LEN);
-        let (held, dropped) = oneshot::channel();
+        let (drop_signal, dropped) = oneshot::channel();
         let is_broken = Arc::default();
         let end = PipeEnd { io, pipe, is_broken: Arc::clone(&is_broken) };
         tokio::spawn(carry(end, attachment, accepted, dropped));
-        Ok(Tunnel { io: Box::pin(ours), is_broken, _held: Box::new(held) })
+        Ok(Tunnel { io: Box::pin(ours), is_broken, _guard: Box::new(drop_signal) })
     }
 
     /// Connects to the guest agent's server for the E2B API, which speaks HTTP/1.1.
@@ -78,7 +80,7 @@ impl Client {
         let accepted = self.open_stream(sandbox, kind, FrameKind::EgressOpened).await?;
         let (receive, rest, send) = accepted.stream.into_io();
         let io = Box::pin(tokio::io::join(Cursor::new(rest).chain(receive), send));
-        Ok(Tunnel { io, is_broken: Arc::default(), _held: Box::new(accepted.link) })
+        Ok(Tunnel { io, is_broken: Arc::default(), _guard: Box::new(accepted.link) })
     }
 
     async fn open_stream(
@@ -92,27 +94,31 @@ impl Client {
         let mut delays = RETRY_DELAYS.into_iter();
         let mut wakes = 0..WAKES_MAX;
         let mut refresh = false;
-        let mut woke = None;
+        let mut woke_at = None;
         loop {
             let error = match attempt(connector, sandbox, &open, refresh, answer).await {
                 Ok(accepted) => return Ok(accepted),
                 Err(error) => error,
             };
             refresh = true;
+
+            // Choose the delay before the next attempt. Without one, the error is final.
             let delay = match error.kind() {
                 ErrorKind::Stream(StreamErrorCode::NotRunning) => {
                     let is_awake = wakes.next().is_some() && connector.wake(sandbox).await?;
-                    woke = Some(Instant::now());
-                    is_awake.then_some(Duration::ZERO)
+                    woke_at = Some(Instant::now());
+                    if is_awake { Some(Duration::ZERO) } else { None }
                 }
                 ErrorKind::Stream(StreamErrorCode::ConnectionRefused) => {
-                    let is_starting = woke.is_some_and(|woke| woke.elapsed() < LISTEN_TIMEOUT);
+                    let is_starting =
+                        woke_at.is_some_and(|woke_at| woke_at.elapsed() < LISTEN_TIMEOUT);
                     refresh = false;
-                    is_starting.then_some(LISTEN_INTERVAL)
+                    if is_starting { Some(LISTEN_INTERVAL) } else { None }
                 }
                 ErrorKind::Stream(StreamErrorCode::Ticket) => delays.next(),
                 ErrorKind::TimedOut => None,
-                _ => delays.next().filter(|_| error.is_retryable()),
+                _ if error.is_retryable() => delays.next(),
+                _ => None,
             };
             tokio::time::sleep(delay.ok_or(error)?).await;
         }
@@ -158,6 +164,7 @@ async fn carry(
         }
         let _ = writer.finish().await;
     };
+
     let linger = async {
         let _ = dropped.await;
         tokio::time::sleep(LINGER_TIMEOUT).await;
@@ -204,10 +211,10 @@ impl AsyncRead for Tunnel {
         let room = buffer.remaining();
         ready!(self.io.as_mut().poll_read(context, buffer))?;
         let is_end = room > 0 && buffer.remaining() == room;
-        Poll::Ready(match is_end && self.is_broken.load(Ordering::Acquire) {
-            true => Err(io::ErrorKind::ConnectionReset.into()),
-            false => Ok(()),
-        })
+        if is_end && self.is_broken.load(Ordering::Acquire) {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+        }
+        Poll::Ready(Ok(()))
     }
 }
 

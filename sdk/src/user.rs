@@ -23,16 +23,19 @@ impl FromStr for UserSpec {
     type Err = InvalidUser;
 
     fn from_str(text: &str) -> Result<Self, InvalidUser> {
-        let is_valid = |part: &str| match part.parse::<i128>() {
-            Ok(id) => (0..i128::from(INVALID_ID)).contains(&id),
-            Err(_) => !part.contains(|c: char| c == ':' || c.is_whitespace() || c.is_control()),
-        };
         let (user, group) = text.split_once(':').unwrap_or((text, ""));
         let has_part = !user.is_empty() || !group.is_empty();
-        match has_part && text.len() <= SPEC_MAX && is_valid(user) && is_valid(group) {
-            true => Ok(Self(text.to_owned())),
-            false => Err(InvalidUser),
+        if !has_part || text.len() > SPEC_MAX || !is_name_or_id(user) || !is_name_or_id(group) {
+            return Err(InvalidUser);
         }
+        Ok(Self(text.to_owned()))
+    }
+}
+
+fn is_name_or_id(part: &str) -> bool {
+    match part.parse::<i128>() {
+        Ok(id) => (0..i128::from(INVALID_ID)).contains(&id),
+        Err(_) => !part.contains(|c: char| c == ':' || c.is_whitespace() || c.is_control()),
     }
 }
 

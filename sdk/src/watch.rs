@@ -70,23 +70,17 @@ impl Client {
         sandbox: &v1::Sandbox,
         progress: &impl Progress,
     ) -> Result<v1::Sandbox> {
-        self.wait(sandbox, progress, |now, is_current| {
-            let not_paused = |cause: &str| {
-                let message = format!("sandbox {} was not paused: {cause}", name(now));
-                Err(Error::new(ErrorKind::SandboxChanged, message).with_sandbox(name(now)))
-            };
-            match now.lifecycle() {
-                _ if is_current && now.guest_is_frozen() => Ok(true),
-                Lifecycle::Lost => Err(lost(now)),
-                _ if !now.has_requested(Action::Pause) => {
-                    not_paused("another client requested a different state")
-                }
-                _ if !is_current => Ok(false),
-                Lifecycle::Pausing => not_paused(&format!("it is running: {}", reason(now))),
-                Lifecycle::Failed => not_paused(&format!("it failed: {}", reason(now))),
-                _ if now.is_down() => not_paused(&format!("it is stopped: {}", reason(now))),
-                _ => Ok(false),
+        self.wait(sandbox, progress, |now, is_current| match now.lifecycle() {
+            _ if is_current && now.guest_is_frozen() => Ok(true),
+            Lifecycle::Lost => Err(lost(now)),
+            _ if !now.has_requested(Action::Pause) => {
+                Err(not_paused(now, "another client requested a different state"))
             }
+            _ if !is_current => Ok(false),
+            Lifecycle::Pausing => Err(not_paused(now, &format!("it is running: {}", reason(now)))),
+            Lifecycle::Failed => Err(not_paused(now, &format!("it failed: {}", reason(now)))),
+            _ if now.is_down() => Err(not_paused(now, &format!("it is stopped: {}", reason(now)))),
+            _ => Ok(false),
         })
         .await
     }
@@ -138,10 +132,7 @@ impl Client {
         progress: &impl Progress,
     ) -> Result<v1::Sandbox> {
         let placed = self.wait(sandbox, progress, |now, _| has_succeeded(sandbox, now)).await?;
-        match placed.should_run() {
-            true => self.wait_running(&placed, progress).await,
-            false => Ok(placed),
-        }
+        if placed.should_run() { self.wait_running(&placed, progress).await } else { Ok(placed) }
     }
 
     /// Waits until a deleted sandbox is gone. Returns the freed bytes if the node reported them.
@@ -191,16 +182,19 @@ impl Client {
         progress: &impl Progress,
         is_done: impl Fn(&v1::Sandbox, bool) -> Result<bool>,
     ) -> Result<v1::Sandbox> {
-        let check = |now: &v1::Sandbox| {
-            progress.sandbox(now);
-            let observed = now.observed.as_ref().map_or(0, |observed| observed.generation);
-            is_done(now, observed >= sandbox.generation)
-        };
         let mut last = Box::new(sandbox.clone());
         let mut restarts = 0;
         loop {
             let revision = last.revision;
-            match self.watch_once(&mut last, progress, &check).await? {
+            let end = self
+                .watch_once(&mut last, progress, |now| {
+                    progress.sandbox(now);
+                    let observed = now.observed.as_ref().map_or(0, |observed| observed.generation);
+                    is_done(now, observed >= sandbox.generation)
+                })
+                .await?;
+
+            match end {
                 WatchEnd::Done(now) => return Ok(*now),
                 // A long move may outlast any number of leaders.
                 WatchEnd::Interrupted(_) if last.revision > revision => restarts = 0,
@@ -217,16 +211,18 @@ impl Client {
         &self,
         last: &mut v1::Sandbox,
         progress: &impl Progress,
-        is_done: &impl Fn(&v1::Sandbox) -> Result<bool>,
+        is_done: impl Fn(&v1::Sandbox) -> Result<bool>,
     ) -> Result<WatchEnd> {
         let message = format!("sandbox {} was removed", name(last));
-        let removed = || Error::new(ErrorKind::SandboxRemoved, &message);
         let mut changes = match self.session().watch(id_selector(&last.id)).await {
             Ok(changes) => changes,
-            Err(RpcError::NotFound(_)) => return Err(removed()),
+            Err(RpcError::NotFound(_)) => {
+                return Err(Error::new(ErrorKind::SandboxRemoved, message));
+            }
             Err(e) if e.may_retry() => return Ok(WatchEnd::Interrupted(self.rpc_error(e))),
             Err(error) => return Err(self.rpc_error(error)),
         };
+
         loop {
             let next = tokio::select! {
                 next = changes.next() => next,
@@ -235,11 +231,14 @@ impl Client {
             match next.map(|next| next.map_err(RpcError::from)) {
                 Some(Ok(now)) if is_done(&now)? => return Ok(WatchEnd::Done(Box::new(now))),
                 Some(Ok(now)) => *last = now,
-                Some(Err(RpcError::NotFound(_))) => return Err(removed()),
+                Some(Err(RpcError::NotFound(_))) => {
+                    return Err(Error::new(ErrorKind::SandboxRemoved, message));
+                }
                 Some(Err(error)) => return Ok(WatchEnd::Interrupted(self.rpc_error(error))),
-                // A writer's removal can outlast a leader. The next watch tells whether it is gone.
+                // The end of a deleted sandbox's watch means that it is gone. One that still saves its
+                // named disks can outlast a leader, though, so only the next watch tells for that one.
                 None if last.is_deleted() && !is_saving_disks(last) => {
-                    return Err(removed());
+                    return Err(Error::new(ErrorKind::SandboxRemoved, message));
                 }
                 None => {
                     let ended = Error::new(ErrorKind::Unreachable, "the watch ended");
@@ -257,9 +256,10 @@ impl Client {
             tokio::time::sleep(STALL_TIMEOUT).await;
             return stalled(sandbox, STALL_TIMEOUT);
         }
+
         let is_silent = sandbox.is_unreachable();
         let timeout = if is_silent { STALL_TIMEOUT } else { TRANSFER_STALL_TIMEOUT };
-        let mut seen = None;
+        let mut last_progress = None;
         let mut changed_at = Instant::now();
         while changed_at.elapsed() < timeout {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -272,9 +272,10 @@ impl Client {
                 }
             };
             if let Ok(Some(awaited)) = awaited
-                && awaited.progress != seen
+                && awaited.progress != last_progress
             {
-                (seen, changed_at) = (awaited.progress, Instant::now());
+                last_progress = awaited.progress;
+                changed_at = Instant::now();
                 progress.checkpoint(&awaited);
             }
         }
@@ -289,6 +290,11 @@ impl Client {
 /// Returns whether a sandbox has fallen asleep by itself, which only a running one does.
 fn has_idled(sandbox: &v1::Sandbox) -> bool {
     sandbox.sleep.as_ref().is_some_and(|sleep| sleep.trigger() == v1::SleepTrigger::Idle)
+}
+
+fn not_paused(sandbox: &v1::Sandbox, cause: &str) -> Error {
+    let message = format!("sandbox {} was not paused: {cause}", name(sandbox));
+    Error::new(ErrorKind::SandboxChanged, message).with_sandbox(name(sandbox))
 }
 
 fn stalled(sandbox: &v1::Sandbox, timeout: Duration) -> Error {

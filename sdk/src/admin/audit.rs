@@ -26,23 +26,27 @@ impl Admin {
         mut request: v1::ListAuditRequest,
     ) -> Result<v1::ListAuditResponse> {
         let wanted = request.limit;
-        let mut found = self.list_audit(request.clone()).await?;
+        let mut response = self.list_audit(request.clone()).await?;
+
         request.checkpoint = false;
-        while found.next_sequence != 0 {
-            let count = u32::try_from(found.entries.len()).unwrap_or(u32::MAX);
+        while response.next_sequence != 0 {
+            let count = u32::try_from(response.entries.len()).unwrap_or(u32::MAX);
             if wanted != 0 && count >= wanted {
                 break;
             }
+
             request.limit = wanted.saturating_sub(count);
-            match request.newest_first {
-                true => request.before_sequence = found.next_sequence,
-                false => request.after_sequence = found.next_sequence,
+            if request.newest_first {
+                request.before_sequence = response.next_sequence;
+            } else {
+                request.after_sequence = response.next_sequence;
             }
+
             let page = self.list_audit(request.clone()).await?;
-            found.entries.extend(page.entries);
-            found.next_sequence = page.next_sequence;
+            response.entries.extend(page.entries);
+            response.next_sequence = page.next_sequence;
         }
-        Ok(found)
+        Ok(response)
     }
 
     /// Enables the audit log, or changes its limits. A limit of 0 is left unchanged.

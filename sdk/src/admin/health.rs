@@ -47,34 +47,57 @@ impl Admin {
         let embedded: Vec<_> =
             nodes.clone().filter(|node| node.embedded).map(|node| node.id).collect();
         let nodes: BTreeMap<_, _> = nodes.map(|node| (node.id, node.name)).collect();
+
         let mut consumers = Vec::new();
-        let mut add = |kind, project, name, bytes, holders: &[Vec<u8>]| {
-            let nodes: Vec<String> =
-                holders.iter().filter_map(|id| nodes.get(id)).cloned().collect();
-            if !nodes.is_empty() {
-                let schema = "towline.disk_consumer/1";
-                consumers.push(DiskConsumerView { schema, kind, project, name, bytes, nodes });
-            }
-        };
         let sandboxes = self.list_sandboxes().await?.into_iter();
-        let mut placed: BTreeMap<_, _> =
+        let mut sandbox_nodes: BTreeMap<_, _> =
             sandboxes.map(|sandbox| (sandbox.id, sandbox.node_id)).collect();
         for row in self.usage(None).await? {
             let usage = row.usage.unwrap_or_default();
-            let node = placed.remove(&usage.sandbox_id);
-            add("sandbox", row.project, row.name, usage.disk_bytes, node.as_slice());
+            let node = sandbox_nodes.remove(&usage.sandbox_id);
+            let nodes = node_names(&nodes, node.as_slice());
+            consumers.push(disk_consumer(
+                "sandbox",
+                row.project,
+                row.name,
+                usage.disk_bytes,
+                nodes,
+            ));
         }
+
         for image in self.list_images().await? {
             // An embedded node has its images without being assigned them.
             let holders = if image.holders.is_empty() { &embedded } else { &image.holders };
-            add("image", image.project, image.name, image.bytes, holders);
+            let nodes = node_names(&nodes, holders);
+            consumers.push(disk_consumer("image", image.project, image.name, image.bytes, nodes));
         }
-        for saved in self.list_checkpoints(None).await? {
-            add("checkpoint", saved.project, saved.name, saved.charged_bytes, &saved.holders);
+
+        for checkpoint in self.list_checkpoints(None).await? {
+            let v1::Checkpoint { project, name, charged_bytes, holders, .. } = checkpoint;
+            let nodes = node_names(&nodes, &holders);
+            consumers.push(disk_consumer("checkpoint", project, name, charged_bytes, nodes));
         }
+
+        // Drop the objects that are on none of the selected nodes.
+        consumers.retain(|consumer| !consumer.nodes.is_empty());
         consumers.sort_by_key(|consumer| Reverse(consumer.bytes));
         Ok(consumers)
     }
+}
+
+/// Returns the names of those nodes in `ids` that `names` has.
+fn node_names(names: &BTreeMap<Vec<u8>, String>, ids: &[Vec<u8>]) -> Vec<String> {
+    ids.iter().filter_map(|id| names.get(id)).cloned().collect()
+}
+
+fn disk_consumer(
+    kind: &'static str,
+    project: String,
+    name: String,
+    bytes: u64,
+    nodes: Vec<String>,
+) -> DiskConsumerView {
+    DiskConsumerView { schema: "towline.disk_consumer/1", kind, project, name, bytes, nodes }
 }
 
 /// Returns `None` for the refusal of a member that lacks the call. No request here can be invalid.

@@ -43,13 +43,17 @@ impl Admin {
             let is_deleted = sandbox.is_deleted();
             let spec = sandbox.spec?;
             let is_part = spec.service.is_some() || !sandbox.run_set.is_empty();
-            (!is_deleted && !is_part).then_some(Holding {
+            if is_deleted || is_part {
+                return None;
+            }
+            Some(Holding {
                 project: sandbox.project,
                 name: spec.name,
                 owner: sandbox.owner,
                 object: Object::SandboxId(sandbox.id),
             })
         });
+
         let run_sets = match self.list_run_sets().await {
             // An older control plane has no run sets, and does not know the call.
             Err(error) if error.kind() == ErrorKind::Refused(Reason::InvalidArgument) => Vec::new(),
@@ -61,13 +65,14 @@ impl Admin {
             owner: set.owner,
             object: Object::RunSetId(set.id),
         });
+
         Ok(sandboxes.chain(run_sets).filter(|holding| holding.owner == user).collect())
     }
 
     /// Lists what a user cannot use as a member of `project`. An operator can use everything.
     pub async fn left_behind(&self, user: &str, project: &str) -> Result<Vec<Holding>> {
-        let found = self.get::<v1::UserSpec>(user).await?;
-        if found.is_some_and(|user| user.status.role() == TokenRole::Operator) {
+        let record = self.get::<v1::UserSpec>(user).await?;
+        if record.is_some_and(|user| user.status.role() == TokenRole::Operator) {
             return Ok(Vec::new());
         }
         let mut holdings = self.holdings(user).await?;

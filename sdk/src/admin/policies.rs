@@ -102,17 +102,19 @@ impl Client {
             project: project.to_owned(),
             ..Default::default()
         };
-        let own = async {
+
+        let project_ceiling = async {
             if project.is_empty() { None } else { Some(admin.get::<CeilingSpec>(project).await) }
         };
         // The box keeps three large futures out of each caller's.
-        let (found, cluster, own) = Box::pin(futures_util::future::join3(
+        let (record, cluster_ceiling, project_ceiling) = Box::pin(futures_util::future::join3(
             admin.get::<v1::PolicySpec>(ResourceName::in_project(project, policy)),
             admin.get::<CeilingSpec>(CLUSTER_CEILING),
-            own,
+            project_ceiling,
         ))
         .await;
-        let found = match found {
+
+        let record = match record {
             // An older control plane has only these two policies, and refuses the kind.
             Err(error)
                 if error.kind() == ErrorKind::Refused(Reason::InvalidArgument)
@@ -120,19 +122,20 @@ impl Client {
             {
                 return Ok(access);
             }
-            found => found?,
+            record => record?,
         };
-        let found = found.ok_or_else(|| {
+        let record = record.ok_or_else(|| {
             let message = format!("no policy `{}`", policy.escape_debug());
             Error::new(ErrorKind::Refused(Reason::NotFound), message)
         })?;
-        let cluster = cluster?;
-        let own = match own {
-            Some(own) => own?,
+
+        let cluster_ceiling = cluster_ceiling?;
+        let project_ceiling = match project_ceiling {
+            Some(project_ceiling) => project_ceiling?,
             // Only the policy's record names the caller's project.
-            None => admin.get::<CeilingSpec>(&found.project).await?,
+            None => admin.get::<CeilingSpec>(&record.project).await?,
         };
-        Ok(access_of(found, cluster, own))
+        Ok(access_of(record, cluster_ceiling, project_ceiling))
     }
 
     /// Like [`Self::policy_access`], with a sandbox's allowances and the hosts of its secrets.
@@ -140,9 +143,11 @@ impl Client {
         let spec = sandbox.spec.clone().unwrap_or_default();
         let mut access = self.policy_access(&sandbox.project, &spec.policy).await?;
         access.sandbox_id.clone_from(&sandbox.id);
-        let permanent = |pattern| v1::Allowance { pattern, expires_ms: 0 };
-        access.allowances =
-            spec.allow.into_iter().map(permanent).chain(sandbox.allowances.clone()).collect();
+
+        let permanent =
+            spec.allow.into_iter().map(|pattern| v1::Allowance { pattern, expires_ms: 0 });
+        access.allowances = permanent.chain(sandbox.allowances.clone()).collect();
+
         for name in spec.secrets {
             let id = ResourceName::in_project(&sandbox.project, &name);
             let spec = self.admin().get::<v1::SecretSpec>(id).await?.map(|it| it.spec);

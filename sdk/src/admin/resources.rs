@@ -160,7 +160,7 @@ impl Admin {
             .await
         {
             Err(error) if error.kind() == ErrorKind::Refused(Reason::NotFound) => Ok(None),
-            found => found?.try_into().map(Some),
+            resource => resource?.try_into().map(Some),
         }
     }
 

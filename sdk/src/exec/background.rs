@@ -24,10 +24,10 @@ pub async fn start_detached(sandbox: &impl Transport, command: v1::ExecStart) ->
     let open = ExecClient::new(id.to_vec(), ExecMode::Start(command)).open();
     let mut stream = sandbox.open_stream(Kind::Exec(open)).await?;
     let frame = receive_within(&mut stream.reader, OPERATION, START_TIMEOUT).await?;
-    match frame.is(towline_proto::frame::FrameKind::Started) {
-        true => Ok(id),
-        false => Err(unexpected(&frame, OPERATION)),
+    if !frame.is(towline_proto::frame::FrameKind::Started) {
+        return Err(unexpected(&frame, OPERATION));
     }
+    Ok(id)
 }
 
 /// Starts or attaches to the command of `client`, and streams its input and output until it exits.
@@ -41,11 +41,14 @@ pub async fn follow(
     client.identify(u64::from_le_bytes(ids::random()));
     let (signals, controls) = mpsc::channel(1);
     let mut exec = Exec { client, controls, ..Exec::new(Default::default(), io.0, io.1, io.2) };
+
+    // This future never completes, so the wait goes on after the signal until the command has exited.
     let kill = async {
         kill.await;
         let _ = signals.send(Control::Signal(towline_proto::signal::KILL)).await;
         std::future::pending().await
     };
+
     tokio::select! {
         exited = exec.run(sandbox) => exited?,
         never = kill => never,

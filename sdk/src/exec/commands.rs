@@ -60,19 +60,25 @@ pub async fn list(transport: &impl Transport, sandbox: &v1::Sandbox) -> Result<V
     let live = match request(transport, false).await {
         Err(error) if error.kind() == ErrorKind::Stream(Unsupported) => {
             // An older guest agent also lists the helper commands that have ended.
-            let is_listed = |exec: &ExecInfo| exec.main || exec.detached || exec.exited.is_none();
             let all = processes::commands(transport).await;
-            all.map(|all| all.into_iter().filter(is_listed).collect())
+            all.map(|all| {
+                all.into_iter()
+                    .filter(|exec| exec.main || exec.detached || exec.exited.is_none())
+                    .collect()
+            })
         }
         live => live,
     };
     let live = unless_down(live)?;
+
+    // The node has records of the commands of earlier boots, and of a sandbox that does not run.
     let stored = match request(transport, true).await {
         Err(error) if live.is_some() && error.kind() == ErrorKind::Stream(Unsupported) => {
             Vec::new()
         }
         stored => stored?,
     };
+
     let has_memory = sleep::has_memory(sandbox) || sandbox.guest_is_frozen();
     Ok(merge(live, stored, has_memory))
 }
@@ -137,18 +143,23 @@ pub async fn default_for_log(transport: &impl Transport) -> Result<Option<ExecId
 }
 
 fn choose_for_log(oldest_first: &[Command]) -> Option<ExecId> {
-    let main = || oldest_first.iter().filter(|command| command.info.main);
-    let newest = main().next_back()?;
+    let main_commands = oldest_first.iter().filter(|command| command.info.main);
+    let newest = main_commands.clone().next_back()?;
     if newest.info.detached {
         return Some(newest.id);
     }
-    let is_alive = |command: &Command| matches!(command.state, State::Running | State::Suspended);
-    // A server that has failed since is still the one of interest.
-    let beside = main().filter(|command| {
+
+    // The newest command may only be a short one beside a server, whose log is the one of interest,
+    // even if that server has failed since.
+    let beside = main_commands.filter(|command| {
         is_alive(command) || command.info.ended_unix_ms > newest.info.started_unix_ms
     });
     let preferred = beside.chain([newest]);
     Some(preferred.max_by_key(|command| (command.info.detached, is_alive(command)))?.id)
+}
+
+fn is_alive(command: &Command) -> bool {
+    matches!(command.state, State::Running | State::Suspended)
 }
 
 /// Joins the guest's list, which is `None` if it does not run, and the node's.
@@ -156,18 +167,20 @@ fn merge(live: Option<Vec<ExecInfo>>, mut stored: Vec<ExecInfo>, has_memory: boo
     let may_continue = has_memory && live.is_none();
     let live = live.unwrap_or_default();
     stored.retain(|copy| !live.iter().any(|exec| exec.exec_id == copy.exec_id));
-    let command = |info: ExecInfo, is_live: bool| {
+    let stored = stored.into_iter().map(|info| (info, false));
+    let live = live.into_iter().map(|info| (info, true));
+
+    let mut all = Vec::new();
+    for (info, is_live) in stored.chain(live) {
+        let Ok(id) = ExecId::try_from(&info.exec_id[..]) else { continue };
         let state = match info.exited {
             Some(_) => State::Exited,
             None if is_live => State::Running,
             None if may_continue && info.ended_unix_ms == 0 => State::Suspended,
             None => State::Interrupted,
         };
-        Some(Command { id: ExecId::try_from(&info.exec_id[..]).ok()?, state, info })
-    };
-    let stored = stored.into_iter().filter_map(|info| command(info, false));
-    let mut all: Vec<Command> =
-        stored.chain(live.into_iter().filter_map(|info| command(info, true))).collect();
+        all.push(Command { id, state, info });
+    }
     all.sort_by_key(|command| command.info.started_unix_ms);
     all
 }

@@ -113,17 +113,29 @@ struct Incoming {
 }
 
 impl Incoming {
+    /// Returns whether the caller has consumed all output that was received.
+    fn is_drained(&self) -> bool {
+        self.consumed == self.received
+    }
+
+    /// Returns whether enough output was consumed since the last acknowledgement to send another.
+    fn needs_ack(&self) -> bool {
+        self.consumed - self.acked >= ACK_STEP
+    }
+
     /// Accepts bytes at `offset` and returns the part that was not received before.
     fn take(&mut self, offset: u64, bytes: Bytes) -> Result<Option<Bytes>, ProtocolError> {
         if offset > self.received {
             return Err(ProtocolError::Gap { expected: self.received, got: offset });
         }
-        let known = usize::try_from(self.received - offset).unwrap_or(usize::MAX);
-        if known >= bytes.len() {
+
+        let duplicate_bytes = usize::try_from(self.received - offset).unwrap_or(usize::MAX);
+        if duplicate_bytes >= bytes.len() {
             return Ok(None);
         }
+
         // Copy, because a small slice would pin the whole receive buffer.
-        let fresh = Bytes::copy_from_slice(&bytes[known..]);
+        let fresh = Bytes::copy_from_slice(&bytes[duplicate_bytes..]);
         self.received += fresh.len() as u64;
         if self.received - self.consumed > UNACKED_MAX as u64 + WINDOW_SLACK {
             return Err(ProtocolError::Window);
@@ -304,6 +316,7 @@ impl ExecClient {
                 return Ok(fresh.map_or(Event::Nothing, |bytes| Event::Output(stream, bytes)));
             }
         }
+
         if frame.is(FrameKind::Started) {
             return self.on_started(frame.decode()?);
         }
@@ -318,6 +331,7 @@ impl ExecClient {
         if frame.is(FrameKind::Error) {
             return Ok(Event::Refused(frame.decode()?));
         }
+
         // Ignore unknown frames from a newer guest.
         Ok(Event::Nothing)
     }
@@ -332,8 +346,10 @@ impl ExecClient {
         if self.exec_id.is_empty() {
             self.exec_id.clone_from(&started.exec_id);
         }
+
         self.stdout.begin_at(started.stdout_offset);
         self.stderr.begin_at(started.stderr_offset);
+
         // The resume offsets do not acknowledge any output, so send an explicit acknowledgement.
         self.ack_now = self.started;
         self.started = true;
@@ -362,8 +378,7 @@ impl ExecClient {
 
     /// Returns whether any received output has not been consumed yet.
     pub fn output_pending(&self) -> bool {
-        let pending = |incoming: &Incoming| incoming.consumed < incoming.received;
-        pending(&self.stdout) || pending(&self.stderr)
+        self.stdout.consumed < self.stdout.received || self.stderr.consumed < self.stderr.received
     }
 
     /// Returns the number of input bytes that the caller may pass to [`Self::on_input`].
@@ -371,9 +386,10 @@ impl ExecClient {
         if self.input.discards {
             return UNACKED_MAX;
         }
+
         let Input { buffer, consumed, .. } = &self.input;
-        let held = usize::try_from(buffer.end() - consumed).unwrap_or(usize::MAX);
-        if buffer.is_finished() { 0 } else { UNACKED_MAX.saturating_sub(held) }
+        let unconsumed = usize::try_from(buffer.end() - consumed).unwrap_or(usize::MAX);
+        if buffer.is_finished() { 0 } else { UNACKED_MAX.saturating_sub(unconsumed) }
     }
 
     /// Queues input for the command. Input after EOF is discarded.
@@ -423,9 +439,11 @@ impl ExecClient {
             let message = v1::ExecResize { rows, columns };
             return Some(Outgoing::Frame(Frame::message(FrameKind::Resize, &message)));
         }
+
         if self.ack_due() {
             return Some(Outgoing::Frame(self.ack()));
         }
+
         if let Some((offset, bytes)) = self.input.buffer.next(u64::MAX, DATA_CHUNK_MAX) {
             return Some(Outgoing::Stdin(offset, bytes));
         }
@@ -434,12 +452,10 @@ impl ExecClient {
     }
 
     fn ack_due(&self) -> bool {
-        let far = |incoming: &Incoming| incoming.consumed - incoming.acked >= ACK_STEP;
-        let all = |incoming: &Incoming| incoming.consumed == incoming.received;
         self.ack_now
-            || far(&self.stdout)
-            || far(&self.stderr)
-            || (self.final_ack_due && all(&self.stdout) && all(&self.stderr))
+            || self.stdout.needs_ack()
+            || self.stderr.needs_ack()
+            || (self.final_ack_due && self.stdout.is_drained() && self.stderr.is_drained())
     }
 
     fn ack(&mut self) -> Frame {

@@ -28,8 +28,9 @@ pub(super) async fn upload(
     rules: Restrictions,
     progress: &impl Progress,
 ) -> Result<CopyReport> {
-    let work = move |channel: Channel<'_>| incremental::send(&source, &rules, channel);
-    let ((), last_frame) = run(stream, work, true, progress).await?;
+    let ((), last_frame) =
+        run(stream, move |channel| incremental::send(&source, &rules, channel), true, progress)
+            .await?;
 
     match last_frame {
         Some(frame) if frame.is(FrameKind::CopyReport) => {
@@ -49,8 +50,9 @@ pub(super) async fn download(
     rules: Restrictions,
     progress: &impl Progress,
 ) -> Result<CopyReport> {
-    let work = move |channel: Channel<'_>| incremental::receive(&place, &rules, channel);
-    let (report, _) = run(stream, work, false, progress).await?;
+    let (report, _) =
+        run(stream, move |channel| incremental::receive(&place, &rules, channel), false, progress)
+            .await?;
     Ok(report)
 }
 

@@ -76,6 +76,7 @@ pub async fn read_attestation(
     let Some(checked) = frame.decode::<v1::ImageVerified>()?.attestations.pop() else {
         return Ok(None);
     };
+
     let mut predicate = Vec::new();
     loop {
         let frame =

@@ -24,8 +24,10 @@ struct Listed {
 /// This reads an export only as far as the configuration, which precedes all larger blobs.
 pub async fn read(store: &impl Transport, digest: &str) -> Result<Vec<u8>> {
     let open = v1::ImageExportOpen { digest: digest.to_owned(), ..Default::default() };
-    let failed = |error| Error::io("could not read the image's configuration", error);
-    export::consume(store, open, &(), move |archive| find(archive).map_err(failed)).await
+    export::consume(store, open, &(), |archive| {
+        find(archive).map_err(|error| Error::io("could not read the image's configuration", error))
+    })
+    .await
 }
 
 fn find(archive: impl Read) -> io::Result<Vec<u8>> {

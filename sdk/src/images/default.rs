@@ -38,14 +38,14 @@ impl DefaultImage {
 
     fn of_project(project: v1::Project) -> Option<Self> {
         let v1::Project { name: project, default_image: image, .. } = project;
-        (!image.is_empty()).then_some(Self::Project { project, image })
+        if image.is_empty() { None } else { Some(Self::Project { project, image }) }
     }
 
     fn of_nodes(nodes: &[v1::Node], local: Option<&str>) -> Self {
-        let is_own = |node: &v1::Node| {
-            node.embedded && local == Some(architecture::stated(&node.architecture))
-        };
-        if nodes.iter().any(is_own) { Self::Local } else { Self::General }
+        let has_own_node = nodes
+            .iter()
+            .any(|node| node.embedded && local == Some(architecture::stated(&node.architecture)));
+        if has_own_node { Self::Local } else { Self::General }
     }
 }
 

@@ -46,20 +46,15 @@ impl Destination {
             }
             return Ok(Self::Stdout);
         }
+
         if path.extension().is_some_and(|extension| extension == "tar") {
             return Ok(Self::Archive(path.to_owned()));
         }
-        let exists = |what: &str| {
-            let message = format!(
-                "`{}` already exists and {what}: name a new folder or a .tar file",
-                path.display()
-            );
-            Error::new(ErrorKind::Io, message)
-        };
+
         match std::fs::read_dir(path).map(|mut entries| entries.next().is_some()) {
-            Ok(true) => Err(exists("is not empty")),
+            Ok(true) => Err(already_exists(path, "is not empty")),
             Err(error) if error.kind() == io::ErrorKind::NotADirectory => {
-                Err(exists("is not a folder"))
+                Err(already_exists(path, "is not a folder"))
             }
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(write_error(path, error)),
             Ok(false) | Err(_) => Ok(Self::Layout(path.to_owned())),
@@ -112,6 +107,14 @@ fn create_temp<T>(
     let mode = if is_archive { 0o666 } else { 0o777 };
     builder.prefix(".tow-export-").permissions(std::fs::Permissions::from_mode(mode));
     make(&builder, folder).map_err(|error| write_error(path, error))
+}
+
+fn already_exists(path: &Path, problem: &str) -> Error {
+    let message = format!(
+        "`{}` already exists and {problem}: name a new folder or a .tar file",
+        path.display()
+    );
+    Error::new(ErrorKind::Io, message)
 }
 
 fn write_error(path: &Path, error: io::Error) -> Error {
@@ -195,8 +198,10 @@ pub(super) async fn consume<T: Send + 'static>(
     // Keep the writer open: the node cancels the export when it closes.
     let mut reader = opened.reader;
     let _writer = opened.writer;
+
     let (chunks, mut archive) = archive_reader();
     let writing = spawn_blocking(move || read(&mut archive));
+
     let ended = loop {
         let frame = match receive_within(&mut reader, "export", IDLE_TIMEOUT).await {
             Ok(frame) => frame,
@@ -205,13 +210,14 @@ pub(super) async fn consume<T: Send + 'static>(
         if frame.is(FrameKind::ImportProgress) {
             progress.image(&frame.decode()?);
         } else if frame.is(FrameKind::ExportData) {
-            let last = frame.body.is_empty();
+            let is_last = frame.body.is_empty();
             // If the writing task has failed, its error is returned below.
-            if chunks.send(frame.body).await.is_err() || last {
+            if chunks.send(frame.body).await.is_err() || is_last {
                 break Ok(());
             }
         }
     };
+
     drop(chunks);
     let result =
         writing.await.map_err(|error| Error::io("could not write the image", error.into()))?;

@@ -37,10 +37,10 @@ impl Source {
         if path == Path::new("-") {
             return Ok(Self::Stdin);
         }
-        let failed = |error| Error::io(format!("could not read `{}`", path.display()), error);
-        if !path.metadata().map_err(failed)?.is_dir() {
-            return Ok(Self::Archive(File::open(path).map_err(failed)?));
+        if !path.metadata().map_err(|error| read_error(path, error))?.is_dir() {
+            return Ok(Self::Archive(File::open(path).map_err(|error| read_error(path, error))?));
         }
+
         if !path.join("oci-layout").is_file() {
             let message = format!(
                 "`{}` is not an OCI image layout: it has no `oci-layout` file; \
@@ -61,6 +61,10 @@ impl Source {
         }
         out.flush()
     }
+}
+
+fn read_error(path: &Path, error: io::Error) -> Error {
+    Error::io(format!("could not read `{}`", path.display()), error)
 }
 
 fn copy(from: &mut impl io::Read, out: &mut ChunkWriter) -> io::Result<()> {
@@ -90,16 +94,19 @@ fn pack(path: &Path, out: &mut ChunkWriter) -> io::Result<()> {
 }
 
 fn append(tar: &mut tar::Builder<&mut ChunkWriter>, path: &Path, name: &Path) -> io::Result<()> {
-    let named =
-        |error: io::Error| io::Error::new(error.kind(), format!("`{}`: {error}", path.display()));
-    let file = File::open(path).map_err(named)?;
-    let size = file.metadata().map_err(named)?.len();
+    let file = File::open(path).map_err(|error| with_path(path, &error))?;
+    let size = file.metadata().map_err(|error| with_path(path, &error))?.len();
+
     let mut header = tar::Header::new_ustar();
     header.set_size(size);
     header.set_mode(0o644);
     header.set_entry_type(tar::EntryType::Regular);
     // If the file's size changes during the read, the node rejects the archive.
-    tar.append_data(&mut header, name, file.take(size)).map_err(named)
+    tar.append_data(&mut header, name, file.take(size)).map_err(|error| with_path(path, &error))
+}
+
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("`{}`: {error}", path.display()))
 }
 
 /// A writer that splits its input into chunks and queues them for sending.
@@ -150,6 +157,7 @@ pub(super) async fn upload(
     let opened = store.open_stream(open).await?;
     let mut reader = opened.reader;
     let mut writer = opened.writer;
+
     let (queue, mut chunks) = mpsc::channel(QUEUE_CAPACITY);
     let reading = tokio::task::spawn_blocking(move || source.read_into(queue));
     let sending = async {
@@ -161,6 +169,8 @@ pub(super) async fn upload(
         writer.send(&Frame::raw(FrameKind::ImportData, Bytes::new())).await?;
         io::Result::Ok(())
     };
+
+    // Read the node's frames while sending, because it reports progress and may refuse at any time.
     let mut sending = std::pin::pin!(sending);
     let mut is_sent = false;
     loop {

@@ -14,7 +14,7 @@ const DESCRIBED_MAX: usize = 8;
 /// The reason why a sandbox is to be removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
-    /// The user has asked to discard it with whatever it holds.
+    /// The user has asked to discard it with whatever it contains.
     Forced,
     /// The user has named it.
     Requested,
@@ -35,7 +35,7 @@ pub enum FolderKind {
     Synced,
     /// It has a private copy, as the fork of a sandbox that syncs.
     Fork,
-    /// It has a private copy that was made to hold work until it is applied.
+    /// It has a private copy, in which work stays until it is applied.
     Private,
 }
 
@@ -186,9 +186,14 @@ impl Facts {
             Some(_) if sandbox.forked_from.is_some() => FolderKind::Fork,
             Some(_) => FolderKind::Synced,
         };
-        let services = sandbox.services.iter().filter(|_| has_disk(&sandbox));
-        let losses = services.map(|service| Loss::ServiceData(service.name.clone()));
-        let losses = losses.chain(storage_loss(&sandbox)).collect();
+
+        let mut losses = Vec::new();
+        if has_disk(&sandbox) {
+            losses.extend(
+                sandbox.services.iter().map(|service| Loss::ServiceData(service.name.clone())),
+            );
+        }
+        losses.extend(storage_loss(&sandbox));
         Self { sandbox: Box::new(sandbox), folder, losses }
     }
 
@@ -215,7 +220,8 @@ fn storage_loss(sandbox: &v1::Sandbox) -> Option<Loss> {
             Some(Loss::Relocating)
         }
         Lifecycle::Lost | Lifecycle::Moving(..) | Lifecycle::Restoring(_) | Lifecycle::Starting => {
-            (sandbox.is_lost() && sandboxes::is_protected(sandbox)).then_some(Loss::Restorable)
+            let is_restorable = sandbox.is_lost() && sandboxes::is_protected(sandbox);
+            if is_restorable { Some(Loss::Restorable) } else { None }
         }
         Lifecycle::Running
         | Lifecycle::Pausing
@@ -294,7 +300,7 @@ pub fn insist(facts: &Facts) -> Removal<'_> {
 /// Returns whether a loss prevents a removal. The less directly the user has asked for the removal, the
 /// less it may destroy.
 fn prevents(loss: &Loss, folder: FolderKind, intent: Intent) -> bool {
-    // No command reports such work while the sandbox is in use.
+    // While the sandbox is in use, no command warns the user of uncommitted or unfetched git work.
     let is_git_work = matches!(loss, Loss::Uncommitted(_) | Loss::Commits(_));
     match (intent, folder) {
         (Intent::Forced, _) => false,
@@ -304,7 +310,7 @@ fn prevents(loss: &Loss, folder: FolderKind, intent: Intent) -> bool {
         _ if matches!(loss, Loss::ServiceData(_)) => false,
         // Most sandboxes leave some output that nobody wants, and the disk is kept for the others.
         _ if matches!(loss, Loss::Results(_)) => false,
-        // The loss that these paths belong to decides.
+        // These paths only illustrate another loss, and that one decides.
         _ if matches!(loss, Loss::ChangedFiles(_)) => false,
         // Only the client that drives the move knows which of the two copies counts.
         _ if *loss == Loss::InTransit => true,
@@ -315,7 +321,8 @@ fn prevents(loss: &Loss, folder: FolderKind, intent: Intent) -> bool {
         (Intent::Automatic, _) | (_, FolderKind::Private) | (Intent::Prune, FolderKind::Fork) => {
             true
         }
-        // Sync has reported held files and conflicts. Sandboxes whose folder is gone must stay prunable.
+        // Sync has already reported held files and conflicts to the user. An unknown loss does not
+        // count either, or a sandbox whose folder is gone could never be pruned.
         (Intent::Prune, _) => !matches!(loss, Loss::Held(_) | Loss::Conflicts | Loss::Unknown(_)),
         // Most forks are made to be discarded.
         (Intent::Requested, FolderKind::Fork) => false,

@@ -23,8 +23,8 @@ pub struct Sessions {
 /// Maximum number of cached contexts. The oldest is evicted first.
 const CONTEXTS_MAX: usize = 32;
 
-/// The cache entry for one context of one configuration file. Its lock may be held during calls to
-/// the control plane.
+/// The cache entry for one context of one configuration file. It may stay locked during calls to the
+/// control plane.
 #[derive(Debug)]
 struct Entry {
     config: PathBuf,
@@ -62,12 +62,14 @@ impl Sessions {
         let requested_at = Instant::now();
         let entry = self.entry(config, name);
         let mut state = entry.state.lock().await;
+
         if let Some(open) = &state.open
             && open.stamp == stamps(config, open.session.context())
         {
             open.session.refresh_in_background();
             return Ok(Arc::clone(&open.session));
         }
+
         let (context_name, context) = find_context(config, name)?;
         let stamp = stamps(config, &context);
         // Share a failure that occurred while this call waited for the lock. Another attempt would
@@ -78,6 +80,7 @@ impl Sessions {
         {
             return Err(failed.error.clone().into());
         }
+
         let fresh = Session::load_renewed(&context_name, &context).await;
         if let Err(SessionError::NotTakenBack(error)) = &fresh {
             let at = Instant::now();
@@ -85,6 +88,8 @@ impl Sessions {
             state.failed = Some(FailedRenewal { at, stamp: stamp.clone(), error });
         }
         let fresh = fresh?;
+
+        // If only the certificate has changed, keep the open session with its connections.
         let session = match &state.open {
             Some(open) if open.session.has_same_identity(&fresh) => {
                 open.session.reload()?;
@@ -114,24 +119,32 @@ impl Sessions {
 
 /// Reads the context `name`, or the current one if `name` is empty, from the file `config`.
 pub(super) fn find_context(config: &Path, name: &str) -> Result<(String, Context), SessionError> {
-    let invalid = |message: String| ConfigError::Invalid { path: config.into(), message };
     let text = crate::small_file::read_config(config).map_err(|source| ConfigError::Io {
         what: "read",
         path: config.into(),
         source,
     })?;
     let mut parsed: Config =
-        toml::from_str(&text).map_err(|e| invalid(crate::suggest::explain_toml(&e)))?;
+        toml::from_str(&text).map_err(|e| invalid(config, crate::suggest::explain_toml(&e)))?;
+
     let name = match name {
-        "" => parsed.current.take().ok_or_else(|| invalid("it has no current context".into()))?,
+        "" => parsed
+            .current
+            .take()
+            .ok_or_else(|| invalid(config, "it has no current context".into()))?,
         name => name.to_owned(),
     };
     match parsed.context.remove(&name) {
         Some(context) => Ok((name, context)),
         None => {
-            Err(invalid(format!("it has no context `{}`", crate::human::excerpt(&name))).into())
+            let message = format!("it has no context `{}`", crate::human::excerpt(&name));
+            Err(invalid(config, message).into())
         }
     }
+}
+
+fn invalid(config: &Path, message: String) -> ConfigError {
+    ConfigError::Invalid { path: config.into(), message }
 }
 
 fn stamps(config: &Path, context: &Context) -> Vec<Option<FileStamp>> {

@@ -79,7 +79,8 @@ impl Channels {
         if known.members.current() == endpoint {
             known.members.failed(error);
         }
-        // The member behind a load balancer may be cut off from the others.
+        // The member behind a load balancer may be cut off from the others. Drop the connection, so
+        // that the next call can reach another member.
         if known.members.is_front(endpoint) && matches!(error, RpcError::Elsewhere { .. }) {
             known.channels.remove(endpoint);
         }

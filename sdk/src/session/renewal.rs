@@ -75,9 +75,11 @@ pub(super) async fn renew_expired(
         .map_err(|source| SessionError::Tls { context: name.into(), source: source.into() })?;
     let key = read(name, &context.key_file)?;
     let expired = read(name, &context.cert_file)?;
+
     let others = read(name, &context.members_file()).unwrap_or_default();
     let mut members = vec![context.endpoint.as_str()];
     members.extend(others.lines().filter(|other| *other != context.endpoint));
+
     let mut reasons = Vec::new();
     let router = SshRoutes::router_of(context);
     for endpoint in members {
@@ -97,6 +99,7 @@ pub(super) async fn renew_expired(
             Err(_) => format!("`{endpoint}` timed out"),
         });
     }
+
     Err(RenewalError::Unreached { context: name.into(), reasons: reasons.join("; ") }.into())
 }
 

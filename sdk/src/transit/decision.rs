@@ -44,6 +44,13 @@ pub(super) struct Memory<Id> {
     pub(super) done: Option<(Step, Id)>,
 }
 
+impl<Id: PartialEq> Memory<Id> {
+    /// Returns whether `step` is the latest that this mover has completed on this copy.
+    fn has_done(&self, step: Step, copy: &Id) -> bool {
+        self.done.as_ref().is_some_and(|(done, id)| *done == step && id == copy)
+    }
+}
+
 /// A step of a move between clusters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -99,13 +106,11 @@ pub(super) fn next<Id: PartialEq>(
     memory: &Memory<Id>,
 ) -> Next {
     use Destination::{Absent, Arrived, Arriving};
-    let has_done = |step: Step, copy: &Id| {
-        memory.done.as_ref().is_some_and(|(done, id)| *done == step && id == copy)
-    };
+
     Next::Step(match (source, destination) {
         (Source::Leaving { .. }, Arrived(_)) => Step::Finish,
         (Source::Leaving { copy, is_prepared: true, .. }, Absent)
-            if !has_done(Step::Void, copy) =>
+            if !memory.has_done(Step::Void, copy) =>
         {
             return Next::End(End::InDoubt);
         }
@@ -113,15 +118,13 @@ pub(super) fn next<Id: PartialEq>(
         (Source::Gone | Source::Elsewhere, Arriving(_)) => Step::Void,
         (_, Arriving(_)) if goal == Goal::Cancel => Step::Void,
         (Source::Leaving { is_stopped: false, .. }, Arriving(_)) => Step::Stop,
-        (Source::Leaving { .. }, Arriving(copy)) if !has_done(Step::CopyRest, copy) => {
+        (Source::Leaving { .. }, Arriving(copy)) if !memory.has_done(Step::CopyRest, copy) => {
             Step::CopyRest
         }
         (Source::Leaving { is_prepared: false, .. }, Arriving(_)) => Step::Prepare,
         (Source::Leaving { .. }, Arriving(_)) => Step::Arrive,
-        (Source::Usable, Arriving(copy)) => match has_done(Step::Copy, copy) {
-            true => Step::Leave,
-            false => Step::Copy,
-        },
+        (Source::Usable, Arriving(copy)) if memory.has_done(Step::Copy, copy) => Step::Leave,
+        (Source::Usable, Arriving(_)) => Step::Copy,
         // A copy that vanishes under a running mover was cancelled by somebody else.
         (Source::Usable, Absent) if goal == Goal::Move && memory.done.is_none() => Step::Create,
         (Source::Usable, Absent) => return Next::End(End::Stayed),

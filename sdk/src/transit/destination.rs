@@ -51,16 +51,13 @@ pub fn check_movable(client: &Client, sandbox: &v1::Sandbox) -> Result<()> {
     } else {
         return Ok(());
     };
+
     let name = sandboxes::name(sandbox);
     Err(refusal(format!("sandbox {name} cannot move to another cluster, because {why}")))
 }
 
 /// Fails if the source's settings have changed since its copy was created.
 pub(super) fn check_unchanged(source: &v1::Sandbox, copy: &v1::Sandbox) -> Result<()> {
-    let settings = |sandbox: &v1::Sandbox| {
-        let spec = sandbox.spec.clone().unwrap_or_default();
-        (spec.shape, spec.timeout_s, spec.idle_s(), allowed(sandbox))
-    };
     if settings(source) == settings(copy) {
         return Ok(());
     }
@@ -68,6 +65,12 @@ pub(super) fn check_unchanged(source: &v1::Sandbox, copy: &v1::Sandbox) -> Resul
     Err(refusal(format!(
         "the settings of sandbox {name} have changed since the move began: cancel it, and move again"
     )))
+}
+
+/// Returns the settings that a copy takes from its source, and that can change afterwards.
+fn settings(sandbox: &v1::Sandbox) -> (Option<v1::Shape>, u64, u64, BTreeSet<String>) {
+    let spec = sandbox.spec.clone().unwrap_or_default();
+    (spec.shape, spec.timeout_s, spec.idle_s(), allowed(sandbox))
 }
 
 /// Returns the destinations that a sandbox may reach permanently, in addition to its policy's.
@@ -86,6 +89,7 @@ pub(super) async fn create(
     progress: &impl Progress,
 ) -> Result<(v1::Sandbox, Vec<String>)> {
     check_movable(from, source)?;
+
     let mut plan = Plan { to, spec: spec_of_copy(source, options), differences: Vec::new() };
     if source.allowances.iter().any(|allowance| allowance.expires_ms != 0) {
         plan.differences.push("its temporary allowances have stayed behind".into());
@@ -95,6 +99,8 @@ pub(super) async fn create(
     plan.check_secrets().await?;
     plan.check_nodes(from, source, options).await?;
     let Plan { mut spec, mut differences, .. } = plan;
+
+    // The image is copied only after all checks have passed, because that can take long.
     if let Some(Source::Oci(name)) = spec.image.as_mut().and_then(|image| image.source.as_mut()) {
         let there = image::provide(from, to, source, name, progress).await?;
         if there != *name {
@@ -104,6 +110,7 @@ pub(super) async fn create(
         }
         *name = there;
     }
+
     Ok((to.create_sandbox(spec).await?, differences))
 }
 
@@ -114,18 +121,22 @@ fn spec_of_copy(source: &v1::Sandbox, options: &TransitOptions) -> v1::SandboxSp
         arriving_move_id: source.id.clone(),
         ..Default::default()
     }));
+
     spec.initial_upload = false;
     // The default of the destination's project must not apply.
     let idle_s = spec.idle_s();
     crate::sleep::set_idle(&mut spec, idle_s);
     spec.private_folder |= source.forked_from.is_some() && spec.folder.is_some();
     spec.allow = allowed(source).into_iter().collect();
+
     if let Some(gpus) = options.gpus.clone() {
-        spec.gpus = (gpus.count != 0 || gpus.share_milli != 0 || gpus.all).then_some(gpus);
+        let requests_any = gpus.count != 0 || gpus.share_milli != 0 || gpus.all;
+        spec.gpus = if requests_any { Some(gpus) } else { None };
     }
     if spec.gpus.is_none() {
         spec.gpu_idle_s = 0;
     }
+
     if let Some(Source::Local(image)) = spec.image.as_mut().and_then(|image| image.source.as_mut())
     {
         image.lent = options.exports_system;
@@ -199,17 +210,24 @@ impl Plan<'_> {
             self.differences
                 .push(format!("it has left the pool {pool}, which does not exist there"));
         }
+
         spec.node_labels.retain(|label| {
             let exists = nodes.iter().flat_map(labels::of).any(|other| other == label);
-            let label = human::printable(label);
-            let difference = format!("it no longer requires the label {label}, which no node has");
-            self.differences.extend((!exists).then_some(difference));
+            if !exists {
+                let label = human::printable(label);
+                let difference =
+                    format!("it no longer requires the label {label}, which no node has");
+                self.differences.push(difference);
+            }
             exists
         });
+
         let placement = self.to.explain_placement(spec.clone()).await?;
         if !placement.refusal.is_empty() {
             return Err(self.refuse(&format!("cannot run the sandbox: {}", placement.refusal)));
         }
+
+        // The programs on the disk run only on the architecture of the source's node.
         let own = from.list_nodes().await?.into_iter().find(|node| node.id == source.node_id);
         let chosen = placement.nodes.first().map(|verdict| &verdict.name);
         let chosen = nodes.iter().find(|node| Some(&node.name) == chosen);

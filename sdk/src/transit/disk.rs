@@ -77,8 +77,11 @@ impl Transfer<'_> {
         if is_installed(&position) {
             return Ok(false);
         }
+
         let base_id = self.resume(position, progress).await?;
         delete_checkpoints(self.from, &self.source.id, &base_id).await?;
+
+        // Send the differences from the base. If a node no longer has that base, send everything.
         let checkpoint = take_checkpoint(self.from, self.source, progress).await?;
         match self.round(&checkpoint, &base_id, progress).await {
             Err(error) if is_missing(&error) && !base_id.is_empty() => {
@@ -86,6 +89,7 @@ impl Transfer<'_> {
             }
             sent => sent?,
         }
+
         if is_last && !is_installed(&self.open_import(&checkpoint.id, &checkpoint.id).await?.1) {
             return Err(Error::protocol("the node has not installed the sandbox's disk"));
         }
@@ -130,6 +134,7 @@ impl Transfer<'_> {
         if is_installed(&position) {
             return Ok(());
         }
+
         let OpenedStream { mut reader, mut writer, .. } = import;
         let open = v1::DiskExportOpen {
             checkpoint_id: checkpoint.id.clone(),
@@ -139,6 +144,7 @@ impl Transfer<'_> {
         let transport = self.from.connect(self.source).await?;
         let mut export = transport.open_stream(Kind::DiskExport(open)).await?;
         let meter = Meter::new(checkpoint, base_id.is_empty() && position.offset == 0);
+
         let relay = async {
             loop {
                 let frame = receive_within(&mut export.reader, OPERATION, IDLE_TIMEOUT).await?;
@@ -153,10 +159,10 @@ impl Transfer<'_> {
             }
         };
         let ((), confirmed) = tokio::try_join!(relay, next_position(&mut reader))?;
-        match confirmed.complete_id == checkpoint.id && confirmed.partial_id.is_empty() {
-            true => Ok(()),
-            false => Err(disconnected(OPERATION)),
+        if confirmed.complete_id != checkpoint.id || !confirmed.partial_id.is_empty() {
+            return Err(disconnected(OPERATION));
         }
+        Ok(())
     }
 }
 
@@ -178,8 +184,9 @@ struct Meter<'a> {
 
 impl<'a> Meter<'a> {
     fn new(checkpoint: &'a v1::Checkpoint, is_whole: bool) -> Self {
-        let parts = checkpoint.parts.iter().filter(|_| is_whole);
-        let total_bytes = parts.fold(0, |sum: u64, part| sum.saturating_add(part.stored_bytes));
+        // The size of a round is known only if it sends the whole checkpoint. 0 means unknown.
+        let sizes = checkpoint.parts.iter().map(|part| part.stored_bytes);
+        let total_bytes = if is_whole { sizes.fold(0, u64::saturating_add) } else { 0 };
         Self { checkpoint, total_bytes, done_bytes: Cell::new(0) }
     }
 

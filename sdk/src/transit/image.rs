@@ -33,6 +33,8 @@ pub(super) async fn provide(
             checkpoint.image_digest
         }
     };
+
+    // Use a name under which the destination already has this exact image.
     let images = to.list_images().await?;
     let exact = images.iter().find(|image| image.name == name);
     let named = exact.or(images.iter().find(|image| ImageName::resolves_to(name, &image.name)));
@@ -43,6 +45,8 @@ pub(super) async fn provide(
         (_, Some(same)) => return Ok(same.name.clone()),
         _ => {}
     }
+
+    // Otherwise copy it, without taking over a name that means another image there.
     let short: String =
         digest.trim_start_matches("sha256:").chars().take(SHORT_DIGEST_LEN).collect();
     let is_free = named.is_none() && name != digest;
@@ -64,8 +68,10 @@ async fn copy(
     progress: &impl Progress,
 ) -> Result<v1::ImageImported> {
     let mut nodes = from.list_nodes().await?;
+    // Try the sandbox's own node first, and then the other nodes that are ready.
     nodes.retain(|node| node.id == sandbox.node_id || node.state() == NodeState::Ready);
     nodes.sort_by_key(|node| node.id != sandbox.node_id);
+
     for node in nodes {
         let open = v1::ImageExportOpen {
             digest: digest.to_owned(),
@@ -75,6 +81,7 @@ async fn copy(
         };
         let store = from.connect_image_store(Some(&node.id)).await?;
         let export = store.open_stream(Kind::ImageExport(open)).await?;
+
         let open = v1::ImageImportOpen { name: name.to_owned() };
         let import =
             to.connect_image_store(None).await?.open_stream(Kind::ImageImport(open)).await?;
@@ -83,6 +90,7 @@ async fn copy(
             imported => return imported,
         }
     }
+
     Err(refusal(format!(
         "the sandbox's image {} cannot be exported, because it no longer has a name: import or \
          pull it again in either cluster",
@@ -109,6 +117,7 @@ async fn relay(
             }
         }
     };
+
     let answer = async {
         loop {
             let frame = receive(&mut reader, "import").await?;
@@ -119,5 +128,6 @@ async fn relay(
             }
         }
     };
+
     tokio::try_join!(send, answer).map(|((), imported)| imported)
 }

@@ -157,7 +157,7 @@ impl Connector {
     /// The error has the code `LIMIT` if the node or the quota has no room for the sandbox.
     pub async fn wake(&self, sandbox: SandboxId) -> Result<bool, TransportError> {
         match wake::record(&self.session, sandbox).await {
-            Some(found) => wake::wake(&self.session, &found).await,
+            Some(record) => wake::wake(&self.session, &record).await,
             None => Ok(false),
         }
     }
@@ -176,17 +176,21 @@ async fn forward_stream(
     if !early.is_empty() {
         write(&mut dialled, &early).await?;
     }
-    let mut finished = false;
+
+    // Until the node's first frame arrives, the stream can still be replayed on a new one. `early`
+    // keeps all of the client's bytes for that.
+    let mut is_client_finished = false;
     let mut delays = TICKET_RETRY_DELAYS.iter();
     let mut wakes = 0;
     let first = loop {
-        let response = first_frame(client, &mut dialled, &mut early, &mut finished).await;
+        let response = first_frame(client, &mut dialled, &mut early, &mut is_client_finished).await;
         let is_woken = match target {
             Target::Sandbox(sandbox) if wakes < WAKES_MAX && is_use(open.kind.as_ref()) => {
                 wake_after(connector, sandbox, &response).await?
             }
             _ => false,
         };
+
         match response {
             _ if is_woken => {
                 wakes += 1;
@@ -220,11 +224,14 @@ async fn forward_stream(
                 return Ok(());
             }
         }
+
+        // Replay what the client has sent on the new stream.
         write(&mut dialled, &early).await?;
-        if finished {
+        if is_client_finished {
             dialled.stream.writer.finish().await.map_err(connection_lost)?;
         }
     };
+
     drop(early);
     let (receive, rest, send) = dialled.stream.into_io();
     let mut head = first.map(|frame| BytesMut::from(&frame.to_bytes()[..])).unwrap_or_default();
@@ -246,9 +253,9 @@ async fn wake_after(
         }
         // A guest answers an upload only at its end, and a refusal would arrive too late for a replay.
         FirstResponse::BufferFull => {
-            let found = timeout(RECORD_TIMEOUT, wake::record(&connector.session, sandbox)).await;
-            match found.ok().flatten().filter(|found| wake::is_awaited(found)) {
-                Some(found) => wake::wake(&connector.session, &found).await,
+            let record = timeout(RECORD_TIMEOUT, wake::record(&connector.session, sandbox)).await;
+            match record.ok().flatten().filter(|record| wake::is_awaited(record)) {
+                Some(record) => wake::wake(&connector.session, &record).await,
                 None => Ok(false),
             }
         }
@@ -264,14 +271,17 @@ async fn target(connector: &Connector, open: &OpenSandboxStream) -> Result<Targe
             .map_err(|e| TransportError::invalid(e.to_string()))?;
         return Ok(Target::Sandbox(id));
     }
+
     if !open.sandbox_name.is_empty() {
         return sandbox_by_name(connector, &open.sandbox_name).await.map(Target::Sandbox);
     }
+
     if !open.node_id.is_empty() {
         let id = NodeId::try_from(open.node_id.as_slice())
             .map_err(|e| TransportError::invalid(e.to_string()))?;
         return Ok(Target::Images(id));
     }
+
     match kind {
         Some(
             Kind::ImageImport(_)
@@ -341,6 +351,7 @@ async fn dial(
             Err(error) => tracing::debug!(%error, ?target, "cached connection is unusable"),
         }
     }
+
     let (lease, ticket) = connect(connector, target, purpose, cached).await?;
     send_open(lease, &ticket, open).await
 }
@@ -355,37 +366,52 @@ async fn connect(
     purpose: Purpose,
     cached: Option<Ticket>,
 ) -> Result<(LinkLease, Ticket), TransportError> {
-    let link = |ticket: Ticket| async move {
-        let lease = connector.links.get(ticket.node, &ticket.endpoint, &ticket.name).await?;
-        Ok::<_, TransportError>((lease, ticket))
-    };
-    let fetch = || network::race_on_change(move || connector.tickets.fetch(target, purpose));
     let Some(last) = connector.tickets.last(target, purpose) else {
-        return link(fetch().await?).await;
+        return link(connector, fetch_ticket(connector, target, purpose).await?).await;
     };
-    let mut fetching = pin!(fetch());
+
+    let mut fetching = pin!(fetch_ticket(connector, target, purpose));
     let mut fallback = Box::pin(async {
         network::pause(HEDGE_DELAY).await;
-        let (lease, _) = link(last).await?;
+        let (lease, _) = link(connector, last).await?;
         match cached {
             // The cached ticket is valid until it expires, even without a control plane.
             Some(cached) => Ok((lease, cached)),
-            None => link(fetch().await?).await,
+            None => link(connector, fetch_ticket(connector, target, purpose).await?).await,
         }
     });
+
     let ticket = tokio::select! {
         fetched = &mut fetching => match fetched {
             Err(failure) if failure.retry => return fallback.await,
             fetched => fetched?,
         },
-        found = &mut fallback => match found {
-            Ok(found) => return Ok(found),
+        linked = &mut fallback => match linked {
+            Ok(linked) => return Ok(linked),
             Err(_) => fetching.await?,
         },
     };
-    // Release the connection slot's lock, which this future may hold.
+
+    // The fallback may have locked the connection's slot, which `link` needs. Dropping it unlocks that.
     drop(fallback);
-    link(ticket).await
+    link(connector, ticket).await
+}
+
+/// Returns a link to the node that a ticket names, together with the ticket.
+async fn link(
+    connector: &Connector,
+    ticket: Ticket,
+) -> Result<(LinkLease, Ticket), TransportError> {
+    let lease = connector.links.get(ticket.node, &ticket.endpoint, &ticket.name).await?;
+    Ok((lease, ticket))
+}
+
+fn fetch_ticket(
+    connector: &Connector,
+    target: Target,
+    purpose: Purpose,
+) -> impl Future<Output = Result<Ticket, TransportError>> {
+    network::race_on_change(move || connector.tickets.fetch(target, purpose))
 }
 
 async fn send_open(
@@ -398,6 +424,7 @@ async fn send_open(
         TransportError::transient("the node's limit of streams per connection is reached")
     })?;
     let mut stream = stream.map_err(connection_lost)?;
+
     // A ticket supplied by the client takes precedence: it is of a different kind.
     let signed = if open.ticket.is_empty() { &ticket.signed } else { &open.ticket };
     let traceparent = trace::traceparent();
@@ -435,6 +462,7 @@ async fn first_frame(
             return FirstResponse::BufferFull;
         }
         early.reserve(REPLAY_BYTES_MAX / 4);
+
         // Both branches are cancel-safe.
         tokio::select! {
             frame = reader.next() => return match frame {

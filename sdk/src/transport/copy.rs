@@ -32,7 +32,7 @@ pub(super) async fn copy_both(
     mut send: LinkSend,
 ) -> io::Result<()> {
     let (mut read, mut write) = client.split();
-    let gone = {
+    let is_client_gone = {
         let mut up = std::pin::pin!(copy_up(&mut read, &mut send));
         let mut down = std::pin::pin!(copy_down(&mut receive, &mut write));
         tokio::select! {
@@ -52,7 +52,8 @@ pub(super) async fn copy_both(
             }
         }
     };
-    if gone {
+
+    if is_client_gone {
         let _ = receive.stop(RESET_CANCELLED);
     }
     Ok(())
@@ -91,6 +92,7 @@ async fn write_all(write: &mut WriteHalf<'_>, chunks: &mut [Bytes]) -> io::Resul
         if written == 0 {
             return Err(io::ErrorKind::WriteZero.into());
         }
+
         while first < chunks.len() && written >= chunks[first].len() {
             written -= chunks[first].len();
             chunks[first] = Bytes::new();

@@ -122,6 +122,7 @@ impl Links {
         if let Some(link) = current.as_ref().filter(|link| !link.connection.is_closed()) {
             return Ok(link.lease());
         }
+
         let connection = network::race_on_change(|| self.connect(endpoint, name)).await?;
         let link = Link { connection, name: name.to_owned(), uses: Arc::default() };
         let lease = link.lease();
@@ -147,6 +148,7 @@ impl Links {
         let route = routes.and_then(|routes| routes.to_node(name, endpoint));
         let name = Some(name).filter(|name| !name.is_empty());
         let limit = if route.is_some() { SSH_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
+
         // The concrete types are nested too deeply for the compiler's check that callers are `Send`.
         let connecting: BoxFuture<'_, _> = match &route {
             Some(route) => Box::pin(self.client.connect_via(route, name)),
@@ -163,9 +165,10 @@ impl Links {
 
     /// Looks up the node's current record in the control plane.
     async fn record_of(&self, node: NodeId) -> Option<Node> {
-        let ask =
-            |mut client: RpcClient| async move { client.list_nodes(ListNodesRequest {}).await };
-        let answer = timeout(Duration::from_secs(2), self.session.call_once(ask)).await;
+        let listing = self.session.call_once(|mut client: RpcClient| async move {
+            client.list_nodes(ListNodesRequest {}).await
+        });
+        let answer = timeout(Duration::from_secs(2), listing).await;
         let nodes = answer.ok()?.ok()?.nodes;
         nodes.into_iter().find(|record| record.id == node.as_bytes())
     }
@@ -202,6 +205,7 @@ async fn monitor(links: std::sync::Weak<Links>, key: Key, link: Link) {
     let mut last_used = Instant::now();
     let mut last_received = Instant::now();
     let mut clocks = Clocks::now();
+
     loop {
         if timeout(CHECK_INTERVAL, link.connection.closed()).await.is_ok() {
             break;
@@ -210,6 +214,9 @@ async fn monitor(links: std::sync::Weak<Links>, key: Key, link: Link) {
             link.connection.close(CLOSE_DONE, "");
             return;
         };
+
+        // QUIC's timers stop while this machine sleeps, but the node's go on, so it may have dropped
+        // the link.
         let sleep = clocks.advance(Clocks::now());
         if sleep != Sleep::None {
             tracing::info!(node = %key.0, ?sleep, "woke from sleep");
@@ -220,28 +227,35 @@ async fn monitor(links: std::sync::Weak<Links>, key: Key, link: Link) {
             link.connection.close(CLOSE_GOING_AWAY, "asleep");
             continue;
         }
+
         if link.uses.load(Ordering::Relaxed) > 0 {
             last_used = Instant::now();
         } else if last_used.elapsed() > UNUSED_TIMEOUT {
             link.connection.close(CLOSE_DONE, "idle");
             continue;
         }
+
         let stats = link.connection.stats();
         let received_now = stats.udp_rx.datagrams;
         let sent_now = stats.udp_tx.datagrams;
-        // Only sending without receiving is suspect. A link that sends nothing is merely idle.
-        match (received_now == received, sent_now == sent) {
-            (false, _) => (missed, last_received) = (0, Instant::now()),
-            (true, false) => missed += 1,
-            (true, true) => missed += u32::from(missed > 0),
+        // Only sending without receiving is suspect. A link that sends nothing is merely idle, unless
+        // it is suspect already.
+        if received_now != received {
+            missed = 0;
+            last_received = Instant::now();
+        } else if sent_now != sent || missed > 0 {
+            missed += 1;
         }
-        (received, sent) = (received_now, sent_now);
+        received = received_now;
+        sent = sent_now;
+
         if missed > 0 {
             link.connection.probe();
         }
         if missed < MISSED_CHECKS_MAX {
             continue;
         }
+
         let is_dead = tokio::select! {
             is_stale = is_stale(&links, &key, &link, received) => is_stale,
             () = until_unresponsive(&links, key.0, last_received) => {
@@ -253,6 +267,7 @@ async fn monitor(links: std::sync::Weak<Links>, key: Key, link: Link) {
             link.connection.close(CLOSE_GOING_AWAY, "no answer");
         }
     }
+
     if let Some(links) = links.upgrade() {
         links.forget(&key);
     }

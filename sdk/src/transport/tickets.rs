@@ -106,6 +106,7 @@ impl Tickets {
         {
             return self.keep(target, purpose, answer);
         }
+
         let mut request = match target {
             Target::Sandbox(id) => {
                 IssueTicketRequest { sandbox_id: id.to_vec(), ..Default::default() }
@@ -115,19 +116,26 @@ impl Tickets {
             }
         };
         purpose.clone_into(&mut request.purpose);
-        // `RpcError` has no room for details.
+
+        // `RpcError` has no room for details, so note here what those of the last attempt say.
         let owner_left = AtomicBool::new(false);
-        let note = |status: &tonic::Status| {
-            let details = ErrorDetails::from_status(status);
-            owner_left.store(details.as_ref().is_some_and(is_left_project), Ordering::Relaxed);
-        };
         let answer = self
             .session
             .call_within(INTERACTIVE_RETRIES, |mut client| {
                 let request = request.clone();
-                async move { client.issue_ticket(request).await.inspect_err(note) }
+                let owner_left = &owner_left;
+                async move {
+                    client.issue_ticket(request).await.inspect_err(|status| {
+                        let details = ErrorDetails::from_status(status);
+                        owner_left.store(
+                            details.as_ref().is_some_and(is_left_project),
+                            Ordering::Relaxed,
+                        );
+                    })
+                }
             })
             .await;
+
         let answer = match answer {
             Ok(answer) => answer,
             Err(error) => {
@@ -159,6 +167,7 @@ impl Tickets {
                 "{node} has not reported its address yet"
             )));
         }
+
         let ticket = Ticket {
             signed: answer.ticket,
             node,
@@ -166,10 +175,12 @@ impl Tickets {
             name: answer.node_name,
             expires_unix_s: answer.expires_unix_s,
         };
+
         let mut cached = self.lock();
         if cached.len() >= TICKETS_MAX {
             cached.clear();
         }
+        // Some uses of a restricted ticket are audited one by one, so each needs a new ticket.
         if !(answer.restricted && is_recorded_each_time(purpose)) {
             cached.insert((target, if answer.restricted { purpose } else { ANY }), ticket.clone());
         }

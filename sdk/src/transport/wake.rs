@@ -19,35 +19,36 @@ pub const WAKES_MAX: u32 = 3;
 
 /// Returns a sandbox's record, unless the control plane fails to give it.
 pub(super) async fn record(session: &Session, sandbox: SandboxId) -> Option<Box<v1::Sandbox>> {
-    let found = session.call_within(INTERACTIVE_RETRIES, |mut client| async move {
+    let answer = session.call_within(INTERACTIVE_RETRIES, |mut client| async move {
         client.get_sandbox(id_selector(sandbox.as_bytes())).await
     });
-    found.await.ok().map(Box::new)
+    answer.await.ok().map(Box::new)
 }
 
 /// Returns whether a sandbox accepts streams only after a wake, or after one that is under way.
-pub(super) fn is_awaited(found: &v1::Sandbox) -> bool {
-    found.wakes_on_use() && !found.is_deleted() || sleep::is_starting(found)
+pub(super) fn is_awaited(sandbox: &v1::Sandbox) -> bool {
+    sandbox.wakes_on_use() && !sandbox.is_deleted() || sleep::is_starting(sandbox)
 }
 
 /// Wakes a sandbox and waits for it. Returns whether it may accept a stream now.
 pub(super) async fn wake(
     session: &Arc<Session>,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
 ) -> Result<bool, TransportError> {
-    if !is_awaited(found) {
+    if !is_awaited(sandbox) {
         // Another caller's wake may have ended since the refusal.
-        return Ok(found.lifecycle() == Lifecycle::Running);
+        return Ok(sandbox.lifecycle() == Lifecycle::Running);
     }
+
     let client = Client::from_session(Arc::clone(session));
     let waking = async {
-        if found.wakes_on_use() {
-            client.ensure_awake(found, &()).await.map(drop)
+        if sandbox.wakes_on_use() {
+            client.ensure_awake(sandbox, &()).await.map(drop)
         } else {
-            client.wait_running(found, &()).await.map(drop)
+            client.wait_running(sandbox, &()).await.map(drop)
         }
     };
-    let name = name(found);
+    let name = name(sandbox);
     let error = match timeout(WAKE_TIMEOUT, waking).await {
         Ok(Ok(())) => return Ok(true),
         Ok(Err(error)) => error,
@@ -56,11 +57,12 @@ pub(super) async fn wake(
             return Err(TransportError::new(StreamErrorCode::TimedOut, text));
         }
     };
+
     let text = format!("sandbox {name} is asleep and could not be woken: {error}");
     Err(match error.kind() {
         // The next refusal shows what has become of it.
         ErrorKind::SandboxChanged => return Ok(true),
-        _ if !found.wakes_on_use() => return Ok(false),
+        _ if !sandbox.wakes_on_use() => return Ok(false),
         ErrorKind::Refused(Reason::NoCapacity | Reason::OverQuota) => {
             TransportError::new(StreamErrorCode::Limit, text)
         }

@@ -48,7 +48,7 @@ impl From<&Command> for CommandView {
             detached: info.detached,
             terminal: info.terminal,
             started_ms: info.started_unix_ms,
-            ended_ms: non_zero(info.ended_unix_ms).filter(|_| info.exited.is_some()),
+            ended_ms: if info.exited.is_some() { non_zero(info.ended_unix_ms) } else { None },
         }
     }
 }

@@ -142,6 +142,7 @@ impl From<&v1::FeedEntry> for EventView {
             Some(What::Dropped(_)) => EventKind::Dropped,
             None => EventKind::Unknown,
         };
+
         let attributes = events::attributes(entry).into_iter();
         Self {
             schema: Self::SCHEMA,

@@ -298,16 +298,17 @@ pub fn node_state(node: &v1::Node) -> String {
 #[doc(hidden)] // internal
 pub fn stranded_copies(node: &v1::Node) -> Option<String> {
     let stranded: Vec<_> = node.last_copies.iter().filter(|copy| !copy.can_move).cloned().collect();
-    // Whatever else still leaves the node may take them along.
+    // Wait until nothing else is left to drain, because what still leaves may take these copies along.
     let is_all = node.drain.is_some_and(|drain| drain.unfinished as usize == stranded.len());
-    (is_all && !stranded.is_empty() && !node.declared_lost).then(|| {
-        let objects =
-            crate::human::printable(&towline_proto::storage::describe_last_copies(&stranded));
-        format!(
-            "node `{}` has the only copy of {objects}, and no other node can get one",
-            crate::human::printable(&node.name)
-        )
-    })
+    if !is_all || stranded.is_empty() || node.declared_lost {
+        return None;
+    }
+
+    let objects = crate::human::printable(&towline_proto::storage::describe_last_copies(&stranded));
+    Some(format!(
+        "node `{}` has the only copy of {objects}, and no other node can get one",
+        crate::human::printable(&node.name)
+    ))
 }
 
 /// Returns whether a draining node runs no sandboxes, and keeps only the stopped ones that cannot move.

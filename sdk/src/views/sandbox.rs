@@ -473,8 +473,9 @@ pub fn image_name(spec: &v1::SandboxSpec) -> String {
 
 /// Returns the observed isolation, else the requested one.
 pub fn isolation(spec: &v1::SandboxSpec, observed: &v1::Observed) -> String {
-    match observed.isolation.is_empty() {
-        true => enum_name(spec.isolation().as_str_name(), "ISOLATION_"),
-        false => observed.isolation.clone(),
+    if observed.isolation.is_empty() {
+        enum_name(spec.isolation().as_str_name(), "ISOLATION_")
+    } else {
+        observed.isolation.clone()
     }
 }

@@ -45,7 +45,6 @@ pub struct ScopedTokenView {
 impl From<&v1::ScopedToken> for ScopedTokenView {
     fn from(token: &v1::ScopedToken) -> Self {
         let scope = token.scope.clone().unwrap_or_default();
-        let sandboxes = |ids: &[Vec<u8>]| ids.iter().map(|id| id_text::<SandboxId>(id)).collect();
         Self {
             schema: "towline.scoped_token/1",
             id: id_text::<TokenId>(&token.id),
@@ -55,8 +54,8 @@ impl From<&v1::ScopedToken> for ScopedTokenView {
             description: token.description.clone(),
             verbs: scope.verbs().map(|verb| enum_name(verb.as_str_name(), "VERB_")).collect(),
             sandboxes_max: scope.sandboxes_max,
-            created: sandboxes(&token.created_ids),
-            given: sandboxes(&scope.sandbox_ids),
+            created: token.created_ids.iter().map(|id| id_text::<SandboxId>(id)).collect(),
+            given: scope.sandbox_ids.iter().map(|id| id_text::<SandboxId>(id)).collect(),
             policy: scope.policy,
             allow: scope.allow,
             secrets: scope.secrets,

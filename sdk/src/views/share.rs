@@ -43,7 +43,13 @@ impl ShareView {
     pub fn new(sandbox: &v1::Sandbox, share: &v1::Share, ingress: Option<&v1::Ingress>) -> Self {
         let port = u16::try_from(share.port).ok().filter(|port| *port != 0);
         let id = SandboxId::try_from(sandbox.id.as_slice()).ok();
-        let origin = || Some(shares::origin(ingress?, id?, port?));
+        let url = match (ingress, id, port) {
+            (Some(ingress), Some(id), Some(port)) => {
+                Some(format!("{}/", shares::origin(ingress, id, port)))
+            }
+            _ => None,
+        };
+
         Self {
             schema: "towline.share/1",
             id: id_text::<ShareId>(&share.id),
@@ -51,7 +57,7 @@ impl ShareView {
             sandbox: sandbox.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default(),
             port,
             public: share.public,
-            url: origin().map(|origin| format!("{origin}/")),
+            url,
             token: None,
             creator: share.creator.clone(),
             created_ms: share.created_ms,

@@ -192,9 +192,9 @@ impl StorageView {
         if spec.is_none() && sandbox.storage.is_none() {
             return None;
         }
+
         let spec = spec.unwrap_or_default();
         let status = sandbox.storage.clone().unwrap_or_default();
-        let state = |transit: v1::Transit| transit.state().as_str_name();
         Some(Self {
             checkpoint_every_s: non_zero(spec.checkpoint_every_s),
             from_checkpoint: non_empty(&id_text::<CheckpointId>(&spec.from_checkpoint)),
@@ -204,7 +204,9 @@ impl StorageView {
             problem: non_empty(&status.problem),
             restored: status.restored.as_ref().map(Into::into),
             relocation: status.relocation.as_ref().map(Into::into),
-            transit: status.transit.map(state).map(|name| enum_name(name, "TRANSIT_STATE_")),
+            transit: status
+                .transit
+                .map(|transit| enum_name(transit.state().as_str_name(), "TRANSIT_STATE_")),
         })
     }
 }

@@ -132,6 +132,7 @@ impl From<&v1::ImageTrust> for ImageTrustView {
                 scan.counts.unwrap_or_default();
             FindingCountsView { critical, high, medium, low, other }
         });
+
         Self {
             schema: "towline.image-trust/1",
             digest: image.digest.clone(),

@@ -94,8 +94,8 @@ pub struct ProjectUsageView {
 /// Sums the usage of sandboxes by project, in the order of the projects' names.
 pub fn usage_by_project(rows: &[v1::UsageRow]) -> Vec<ProjectUsageView> {
     let mut projects = BTreeMap::new();
-    for (project, usage) in rows.iter().filter_map(|row| Some((&row.project, row.usage.as_ref()?)))
-    {
+    for v1::UsageRow { project, usage, .. } in rows {
+        let Some(usage) = usage else { continue };
         let sum = projects.entry(project).or_insert_with(|| ProjectUsageView {
             schema: "towline.project_usage/1",
             project: project.clone(),

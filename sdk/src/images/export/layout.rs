@@ -45,7 +45,7 @@ fn name(path: &str) -> Option<Name<'_>> {
         _ => {
             let hex = path.strip_prefix("blobs/sha256/")?;
             let is_hex = hex.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-            (hex.len() == 64 && is_hex).then_some(Name::Blob(hex))
+            if hex.len() == 64 && is_hex { Some(Name::Blob(hex)) } else { None }
         }
     }
 }
@@ -59,50 +59,60 @@ pub(super) fn check(archive: impl Read, digest: &str, folder: Option<&Path>) -> 
     }
     let wanted =
         digest.strip_prefix("sha256:").ok_or_else(|| invalid("the digest is not SHA-256"))?;
+
     let mut sizes = BTreeMap::new();
     let mut manifest = None;
     let mut index = None;
-    let mut layout = false;
+    let mut has_layout = false;
     let mut archive = tar::Archive::new(archive);
     for entry in archive.entries().map_err(read_error)? {
         let mut entry = entry.map_err(read_error)?;
         let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
         let is_file = entry.header().entry_type() == tar::EntryType::Regular;
-        let known = name(&path).filter(|_| is_file);
-        let Some(known) = known else {
+        let kind = if is_file { name(&path) } else { None };
+        let Some(kind) = kind else {
             return Err(invalid(&format!("unexpected entry `{}`", path.escape_debug())));
         };
         ensure!(sizes.len() < FILES_MAX, "too many files");
+
         let size = entry.size();
-        let to = folder.filter(|_| !matches!(known, Name::Docker)).map(|f| f.join(&path));
-        let keep = match known {
+        let to = if matches!(kind, Name::Docker) {
+            None
+        } else {
+            folder.map(|folder| folder.join(&path))
+        };
+        // Only the documents and the image's manifest are needed in memory, for the checks below.
+        let keep = match kind {
             Name::Document(_) | Name::Docker => true,
             Name::Blob(hex) => hex == wanted,
         };
         ensure!(!keep || size <= DOCUMENT_MAX, "a document of {size} bytes is too large");
-        let (bytes, found) = copy(&mut entry, to.as_deref(), keep)?;
-        match known {
+
+        let (bytes, actual_digest) = copy(&mut entry, to.as_deref(), keep)?;
+        match kind {
             Name::Blob(hex) => {
-                ensure!(hex == found, "digest mismatch for sha256:{hex}");
+                ensure!(hex == actual_digest, "digest mismatch for sha256:{hex}");
                 if hex == wanted {
                     manifest = Some(bytes);
                 }
             }
             Name::Document("index.json") => index = Some(bytes),
-            Name::Document(_) => layout = true,
+            Name::Document(_) => has_layout = true,
             Name::Docker => {}
         }
         ensure!(sizes.insert(path, size).is_none(), "duplicate entry");
     }
-    ensure!(layout, "missing `oci-layout`");
+
+    ensure!(has_layout, "missing `oci-layout`");
     let index: Index = parse(&index.ok_or_else(|| invalid("missing `index.json`"))?)?;
     // Only attestations may follow the image.
-    let is_artifact = |entry: &Descriptor| entry.artifact_type.is_some();
     let named = matches!(
-        &index.manifests[..],
-        [first, rest @ ..] if first.digest == digest && rest.iter().all(is_artifact)
-    );
+            &index.manifests[..],
+    [first, rest @ ..] if first.digest == digest && rest.iter().all(|it| it.artifact_type.is_some())
+        );
     ensure!(named, "the index does not name {digest}");
+
+    // Everything that the manifest and the index refer to must have arrived, with the stated size.
     let manifest = manifest.ok_or_else(|| invalid(&format!("missing {digest}")))?;
     let manifest: Manifest = parse(&manifest)?;
     for part in
@@ -156,6 +166,7 @@ fn copy(from: &mut impl Read, to: Option<&Path>, keep: bool) -> Result<(Vec<u8>,
         Some(path) => Some(File::create_new(path).map_err(|error| write_error(path, error))?),
         None => None,
     };
+
     let mut digest = Context::new(&SHA256);
     let mut bytes = Vec::new();
     let mut buffer = vec![0; 128 << 10];
@@ -174,8 +185,8 @@ fn copy(from: &mut impl Read, to: Option<&Path>, keep: bool) -> Result<(Vec<u8>,
             file.write_all(&buffer[..n]).map_err(|error| write_error(path, error))?;
         }
     }
-    let found = hex::encode(digest.finish());
-    Ok((bytes, found))
+
+    Ok((bytes, hex::encode(digest.finish())))
 }
 
 #[cfg(test)]
