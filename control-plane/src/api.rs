@@ -117,6 +117,7 @@ pub(crate) fn caller(peer: &Peer) -> Result<Caller, Status> {
         }
         return Ok(Caller { role: Role::Operator, name: format!("uid-{uid}") });
     }
+
     let Some(identity) = &peer.identity else {
         return Ok(Caller { role: Role::Stranger, name: String::new() });
     };

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
@@ -73,6 +73,9 @@ pub(crate) async fn serve(
         }
         () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
+
+        // Forget the pools that this member no longer scales. One whose hook is still running stays,
+        // so that no second run can start beside it.
         let pools = core.scaled_pools_with_nodes().await.unwrap_or_default();
         runs.retain(|name, run| {
             let is_scaled = pools.iter().any(|(pool, _)| pool.name == *name);
@@ -81,13 +84,15 @@ pub(crate) async fn serve(
             }
             is_scaled || run.due.is_none()
         });
+
+        // Start a run for each pool that is new, has changed, or is due again.
         for (pool, nodes) in pools {
             let status = &pool.status;
             let target = (status.desired_size, status.removable_nodes.clone(), nodes.clone());
-            let is_due = |run: &Run| {
+            let is_due = runs.get(&pool.name).is_none_or(|run| {
                 run.due.is_some_and(|due| run.target != target || due <= Instant::now())
-            };
-            if runs.get(&pool.name).is_none_or(is_due) {
+            });
+            if is_due {
                 let first = runs.get(&pool.name).map_or_else(Instant::now, |run| run.first);
                 runs.insert(pool.name.clone(), Run { target, first, due: None });
                 let input = Input { pool, nodes, managed: first.elapsed() };
@@ -144,6 +149,7 @@ async fn run(hook: &[String], input: &Input, timeout: Duration) -> Result<String
         command.env("TOWLINE_NODES", all);
         command.env("TOWLINE_UNRESPONSIVE_NODES", nodes.unresponsive.join(" "));
     }
+
     let mut child = command
         .args(arguments)
         .env("TOWLINE_POOL", name)
@@ -159,8 +165,11 @@ async fn run(hook: &[String], input: &Input, timeout: Duration) -> Result<String
         .spawn()
         .with_context(|| format!("starting `{program}`"))?;
     let mut group = Group(child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)));
-    let (mut stdin, mut stderr) =
-        child.stdin.take().zip(child.stderr.take()).context("the pipes are missing")?;
+
+    // Serve the pipes in a task of their own, so that a full pipe cannot block the hook.
+    let (Some(mut stdin), Some(mut stderr)) = (child.stdin.take(), child.stderr.take()) else {
+        bail!("the pipes are missing");
+    };
     let input = serde_json::json!({
         "pool": name,
         "desired_size": status.desired_size,
@@ -187,9 +196,12 @@ async fn run(hook: &[String], input: &Input, timeout: Duration) -> Result<String
         tokio::join!(write, read);
         String::from_utf8_lossy(&text).trim().to_owned()
     });
+
+    // After a timeout, dropping `group` kills the hook and its children. After an exit it is disarmed.
     let exit = tokio::time::timeout(timeout, child.wait()).await;
     let exit = exit.with_context(|| format!("`{program}` was killed after {timeout:?}"))??;
     group.0 = None;
+
     // A process that the hook left in the background may keep the pipe open.
     let text = tokio::time::timeout(STDERR_TIMEOUT, pipes.join_next()).await;
     let text = text.ok().flatten().and_then(Result::ok).unwrap_or_default();

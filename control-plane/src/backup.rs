@@ -50,15 +50,15 @@ pub fn list(config: &Config) -> Result<Value> {
 
 /// Formats the result of [`list`] for display.
 pub fn summary(listing: &Value) -> String {
-    let row = |[name, bytes, cluster, member]: [&str; 4]| {
-        format!("{name:<25}  {bytes:>10}  {cluster:<34}  {member}")
-    };
-    let mut lines = vec![row(["NAME", "BYTES", "CLUSTER", "MEMBER"])];
+    let mut lines = vec![format_row(["NAME", "BYTES", "CLUSTER", "MEMBER"])];
     for backup in listing["backups"].as_array().into_iter().flatten() {
-        let text = |key: &str| backup[key].as_str().unwrap_or_default();
+        let name = backup["name"].as_str().unwrap_or_default();
         let bytes = backup["bytes"].to_string();
-        lines.push(row([text("name"), &bytes, text("cluster_id"), text("member_name")]));
+        let cluster = backup["cluster_id"].as_str().unwrap_or_default();
+        let member = backup["member_name"].as_str().unwrap_or_default();
+        lines.push(format_row([name, &bytes, cluster, member]));
     }
+
     if listing["unusable"] != 0 {
         lines.push(format!(
             "Backups that are damaged, or need another key_file or a newer release: {}",
@@ -66,6 +66,10 @@ pub fn summary(listing: &Value) -> String {
         ));
     }
     lines.join("\n")
+}
+
+fn format_row([name, bytes, cluster, member]: [&str; 4]) -> String {
+    format!("{name:<25}  {bytes:>10}  {cluster:<34}  {member}")
 }
 
 /// Decrypts a backup into the empty data directory, and returns its verification report.
@@ -77,6 +81,7 @@ pub fn restore(config: &Config, name: &str) -> Result<Value> {
         "`{}` holds a member's data: move its contents away first",
         dir.display()
     );
+
     let repository = open(config)?;
     let id = repository.list()?.into_keys().find(|id| id.name() == name);
     let id =

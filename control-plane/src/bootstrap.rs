@@ -47,9 +47,11 @@ pub(crate) fn check_start(config: &Config) -> Result<()> {
         );
         return Ok(());
     }
+
     if config.is_unattended() {
         return Ok(());
     }
+
     let joining = dir.join(JOINING_DIR).exists();
     match (config.join.is_empty(), config.token_file.is_some() || joining) {
         (false, true) => {}
@@ -106,6 +108,7 @@ pub fn init(config: &Config) -> Result<Value> {
             rejoin_steps(config)
         );
     }
+
     let keys = Keys::load_or_create(dir)?;
     Ok(json!({ "schema": "towline.init/1", "cluster_id": keys.member.cluster_id }))
 }

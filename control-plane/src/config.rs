@@ -79,18 +79,22 @@ impl Config {
         let text = config_file::read(path, config_file::CONFIG_BYTES_MAX)
             .with_context(|| format!("reading the configuration `{}`", path.display()))?;
         let overrides = Overrides::from_env("TOWLINE_CONTROL_PLANE");
-        let parse = || anyhow::Ok(towline_settings::from_toml(&overrides.apply(&text)?)?);
-        let mut config: Self = parse()
+        let mut config = Self::parse(&text, &overrides)
             .map_err(|error| anyhow::Error::msg(config_file::shorten(&error.to_string())))
             .with_context(|| {
                 format!("in the configuration `{}`{}", path.display(), overrides.remark())
             })?;
+
         config.check()?;
         if let Some(backup) = &mut config.backup {
             let dir = path.parent().unwrap_or(path);
             backup.resolve(dir, &config.data_dir).context("in the table [backup]")?;
         }
         Ok(config)
+    }
+
+    fn parse(text: &str, overrides: &Overrides) -> Result<Self> {
+        Ok(towline_settings::from_toml(&overrides.apply(text)?)?)
     }
 
     fn check(&self) -> Result<()> {
@@ -105,6 +109,7 @@ impl Config {
              so choose one of at most {SOCKET_DIR_MAX}",
             self.data_dir.display()
         );
+
         ensure!(
             !self.listen.ip().is_unspecified() || self.advertise.is_some(),
             "listen = \"{}\" is a wildcard address: set advertise = \"host:port\" to the address at \
@@ -115,13 +120,22 @@ impl Config {
             self.autoscale_hook.first().is_none_or(|program| Path::new(program).is_absolute()),
             "autoscale_hook must start with the absolute path of a program"
         );
+
         if !self.initial_members.is_empty() {
             self.check_initial_members()?;
         }
-        self.http.as_ref().map_or(Ok(()), towline_http::Config::check)?;
+
+        if let Some(http) = &self.http {
+            http.check()?;
+        }
         ensure!(self.oidc.is_none() || self.http.is_some(), "oidc needs the table [http]: add it");
-        self.oidc.as_ref().map_or(Ok(()), towline_http::OidcConfig::check)?;
-        self.ingress.as_ref().map_or(Ok(()), |ingress| ingress.check(self.http.as_ref()))?;
+        if let Some(oidc) = &self.oidc {
+            oidc.check()?;
+        }
+        if let Some(ingress) = &self.ingress {
+            ingress.check(self.http.as_ref())?;
+        }
+
         towline_rpc::identity::check_name(&self.member_name).context("in member_name")
     }
 
@@ -136,6 +150,7 @@ impl Config {
             "initial_members needs member_secret_file: a file with the same random secret on every \
              member"
         );
+
         ensure!(
             members.len() <= INITIAL_MEMBERS_MAX && members.windows(2).all(|two| two[0] != two[1]),
             "initial_members must list 1 to {INITIAL_MEMBERS_MAX} different addresses"
@@ -150,6 +165,7 @@ impl Config {
                 config_file::shorten(&format!("{member:?}"))
             );
         }
+
         let own = self.advertise.clone().unwrap_or_else(|| self.listen.to_string());
         ensure!(
             members.contains(&own),

@@ -51,24 +51,38 @@ pub enum OpenError {
     },
 }
 
+impl OpenError {
+    fn io(dir: &Path, source: io::Error) -> Self {
+        Self::Io { path: dir.to_owned(), source }
+    }
+}
+
+fn create_private_dir(dir: &Path) -> Result<(), OpenError> {
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(dir)
+        .map_err(|error| OpenError::io(dir, error))
+}
+
 /// Locks the data directory until the returned file is dropped.
 pub fn lock(dir: &Path) -> Result<File, OpenError> {
-    let failed = |source| OpenError::Io { path: dir.to_owned(), source };
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
+    create_private_dir(dir)?;
     let lock = OpenOptions::new()
         .create(true)
         .truncate(false)
         .write(true)
         .mode(0o600)
         .open(dir.join(LOCK_FILE))
-        .map_err(failed)?;
+        .map_err(|error| OpenError::io(dir, error))?;
+
     match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {
             crate::modes::tighten(dir);
             Ok(lock)
         }
         Err(rustix::io::Errno::WOULDBLOCK) => Err(OpenError::InUse(dir.to_owned())),
-        Err(errno) => Err(failed(errno.into())),
+        Err(errno) => Err(OpenError::io(dir, errno.into())),
     }
 }
 
@@ -87,12 +101,19 @@ pub struct FileDisk {
 impl FileDisk {
     /// Opens the directory, creating it if it is missing.
     pub fn open(dir: &Path) -> Result<Self, OpenError> {
-        let failed = |source| OpenError::Io { path: dir.to_owned(), source };
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
-        let handle = File::open(dir).map_err(failed)?;
+        create_private_dir(dir)?;
+        let handle = File::open(dir).map_err(|error| OpenError::io(dir, error))?;
         // A killed process may have left a directory entry that is not durable yet.
-        handle.sync_all().map_err(failed)?;
+        handle.sync_all().map_err(|error| OpenError::io(dir, error))?;
         Ok(Self { dir: dir.to_owned(), handle, open: BTreeMap::new(), spare: None, removed: None })
+    }
+
+    fn file_names(&self) -> io::Result<Vec<String>> {
+        let mut names = Vec::new();
+        for entry in std::fs::read_dir(&self.dir)? {
+            names.extend(entry?.file_name().into_string());
+        }
+        Ok(names)
     }
 
     fn file(&mut self, name: &str) -> io::Result<&File> {
@@ -138,11 +159,15 @@ impl FileDisk {
     /// Waits for the spare segment, if one of this size was started. A failed spare holds no data
     /// and is deleted.
     fn take_spare(&mut self, size: u64) -> Option<File> {
-        let made = self.spare.take_if(|_| size == SEGMENT_BYTES)?.join().ok().and_then(Result::ok);
-        if made.is_none() {
+        if size != SEGMENT_BYTES {
+            return None;
+        }
+
+        let spare = self.spare.take()?.join().ok().and_then(Result::ok);
+        if spare.is_none() {
             let _ = std::fs::remove_file(self.dir.join(SPARE_FILE));
         }
-        made
+        spare
     }
 }
 
@@ -210,15 +235,17 @@ fn fill(path: &Path, start: &[u8], size: u64, pace: Pace) -> io::Result<File> {
 }
 
 /// Frees the blocks of a removed file in steps. Closing it would free them at once, and a file
-/// system that discards freed blocks would hold up the log meanwhile.
+/// system that discards freed blocks would delay the log meanwhile.
 fn free_gradually(file: &File) -> io::Result<()> {
     // A backup locks the files that it reads. One that locks too late finds damage, and retries.
     flock(file, FlockOperation::NonBlockingLockExclusive)?;
     flock(file, FlockOperation::Unlock)?;
+
     let metadata = file.metadata()?;
     if metadata.nlink() > 0 {
         return Ok(());
     }
+
     let mut length = metadata.len();
     while length > 0 {
         length = length.saturating_sub(FREE_STEP_BYTES);
@@ -232,21 +259,18 @@ fn free_gradually(file: &File) -> io::Result<()> {
 /// Starts the thread that frees removed files, one at a time.
 fn start_freeing() -> SyncSender<File> {
     let (sender, files) = sync_channel::<File>(REMOVED_FILES_MAX);
-    let free = move || files.into_iter().for_each(|file| drop(free_gradually(&file)));
-    let _ = thread::Builder::new().name("log-remove".into()).spawn(free);
+    let _ = thread::Builder::new().name("log-remove".into()).spawn(move || {
+        for file in files {
+            let _ = free_gradually(&file);
+        }
+    });
     sender
 }
 
 impl Disk for FileDisk {
     fn list(&mut self) -> Result<Vec<String>, DiskError> {
-        let names = || -> io::Result<Vec<String>> {
-            let mut names = Vec::new();
-            for entry in std::fs::read_dir(&self.dir)? {
-                names.extend(entry?.file_name().into_string());
-            }
-            Ok(names)
-        };
-        let names = names().map_err(|error| failed("list", ".", &error))?;
+        let names = self.file_names().map_err(|error| failed("list", ".", &error))?;
+
         for unfinished in names.iter().filter(|name| name.ends_with(".new")) {
             let removed = std::fs::remove_file(self.dir.join(unfinished));
             removed.map_err(|error| failed("remove", unfinished, &error))?;
@@ -293,11 +317,13 @@ impl Disk for FileDisk {
         name: &str,
         fill: impl FnOnce(&mut WritePart<'_>) -> Result<(), DiskError>,
     ) -> Result<(), DiskError> {
-        let failed = |error| failed("create", name, &error);
         let path = self.dir.join(format!("{name}.new"));
-        let mut new = NewFile::create(&path, Pace::Background).map_err(failed)?;
-        fill(&mut |offset, part| new.write_at(offset, part).map_err(failed))?;
-        self.publish(&new.file, &path, name).map_err(failed)
+        let mut new = NewFile::create(&path, Pace::Background)
+            .map_err(|error| failed("create", name, &error))?;
+        fill(&mut |offset, part| {
+            new.write_at(offset, part).map_err(|error| failed("create", name, &error))
+        })?;
+        self.publish(&new.file, &path, name).map_err(|error| failed("create", name, &error))
     }
 }
 

@@ -132,8 +132,9 @@ pub struct Driver {
     watches: BTreeMap<WatchId, watch::Sender<WatchState>>,
     event_watches: BTreeMap<WatchId, Events>,
     /// Disconnected watchers that the core has yet to remove.
-    left: Vec<WatchId>,
-    next: u64,
+    disconnected_watches: Vec<WatchId>,
+    /// The last id that was given to a request, a watch or a session.
+    last_id: u64,
     started: Instant,
     ticks: u64,
 }
@@ -148,11 +149,12 @@ impl Driver {
         durations: Durations,
     ) -> (Self, Handle) {
         let (sender, inbox) = mpsc::channel(INBOX_MAX);
-        let (members, known) = watch::channel(Vec::new());
-        let (removed, gone) = watch::channel(BTreeSet::new());
+        let (members, members_receiver) = watch::channel(Vec::new());
+        let (removed, removed_receiver) = watch::channel(BTreeSet::new());
         let known_revoked = core.state().revocations();
-        let (revoked, refused) = watch::channel(Revoked::new(&known_revoked));
-        let (revocations, revocation_list) = watch::channel(known_revoked);
+        let (revoked, revoked_receiver) = watch::channel(Revoked::new(&known_revoked));
+        let (revocations, revocations_receiver) = watch::channel(known_revoked);
+
         let driver = Self {
             core,
             log,
@@ -178,19 +180,20 @@ impl Driver {
             sessions: BTreeMap::new(),
             watches: BTreeMap::new(),
             event_watches: BTreeMap::new(),
-            left: Vec::new(),
-            next: 0,
+            disconnected_watches: Vec::new(),
+            last_id: 0,
             started: Instant::now(),
             ticks: 0,
         };
+
         let handle = Handle {
             inbox: sender,
             durations,
-            members: known,
+            members: members_receiver,
             leader: driver.leader.subscribe(),
-            removed: gone,
-            revoked: refused,
-            revocations: revocation_list,
+            removed: removed_receiver,
+            revoked: revoked_receiver,
+            revocations: revocations_receiver,
             policies: driver.policies.subscribe(),
             key_ring: driver.key_ring.subscribe(),
             unrecorded: driver.unrecorded.clone(),
@@ -207,7 +210,9 @@ impl Driver {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         tokio::pin!(stop);
+
         loop {
+            // Wait for one input. Completed writes and ticks come first, so requests cannot starve them.
             let mut inputs = Vec::new();
             tokio::select! {
                 biased;
@@ -222,14 +227,17 @@ impl Driver {
                     None => break,
                 },
             }
+
             let began = Instant::now();
             self.gather(&mut inputs, &mut peers)?;
             self.step(Input::Batch(inputs), &mut peers)?;
+            // A write that needed no IO is complete already. Reporting it can lead to another.
             while let Some(number) = self.skipped.take() {
                 self.step(Input::Persisted(number), &mut peers)?;
             }
             self.steps.observe(began.elapsed().as_secs_f64());
         }
+
         // Pending callers see their connections close. Writes already queued for the log are
         // completed.
         self.sessions.clear();
@@ -262,13 +270,19 @@ impl Driver {
         for effect in effects {
             self.perform(effect, peers)?;
         }
+
         for event in self.core.take_unrecorded() {
             let _ = self.unrecorded.send(event);
         }
-        if let Some(reply) = self.resigning.take_if(|_| self.core.follows()) {
+        if self.resigning.is_some()
+            && self.core.follows()
+            && let Some(reply) = self.resigning.take()
+        {
             info!("leadership transferred");
             let _ = reply.send(());
         }
+
+        // Publish the leader and the key ring to the handles, but only when they have changed.
         let leader = self.core.leader_address();
         if self.leader.borrow().as_deref() != leader {
             self.leader.send_replace(leader.map(str::to_owned));
@@ -285,15 +299,17 @@ impl Driver {
     fn tick(&mut self, inputs: &mut Vec<Input>) {
         self.ticks += 1;
         inputs.push(Input::Tick);
-        inputs.extend(self.left.drain(..).map(Input::Unwatch));
-        let gone = self.callers.extract_if(.., |_, call| call.reply.is_closed());
-        inputs.extend(gone.map(|(id, _)| Input::Abandon(id)));
+        inputs.extend(self.disconnected_watches.drain(..).map(Input::Unwatch));
+
+        let abandoned = self.callers.extract_if(.., |_, call| call.reply.is_closed());
+        inputs.extend(abandoned.map(|(id, _)| Input::Abandon(id)));
+
         if self.ticks.is_multiple_of(SWEEP_TICKS) {
-            let gone = self.watches.iter().filter(|(_, sender)| sender.is_closed());
-            let left = self.event_watches.iter().filter(|(_, events)| events.is_closed());
-            let gone = gone.map(|(id, _)| *id).chain(left.map(|(id, _)| *id));
-            let gone: Vec<WatchId> = gone.collect();
-            for id in gone {
+            let sandbox_watches = self.watches.iter().filter(|(_, sender)| sender.is_closed());
+            let event_watches = self.event_watches.iter().filter(|(_, events)| events.is_closed());
+            let mut closed_ids: Vec<WatchId> = sandbox_watches.map(|(id, _)| *id).collect();
+            closed_ids.extend(event_watches.map(|(id, _)| *id));
+            for id in closed_ids {
                 self.watches.remove(&id);
                 self.event_watches.remove(&id);
                 inputs.push(Input::Unwatch(id));
@@ -321,15 +337,16 @@ impl Driver {
     }
 
     fn take(&mut self, message: Message, inputs: &mut Vec<Input>, peers: &mut Peers) {
-        self.next += 1;
+        self.last_id += 1;
+
         match message {
             Message::Request(caller, request, call) => {
-                let id = RequestId(self.next);
+                let id = RequestId(self.last_id);
                 self.callers.insert(id, call);
                 inputs.push(Input::Request(id, caller, request));
             }
             Message::Watch(caller, which, sender) => {
-                let id = WatchId(self.next);
+                let id = WatchId(self.last_id);
                 if self.watches.len() >= WATCHES_MAX {
                     return; // Dropping the sender ends the stream.
                 }
@@ -337,7 +354,7 @@ impl Driver {
                 inputs.push(Input::Watch(id, caller, which));
             }
             Message::WatchAll(caller, after, events) => {
-                let id = WatchId(self.next);
+                let id = WatchId(self.last_id);
                 if self.event_watches.len() >= WATCHES_MAX {
                     return; // Dropping the sender ends the stream.
                 }
@@ -345,7 +362,7 @@ impl Driver {
                 inputs.push(Input::WatchAll(id, caller, after));
             }
             Message::Open(node, reply) => {
-                let id = SessionId(self.next);
+                let id = SessionId(self.last_id);
                 let (sender, receiver) = mpsc::channel(SESSION_QUEUE_MAX);
                 if self.sessions.len() >= SESSIONS_MAX || reply.send((id, receiver)).is_err() {
                     return;
@@ -359,11 +376,11 @@ impl Driver {
                 tokio::task::spawn_blocking(move || drop(reply.send(metrics.count())));
             }
             Message::Pools(reply) => {
-                let with_nodes = |pool: ScaledPool| {
+                let pools = self.core.scaled_pools().into_iter().map(|pool| {
                     let nodes = self.core.pool_nodes(&pool.name);
                     (pool, nodes)
-                };
-                drop(reply.send(self.core.scaled_pools().into_iter().map(with_nodes).collect()));
+                });
+                let _ = reply.send(pools.collect());
             }
             Message::Time(reply) => {
                 let _ = reply.send(self.core.state().now_ms);
@@ -373,13 +390,16 @@ impl Driver {
                     .send(Readiness { unready: self.core.unready(), voters: self.core.voters() });
             }
             Message::TicketKeys(generation, keys) => {
-                (self.key_generation, self.ticket_keys) = (generation, keys);
+                self.key_generation = generation;
+                self.ticket_keys = keys;
+                // Nodes get the ticket keys when they register, so make all of them register again.
                 inputs.extend(
                     std::mem::take(&mut self.sessions).into_keys().map(Input::CloseSession),
                 );
             }
             Message::Resign(reply) => {
-                self.resigning = self.core.can_resign().then_some(reply);
+                // If no other member can lead, dropping the reply ends the caller's wait at once.
+                self.resigning = if self.core.can_resign() { Some(reply) } else { None };
                 inputs.push(Input::Resign);
             }
             Message::Hello(hello) => peers.update_address(hello.member, &hello.address),
@@ -415,8 +435,8 @@ impl Driver {
             Effect::Send(messages) => peers.send(messages),
             Effect::Members(members) => {
                 peers.set(&members);
-                let ever = self.core.state().members.iter().map(|member| member.id);
-                let removed = ever.filter(|id| members.iter().all(|member| member.id != *id));
+                let all_ids = self.core.state().members.iter().map(|member| member.id);
+                let removed = all_ids.filter(|id| members.iter().all(|member| member.id != *id));
                 self.removed.send_replace(removed.collect());
                 self.members.send_replace(members);
             }
@@ -443,11 +463,11 @@ impl Driver {
                 }
             }
             Effect::WatchEvents(id, events) => {
-                let slow =
+                let is_lagging =
                     self.event_watches.get(&id).is_some_and(|to| to.try_send(Ok(events)).is_err());
-                if slow {
+                if is_lagging {
                     self.event_watches.remove(&id);
-                    self.left.push(id);
+                    self.disconnected_watches.push(id);
                 }
             }
             Effect::WatchEnd(id, refusal) => {
@@ -470,9 +490,11 @@ impl Driver {
     /// Queues directives for a node. A node that does not keep up is disconnected, and receives its
     /// full desired state when it reconnects.
     fn send_directives(&mut self, id: SessionId, mut directives: Vec<v1::NodeDirective>) {
+        // The session fills in an `access` directive when it sends it, from the policies published here.
         if directives.iter().any(|it| matches!(it.directive, Some(Directive::Access(_)))) {
             self.policies.send_replace(self.core.state().policies.clone());
         }
+
         for directive in &mut directives {
             if let Some(Directive::Registered(registered)) = &mut directive.directive {
                 registered.ticket_keys.clone_from(&self.ticket_keys);
@@ -480,6 +502,7 @@ impl Driver {
             }
             self.traces.annotate(directive);
         }
+
         let Some(session) = self.sessions.get(&id) else { return };
         if session.try_send(Ok(directives)).is_err() {
             warn!(

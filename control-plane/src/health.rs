@@ -84,21 +84,18 @@ pub(crate) async fn services(
 ) -> Result<(Routes, impl Future<Output = ()> + Send + 'static)> {
     let (reporter, server) = health_reporter();
     report(&reporter, ServingStatus::NotServing).await;
-    let reflection = || {
-        tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(DESCRIPTORS)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-    };
     let routes = Routes::new(server)
         .add_service(reflection().build_v1().context("reading the schema")?)
         .add_service(reflection().build_v1alpha().context("reading the schema")?);
+
     let update = async move {
         let mut was_ready = false;
         let mut interval = tokio::time::interval(UPDATE_INTERVAL);
         loop {
             interval.tick().await;
             let is_ready = health.unready().await.is_none();
-            if std::mem::replace(&mut was_ready, is_ready) != is_ready {
+            if is_ready != was_ready {
+                was_ready = is_ready;
                 let status =
                     if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing };
                 report(&reporter, status).await;
@@ -106,6 +103,12 @@ pub(crate) async fn services(
         }
     };
     Ok((routes, update))
+}
+
+fn reflection() -> tonic_reflection::server::Builder<'static> {
+    tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(DESCRIPTORS)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }
 
 async fn report(reporter: &HealthReporter, status: ServingStatus) {

@@ -42,6 +42,7 @@ pub(crate) async fn join(config: &Config, address: &str) -> Result<()> {
     if config.join.is_empty() || keys::is_member(&config.data_dir) {
         return Ok(());
     }
+
     info!(members = ?config.join, "joining the control plane");
     let dir = config.data_dir.join(JOINING_DIR);
     let candidate = match Candidate::load(&dir) {
@@ -50,6 +51,7 @@ pub(crate) async fn join(config: &Config, address: &str) -> Result<()> {
             Candidate::enroll(config, &dir).await.context("getting this member's certificate")?
         }
     };
+
     let request = candidate.request(config, address)?;
     let joined = send_join(&config.join, &candidate.store, &candidate.ca, request).await?;
     save(config, joined)
@@ -86,6 +88,7 @@ fn save(config: &Config, joined: v1::JoinResponse) -> Result<()> {
         peers: joined.members.into_iter().map(PeerEntry::from).collect(),
         backup_ms: None,
     };
+
     keys::write_ring(&config.data_dir, shared.key_ring.as_ref())?;
     keys::write(&config.data_dir, &authority, &shared.ticket_pkcs8, &shared.token_key, &member)?;
     let _ = std::fs::remove_dir_all(config.data_dir.join(JOINING_DIR));
@@ -113,21 +116,26 @@ async fn send_join(
     let tls = client_config(Some(store), Trust::Ca(ca.clone()), Role::Member, &[ALPN_H2])?;
     let (first, others) = endpoints.split_first().context("no member to join is configured")?;
     let mut members = Members::new(first, others.iter().cloned());
-    let call = |channel| {
+    let joined = call_leader(&mut members, &tls, JOIN_RETRY, |channel| {
         let request = request.clone();
         async move { grpc::replication(channel).join(request).await }
-    };
-    let joined = call_leader(&mut members, &tls, JOIN_RETRY, call).await;
+    })
+    .await;
     joined.with_context(|| format!("sending the join request (last tried `{}`)", members.current()))
 }
 
 impl Candidate {
     fn load(dir: &Path) -> Option<Self> {
-        let read = |name: &str| std::fs::read_to_string(dir.join(name)).ok();
-        let ca = CaCertificate::from_pem(&read("ca.pem")?).ok()?;
-        let store = CertStore::new(&read("member.pem")?, &read("member.key")?, &ca).ok()?;
-        let good = store.info().not_after > std::time::SystemTime::now();
-        good.then(|| Self { dir: dir.to_owned(), store, ca })
+        let ca_pem = std::fs::read_to_string(dir.join("ca.pem")).ok()?;
+        let ca = CaCertificate::from_pem(&ca_pem).ok()?;
+        let certificate_pem = std::fs::read_to_string(dir.join("member.pem")).ok()?;
+        let key_pem = std::fs::read_to_string(dir.join("member.key")).ok()?;
+        let store = CertStore::new(&certificate_pem, &key_pem, &ca).ok()?;
+
+        if store.info().not_after <= std::time::SystemTime::now() {
+            return None;
+        }
+        Some(Self { dir: dir.to_owned(), store, ca })
     }
 
     /// Returns the join request. It is saved, so that a retry after a restart adds the same member.
@@ -156,12 +164,15 @@ impl Candidate {
         let token = config_file::read(path, config_file::TOKEN_BYTES_MAX)
             .with_context(|| format!("reading the join token `{}`", path.display()))?;
         let token: JoinToken = token.parse()?;
+
         let (_, enrolled) =
             enroll::enroll_at_leader(&config.join, &token, &config.member_name).await?;
         let role = enrolled.identity.role();
         if role != Role::Member {
             bail!("the token is for a {role}, not for a member: create one with `tow member add`");
         }
+
+        // Save the credentials, so that the next start can resume the join without the token.
         std::fs::create_dir_all(dir)?;
         write_private(&dir.join("ca.pem"), &enrolled.ca_pem)?;
         write_private(&dir.join("member.key"), &enrolled.key_pem)?;

@@ -94,6 +94,7 @@ impl Keys {
         if !is_member(dir) {
             create(dir).context("creating a new cluster")?;
         }
+
         let text = std::fs::read_to_string(&path).with_context(|| describe("reading", &path))?;
         let member: MemberFile = toml::from_str(&text).with_context(|| describe("in", &path))?;
         ensure!(
@@ -102,6 +103,7 @@ impl Keys {
              into it from a full backup of this cluster",
             dir.display()
         );
+
         let authority = CertificateAuthority::load(&dir.join("ca")).context("reading the CA")?;
         ensure!(
             authority.certificate().cluster() == member.cluster_id,
@@ -110,6 +112,7 @@ impl Keys {
             authority.certificate().cluster(),
             member.cluster_id
         );
+
         let tickets = TicketSigner::from_pkcs8(&read_hex(&dir.join(TICKET_KEY_FILE))?)
             .context("reading the ticket key")?;
         let token_key = hmac::Key::new(hmac::HMAC_SHA256, &read_hex(&dir.join(TOKEN_KEY_FILE))?);
@@ -170,9 +173,9 @@ impl Keys {
     /// Returns the sealer of secrets. Its keys derive from the token key, which all members share and
     /// no rotation changes.
     pub(crate) fn sealer(&self) -> Result<Sealer> {
-        let derive = |label: &[u8]| hmac::sign(&self.token_key, label);
-        let cipher = derive(b"towline secret encryption");
-        Ok(Sealer::new(cipher.as_ref(), derive(b"towline secret nonces").as_ref())?)
+        let cipher_key = hmac::sign(&self.token_key, b"towline secret encryption");
+        let nonce_key = hmac::sign(&self.token_key, b"towline secret nonces");
+        Ok(Sealer::new(cipher_key.as_ref(), nonce_key.as_ref())?)
     }
 
     /// Returns the signer of the audit log's checkpoints. Its key derives from the token key, so
@@ -257,6 +260,7 @@ fn create(dir: &Path) -> Result<()> {
          backup, or empty it to start over",
         dir.display()
     );
+
     // Keys without a member file were never used, or are those of a cluster that was being joined.
     let cluster_id = ClusterId::from_parts(unix_ms(), random()?).to_string();
     let authority = CertificateAuthority::create(&cluster_id, SystemTime::now())?;

@@ -85,12 +85,14 @@ impl LogStore {
     ) -> std::io::Result<Self> {
         let report: Report = Arc::new(report);
         let (writes, queue) = mpsc::sync_channel(QUEUE_MAX);
+
         // The core saves one snapshot at a time.
         let (to_save, saves) = mpsc::channel();
         let snapshot_report = Arc::clone(&report);
         let saver = std::thread::Builder::new()
             .name("snapshots".into())
             .spawn(move || save(snapshots, &saves, &*snapshot_report))?;
+
         let thread = std::thread::Builder::new()
             .name("log-store".into())
             .spawn(move || run(TimedWal { wal, syncs, to_save }, &queue, &*report))?;
@@ -194,6 +196,7 @@ fn write_group<D: Disk>(
             }
         }
     }
+
     unreported.flush(log, report)
 }
 

@@ -91,17 +91,20 @@ fn main() -> ExitCode {
             Err(error) => fail(&error),
         };
     }
+
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(error) => return fail(&anyhow::Error::new(error).context("starting the runtime")),
     };
+
     let (result, telemetry) = runtime.block_on(async {
         let telemetry = towline_telemetry::logging::init("towline-control-plane");
         (run(args).await, telemetry)
     });
     telemetry.shutdown();
+
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error),
@@ -169,11 +172,13 @@ async fn run(args: Args) -> anyhow::Result<()> {
             _ = interrupt.recv() => {}
         }
     });
+
     // An empty member can wait for its peers indefinitely.
     let mut running = tokio::select! {
         running = start(config) => running?,
         () = &mut stop => return Ok(()),
     };
+
     tokio::select! {
         () = stop => {}
         error = running.failed() => return Err(error),

@@ -45,21 +45,27 @@ pub(crate) async fn serve(
     stop: impl Future<Output = ()>,
 ) -> Result<()> {
     let for_readiness = Arc::clone(&health);
-    let ask = move || {
-        let health = Arc::clone(&health);
-        async move { condition(&health).await }
-    };
-    let unready = move || {
-        let health = Arc::clone(&for_readiness);
-        async move { health.unready().await }
-    };
-    metrics::serve_with_readiness(listener, ask, unready, stop).await.context("serving metrics")
+    metrics::serve_with_readiness(
+        listener,
+        move || {
+            let health = Arc::clone(&health);
+            async move { condition(&health).await }
+        },
+        move || {
+            let health = Arc::clone(&for_readiness);
+            async move { health.unready().await }
+        },
+        stop,
+    )
+    .await
+    .context("serving metrics")
 }
 
 async fn condition(health: &Health) -> Result<Report, String> {
     let core = health.core().ok_or_else(|| health.waiting())?;
     let figures = core.metrics().await.map_err(|status| status.message().to_owned())?;
-    let unwell = (!figures.has_leader).then(|| "no leader".to_owned());
+    let unwell = if figures.has_leader { None } else { Some("no leader".to_owned()) };
+
     let mut all = named(&figures, core.durations());
     member_gauges(&mut all, &health.monitor);
     if figures.leads {
@@ -74,14 +80,14 @@ fn member_gauges(all: &mut metrics::Metrics, monitor: &Monitor) {
     if let Some(url) = monitor.runbooks_url() {
         all.gauge_family("runbooks_info", "The page that alerts link to", "url", [(url, 1)]);
     }
-    let mut per_certificate = |name, help, ms: fn(&v1::CertificateExpiry) -> u64| {
-        let series = own.certificates.iter().map(|expiry| (expiry.name.clone(), ms(expiry) / 1000));
-        all.gauge_family(name, help, "certificate", series);
-    };
+
+    let expiries = own.certificates.iter().map(|it| (it.name.clone(), it.expires_ms / 1000));
     let help = "Time at which a certificate expires";
-    per_certificate("certificate_expiry_timestamp_seconds", help, |expiry| expiry.expires_ms);
+    all.gauge_family("certificate_expiry_timestamp_seconds", help, "certificate", expiries);
+    let lifetimes = own.certificates.iter().map(|it| (it.name.clone(), it.lifetime_ms / 1000));
     let help = "Length of a certificate's validity period";
-    per_certificate("certificate_lifetime_seconds", help, |expiry| expiry.lifetime_ms);
+    all.gauge_family("certificate_lifetime_seconds", help, "certificate", lifetimes);
+
     if let Some(space) = own.file_system {
         let help = "Size of the data directory's file system";
         all.gauge("member_filesystem_size_bytes", help, space.total_bytes);
@@ -90,6 +96,7 @@ fn member_gauges(all: &mut metrics::Metrics, monitor: &Monitor) {
         let help = "Whether this member is short of space or inodes";
         all.gauge("member_disk_pressure", help, space.pressure.into());
     }
+
     if let Some(backup) = own.backup {
         all.gauge("backup_interval_seconds", "Time between backups", backup.interval_ms / 1000);
         let help = "Time of the last backup that this member knows of, or 0";
@@ -129,6 +136,7 @@ fn storage_figures(all: &mut metrics::Metrics, storage: &StorageMetrics) {
             (name.to_owned(), storage.checkpoints.get(&state).copied().unwrap_or(0))
         });
     all.gauge_family("checkpoints", "Checkpoints by state", "state", states);
+
     let help = "Sandboxes whose copy off the node is much older than their interval";
     all.gauge("checkpoints_overdue", help, storage.overdue);
     let help = "Sandboxes that are moving or being restored";
@@ -136,18 +144,12 @@ fn storage_figures(all: &mut metrics::Metrics, storage: &StorageMetrics) {
     let help = "Things that the latest recovery of the control plane has not adopted";
     all.gauge("recovery_problems", help, storage.recovery_problems);
 
-    let mut per_sandbox = |name, help, value: fn(&ProtectedSandbox) -> u64| {
-        let series = storage.protected.iter().map(|sandbox| {
-            let labels =
-                vec![("project", sandbox.project.clone()), ("sandbox", sandbox.name.clone())];
-            (labels, value(sandbox) as f64)
-        });
-        all.family(name, help, Kind::Gauge, series);
-    };
+    let ages = storage.protected.iter().map(|it| (sandbox_labels(it), it.age_s as f64));
     let help = "Age of a sandbox's newest checkpoint that has a copy off its node";
-    per_sandbox("checkpoint_age_seconds", help, |sandbox| sandbox.age_s);
+    all.family("checkpoint_age_seconds", help, Kind::Gauge, ages);
+    let intervals = storage.protected.iter().map(|it| (sandbox_labels(it), it.interval_s as f64));
     let help = "Interval between a sandbox's checkpoints";
-    per_sandbox("checkpoint_interval_seconds", help, |sandbox| sandbox.interval_s);
+    all.family("checkpoint_interval_seconds", help, Kind::Gauge, intervals);
 
     let operations = [
         (StorageOperation::Checkpoint, "checkpoint"),
@@ -166,6 +168,31 @@ fn storage_figures(all: &mut metrics::Metrics, storage: &StorageMetrics) {
     all.family("storage_operations", help, Kind::Counter, series);
 }
 
+fn sandbox_labels(sandbox: &ProtectedSandbox) -> Vec<(&'static str, String)> {
+    vec![("project", sandbox.project.clone()), ("sandbox", sandbox.name.clone())]
+}
+
+/// Returns a value for each member, labelled with the member's name.
+fn per_member(figures: &Metrics, value: fn(&v1::Member) -> u64) -> Vec<(String, u64)> {
+    let series = figures.members.iter().map(|member| {
+        let name = member.record.as_ref().map(|record| record.name.clone());
+        (name.unwrap_or_default(), value(member))
+    });
+    series.collect()
+}
+
+/// Returns a value for each autoscaled pool, labelled with the pool's name.
+fn per_pool(figures: &Metrics, value: fn(&v1::PoolStatus) -> u64) -> Vec<(String, u64)> {
+    figures.pools.iter().map(|pool| (pool.name.clone(), value(&pool.status))).collect()
+}
+
+/// Returns the amount of each resource, labelled with the resource's name.
+fn amounts(of: Resources, gpus_milli: u64) -> Vec<(String, u64)> {
+    let mut amounts = resources(of.cpus, of.memory_mib, of.disk_mib);
+    amounts.push(("gpu_thousandths".to_owned(), gpus_milli));
+    amounts
+}
+
 fn named(figures: &Metrics, durations: &Durations) -> metrics::Metrics {
     let mut all = metrics::Metrics::default();
     all.gauge("leader", "Whether this member is the leader", figures.leads.into());
@@ -173,16 +200,9 @@ fn named(figures: &Metrics, durations: &Durations) -> metrics::Metrics {
     all.gauge("raft_committed_index", "Raft commit index", figures.committed);
     all.gauge("raft_applied_index", "Raft applied index", figures.applied);
 
-    let members = |value: fn(&v1::Member) -> u64| {
-        let named = figures.members.iter().map(|member| {
-            let record = member.record.as_ref();
-            (record.map(|record| record.name.clone()).unwrap_or_default(), value(member))
-        });
-        named.collect::<Vec<_>>()
-    };
     if figures.leads {
-        let answer = members(|it| it.answers.into());
-        let behind = members(|it| it.behind);
+        let answer = per_member(figures, |it| it.answers.into());
+        let behind = per_member(figures, |it| it.behind);
         all.gauge_family(
             "member_answers",
             "Whether a member responds to the leader",
@@ -196,39 +216,35 @@ fn named(figures: &Metrics, durations: &Durations) -> metrics::Metrics {
             behind,
         );
     }
+
     all.gauge_family("nodes", "Nodes by state", "state", figures.nodes.clone());
     all.gauge_family("sandboxes", "Sandboxes by phase", "phase", figures.sandboxes.clone());
     all.gauge("sandboxes_asleep", "Sleeping sandboxes", figures.asleep);
     let help = "Sleeping sandboxes that were woken or started under this leader";
     all.family("wakes", help, Kind::Counter, [(Vec::new(), figures.wakes as f64)]);
-    let amounts = |of: Resources, gpus_milli: u64| {
-        let mut amounts = resources(of.cpus, of.memory_mib, of.disk_mib);
-        amounts.push(("gpu_thousandths".to_owned(), gpus_milli));
-        amounts
-    };
+
     let offered = amounts(figures.offered, figures.gpus_offered_milli);
     let reserved = amounts(figures.reserved, figures.gpus_reserved_milli);
     all.gauge_family("offered", "Total capacity of all nodes", "resource", offered);
     all.gauge_family("reserved", "Resources reserved by sandboxes", "resource", reserved);
 
-    let mut per_pool = |name, help, value: fn(&v1::PoolStatus) -> u64| {
-        let values = figures.pools.iter().map(|pool| (pool.name.clone(), value(&pool.status)));
-        all.gauge_family(name, help, "pool", values);
-    };
     if !figures.pools.is_empty() {
-        per_pool("pool_desired_nodes", "Desired size of a pool", |it| it.desired_size.into());
-        per_pool("pool_nodes", "Nodes of a pool that are not released", |it| it.size.into());
-        per_pool("pool_removable_nodes", "Released nodes of a pool", |it| {
-            it.removable_nodes.len() as u64
-        });
-        per_pool("pool_waiting_sandboxes", "Sandboxes that wait for room in a pool", |it| {
-            it.waiting.into()
-        });
+        let desired = per_pool(figures, |it| it.desired_size.into());
+        all.gauge_family("pool_desired_nodes", "Desired size of a pool", "pool", desired);
+        let sizes = per_pool(figures, |it| it.size.into());
+        all.gauge_family("pool_nodes", "Nodes of a pool that are not released", "pool", sizes);
+        let removable = per_pool(figures, |it| it.removable_nodes.len() as u64);
+        all.gauge_family("pool_removable_nodes", "Released nodes of a pool", "pool", removable);
+        let waiting = per_pool(figures, |it| it.waiting.into());
+        let help = "Sandboxes that wait for room in a pool";
+        all.gauge_family("pool_waiting_sandboxes", help, "pool", waiting);
     }
+
     if let Some(images) = &figures.images {
         image_gauges(&mut all, images);
     }
     storage_figures(&mut all, &figures.storage);
+
     all.outcomes("request", "Request latency", &durations.requests);
     all.durations("log_sync", "Log sync latency", &durations.syncs);
     all.durations("raft_step", "Duration of a step of the Raft loop", &durations.steps);

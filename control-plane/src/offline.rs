@@ -41,9 +41,10 @@ fn open_shared(path: &Path) -> io::Result<File> {
 
 impl Disk for ReadOnly {
     fn list(&mut self) -> Result<Vec<String>, DiskError> {
-        let failed = |error| Self::failed("list", ".", &error);
-        for entry in std::fs::read_dir(&self.dir).map_err(failed)? {
-            let entry = entry.map_err(failed)?;
+        let entries =
+            std::fs::read_dir(&self.dir).map_err(|error| Self::failed("list", ".", &error))?;
+        for entry in entries {
+            let entry = entry.map_err(|error| Self::failed("list", ".", &error))?;
             let name = entry.file_name().into_string().unwrap_or_default();
             self.files.insert(name, open_shared(&entry.path()));
         }
@@ -85,7 +86,7 @@ fn open(config: &Config) -> Result<(Keys, Recovered)> {
     if !crate::keys::is_member(dir) {
         return Err(anyhow!("`{}` holds no member's data", dir.display()));
     }
-    // Hold the lock while reading, because a running member would modify the files.
+    // Take the lock before reading, because a running member would modify the files.
     let _lock = lock(dir)?;
     let keys = Keys::load_or_create(dir)?;
     let recovered = read_log(&dir.join("log"), keys.member.member)?;
@@ -108,10 +109,9 @@ pub(crate) fn verify_log(
     let base = recovered.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
     let last = recovered.entries.last().map_or(base, |entry| entry.index);
     // A sole member is its own majority, so every entry on its disk is committed.
-    let committed = match is_alone(member, recovered) {
-        true => last,
-        false => recovered.hard_state.commit.max(base),
-    };
+    let committed =
+        if is_alone(member, recovered) { last } else { recovered.hard_state.commit.max(base) };
+
     let state = replay(recovered, committed, inspect)?;
     check(&state, committed)?;
     Ok(json!({
@@ -199,18 +199,14 @@ fn redacted(mut command: Command) -> Value {
 
 /// Formats the report of [`verify`] for display.
 pub fn summary(dir: &Path, report: &Value) -> String {
-    let number = |name: &str| report[name].as_u64().unwrap_or_default();
+    let [snapshot, last, committed, term, sandboxes, nodes, revision] =
+        ["snapshot", "last", "committed", "term", "sandboxes", "nodes", "revision"]
+            .map(|name| report[name].as_u64().unwrap_or_default());
     format!(
-        "`{}` is intact: snapshot at {}, entries up to {}, of which those up to {} are known to be \
-         committed (term {}); {} sandboxes and {} nodes at revision {}, every invariant holds",
+        "`{}` is intact: snapshot at {snapshot}, entries up to {last}, of which those up to {committed} \
+         are known to be committed (term {term}); {sandboxes} sandboxes and {nodes} nodes at revision \
+         {revision}, every invariant holds",
         dir.display(),
-        number("snapshot"),
-        number("last"),
-        number("committed"),
-        number("term"),
-        number("sandboxes"),
-        number("nodes"),
-        number("revision"),
     )
 }
 

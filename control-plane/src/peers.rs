@@ -106,11 +106,13 @@ impl Peers {
 
     /// Updates the set of members and their addresses from the log.
     pub fn set(&mut self, members: &[MemberRecord]) {
+        // Peers that are no longer members stay in `previous`, and dropping it aborts their tasks.
         let others = members.iter().filter(|member| member.id != self.own.id);
-        let mut known = std::mem::take(&mut self.known);
+        let mut previous = std::mem::take(&mut self.known);
         for member in others {
-            let mut peer =
-                known.remove(&member.id).unwrap_or_else(|| Peer::new(member.id, &member.address));
+            let mut peer = previous
+                .remove(&member.id)
+                .unwrap_or_else(|| Peer::new(member.id, &member.address));
             if peer.recorded != member.address || peer.tasks.is_empty() {
                 info!(member = member.name, address = member.address, "connecting to member");
                 peer.recorded.clone_from(&member.address);
@@ -118,6 +120,7 @@ impl Peers {
             }
             self.known.insert(member.id, peer);
         }
+
         let own = members.iter().find(|member| member.id == self.own.id);
         if own.is_some_and(|own| own.address != self.own.address) {
             self.announce();
@@ -235,12 +238,14 @@ impl PeerSender {
         let channel = grpc::connect_with_fast_keepalive(address, Arc::clone(&self.tls)).await?;
         let mut queue = Arc::clone(&self.waiting).lock_owned().await;
         while queue.try_recv().is_ok() {} // Messages queued before connecting are stale.
+
         let hello = Cargo::Hello(CarryHello { member: self.own.0, address: self.own.1.clone() });
         let messages = stream::unfold(queue, |mut queue| async move {
             queue.recv().await.map(|message| (Cargo::Message(message), queue))
         });
         let cargo = stream::iter([hello]).chain(messages);
         let cargo = cargo.map(|cargo| CarryRequest { cargo: Some(cargo) });
+
         let ended = grpc::replication(channel).carry(cargo).await;
         self.report_if_down(address).await;
         ended?;

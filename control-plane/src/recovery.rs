@@ -72,21 +72,32 @@ impl MemberData {
     /// Writes a data directory for [`recover`], and returns its verification report.
     pub(crate) fn write(self, to: &Path, with_keys: bool) -> Result<Value> {
         let Self { member, keys, log } = self;
-        let copied = || -> Result<()> {
-            write_log(&to.join("log"), member.member, &log)?;
-            keys::write_ring(to, keys.key_ring.as_ref())?;
-            if !with_keys {
-                return Ok(write_private(&to.join(MEMBER_FILE), &toml::to_string(&member)?)?);
-            }
-            let authority = CertificateAuthority::shared(&keys.ca_pem, &keys.ca_key_pem)?;
-            keys::write(to, &authority, &keys.ticket_pkcs8, &keys.token_key, &member)?;
-            Keys::load_or_create(to).map(drop)
-        };
-        copied().with_context(|| format!("writing the backup `{}`", to.display()))?;
+        write_files(to, &member, &keys, &log, with_keys)
+            .with_context(|| format!("writing the backup `{}`", to.display()))?;
         drop(log);
+
         // A check after each entry would scan a large state thousands of times.
         offline::verify_log(&member, &read_log(&to.join("log"), member.member)?, |_, _| Ok(()))
     }
+}
+
+fn write_files(
+    to: &Path,
+    member: &MemberFile,
+    keys: &MemberKeys,
+    log: &Recovered,
+    with_keys: bool,
+) -> Result<()> {
+    write_log(&to.join("log"), member.member, log)?;
+    keys::write_ring(to, keys.key_ring.as_ref())?;
+    if !with_keys {
+        return Ok(write_private(&to.join(MEMBER_FILE), &toml::to_string(member)?)?);
+    }
+
+    let authority = CertificateAuthority::shared(&keys.ca_pem, &keys.ca_key_pem)?;
+    keys::write(to, &authority, &keys.ticket_pkcs8, &keys.token_key, member)?;
+    // Loading the keys verifies them.
+    Keys::load_or_create(to).map(drop)
 }
 
 /// Reads a live log, retrying if it catches a write in progress.
@@ -133,13 +144,16 @@ pub fn recover(config: &Config, others_are_gone: bool) -> Result<Value> {
     ensure!(keys::is_member(dir), "`{}` holds no member's data", dir.display());
     let _lock = lock(dir)?;
     finish(dir)?;
+
     let keys = Keys::load_or_create(dir)?;
-    let was = keys.member.member;
-    let recovered = read_log(&dir.join("log"), was).context("opening the log")?;
+    let old_id = keys.member.member;
+    let recovered = read_log(&dir.join("log"), old_id).context("opening the log")?;
     let base = recovered.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
     let last = recovered.entries.last().map_or(base, |entry| entry.index);
     // Replay uncommitted entries too: the leader may have acknowledged them.
     let state = offline::replay(&recovered, last, |_, _| Ok(()))?;
+
+    // The report of a dry run is the same as that of a recovery, which only adds to it.
     let sandboxes = state.sandboxes.len();
     let nodes = state.nodes.iter().count();
     let as_of = timestamp(state.now_ms);
@@ -155,7 +169,7 @@ pub fn recover(config: &Config, others_are_gone: bool) -> Result<Value> {
     });
     if !others_are_gone {
         let message = format!(
-            "nothing was changed. `{}` would continue alone with this member's state: {sandboxes} \
+            "nothing old_id changed. `{}` would continue alone with this member's state: {sandboxes} \
              sandboxes and {nodes} nodes, as of {as_of}. Changes acknowledged later are lost, \
              except for the sandboxes, checkpoints, named disks and images that nodes have. If another member \
              ever ran again, there would be two clusters: delete their data_dir first, then repeat \
@@ -165,8 +179,10 @@ pub fn recover(config: &Config, others_are_gone: bool) -> Result<Value> {
         );
         return Err(DryRun { plan: report, message }.into());
     }
+
+    // Make this member the only one, under a new Raft id.
     let own = MemberRecord {
-        id: was,
+        id: old_id,
         name: config.member_name.clone(),
         // The member announces its actual address once it runs.
         address: config.advertise.clone().unwrap_or_else(|| config.listen.to_string()),
@@ -178,9 +194,12 @@ pub fn recover(config: &Config, others_are_gone: bool) -> Result<Value> {
     let uid = rustix::process::getuid().as_raw();
     let detail = format!("from={source} as_of={as_of} uid={uid}");
     state.record_recovery(now_ms, &config.member_name, detail);
+
     let index = last + 1;
     let term = recovered.hard_state.term + 1;
     offline::check(&state, index)?;
+
+    // Write the new log beside the old one. It consists of a single snapshot.
     let new = dir.join(NEW_LOG);
     if new.exists() {
         std::fs::remove_dir_all(&new).context("removing the log of an earlier recovery")?;
@@ -191,11 +210,14 @@ pub fn recover(config: &Config, others_are_gone: bool) -> Result<Value> {
     let hard_state = Some(HardState { term, vote: 0, commit: index });
     let (mut wal, _) = Wal::open(FileDisk::open(&new)?, id)?;
     wal.install(&snapshot, WalRecord { hard_state, ..WalRecord::default() })?;
+
+    // This file commits the recovery: once it exists, the next start would complete it.
     let cluster_id = keys.member.cluster_id.clone();
     let member =
         MemberFile { cluster_id, member: id, voters: vec![id], peers: vec![], backup_ms: None };
     write_private(&dir.join(RECOVERED_FILE), &toml::to_string(&member)?)?;
     finish(dir)?;
+
     report["schema"] = json!("towline.recovery/1");
     report["member"] = json!(id);
     report["log_before"] = json!(old_log(dir, id));
@@ -217,25 +239,29 @@ pub(crate) fn finish(dir: &Path) -> Result<()> {
     let recovered_file = dir.join(RECOVERED_FILE);
     let Ok(text) = std::fs::read_to_string(&recovered_file) else { return Ok(()) };
     let member: MemberFile = toml::from_str(&text).context("reading the recovered member file")?;
+
+    install_recovered(dir, member.member)
+        .with_context(|| format!("installing the recovered log in `{}`", dir.display()))
+}
+
+/// Renames the log and then the member file. It can be repeated after a crash at any point.
+fn install_recovered(dir: &Path, id: u64) -> std::io::Result<()> {
     let log = dir.join("log");
     let new = dir.join(NEW_LOG);
-    let put = || -> std::io::Result<()> {
-        if new.exists() {
-            if log.exists() {
-                std::fs::rename(&log, old_log(dir, member.member))?;
-            }
-            std::fs::rename(&new, &log)?;
-            File::open(dir)?.sync_all()?;
+    if new.exists() {
+        if log.exists() {
+            std::fs::rename(&log, old_log(dir, id))?;
         }
-        std::fs::rename(&recovered_file, dir.join(MEMBER_FILE))?;
-        File::open(dir)?.sync_all()
-    };
-    put().with_context(|| format!("installing the recovered log in `{}`", dir.display()))
+        std::fs::rename(&new, &log)?;
+        File::open(dir)?.sync_all()?;
+    }
+
+    std::fs::rename(dir.join(RECOVERED_FILE), dir.join(MEMBER_FILE))?;
+    File::open(dir)?.sync_all()
 }
 
 /// Formats the result of [`recover`] for display.
 pub fn summary(done: &Value) -> String {
-    let text = |name: &str| done[name].as_str().unwrap_or_default().to_owned();
     format!(
         "member {} is now the only member, with {} sandboxes and {} nodes as of {}. Start it, then add \
          others (`tow member add`). It adopts what the nodes have, and `tow status` then lists what it could \
@@ -243,8 +269,8 @@ pub fn summary(done: &Value) -> String {
         done["member"],
         done["sandboxes"],
         done["nodes"],
-        text("as_of"),
-        text("log_before"),
+        done["as_of"].as_str().unwrap_or_default(),
+        done["log_before"].as_str().unwrap_or_default(),
         review::summary(done),
     )
 }

@@ -36,7 +36,7 @@ pub(crate) struct Rotation {
     keys: Arc<Keys>,
     identity: Identity,
     current: watch::Sender<Arc<KeySet>>,
-    /// Held while the keys or this member's certificate change.
+    /// Locked while the keys or this member's certificate change.
     changing: tokio::sync::Mutex<()>,
     /// The generation that each connected node has confirmed.
     nodes: Mutex<BTreeMap<String, u64>>,
@@ -91,10 +91,13 @@ impl Rotation {
         if ring.generation <= self.current().ring.generation {
             return Ok(());
         }
+
+        // Save the keys before using them, so that a restart finds the keys that the peers trust.
         let set = Arc::new(KeySet::open(ring, &self.keys)?);
         let dir = self.keys.dir().to_owned();
         let ring = set.ring.clone();
         tokio::task::spawn_blocking(move || keys::write_ring(&dir, Some(&ring))).await??;
+
         self.reissue(&set)?;
         self.trust.update(&CaCertificate::from_pem(&set.ca_pem())?);
         self.statement.send_modify(|statement| statement.ca_pem = set.ca_pem());
@@ -108,10 +111,10 @@ impl Rotation {
     /// Renews this member's certificate, if half of its lifetime has passed.
     pub(crate) async fn renew_if_due(&self) -> Result<()> {
         let _changing = self.changing.lock().await;
-        match self.store.wants_renewal(SystemTime::now()) {
-            true => self.reissue(&self.current()),
-            false => Ok(()),
+        if self.store.wants_renewal(SystemTime::now()) {
+            self.reissue(&self.current())?;
         }
+        Ok(())
     }
 
     fn reissue(&self, set: &KeySet) -> Result<()> {

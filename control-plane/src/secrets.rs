@@ -61,7 +61,7 @@ impl Secrets {
 
     /// Returns the secret with this id and its role. A file that is not valid grants nothing.
     pub(crate) fn find(&self, id: &[u8]) -> Result<Option<(TokenRole, JoinToken)>> {
-        let mut found = None;
+        let mut matching = None;
         for (role, key, path) in &self.0 {
             let secrets = read(key, path).unwrap_or_else(|error| {
                 warn!(error = format!("{error:#}"), "ignoring a secret file");
@@ -70,31 +70,36 @@ impl Secrets {
             let Some(secret) = secrets.into_iter().find(|it| it.id.as_bytes() == id) else {
                 continue;
             };
-            if let Some((other, ..)) = found.replace((key, *role, secret)) {
+            if let Some((other, ..)) = matching.replace((key, *role, secret)) {
                 bail!("{other} and {key} hold the same secret: give each role its own");
             }
         }
-        Ok(found.map(|(_, role, secret)| (role, secret)))
+        Ok(matching.map(|(_, role, secret)| (role, secret)))
     }
 }
 
 fn read(key: &str, path: &Path) -> Result<Vec<JoinToken>> {
-    let file = || format!("{key} `{}`", path.display());
+    let file = format!("{key} `{}`", path.display());
     let text = config_file::read(path, config_file::TOKEN_BYTES_MAX)
-        .with_context(|| format!("reading {}", file()))?;
-    let lines = text.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty());
-    let parse = |(line, number): (&str, u32)| {
-        JoinToken::from_secret(line).with_context(|| {
+        .with_context(|| format!("reading {file}"))?;
+
+    let mut secrets = Vec::new();
+    for (index, line) in text.lines().map(str::trim).enumerate() {
+        if line.is_empty() {
+            continue;
+        }
+        let number = index + 1;
+        let secret = JoinToken::from_secret(line).with_context(|| {
             format!(
-                "line {number} of {} is not a secret: use {} to {} random ASCII characters without \
-                 spaces",
-                file(),
+                "line {number} of {file} is not a secret: use {} to {} random ASCII characters \
+                 without spaces",
                 SECRET_CHARS.start(),
                 SECRET_CHARS.end()
             )
-        })
-    };
-    let secrets = lines.map(parse).collect::<Result<Vec<_>>>()?;
-    ensure!(secrets.len() <= SECRETS_MAX, "{} has more than {SECRETS_MAX} secrets", file());
+        })?;
+        secrets.push(secret);
+    }
+
+    ensure!(secrets.len() <= SECRETS_MAX, "{file} has more than {SECRETS_MAX} secrets");
     Ok(secrets)
 }

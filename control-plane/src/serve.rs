@@ -69,6 +69,8 @@ pub async fn start(config: Config) -> Result<Running> {
     recovery::finish(&config.data_dir)?;
     bootstrap::check_start(&config)?;
     let secrets = Secrets::open(&config)?;
+
+    // Bind the listeners first, so that an address in use is reported before a cluster is joined.
     let tcp = TcpListener::bind(config.listen)
         .await
         .with_context(|| format!("listening on {} (is it in use?)", config.listen))?;
@@ -76,10 +78,14 @@ pub async fn start(config: Config) -> Result<Running> {
     let advertise = config.advertise.clone().unwrap_or_else(|| address.to_string());
     let http = crate::http::bind(&config).await?;
     let ingress = crate::http::bind_ingress(&config).await?;
+
+    // Serve the health checks from now on, because joining can take arbitrarily long.
     let (stop, stopped) = watch::channel(false);
     let mut tasks = JoinSet::new();
     let health = Arc::new(Health::default());
     let probes = serve_health(&config, &health, &mut tasks, &stopped).await?;
+
+    // A member without data joins a cluster, or founds one when it creates its keys.
     if !config.is_unattended() {
         join(&config, &advertise).await.context("joining the cluster")?;
     } else if !keys::is_member(&config.data_dir) {
@@ -93,6 +99,7 @@ pub async fn start(config: Config) -> Result<Running> {
         "`{}` is a backup: turn it into a member with `recover` first",
         config.data_dir.display()
     );
+
     let (driver, handle) = open_core(&config, &keys, &advertise)?;
     let keys = Arc::new(keys);
     let rotation = Rotation::load(&config.member_name, Arc::clone(&keys));
@@ -102,6 +109,8 @@ pub async fn start(config: Config) -> Result<Running> {
     let current = rotation.current();
     handle.set_ticket_keys(current.ring.generation, current.ticket_keys()).await?;
     let tls = server_config(store, ca, ClientAuth::Optional, &[ALPN_H2])?;
+
+    // Start with the addresses from the time of joining. Those in the log replace them.
     let own = LocalMember {
         id: keys.member.member,
         address: advertise.clone(),
@@ -110,6 +119,7 @@ pub async fn start(config: Config) -> Result<Running> {
     };
     let mut peers = Peers::new(own, handle.clone())?;
     peers.set(&keys.member.peers.iter().cloned().map(Into::into).collect::<Vec<_>>());
+
     // Write the endpoint before binding the admin socket, so that its clients never read a stale
     // one.
     towline_rpc::authority::write_private(
@@ -117,6 +127,7 @@ pub async fn start(config: Config) -> Result<Running> {
         &format!("{address}\n"),
     )?;
     let unix = bind_admin(&config.admin_socket())?;
+
     tasks.spawn(driver.run(peers, until(stopped.clone())));
     health.set_started(handle.clone(), Forming::load(&config));
     let service = Service {
@@ -131,9 +142,12 @@ pub async fn start(config: Config) -> Result<Running> {
         usage: Arc::default(),
         registrations: Arc::default(),
     };
+
     let backups = backup::schedule::start(&config, &service, &mut tasks, until(stopped.clone()))?;
     tasks.spawn(health::monitor::start(&config, &service, backups, until(stopped.clone())));
     tasks.spawn(forward_audit(service.clone(), stopped.clone()));
+
+    // Serve the gRPC API, the ingress and the HTTP API.
     for listener in [Listener::Tcp(tcp, tls), Listener::Unix(unix)] {
         let routes = routes(&service, &advertise, probes.clone());
         tasks.spawn(serve(listener, ca.clone(), routes, stopped.clone()));
@@ -145,6 +159,7 @@ pub async fn start(config: Config) -> Result<Running> {
     if let Some(server) = http {
         tasks.spawn(crate::http::serve(server, service.clone(), advertise, until(stopped.clone())));
     }
+
     tasks.spawn(drop_idle(service.receiver, stopped.clone()));
     if !config.autoscale_hook.is_empty() {
         let hook = config.autoscale_hook.clone();
@@ -152,6 +167,7 @@ pub async fn start(config: Config) -> Result<Running> {
     }
     tasks.spawn(renew(Arc::clone(&rotation), stopped));
     tasks.spawn(async move { rotation.follow(&handle).await });
+
     info!(%address, cluster = keys.member.cluster_id, "control plane started");
     Ok(Running { address, core: service.core, stop, tasks, _lock: lock })
 }
@@ -170,6 +186,7 @@ async fn serve_health(
         info!(address = %listener.local_addr()?, "serving metrics");
         tasks.spawn(metrics::serve(listener, Arc::clone(health), until(stopped.clone())));
     }
+
     let (routes, update) = health::services(Arc::clone(health)).await?;
     let stop = until(stopped.clone());
     tasks.spawn(async move {
@@ -218,6 +235,7 @@ fn open_core(config: &Config, keys: &Keys, address: &str) -> Result<(Driver, Han
         entries = recovered.entries.len(),
         "log opened"
     );
+
     let seed = random::<16>()?;
     let (low, high) = seed.split_at(8);
     let core_config = CoreConfig {
@@ -232,6 +250,7 @@ fn open_core(config: &Config, keys: &Keys, address: &str) -> Result<(Driver, Han
     let mut core = ControlPlane::new(core_config, recovered)
         .map_err(|reason| anyhow::anyhow!("starting from the log: {reason}"))?;
     core.audit_new_cluster();
+
     // Bounded by the writes in flight: the log thread reports at most once per write.
     let (report, written) = mpsc::unbounded_channel();
     let durations = Durations::default();

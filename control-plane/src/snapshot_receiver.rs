@@ -77,18 +77,22 @@ impl SnapshotReceiver {
         if source.label.length > STATE_BYTES_MAX {
             return Err(ReceiveError::TooLarge(STATE_BYTES_MAX));
         }
+
         let mut partial = self.partial();
         if partial.as_ref().is_some_and(|partial| partial.term > term) {
             return Err(ReceiveError::Outdated);
         }
+
+        // A stream can resume only the same snapshot from the same sender, and must leave no gap.
         let from = usize::try_from(from).unwrap_or(usize::MAX);
-        let known =
+        let resumed =
             partial.take_if(|partial| partial.source == source && partial.state.len() >= from);
-        if known.is_none() && from > 0 {
+        if resumed.is_none() && from > 0 {
             return Err(ReceiveError::StaleStream);
         }
-        let mut state = known.map(|partial| partial.state).unwrap_or_default();
+        let mut state = resumed.map(|partial| partial.state).unwrap_or_default();
         state.truncate(from);
+
         let stream = self.streams.fetch_add(1, Ordering::Relaxed);
         *partial = Some(Partial { source, term, stream, state, touched: now });
         Ok(stream)
@@ -105,11 +109,13 @@ impl SnapshotReceiver {
         if crc.is_some_and(|crc| crc != crc32c::crc32c(piece)) {
             return Err(ReceiveError::Damaged);
         }
+
         let mut partial = self.partial();
         let partial = partial
             .as_mut()
             .filter(|partial| partial.stream == stream)
             .ok_or(ReceiveError::StaleStream)?;
+
         let limit = match partial.source.label.length {
             0 => STATE_BYTES_MAX,
             length => length,
@@ -117,6 +123,7 @@ impl SnapshotReceiver {
         if (partial.state.len() + piece.len()) as u64 > limit {
             return Err(ReceiveError::TooLarge(limit));
         }
+
         partial.state.extend_from_slice(piece);
         partial.touched = now;
         Ok(())

@@ -23,13 +23,13 @@ impl Traces {
         if traceparent.is_empty() {
             return;
         }
-        let mut note = |sandbox: &Sandbox| {
-            self.0.insert(sandbox.id.clone(), traceparent.to_owned());
+        let sandboxes: &[Sandbox] = match answer {
+            Ok(Answer::Sandbox(sandbox)) => std::slice::from_ref(sandbox),
+            Ok(Answer::Several(sandboxes)) => sandboxes,
+            _ => &[],
         };
-        match answer {
-            Ok(Answer::Sandbox(sandbox)) => note(sandbox),
-            Ok(Answer::Several(sandboxes)) => sandboxes.iter().for_each(note),
-            _ => {}
+        for sandbox in sandboxes {
+            self.0.insert(sandbox.id.clone(), traceparent.to_owned());
         }
     }
 

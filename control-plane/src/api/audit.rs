@@ -30,6 +30,7 @@ impl Service {
         let Answer::Audit(mut page) = answer else {
             return Err(Status::internal("the core did not return entries"));
         };
+
         let signer = self.keys.audit_signer().map_err(internal)?;
         page.status.get_or_insert_default().public_key = signer.public_key().to_vec();
         if let Some(checkpoint) = &mut page.checkpoint {
@@ -44,6 +45,7 @@ impl Service {
         loop {
             let event = match events.recv().await {
                 Ok(event) => event,
+                // The queue has overflowed. The log gets the number of the dropped events instead.
                 Err(RecvError::Lagged(count)) => v1::AuditEvent {
                     role: "anonymous".to_owned(),
                     action: "audit.summary".to_owned(),
@@ -54,15 +56,18 @@ impl Service {
                 },
                 Err(RecvError::Closed) => return,
             };
-            let local = || async {
-                self.core.request(this_member(), Request::RecordAudit(event.clone())).await?;
-                Ok(v1::RecordAuditResponse {})
-            };
-            let remote = |channel| {
-                let event = event.clone();
-                async move { grpc::control_plane(channel).record_audit(event).await }
-            };
-            if let Err(status) = self.at_leader(local, remote).await {
+
+            let recorded = self.at_leader(
+                || async {
+                    self.core.request(this_member(), Request::RecordAudit(event.clone())).await?;
+                    Ok(v1::RecordAuditResponse {})
+                },
+                |channel| {
+                    let event = event.clone();
+                    async move { grpc::control_plane(channel).record_audit(event).await }
+                },
+            );
+            if let Err(status) = recorded.await {
                 warn!(action = event.action, reason = status.message(), "an event was not audited");
             }
         }
@@ -78,14 +83,12 @@ impl Service {
         Local: Future<Output = Result<T, Status>>,
         Remote: Future<Output = Result<Response<T>, Status>>,
     {
-        let is_final = |result: &Result<T, Status>| {
-            !result.as_ref().is_err_and(|status| status.code() == Code::Unavailable)
-        };
         for _ in 0..ATTEMPTS_MAX {
             let result = local().await;
             if is_final(&result) {
                 return result;
             }
+
             let others = self.core.members().into_iter();
             for member in others.filter(|member| member.id != self.keys.member.member) {
                 let call = Box::pin(async {
@@ -98,6 +101,7 @@ impl Service {
                     return result;
                 }
             }
+
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
         Err(unavailable("the control plane has no leader: try again"))
@@ -108,12 +112,14 @@ impl Service {
         &self,
         request: v1::SignOnRequest,
     ) -> Result<v1::SignOnResponse, Status> {
-        let local = || self.admit_signed_on(this_member(), request.clone());
-        let remote = |channel| {
-            let request = request.clone();
-            async move { grpc::control_plane(channel).sign_on(request).await }
-        };
-        self.at_leader(local, remote).await
+        self.at_leader(
+            || self.admit_signed_on(this_member(), request.clone()),
+            |channel| {
+                let request = request.clone();
+                async move { grpc::control_plane(channel).sign_on(request).await }
+            },
+        )
+        .await
     }
 
     /// Admits a user whom a member has authenticated. Only the leader serves this.
@@ -122,19 +128,29 @@ impl Service {
         caller: Caller,
         request: v1::SignOnRequest,
     ) -> Result<v1::SignOnResponse, Status> {
-        let wants_token = request.wants_token;
-        let ask = |id, secret_sha256| Request::SignOn { request, id, secret_sha256 };
-        let token = match wants_token {
-            true => self.new_token(caller, ask).await?.token,
-            false => {
-                let unused = towline_proto::ids::TokenId::from_bytes([0; 16]);
-                self.core.request(caller, ask(unused, Vec::new())).await?;
-                String::new()
-            }
+        let token = if request.wants_token {
+            let created = self.new_token(caller, |id, secret_sha256| Request::SignOn {
+                request,
+                id,
+                secret_sha256,
+            });
+            created.await?.token
+        } else {
+            let unused_id = towline_proto::ids::TokenId::from_bytes([0; 16]);
+            let sign_on = Request::SignOn { request, id: unused_id, secret_sha256: Vec::new() };
+            self.core.request(caller, sign_on).await?;
+            String::new()
         };
+
         let members = self.core.members().into_iter().map(|member| member.address).collect();
         Ok(v1::SignOnResponse { token, members })
     }
+}
+
+/// Returns whether a result ends the search for the leader. `Unavailable` does not, because another
+/// member may still serve the call.
+fn is_final<T>(result: &Result<T, Status>) -> bool {
+    !result.as_ref().is_err_and(|status| status.code() == Code::Unavailable)
 }
 
 /// Returns this member as the caller of its own core.

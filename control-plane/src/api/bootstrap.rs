@@ -55,11 +55,16 @@ impl Service {
         if secret_digest(&offered.secret) != secret_digest(&secret.secret) {
             return Err(unknown());
         }
+
+        // Only members are admitted while the cluster forms, so that nobody relies on a cluster whose
+        // data is on a single disk.
         if role != TokenRole::Member && self.health.is_forming().await {
             let reason = "the cluster is waiting for all of its initial members to join".to_owned();
             let status = Status::from(RpcError::Elsewhere { reason, ask: None });
             return Err(status.with_reason(Reason::Unavailable));
         }
+
+        // A new machine may take the name of a node that has stopped responding.
         let member = Caller { role: Role::Operator, name: String::new() };
         let is_node = role == TokenRole::Node;
         let replaces = is_node
@@ -68,6 +73,7 @@ impl Service {
                 Err(status) if status.code() != tonic::Code::NotFound => return Err(status),
                 Ok(_) | Err(_) => false,
             };
+
         let request = v1::CreateTokenRequest {
             idempotency_key: random::<16>().map_err(internal)?.to_vec(),
             role: role.into(),
@@ -77,19 +83,19 @@ impl Service {
             name: if is_node { String::new() } else { name.to_owned() },
             ..Default::default()
         };
-        let ask = |id, secret_sha256| towline_control_core::Request::CreateToken {
+        let created = self.new_token(member, |id, secret_sha256| CoreRequest::CreateToken {
             request,
             id,
             secret_sha256,
-        };
-        let token = self.new_token(member, ask).await?.token;
+        });
+        let token = created.await?.token;
         Ok((token.parse().map_err(internal)?, replaces))
     }
 }
 
 fn find(secrets: &Secrets, id: &[u8]) -> Result<(TokenRole, JoinToken), Status> {
-    let found = secrets.find(id).inspect_err(|error| warn!(%error, "refusing a secret"));
-    found.ok().flatten().ok_or_else(unknown)
+    let secret = secrets.find(id).inspect_err(|error| warn!(%error, "refusing a secret"));
+    secret.ok().flatten().ok_or_else(unknown)
 }
 
 fn unknown() -> Status {

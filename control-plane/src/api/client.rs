@@ -65,8 +65,12 @@ impl ControlPlane for Service {
     ) -> Reply<v1::CreateTokenResponse> {
         let caller = self.caller(&request)?;
         let request = request.into_inner();
-        let ask = |id, secret_sha256| CoreRequest::CreateToken { request, id, secret_sha256 };
-        self.new_token(caller, ask).await.map(Response::new)
+        let created = self.new_token(caller, |id, secret_sha256| CoreRequest::CreateToken {
+            request,
+            id,
+            secret_sha256,
+        });
+        created.await.map(Response::new)
     }
 
     async fn create_scoped_token(
@@ -75,8 +79,12 @@ impl ControlPlane for Service {
     ) -> Reply<v1::CreateScopedTokenResponse> {
         let caller = self.caller(&request)?;
         let request = request.into_inner();
-        let ask = |id, secret_sha256| CoreRequest::CreateScopedToken { request, id, secret_sha256 };
-        let v1::CreateTokenResponse { token, token_id } = self.new_token(caller, ask).await?;
+        let created = self.new_token(caller, |id, secret_sha256| CoreRequest::CreateScopedToken {
+            request,
+            id,
+            secret_sha256,
+        });
+        let v1::CreateTokenResponse { token, token_id } = created.await?;
         Ok(Response::new(v1::CreateScopedTokenResponse { token, token_id }))
     }
 
@@ -129,6 +137,7 @@ impl ControlPlane for Service {
         let call = CoreRequest::CreateSandbox(request.into_inner());
         let answer = self.core.request(caller(&peer)?, call).await?;
         let mut response = expect!(answer, Answer::Sandbox(sandbox) => *sandbox)?;
+
         // The box keeps four calls out of the future of every creation.
         if wants_prefetch
             && let Some(header) = Box::pin(self.prefetch(&peer, response.get_ref())).await
@@ -150,6 +159,8 @@ impl ControlPlane for Service {
                 requests.len()
             )));
         }
+
+        // Send all requests at once, so that the driver can gather them into the same steps.
         let calls = requests
             .into_iter()
             .map(|request| self.core.request(caller.clone(), CoreRequest::CreateSandbox(request)));
@@ -240,6 +251,7 @@ impl ControlPlane for Service {
         let peer = self.peer(&request)?;
         let caller = caller(&peer)?;
         authorize_watch(&caller)?;
+
         let mut watched = self.core.watch(caller, request.into_inner()).await?;
         // An initial error fails the call instead of the stream.
         let first = next_view(&mut watched).await;
@@ -255,6 +267,7 @@ impl ControlPlane for Service {
         let peer = self.peer(&request)?;
         let caller = caller(&peer)?;
         authorize_watch(&caller)?;
+
         let after = request.get_ref().after_revision;
         let mut events = self.core.watch_all(caller, after).await?;
         // An initial error fails the call instead of the stream.
@@ -268,20 +281,24 @@ impl ControlPlane for Service {
     ) -> Reply<v1::IssueTicketResponse> {
         let peer = self.peer(&request)?;
         let caller = caller(&peer)?;
-        let blank = self.new_ticket(&peer)?;
+        let blank_ticket = self.new_ticket(&peer)?;
+
         let call = CoreRequest::IssueTicket(request.get_ref().clone());
         let answer = self.core.request(caller, call).await?;
         let Answer::Ticket { sandbox, node, keep, owner, owner_left, identity_revision } = answer
         else {
             return Err(unexpected(&answer));
         };
-        // The audit log names the purpose of an operator's access, so the node must enforce it.
+
+        // The audit log records the purpose for which an operator accesses another user's sandbox.
+        // The ticket therefore carries that purpose, so that the node allows nothing else.
         let is_foreign = peer.identity.as_ref().is_some_and(|identity| {
             !is_holder(identity)
                 && sandbox.as_ref().is_some_and(|sandbox| sandbox.owner != identity.name())
         });
         let is_restricted = is_foreign || owner_left;
         let purpose = if is_restricted { request.into_inner().purpose } else { String::new() };
+
         let ticket = v1::Ticket {
             purpose,
             owner,
@@ -290,7 +307,7 @@ impl ControlPlane for Service {
             sandbox_id: sandbox.map(|sandbox| sandbox.id).unwrap_or_default(),
             node_id: node.id.clone(),
             keep_sha256: keep.as_deref().map(keep_digest).unwrap_or_default(),
-            ..blank
+            ..blank_ticket
         };
         Ok(Response::new(v1::IssueTicketResponse {
             ticket: self.rotation.current().tickets().sign(&ticket),
@@ -422,9 +439,11 @@ impl Service {
                 "a ticket is bound to a certificate: use mutual TLS, not the admin socket",
             ));
         };
+
         let life_end = SystemTime::now() + TICKET_LIFE_MAX;
         // A ticket does not outlive the certificate it is bound to.
         let end = peer.not_after.map_or(life_end, |not_after| not_after.min(life_end));
+
         let random = random().map_err(|error| Status::internal(error.to_string()))?;
         Ok(v1::Ticket {
             cluster_id: self.keys.member.cluster_id.clone(),

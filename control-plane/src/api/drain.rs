@@ -20,6 +20,7 @@ impl Service {
                 "only a node may do this",
             ));
         }
+
         let get = Request::GetNode(caller.name.clone());
         if request.action() != DrainAction::Unspecified {
             self.core.request(caller, Request::DrainSelf(request)).await?;

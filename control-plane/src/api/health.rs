@@ -41,6 +41,7 @@ impl Service {
     pub(super) async fn cluster_health(&self, caller: Caller) -> Result<v1::ClusterHealth, Status> {
         let monitor = &self.health.monitor;
         let mut facts = Facts { now_ms: unix_ms(), ..Facts::default() };
+
         let members = match self.members_at_leader(&caller).await {
             Ok(members) => members,
             // The caller's current role is unknown, so even an operator gets a user's view.
@@ -51,16 +52,22 @@ impl Service {
             }
             Err(status) => return Err(status),
         };
+
         let inventory = self.inventory(caller).await?;
         facts.for_operator = inventory.is_operator();
         facts.recovery = inventory.recovery_problems().to_vec();
         facts.started_ms = monitor.started_ms();
         facts.member_versions = monitor.versions();
         facts.members = members.into_iter().map(|member| monitor.status(member)).collect();
+
         let reports = Arc::clone(&monitor.nodes);
-        let work =
-            move || assess(facts, inventory.nodes().map(|node| (node, reports.get(&node.id))));
-        spawn_blocking(work).await.map_err(internal)
+
+        // The assessment visits every node, so it runs on a blocking thread.
+        spawn_blocking(move || {
+            assess(facts, inventory.nodes().map(|node| (node, reports.get(&node.id))))
+        })
+        .await
+        .map_err(internal)
     }
 
     pub(super) async fn member_health(&self, caller: Caller) -> Result<v1::MemberHealth, Status> {
@@ -79,8 +86,13 @@ impl Service {
         self.members_at_leader(&caller).await?;
         let inventory = self.operators_inventory(caller).await?;
         let reports = Arc::clone(&self.health.monitor.nodes);
-        let report_of = move |node: &v1::Node| reports.get(&node.id).map(Arc::unwrap_or_clone);
-        spawn_blocking(move || page(inventory.nodes(), &request, report_of)).await.map_err(internal)
+        spawn_blocking(move || {
+            page(inventory.nodes(), &request, |node| {
+                reports.get(&node.id).map(Arc::unwrap_or_clone)
+            })
+        })
+        .await
+        .map_err(internal)
     }
 
     /// Lists the members, or fails with a redirect if this one is not the leader.
@@ -103,10 +115,10 @@ impl Service {
 
     async fn operators_inventory(&self, caller: Caller) -> Result<Box<Inventory>, Status> {
         let inventory = self.inventory(caller).await?;
-        match inventory.is_operator() {
-            true => Ok(inventory),
-            false => Err(permission_denied(true, "only an operator may do this")),
+        if !inventory.is_operator() {
+            return Err(permission_denied(true, "only an operator may do this"));
         }
+        Ok(inventory)
     }
 }
 
@@ -125,19 +137,21 @@ fn page<'a>(
         .filter(|node| node.name.as_bytes() > request.page.as_slice())
         .filter(|node| wanted.is_empty() || wanted.contains(&node.name))
         .collect();
+
+    // Select the first page before sorting, so that only that page has to be sorted.
     let has_more = nodes.len() > PAGE_MAX;
     if has_more {
         nodes.select_nth_unstable_by_key(PAGE_MAX, |node| &node.name);
         nodes.truncate(PAGE_MAX);
     }
     nodes.sort_unstable_by_key(|node| &node.name);
-    let next_page = match has_more {
-        true => nodes[PAGE_MAX - 1].name.clone().into_bytes(),
-        false => Vec::new(),
-    };
-    let row =
-        |node: &v1::Node| v1::NodeHealthRow { node: node.name.clone(), health: report_of(node) };
-    v1::ListNodeHealthResponse { rows: nodes.into_iter().map(row).collect(), next_page }
+
+    let next_page =
+        if has_more { nodes[PAGE_MAX - 1].name.clone().into_bytes() } else { Vec::new() };
+    let rows = nodes
+        .into_iter()
+        .map(|node| v1::NodeHealthRow { node: node.name.clone(), health: report_of(node) });
+    v1::ListNodeHealthResponse { rows: rows.collect(), next_page }
 }
 
 #[cfg(test)]

@@ -38,9 +38,12 @@ impl Service {
         let next = plan::next_phase(&status, request, unix_ms())
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
         let Some(phase) = next else { return Ok(status) };
+
+        // Commit the new generation to the log before this member starts to use it.
         let ring = keys.successor(phase, &self.keys).map_err(internal)?;
         self.core.request(caller.clone(), Request::SetKeyRing(ring.clone())).await?;
         self.rotation.install(ring, &self.core).await.map_err(internal)?;
+
         let waits_for_silent = plan::waits_for_silent_nodes(phase, request);
         self.with_pending(&caller, &self.rotation.current(), waits_for_silent).await
     }
@@ -54,24 +57,28 @@ impl Service {
     ) -> Result<v1::KeyStatus, Status> {
         // Only an operator can list tokens, and only the leader, to which nodes report, serves it.
         self.core.request(caller.clone(), Request::ListTokens).await?;
+
         let mut status = keys.status();
         let generation = status.generation;
         if generation == 0 {
             return Ok(status);
         }
+
         let Answer::Nodes(nodes) = self.core.request(caller.clone(), Request::ListNodes).await?
         else {
             return Err(Status::internal("the core did not return nodes"));
         };
-        let is_pending = |node: &v1::Node| {
+        let pending_nodes = nodes.into_iter().filter(|node| {
             !node.declared_lost
                 && (includes_silent || node.state() == NodeState::Ready)
                 && self.rotation.node_generation(&node.name) < generation
-        };
-        status.pending_nodes = nodes.into_iter().filter(is_pending).map(|node| node.name).collect();
+        });
+        status.pending_nodes = pending_nodes.map(|node| node.name).collect();
+
+        // A member that does not answer counts as pending, because `None` is less than any `Some`.
         let pending = self.other_members().map(|member| async move {
-            let has = self.ask_member(&member, generation_at).await;
-            (has < Some(generation)).then_some(member.name)
+            let confirmed = self.ask_member(&member, generation_at).await;
+            (confirmed < Some(generation)).then_some(member.name)
         });
         status.pending_members = join_all(pending).await.into_iter().flatten().collect();
         Ok(status)

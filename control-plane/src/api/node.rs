@@ -80,15 +80,21 @@ impl NodeUplink for Service {
         let peer = peer(&request)?;
         let mut reports = request.into_inner();
         let node = register(&peer, &mut reports).await?;
+
+        // The node may have been revoked while it waited for its turn, so check after the wait.
         let permit = self.registrations.turn().await?;
         revoked::check(&self.core, &peer)?;
+
         let name = node.name.clone();
         let rotation = Arc::clone(&self.rotation);
         let confirmation = Confirmation { name, rotation };
         let sealer = Arc::new(self.keys.sealer().map_err(internal)?);
         let (id, mut directives) = self.core.open_session(node).await?;
+
+        // A task reads the reports until the stream ends, the certificate expires or the node is
+        // revoked.
         let core = self.core.clone();
-        let until = remaining_validity(&peer);
+        let validity = remaining_validity(&peer);
         let reporters = Arc::new(Reporters {
             usage: Reporter::new(&self.usage),
             health: Reporter::new(&self.health.monitor.nodes),
@@ -98,14 +104,17 @@ impl NodeUplink for Service {
         let reader = tokio::spawn(async move {
             tokio::select! {
                 () = read_reports(&core, id, reports, confirmation, &for_reader, &opener) => {}
-                () = tokio::time::sleep(until) => info!(session = id.0, "node certificate expired"),
+                () = tokio::time::sleep(validity) => info!(session = id.0, "node certificate expired"),
                 () = core.wait_until_revoked(&peer) => info!(session = id.0, "node revoked"),
             }
             let _ = core.report(Input::CloseSession(id)).await;
         });
         let guard = SessionGuard { reader: reader.abort_handle(), core: self.core.clone(), id };
+
+        // The turn ends with the core's first response, or after `REGISTRATION_TURN` if that is slow.
         let first = tokio::time::timeout(REGISTRATION_TURN, directives.recv()).await.ok().flatten();
         drop(permit);
+
         let batches = futures_util::stream::iter(first).chain(ReceiverStream::new(directives));
         let items = batches.flat_map(|batch| {
             futures_util::stream::iter(match batch {
@@ -113,16 +122,19 @@ impl NodeUplink for Service {
                 Err(status) => vec![Err(status)],
             })
         });
-        // Each directive is completed only when the node is ready for it.
+
+        // Fill in each directive only when the stream is polled for it, so that the queue of a slow
+        // node contains no copies of revocations, documents or secrets.
         let stream = items.map(move |item: Result<v1::NodeDirective, Status>| {
-            let held = &guard;
-            let mut directive = held.core.fill_revocations(item?);
+            // This moves the whole guard into the stream, so the session lasts as long as the stream.
+            let guard = &guard;
+            let mut directive = guard.core.fill_revocations(item?);
             if let Some(Directive::Registered(answer)) = &directive.directive {
                 reporters.usage.registered(&answer.node_id);
                 reporters.health.registered(&answer.node_id);
             }
             if let Some(Directive::Access(access)) = &mut directive.directive {
-                held.core.fill_access(access);
+                guard.core.fill_access(access);
                 unseal(&sealer, access);
             }
             if let Some(Directive::Rights(rights)) = &mut directive.directive {
@@ -190,6 +202,7 @@ async fn register(
     let Some(v1::NodeReport { report: Some(Report::Register(mut node)) }) = first else {
         return Err(Status::invalid_argument("the first report must be `register`"));
     };
+
     match caller.role {
         Role::Node if node.name.is_empty() => node.name = caller.name,
         Role::Node if node.name == caller.name => {}
@@ -207,6 +220,7 @@ async fn register(
             return Err(permission_denied(is_authenticated, "only a node may open a node session"));
         }
     }
+
     towline_rpc::identity::check_name(&node.name)
         .map_err(|error| Status::invalid_argument(format!("the node's name: {error}")))?;
     towline_proto::architecture::normalize(&mut node.architecture)
@@ -216,8 +230,11 @@ async fn register(
             .map_err(|error| Status::invalid_argument(format!("the node's pool: {error}")))?;
     }
     towline_proto::labels::check_all(&node.labels).map_err(Status::invalid_argument)?;
-    let long = |gpu: &v1::Gpu| gpu.id.len() > GPU_TEXT_MAX || gpu.model.len() > GPU_TEXT_MAX;
-    if node.gpus.len() > GPUS_MAX || node.gpus.iter().any(long) {
+
+    // Bound the size of everything else that the node sends.
+    let has_long_gpu_name =
+        node.gpus.iter().any(|gpu| gpu.id.len() > GPU_TEXT_MAX || gpu.model.len() > GPU_TEXT_MAX);
+    if node.gpus.len() > GPUS_MAX || has_long_gpu_name {
         return Err(Status::invalid_argument(format!(
             "a node has at most {GPUS_MAX} GPUs and GPU partitions, with names of up to {GPU_TEXT_MAX} bytes"
         )));
@@ -255,6 +272,7 @@ async fn read_reports(
             Ok(Err(error)) => return info!(session = id.0, %error, "node session failed"),
             Err(_) => return info!(session = id.0, "node session timed out"),
         };
+
         let input = match report.report {
             Some(Report::Heartbeat(beat)) => {
                 confirmation.set(beat.key_generation);

@@ -38,6 +38,7 @@ impl Service {
         let Answer::Token(id) = self.core.request(caller, ask).await? else {
             return Err(Status::internal("the core did not return a token"));
         };
+
         // A retried request returns the first token's id, and so the same secret.
         let token = self.keys.join_token(id).map_err(internal)?;
         let servers = self.rotation.current().authority(LinkRole::Member).certificate().clone();
@@ -53,19 +54,23 @@ impl Service {
         if request.token.is_empty() {
             return self.renew_expired(request).await;
         }
+
         check_name(&request.name).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let token: JoinToken = request
             .token
             .parse()
             .map_err(|_| Status::invalid_argument("this is not a join token (`tow1.…`)"))?;
-        let (token, replaces) = match token.is_secret() {
-            true => self.token_for_secret(&token, &request.name).await.inspect_err(|status| {
+        let (token, replaces) = if token.is_secret() {
+            self.token_for_secret(&token, &request.name).await.inspect_err(|status| {
                 if status.code() == Code::Unauthenticated {
                     self.core.record_refused_login(&request.name, "with a bootstrap secret");
                 }
-            })?,
-            false => (token, false),
+            })?
+        } else {
+            (token, false)
         };
+
+        // The core checks the token and counts its use. The token determines the role.
         let used = v1::UseTokenCommand {
             id: token.id.to_vec(),
             secret_sha256: secret_digest(&token.secret),
@@ -81,6 +86,7 @@ impl Service {
         let Answer::Admitted { role, project } = answer else {
             return Err(Status::internal("the core did not return a role"));
         };
+
         let role = match role {
             TokenRole::User => LinkRole::User,
             TokenRole::Node => LinkRole::Node,
@@ -91,6 +97,7 @@ impl Service {
         let identity =
             Identity::new(&self.keys.member.cluster_id, role, &request.name).map_err(internal)?;
         info!(%identity, project, "enrolled");
+
         // Read the revocation before the time, so that a new revocation in between still applies.
         let earliest = self.core.issue_at(&identity, SystemTime::UNIX_EPOCH);
         let issued = earliest.max(self.core.time().await?);
@@ -104,6 +111,7 @@ impl Service {
         if pem.is_empty() || pem.len() > PEM_BYTES_MAX {
             return Ok(false);
         }
+
         // A certificate from another cluster, or for another key, proves nothing.
         let ca = &self.rotation.trust;
         let Ok(former) = tls::verify_expired(pem, &request.csr_pem, ca) else { return Ok(false) };
@@ -111,6 +119,7 @@ impl Service {
         let is_same_node = identity.role() == LinkRole::Node && identity.name() == request.name;
         let identity = Some(identity);
         let not_before = Some(former.not_before);
+
         // A revoked key may be compromised, so it gets no new certificate.
         revoked::check(&self.core, &Peer { identity, not_before, ..Peer::default() })?;
         Ok(is_same_node)
@@ -126,17 +135,15 @@ impl Service {
             0 | PEM_BYTES_MAX.. => None,
             _ => tls::verify_expired(&request.former_pem, &request.csr_pem, ca).ok(),
         };
-        let is_recent = |former: &CertificateInfo| {
-            let over = SystemTime::now().duration_since(former.not_after).unwrap_or_default();
-            over <= LEAF_RENEWAL_GRACE && former.identity.role() != LinkRole::Member
-        };
-        let former = former.filter(is_recent).ok_or_else(|| {
+        let former = former.filter(is_renewable).ok_or_else(|| {
             Status::unauthenticated("the certificate expired too long ago: join again with a token")
                 .with_remedy(Reason::NotLoggedIn, &Remedy::CreateToken)
         })?;
+
         if former.identity.role() == LinkRole::Node {
             self.check_node_can_rejoin(former.identity.name()).await?;
         }
+
         let identity = Some(former.identity);
         let not_before = Some(former.not_before);
         let peer = Peer { identity, not_before, ..Peer::default() };
@@ -172,11 +179,13 @@ impl Service {
             )
             .with_remedy(Reason::NotLoggedIn, &Remedy::LogIn));
         };
+
         revoked::check(&self.core, peer)?;
         if revoked::is_holder(identity) {
             // A token's revocation is dropped long before its certificates become too old to renew.
             self.core.request(super::caller(peer)?, Request::ListScopedTokens).await?;
         }
+
         // Any member can renew, even a partitioned one that has missed a revocation. Dating the
         // certificate at this member's applied time leaves it subject to that revocation.
         let applied = self.core.time().await?;
@@ -205,6 +214,12 @@ impl Service {
             members: self.core.members().into_iter().map(|member| member.address).collect(),
         })
     }
+}
+
+/// Returns whether an expired certificate can still be renewed without a join token.
+fn is_renewable(former: &CertificateInfo) -> bool {
+    let expired_for = SystemTime::now().duration_since(former.not_after).unwrap_or_default();
+    expired_for <= LEAF_RENEWAL_GRACE && former.identity.role() != LinkRole::Member
 }
 
 fn check_csr(csr_pem: &str) -> Result<(), Status> {

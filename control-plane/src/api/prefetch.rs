@@ -3,7 +3,7 @@
 
 use prost::Message as _;
 use tonic::metadata::BinaryMetadataValue;
-use tonic::{Code, Request};
+use tonic::{Code, Request, Status};
 use towline_control_core::CLUSTER_CEILING;
 use towline_proto::v1::{self, ResourceKind};
 use towline_rpc::grpc::ControlPlane as _;
@@ -22,14 +22,7 @@ impl Service {
         sandbox: &v1::Sandbox,
     ) -> Option<BinaryMetadataValue> {
         let spec = sandbox.spec.as_ref().filter(|spec| spec.initial_upload)?;
-        let get = async |kind: ResourceKind, project: &str, name: &str| {
-            let id =
-                v1::ResourceId { kind: kind.into(), name: name.into(), project: project.into() };
-            match self.get_resource(from_peer(peer, id)).await {
-                Err(status) if status.code() == Code::NotFound => Ok(None),
-                found => found.map(|response| Some(response.into_inner())),
-            }
-        };
+
         let ticket = v1::IssueTicketRequest {
             sandbox_id: sandbox.id.clone(),
             purpose: "sync".to_owned(),
@@ -38,11 +31,12 @@ impl Service {
         let policy = if spec.policy.is_empty() { "public" } else { &spec.policy };
         let answers = tokio::try_join!(
             self.issue_ticket(from_peer(peer, ticket)),
-            get(ResourceKind::Policy, &sandbox.project, policy),
-            get(ResourceKind::Ceiling, "", CLUSTER_CEILING),
-            get(ResourceKind::Ceiling, "", &sandbox.project),
+            self.optional_resource(peer, ResourceKind::Policy, &sandbox.project, policy),
+            self.optional_resource(peer, ResourceKind::Ceiling, "", CLUSTER_CEILING),
+            self.optional_resource(peer, ResourceKind::Ceiling, "", &sandbox.project),
         );
         let (ticket, policy, cluster_ceiling, project_ceiling) = answers.ok()?;
+
         let prefetch = v1::Prefetch {
             sandbox: Some(sandbox.clone()),
             ticket: Some(ticket.into_inner()),
@@ -51,7 +45,26 @@ impl Service {
             project_ceiling,
         };
         let message = prefetch.encode_to_vec();
-        (message.len() <= PREFETCH_BYTES_MAX).then(|| BinaryMetadataValue::from_bytes(&message))
+        if message.len() > PREFETCH_BYTES_MAX {
+            return None;
+        }
+        Some(BinaryMetadataValue::from_bytes(&message))
+    }
+
+    /// Reads a resource with the peer's rights. Returns `None` if it does not exist.
+    async fn optional_resource(
+        &self,
+        peer: &Peer,
+        kind: ResourceKind,
+        project: &str,
+        name: &str,
+    ) -> Result<Option<v1::Resource>, Status> {
+        let id = v1::ResourceId { kind: kind.into(), name: name.into(), project: project.into() };
+        match self.get_resource(from_peer(peer, id)).await {
+            Ok(response) => Ok(Some(response.into_inner())),
+            Err(status) if status.code() == Code::NotFound => Ok(None),
+            Err(status) => Err(status),
+        }
     }
 }
 

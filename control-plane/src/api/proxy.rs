@@ -95,16 +95,26 @@ impl ToLeader {
     fn route(&self, request: &Request) -> Option<(Route, Peer)> {
         let leader = self.service.core.leader_address()?;
         let peer = request.extensions().get::<Peer>()?;
-        // The admin socket has no address. It belongs to this member, as another member's call does.
-        let client = peer.address.filter(|_| !is_member(peer))?;
-        let is_direct = *request.uri().authority()? == *self.advertise;
-        (!is_direct).then(|| (Route { client, leader }, peer.clone()))
+
+        // Calls from another member or on the admin socket, which has no address, are meant for this
+        // member itself.
+        if is_member(peer) {
+            return None;
+        }
+        let client = peer.address?;
+
+        // A client that has dialled the advertised address is redirected instead.
+        if *request.uri().authority()? == *self.advertise {
+            return None;
+        }
+        Some((Route { client, leader }, peer.clone()))
     }
 
     async fn upstream(&self, route: &Route) -> anyhow::Result<Channel> {
         if let Some((_, channel)) = self.upstreams.lock().iter().find(|(known, _)| known == route) {
             return Ok(channel.clone());
         }
+
         let tls = self.service.rotation.client_config()?;
         let channel = grpc::connect_with_fast_keepalive(&route.leader, tls).await?;
         let mut upstreams = self.upstreams.lock();
@@ -124,12 +134,16 @@ impl ToLeader {
             tracing::debug!(%error, "cannot forward a call");
             not_forwarded("this member cannot reach the leader: try again".to_owned(), None)
         })?;
+
         rename(&mut request, SERVICE_NAME, FORWARDED_NAME)?;
         request.headers_mut().insert(ORIGIN_HEADER, Origin::encode(peer).map_err(internal)?);
         let mut response = channel.oneshot(request).await.map_err(|_| {
             self.upstreams.lock().retain(|(known, _)| *known != route);
             Status::unavailable("the connection to the leader broke: try again")
         })?;
+
+        // A leader that knows forwarding always sets the header. Without it, `Unimplemented` means that
+        // the leader does not know the forwarded path, so the client has to call it directly.
         let is_understood = response.headers_mut().remove(ORIGIN_HEADER).is_some();
         match Status::from_header_map(response.headers()) {
             Some(status) if status.code() == Code::Unimplemented && !is_understood => {
@@ -202,6 +216,7 @@ fn original(mut request: Request) -> Result<Request, Status> {
             "only a member may forward a call",
         ));
     }
+
     let origin = request.headers().get(ORIGIN_HEADER).and_then(Origin::decode);
     let origin =
         origin.ok_or_else(|| Status::invalid_argument("the forwarded call has no origin"))?;

@@ -32,6 +32,7 @@ impl Replication for Service {
         let Answer::Member(record) = answer else {
             return Err(Status::internal("the core did not return a member"));
         };
+
         // An address update does not need the keys.
         let keys = match join.member {
             0 => Some(
@@ -39,6 +40,7 @@ impl Replication for Service {
             ),
             _ => None,
         };
+
         info!(member = name, id = record.id, address = record.address, "member joins");
         Ok(Response::new(v1::JoinResponse {
             member: record.id,
@@ -109,12 +111,13 @@ impl Service {
         member: String,
         mut pieces: Streaming<v1::SnapshotPiece>,
     ) -> Result<v1::RaftMessage, Status> {
-        let damaged = || Status::data_loss("the snapshot stream is incomplete or malformed");
-        let first = pieces.message().await?.ok_or_else(damaged)?;
-        let Some(Piece::Message(mut message)) = first.piece else { return Err(damaged()) };
+        let first = pieces.message().await?.ok_or_else(damaged_snapshot)?;
+        let Some(Piece::Message(mut message)) = first.piece else { return Err(damaged_snapshot()) };
         self.check_sender(&member, message.from).await?;
         let source = Source { member, label: first.label.unwrap_or_default() };
         let stream = self.receiver.begin(source, message.term, first.from, Instant::now())?;
+
+        // The parts of the state follow, and the checksum of the whole state ends the transfer.
         while let Some(piece) = pieces.message().await? {
             match piece.piece {
                 Some(Piece::State(part)) => {
@@ -122,14 +125,18 @@ impl Service {
                 }
                 Some(Piece::Crc32c(crc)) => {
                     let state = self.receiver.finish(stream, crc)?;
-                    message.snapshot.as_mut().ok_or_else(damaged)?.state = state;
+                    message.snapshot.as_mut().ok_or_else(damaged_snapshot)?.state = state;
                     return Ok(message);
                 }
-                _ => return Err(damaged()),
+                _ => return Err(damaged_snapshot()),
             }
         }
-        Err(damaged())
+        Err(damaged_snapshot())
     }
+}
+
+fn damaged_snapshot() -> Status {
+    Status::data_loss("the snapshot stream is incomplete or malformed")
 }
 
 /// Returns the calling member's name, and refuses all other callers.

@@ -33,14 +33,12 @@ impl Interceptor for RevocationInterceptor {
 
 /// Refuses a revoked peer.
 pub(crate) fn check(core: &Handle, peer: &Peer) -> Result<(), Status> {
-    match core.is_revoked(peer) {
-        true => {
-            let name = peer.identity.as_ref().map_or("", Identity::name);
-            core.record_refused_login(name, "with a revoked certificate");
-            Err(refusal(peer))
-        }
-        false => Ok(()),
+    if core.is_revoked(peer) {
+        let name = peer.identity.as_ref().map_or("", Identity::name);
+        core.record_refused_login(name, "with a revoked certificate");
+        return Err(refusal(peer));
     }
+    Ok(())
 }
 
 /// Ends a response stream with an error as soon as its peer is revoked.
@@ -75,6 +73,7 @@ fn refusal(peer: &Peer) -> Status {
     if is_holder(identity) {
         return refused(&ended());
     }
+
     let name = identity.name();
     let (text, remedy) = match identity.role() {
         Role::Node => (

@@ -20,6 +20,8 @@ impl Service {
         let Some(Kind::Secret(spec)) = put.spec.as_mut().and_then(|spec| spec.kind.as_mut()) else {
             return Ok(put);
         };
+
+        // A sealed value opens only under its project's name, so resolve the default project first.
         let answer = self.core.request(caller.clone(), Request::GetOwnProject).await?;
         let Answer::Project(own) = answer else {
             return Err(Status::internal("the core did not return a project"));
@@ -28,6 +30,7 @@ impl Service {
         if id.project.is_empty() {
             id.project = own.name;
         }
+
         towline_policy::check_secret_value(&spec.value)
             .and_then(|()| towline_policy::check_secret(&id.name, spec))
             .map_err(|error| Status::invalid_argument(error.to_string()))?;

@@ -40,11 +40,11 @@ impl Service {
 
     /// Returns this member's URL, else that of another member, else an empty one.
     pub(super) async fn find_http_url(&self, caller: &Caller) -> Result<String, Status> {
-        let found = self.at_any_member(caller, self.http_url.as_ref(), |channel| async {
+        let url = self.at_any_member(caller, self.http_url.as_ref(), |channel| async {
             let answer = grpc::control_plane(channel).get_http_url(v1::GetHttpUrlRequest {}).await;
             Some(answer.ok()?.into_inner().url).filter(|url| !url.is_empty())
         });
-        Ok(found.await?.unwrap_or_default())
+        Ok(url.await?.unwrap_or_default())
     }
 
     /// Returns the address of one of this member's listeners, else the first that `ask` gets from
@@ -62,9 +62,11 @@ impl Service {
                 "only users and operators may do this",
             ));
         }
+
         if own.is_some() || caller.role == Role::Member {
             return Ok(own.cloned());
         }
+
         let ask = &ask;
         let others = self.other_members();
         let answers =

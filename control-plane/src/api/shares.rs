@@ -30,25 +30,28 @@ impl Service {
             )
             .with_reason(Reason::Forbidden));
         }
+
         let create = Request::CreateShare { request, creator: creator.clone(), issued_ms };
         let answer = self.core.request(creator, create).await?;
         let Answer::Share(share) = answer else { return Err(unexpected(&answer)) };
+
         let key = self.keys.share_key();
-        let access_token = (share.port == 0).then(|| key.access_token(sandbox, &share));
+        let access_token =
+            if share.port == 0 { key.access_token(sandbox, &share) } else { String::new() };
         Ok(v1::CreateShareResponse {
             token: key.port_token(sandbox, &share),
-            access_token: access_token.unwrap_or_default(),
+            access_token,
             share: Some(share),
         })
     }
 
     /// Returns this member's ingress, else that of another member, else an empty one.
     pub(super) async fn find_ingress(&self, caller: &Caller) -> Result<v1::Ingress, Status> {
-        let found = self.at_any_member(caller, self.ingress.as_ref(), |channel| async {
+        let ingress = self.at_any_member(caller, self.ingress.as_ref(), |channel| async {
             let mut member = towline_rpc::grpc::control_plane(channel);
             let ingress = member.get_ingress(v1::GetIngressRequest {}).await.ok()?.into_inner();
             Some(ingress).filter(|ingress| !ingress.api_url.is_empty())
         });
-        Ok(found.await?.unwrap_or_default())
+        Ok(ingress.await?.unwrap_or_default())
     }
 }

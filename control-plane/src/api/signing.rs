@@ -15,13 +15,13 @@ fn sealed_name(key: &v1::SigningKey) -> String {
 }
 
 fn generate(sealer: &Sealer, project: &str) -> Result<v1::SigningKey, Status> {
-    let failed = |error: towline_attest::KeyError| Status::internal(error.to_string());
-    let value = SigningKey::generate().map_err(failed)?;
-    let public = SigningKey::from_pkcs8(&value).map_err(failed)?.public_key();
+    let value = SigningKey::generate().map_err(internal)?;
+    let public = SigningKey::from_pkcs8(&value).map_err(internal)?.public_key();
     let project = project.to_owned();
     let id = public.id();
     let public_der = public.to_der();
     let key = v1::SigningKey { project, id, public_der, ..Default::default() };
+
     let mut secret = v1::SecretSpec { value, ..Default::default() };
     sealer
         .seal((&key.project, &sealed_name(&key)), &mut secret, &[])
@@ -48,9 +48,10 @@ impl Service {
         list: v1::ListSigningKeysRequest,
     ) -> Result<v1::SigningKeys, Status> {
         let read = SupplyChainRequest::ListKeys(list.project);
-        match list.create {
-            true => self.existing_or_first_keys(caller, read).await,
-            false => self.read_keys(caller, read).await,
+        if list.create {
+            self.existing_or_first_keys(caller, read).await
+        } else {
+            self.read_keys(caller, read).await
         }
     }
 
@@ -79,6 +80,7 @@ impl Service {
         let keys = self.existing_or_first_keys(caller, read).await?;
         let project_created_ms = keys.project_created_ms;
         let mut key = keys.keys.into_iter().next().unwrap_or_default();
+
         while let Some(part) = parts.message().await? {
             statement.extend(part.statement);
             if statement.len() > STATEMENT_MAX {
@@ -86,6 +88,7 @@ impl Service {
                 return Err(Status::invalid_argument(format!("a statement exceeds {limit} MiB")));
             }
         }
+
         let private = open(&self.keys.sealer().map_err(internal)?, &mut key)?;
         let signed = tokio::task::spawn_blocking(move || private.sign_statement(&statement)).await;
         let signature = signed.ok().and_then(Result::ok);
@@ -102,6 +105,7 @@ impl Service {
         if !existing.keys.is_empty() {
             return Ok(existing);
         }
+
         let key = generate(&self.keys.sealer().map_err(internal)?, &existing.project)?;
         let request = Request::SupplyChain(SupplyChainRequest::AddFirstKey(key));
         self.core.request(caller.clone(), request).await?;

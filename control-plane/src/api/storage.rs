@@ -42,25 +42,29 @@ impl Service {
         let Answer::Storage(StorageAnswer::Opened { checkpoint, keyed, sources }) = answer else {
             return Err(unexpected(&answer));
         };
+
         let lineages: Vec<_> = checkpoint.parts.iter().map(|part| part.lineage.clone()).collect();
-        let source = |node: v1::Node| {
+        let mut ticketed_sources = Vec::new();
+        for node in sources {
             let ticket = v1::Ticket {
                 node_id: node.id,
                 purpose: PURPOSE.to_owned(),
                 lineages: lineages.clone(),
                 ..self.new_ticket(&peer)?
             };
-            Ok(v1::CheckpointSource {
+            ticketed_sources.push(v1::CheckpointSource {
                 ticket: self.rotation.current().tickets().sign(&ticket),
                 link_endpoint: node.link_endpoint,
                 node_name: node.name,
-            })
-        };
-        let key =
-            |lineage: Vec<u8>| v1::LineageKey { key: self.keys.lineage_key(&lineage), lineage };
+            });
+        }
+
+        let keys = keyed
+            .into_iter()
+            .map(|lineage| v1::LineageKey { key: self.keys.lineage_key(&lineage), lineage });
         Ok(v1::OpenCheckpointResponse {
-            sources: sources.into_iter().map(source).collect::<Result<_, Status>>()?,
-            keys: keyed.into_iter().map(key).collect(),
+            sources: ticketed_sources,
+            keys: keys.collect(),
             checkpoint: Some(*checkpoint),
             records_key: self.keys.lineage_key(RECORDS_LINEAGE),
         })

@@ -27,9 +27,13 @@ impl Reports {
 
 /// Indexes the part of a node's report that is valid and within the limit.
 pub(super) fn by_sandbox(report: v1::UsageReport) -> BySandbox {
-    let is_valid = |usage: &v1::SandboxUsage| SandboxId::try_from(&usage.sandbox_id[..]).is_ok();
-    let valid = report.sandboxes.into_iter().filter(is_valid).take(REPORT_MAX);
-    valid.map(|usage| (usage.sandbox_id.clone(), usage)).collect()
+    report
+        .sandboxes
+        .into_iter()
+        .filter(|usage| SandboxId::try_from(&usage.sandbox_id[..]).is_ok())
+        .take(REPORT_MAX)
+        .map(|usage| (usage.sandbox_id.clone(), usage))
+        .collect()
 }
 
 impl Service {
@@ -41,20 +45,23 @@ impl Service {
     ) -> Result<v1::ListUsageResponse, Status> {
         // Only the leader, to which nodes report, serves this request.
         self.members_at_leader(&caller).await?;
-        let read = match request.sandbox_id.is_empty() {
-            true => Request::ListSandboxes(v1::ListSandboxesRequest {
+
+        let read = if request.sandbox_id.is_empty() {
+            Request::ListSandboxes(v1::ListSandboxesRequest {
                 page: request.page,
                 ..v1::ListSandboxesRequest::default()
-            }),
-            false => Request::GetSandbox(v1::GetSandboxRequest {
+            })
+        } else {
+            Request::GetSandbox(v1::GetSandboxRequest {
                 which: Some(v1::get_sandbox_request::Which::Id(request.sandbox_id)),
-            }),
+            })
         };
         let (sandboxes, next_page) = match self.core.request(caller, read).await? {
             Answer::Sandboxes(page) => (page.sandboxes, page.next_page),
             Answer::Sandbox(sandbox) => (vec![*sandbox], Vec::new()),
             _ => return Err(Status::internal("the core did not return sandboxes")),
         };
+
         let rows = sandboxes.into_iter().filter_map(|sandbox| self.usage.row(sandbox)).collect();
         Ok(v1::ListUsageResponse { rows, next_page })
     }

@@ -37,21 +37,22 @@ pub(super) fn with_bookmarks(
     batches: mpsc::Receiver<Result<Vec<v1::WatchEvent>, Status>>,
 ) -> impl Stream<Item = Result<v1::WatchEvent, Status>> + Send {
     let start = (VecDeque::from(first), batches, None);
-    futures_util::stream::unfold(start, |(mut waiting, mut batches, mut last)| async move {
-        while waiting.is_empty() {
+    futures_util::stream::unfold(start, |(mut queue, mut batches, mut bookmark)| async move {
+        while queue.is_empty() {
             match tokio::time::timeout(BOOKMARK_INTERVAL, batches.recv()).await {
-                Ok(Some(Ok(events))) => waiting.extend(events),
-                Ok(Some(Err(status))) => return Some((Err(status), (waiting, closed(), None))),
-                Ok(None) if last.is_none() => return None,
-                Ok(None) => return Some((Err(watch_ended()), (waiting, batches, None))),
-                Err(_) => waiting.extend(last.clone()),
+                Ok(Some(Ok(events))) => queue.extend(events),
+                Ok(Some(Err(status))) => return Some((Err(status), (queue, closed(), None))),
+                Ok(None) if bookmark.is_none() => return None,
+                Ok(None) => return Some((Err(watch_ended()), (queue, batches, None))),
+                Err(_) => queue.extend(bookmark.clone()),
             }
         }
-        let event = waiting.pop_front()?;
+
+        let event = queue.pop_front()?;
         if matches!(event.event, Some(v1::watch_event::Event::Bookmark(_))) {
-            last = Some(event.clone());
+            bookmark = Some(event.clone());
         }
-        Some((Ok(event), (waiting, batches, last)))
+        Some((Ok(event), (queue, batches, bookmark)))
     })
 }
 

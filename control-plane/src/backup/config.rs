@@ -45,11 +45,13 @@ impl BackupConfig {
             "interval_s must be from 1 to {INTERVAL_S_MAX}"
         );
         ensure!((1..=KEEP_MAX).contains(&self.keep), "keep must be from 1 to {KEEP_MAX}");
+
         self.key_file = config_dir.join(&self.key_file);
         ensure!(
             !self.directory.iter().chain([&self.key_file]).any(|path| path.starts_with(data_dir)),
             "directory and key_file must be outside data_dir, which a recovery deletes"
         );
+
         match (&self.directory, &mut self.bucket) {
             (Some(directory), None) => {
                 ensure!(directory.is_absolute(), "directory must be an absolute path");

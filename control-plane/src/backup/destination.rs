@@ -38,6 +38,14 @@ pub(super) fn open(config: &BackupConfig) -> Result<Box<dyn Destination>> {
 
 struct Directory(PathBuf);
 
+impl Directory {
+    fn create(&self, name: &str, bytes: &[u8]) -> Result<()> {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
+        // This syncs in small steps, so a sync of the log never waits behind a whole part.
+        Ok(FileDisk::open(&self.0)?.create_in_parts(name, |write| write(0, bytes))?)
+    }
+}
+
 /// Returns `None` for a missing file, and adds the action and the path to any other error.
 fn if_exists<T>(result: io::Result<T>, action: &str, path: &Path) -> Result<Option<T>> {
     match result {
@@ -65,16 +73,14 @@ impl Destination for Directory {
         let path = self.0.join(name);
         let mut bytes = Vec::new();
         let read = File::open(&path).and_then(|file| file.take(limit + 1).read_to_end(&mut bytes));
-        Ok(if_exists(read, "reading", &path)?.filter(|size| *size as u64 <= limit).map(|_| bytes))
+        match if_exists(read, "reading", &path)? {
+            Some(size) if size as u64 <= limit => Ok(Some(bytes)),
+            _ => Ok(None),
+        }
     }
 
     fn put(&self, name: &str, bytes: Vec<u8>) -> Result<()> {
-        let create = || -> Result<()> {
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
-            // This syncs in small steps, so a sync of the log never waits behind a whole part.
-            Ok(FileDisk::open(&self.0)?.create_in_parts(name, |write| write(0, &bytes))?)
-        };
-        create().with_context(|| format!("writing to `{}`", self.0.display()))
+        self.create(name, &bytes).with_context(|| format!("writing to `{}`", self.0.display()))
     }
 
     fn delete(&self, names: &[String]) -> Result<()> {

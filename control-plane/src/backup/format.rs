@@ -59,10 +59,10 @@ impl Manifest {
 
     /// Returns whether all parts are stored, and their sizes add up.
     pub(super) fn is_complete(&self, objects: &Objects) -> bool {
-        let add = |sum: u64, part| {
+        let stored_bytes = self.parts().try_fold(0_u64, |sum, part| {
             sum.checked_add(objects.get(&part)?.checked_sub(OVERHEAD_BYTES as u64)?)
-        };
-        self.parts().try_fold(0, add) == Some(self.bytes())
+        });
+        stored_bytes == Some(self.bytes())
     }
 }
 
@@ -90,6 +90,7 @@ pub(super) fn encode(data: MemberData, member_name: String) -> Result<(Manifest,
     let header =
         Header { member_toml: toml::to_string(&member)?, keys, snapshot, hard_state, entries };
     let header = Bytes::from(header.encode_to_vec());
+
     let manifest = Manifest {
         created_ms: member.backup_ms.unwrap_or_default(),
         member_name,
@@ -150,23 +151,26 @@ impl BackupKey {
 
     /// Authenticates and decrypts the object `name`.
     pub(super) fn open(&self, name: &str, stored: &[u8]) -> Result<Vec<u8>> {
-        let damaged = || {
-            format!(
-                "`{name}` is damaged, or needs another key_file: check the key, or use another backup"
-            )
-        };
-        let (version, rest) =
-            stored.strip_prefix(MAGIC).and_then(<[u8]>::split_first).with_context(damaged)?;
+        let (version, rest) = stored
+            .strip_prefix(MAGIC)
+            .and_then(<[u8]>::split_first)
+            .with_context(|| damaged(name))?;
         ensure!(
             *version == VERSION,
             "`{name}` has the unknown format version {version}: use a newer release"
         );
-        let (nonce, sealed) = rest.split_first_chunk::<NONCE_LEN>().with_context(damaged)?;
+
+        let (nonce, sealed) =
+            rest.split_first_chunk::<NONCE_LEN>().with_context(|| damaged(name))?;
         let nonce = Nonce::assume_unique_for_key(*nonce);
         let mut content = sealed.to_vec();
         let opened = self.cipher(name)?.open_in_place(nonce, Aad::empty(), &mut content);
-        let length = opened.ok().with_context(damaged)?.len();
+        let length = opened.ok().with_context(|| damaged(name))?.len();
         content.truncate(length);
         Ok(content)
     }
+}
+
+fn damaged(name: &str) -> String {
+    format!("`{name}` is damaged, or needs another key_file: check the key, or use another backup")
 }

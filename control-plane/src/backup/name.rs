@@ -50,6 +50,7 @@ pub(super) fn parse(text: &str) -> Option<(BackupId, Object)> {
     let (cluster, rest) = text.split_once('.')?;
     let (time, rest) = rest.split_once('-')?;
     let (random, object) = rest.split_once('.')?;
+
     let date = [time.get(..4)?, time.get(4..6)?, time.get(6..8)?].join("-");
     let clock = [time.get(9..11)?, time.get(11..13)?, time.get(13..15)?].join(":");
     let time = humantime::parse_rfc3339(&format!("{date}T{clock}Z")).ok()?;
@@ -59,5 +60,7 @@ pub(super) fn parse(text: &str) -> Option<(BackupId, Object)> {
         cluster: cluster.parse().ok()?,
     };
     let object = object.parse().map_or(Object::Manifest, Object::Part);
+
+    // The parsing above is lenient. Only a name that formats back to the same text is one of ours.
     (id.object_name(object) == text).then_some((id, object))
 }

@@ -101,6 +101,7 @@ impl Repository {
         let (manifest, mut content) = format::encode(data, member_name)?;
         let random = u32::from_le_bytes(random()?);
         let id = BackupId { unix_s: manifest.created_ms / 1000, random, cluster };
+
         let parts = manifest.parts().try_for_each(|part| {
             self.put(id, part, &content.copy_to_bytes(content.remaining().min(PART_BYTES)))
         });
@@ -128,9 +129,11 @@ impl Repository {
         let backups = self.list_cluster(verified.cluster)?;
         let mut authentic = BTreeMap::new();
         for (id, objects) in &backups {
-            let manifest = self.examine(*id, objects)?;
-            authentic.extend(manifest.map(|manifest| (*id, manifest.is_complete(objects))));
+            if let Some(manifest) = self.examine(*id, objects)? {
+                authentic.insert(*id, manifest.is_complete(objects));
+            }
         }
+
         let expired = policy::expired(&authentic, verified, keep);
         expired.into_iter().try_for_each(|id| self.delete(id, backups[&id].keys().copied()))
     }
@@ -144,6 +147,8 @@ impl Repository {
     fn put(&self, id: BackupId, object: Object, content: &[u8]) -> Result<()> {
         let name = id.object_name(object);
         self.destination()?.put(&name, self.key.seal(&name, content)?)?;
+
+        // The destination is untrusted, so read the object back before relying on it.
         let stored = self.destination()?.get(&name, (content.len() + OVERHEAD_BYTES) as u64)?;
         let read = stored.and_then(|stored| self.key.open(&name, &stored).ok());
         ensure!(
@@ -156,8 +161,9 @@ impl Repository {
     fn get(&self, id: BackupId, object: Object) -> Result<Vec<u8>> {
         let name = id.object_name(object);
         let stored = self.destination()?.get(&name, (PART_BYTES + OVERHEAD_BYTES) as u64)?;
-        let missing = || format!("`{name}` is missing or damaged: use another backup");
-        self.key.open(&name, &stored.with_context(missing)?)
+        let stored = stored
+            .with_context(|| format!("`{name}` is missing or damaged: use another backup"))?;
+        self.key.open(&name, &stored)
     }
 
     fn delete(&self, id: BackupId, objects: impl Iterator<Item = Object>) -> Result<()> {

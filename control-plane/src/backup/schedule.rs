@@ -52,6 +52,7 @@ pub(crate) fn start(
         key_file = %backup.key_file.display(),
         "backups are scheduled; keep a copy of key_file off this machine, because a restore needs it"
     );
+
     let (status, receiver) = watch::channel(BackupStatus {
         destination: backup.destination(),
         interval_ms: backup.interval_s * 1000,
@@ -69,6 +70,7 @@ pub(crate) fn start(
         unpruned: None,
         status,
     };
+
     tasks.spawn(async move {
         tokio::select! {
             never = schedule.run() => match never {},
@@ -104,6 +106,7 @@ impl Schedule {
                     if error.is_some() { unix_ms() } else { status.last_success_ms };
                 status.error = error.clone().unwrap_or_default();
             });
+
             if let Some(error) = &error {
                 warn!(error, "the scheduled backup failed; will retry");
                 sleep(RETRY_INTERVAL.min(self.config.interval())).await;
@@ -127,6 +130,9 @@ impl Schedule {
                 break;
             }
         }
+
+        // Members take their turns in the order of their names, so that a later one finds the backup
+        // that an earlier one has written.
         for _ in self.core.members().iter().filter(|member| member.name < self.member_name) {
             sleep(TURN_INTERVAL.min(self.config.interval() / 10)).await;
         }
@@ -141,15 +147,18 @@ impl Schedule {
 
     async fn attempt(&mut self) -> Result<()> {
         self.refresh().await?;
+
         // This may free the space for the backup, but its failure must not prevent one.
         let cluster = self.cluster;
         let cleaned = self
             .worker
             .run(move |repository| repository.delete_abandoned(cluster, unix_ms()))
             .await;
+
         if self.is_due() {
             self.back_up().await?;
         }
+
         if let Some(verified) = self.unpruned {
             let keep = self.config.keep;
             let pruned = self.worker.run(move |repository| repository.prune(verified, keep)).await;
@@ -166,6 +175,7 @@ impl Schedule {
         self.core.request(caller, read).await.map_err(|status| {
             anyhow!("this member cannot confirm that its state is current: {}", status.message())
         })?;
+
         let data_dir = self.data_dir.clone();
         let member_name = self.member_name.clone();
         let write = self
@@ -195,13 +205,9 @@ impl Worker {
         &self,
         step: impl FnOnce(&Repository) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let stuck = || {
-            format!(
-                "the backup did not finish in {}: check the destination",
-                humantime::format_duration(STEP_TIMEOUT)
-            )
-        };
+        // The permit is unavailable only if the thread of an earlier step, which timed out, still runs.
         let permit = Arc::clone(&self.idle).try_acquire_owned().ok().with_context(stuck)?;
+
         let config = self.config.clone();
         let deadline = Some(Instant::now() + STEP_TIMEOUT);
         let (reply, outcome) = oneshot::channel();
@@ -213,10 +219,19 @@ impl Worker {
             drop(permit);
             let _ = reply.send(outcome);
         })?;
+
         timeout(STEP_TIMEOUT, outcome)
             .await
             .ok()
             .with_context(stuck)?
             .context("the backup's thread has ended")?
     }
+}
+
+/// Returns the message for a step that has exceeded its time limit.
+fn stuck() -> String {
+    format!(
+        "the backup did not finish in {}: check the destination",
+        humantime::format_duration(STEP_TIMEOUT)
+    )
 }

@@ -55,6 +55,8 @@ impl Formation {
     /// Decides after a round, which must have begun after the previous one ended.
     pub(super) fn decide(&mut self, round: Round) -> Step {
         let previous = self.previous.take();
+
+        // A cluster that already exists is always joined.
         let members = round.iter().filter_map(|(address, seen)| match seen {
             Seen::Member(cluster) => Some((address.clone(), cluster)),
             Seen::Unknown(_) | Seen::Empty { .. } | Seen::Busy => None,
@@ -69,6 +71,8 @@ impl Formation {
         if !addresses.is_empty() {
             return Step::Join(addresses);
         }
+
+        // Founding needs two identical rounds without an obstacle, as the module's header explains.
         if let Some(reason) = self.obstacle(&round) {
             return Step::Wait(reason);
         }
@@ -99,6 +103,7 @@ impl Formation {
             };
             return Some(format!("waiting for {address}: {problem}"));
         }
+
         match self.initial_members.first() {
             Some(founder) if *founder == self.address => None,
             Some(founder) => Some(format!("waiting for {founder} to found the cluster")),

@@ -46,6 +46,7 @@ pub(crate) async fn form(
     health: &Health,
 ) -> Result<()> {
     secrets.own()?;
+
     let statement = watch::Sender::new(MemberStatement {
         name: config.member_name.clone(),
         initial_members: config.sorted_initial_members(),
@@ -56,6 +57,7 @@ pub(crate) async fn form(
     let (stop, stopped) = oneshot::channel::<()>();
     let mut server = JoinSet::new();
     server.spawn(grpc::serve(untrusted(listener)?, routes, async { drop(stopped.await) }));
+
     decide(config, address, &statement, secrets, health).await?;
     // Close open connections, so that their clients reach the started member.
     drop(stop);
@@ -72,13 +74,14 @@ async fn decide(
 ) -> Result<()> {
     let peers = config.initial_members.iter().chain(&config.join).filter(|peer| *peer != address);
     let peers: Vec<&String> = peers.collect();
-    let set_period = |period: Vec<u8>| statement.send_modify(|it| it.empty_period = period);
     let forming = config.data_dir.join(FORMING_FILE);
     // An earlier start may have crashed while founding.
     let _ = std::fs::remove_file(&forming);
+
     let mut formation =
         Formation::new(&config.member_name, address, config.sorted_initial_members());
-    set_period(random::<16>()?.to_vec());
+    publish_empty_period(statement, random::<16>()?.to_vec());
+
     loop {
         let secret = secrets.own()?;
         let round = join_all(peers.iter().map(|peer| ask(peer, &secret))).await;
@@ -86,17 +89,19 @@ async fn decide(
             Step::Confirm => continue,
             Step::Wait(reason) => reason,
             Step::Found => {
-                set_period(Vec::new());
+                publish_empty_period(statement, Vec::new());
                 write_private(&forming, "")?;
                 let cluster = Keys::load_or_create(&config.data_dir)?.member.cluster_id;
                 info!(cluster, "founded a new cluster: all initial members are empty");
                 return Ok(());
             }
             Step::Join(members) => {
-                set_period(Vec::new());
+                // End the empty period first, so that no peer founds a cluster while this member
+                // receives the data of another. A failed attempt starts a new period.
+                publish_empty_period(statement, Vec::new());
                 let joined = join_with_secret(config, address, &members, &secret).await;
                 let Err(error) = joined else { return Ok(()) };
-                set_period(random::<16>()?.to_vec());
+                publish_empty_period(statement, random::<16>()?.to_vec());
                 format!(
                     "cannot join the cluster at {}: {error:#}. If most members have lost their \
                      data, run `recover` on one that has not",
@@ -104,11 +109,18 @@ async fn decide(
                 )
             }
         };
+
         if health.set_waiting(&reason) {
             warn!(reason, "this member has no cluster yet");
         }
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
+}
+
+/// Sets the id of the period for which this member has had no data. An empty id tells the peers that it
+/// is joining or founding a cluster.
+fn publish_empty_period(statement: &watch::Sender<MemberStatement>, period: Vec<u8>) {
+    statement.send_modify(|statement| statement.empty_period = period);
 }
 
 async fn ask(peer: &str, secret: &JoinToken) -> (String, Seen) {
@@ -121,12 +133,12 @@ async fn ask(peer: &str, secret: &JoinToken) -> (String, Seen) {
             (true, false) => Seen::Empty { period, name, initial_members },
         })
     };
-    let seen = match tokio::time::timeout(ASK_TIMEOUT, ask).await {
-        Ok(Ok(seen)) => seen,
+    let peer_state = match tokio::time::timeout(ASK_TIMEOUT, ask).await {
+        Ok(Ok(peer_state)) => peer_state,
         Ok(Err(error)) => Seen::Unknown(error.root_cause().to_string()),
         Err(_) => Seen::Unknown("no response".to_owned()),
     };
-    (peer.to_owned(), seen)
+    (peer.to_owned(), peer_state)
 }
 
 /// Returns a listener with a throwaway certificate.

@@ -65,6 +65,7 @@ impl Handle {
         let is_read = matches!(request, Request::GetSandbox(_));
         let traceparent = if is_read { String::new() } else { trace::traceparent() };
         self.send(Message::Request(caller, request, PendingCall { reply, traceparent })).await?;
+
         match tokio::time::timeout(timeout, answer).await {
             Ok(Ok(Ok(answer))) => Ok(answer),
             Ok(Ok(Err(refusal))) => Err(refused(&refusal)),
@@ -133,10 +134,11 @@ impl Handle {
         let Some(known) = members.iter().find(|member| member.id == id) else {
             return !self.removed.borrow().contains(&id);
         };
-        let has_name = |member: &v1::MemberRecord| {
-            member.name == name && member.wanted() != MemberRole::Removed
-        };
-        known.name == name || !members.iter().any(has_name)
+
+        known.name == name
+            || !members
+                .iter()
+                .any(|member| member.name == name && member.wanted() != MemberRole::Removed)
     }
 
     /// Returns whether the peer's identity was revoked after its certificate was issued.

@@ -4,6 +4,7 @@
 //! member polls the others, so a new leader, and a member without one, knows them at once.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -88,16 +89,18 @@ impl Monitor {
             leader: member.leads,
             reachable: member.answers,
             behind: member.behind,
-            health: polled.health.filter(|_| member.answers),
+            health: if member.answers { polled.health } else { None },
             ..polled
         }
     }
 
     /// Returns a member's status as far as it is known without a leader.
     pub(crate) fn as_polled(&self, record: v1::MemberRecord) -> v1::MemberStatus {
-        let answer = match self.local.get().is_some_and(|local| local.id == record.id) {
-            true => Some(Some(self.own())),
-            false => self.others.lock().get(&record.id).cloned(),
+        let is_this_member = self.local.get().is_some_and(|local| local.id == record.id);
+        let answer = if is_this_member {
+            Some(Some(self.own()))
+        } else {
+            self.others.lock().get(&record.id).cloned()
         };
         v1::MemberStatus {
             voter: record.wanted() == MemberRole::Voter,
@@ -123,12 +126,14 @@ pub(crate) fn start<Stop: Future<Output = ()>>(
         http_url: service.http_url.clone(),
         backups,
     });
+
     let sources = Sources {
         data_dir: config.data_dir.clone(),
         http_file: config.http.as_ref().and_then(|http| http.cert_file.clone()),
         ingress_file: config.ingress.as_ref().and_then(|ingress| ingress.cert_file.clone()),
         rotation: Arc::clone(&service.rotation),
     };
+
     let service = service.clone();
     async move {
         tokio::select! {
@@ -154,13 +159,15 @@ async fn poll(
     service: &Service,
     member: v1::MemberRecord,
 ) -> Option<(u64, Option<v1::MemberHealth>)> {
-    let ask = |channel| async {
+    let answer = service.ask_member(&member, |channel| async {
         match grpc::control_plane(channel).get_member_health(v1::GetMemberHealthRequest {}).await {
             Ok(report) => Some(Some(report.into_inner())),
-            Err(status) => (status.code() == Code::Unimplemented).then_some(None),
+            // A member that predates health reports is reachable, but has no report.
+            Err(status) if status.code() == Code::Unimplemented => Some(None),
+            Err(_) => None,
         }
-    };
-    Some((member.id, service.ask_member(&member, ask).await?))
+    });
+    Some((member.id, answer.await?))
 }
 
 /// The places where this member measures its own health.
@@ -174,18 +181,16 @@ struct Sources {
 
 impl Sources {
     fn measure(&self) -> v1::MemberHealth {
-        let of_file = |path: &Option<PathBuf>| {
-            validity(&config_file::read(path.as_ref()?, config_file::CONFIG_BYTES_MAX).ok()?).ok()
-        };
         let own = self.rotation.store.info();
         // During a rotation, servers use the old CA until it is retired.
         let ca = validity(self.rotation.current().authority(Role::Member).certificate_pem());
         let periods = [
             ("ca", ca.ok()),
             ("member", Some(own.not_before..own.not_after)),
-            ("http", of_file(&self.http_file)),
-            ("ingress", of_file(&self.ingress_file)),
+            ("http", self.http_file.as_deref().and_then(file_validity)),
+            ("ingress", self.ingress_file.as_deref().and_then(file_validity)),
         ];
+
         let certificates = periods.into_iter().filter_map(|(name, period)| {
             let period = period?;
             Some(v1::CertificateExpiry {
@@ -200,6 +205,11 @@ impl Sources {
             ..Default::default()
         }
     }
+}
+
+/// Returns the validity period of the certificate in a file, if it can be read.
+fn file_validity(path: &Path) -> Option<Range<SystemTime>> {
+    validity(&config_file::read(path, config_file::CONFIG_BYTES_MAX).ok()?).ok()
 }
 
 fn ms_between(start: SystemTime, end: SystemTime) -> u64 {

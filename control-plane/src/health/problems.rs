@@ -40,15 +40,18 @@ pub(crate) fn assess<'a>(
     facts: Facts,
     nodes: impl IntoIterator<Item = (&'a v1::Node, Option<Arc<v1::NodeHealth>>)>,
 ) -> v1::ClusterHealth {
-    let mut found = Findings::default();
+    let mut findings = Findings::default();
     let mut versions = BTreeMap::<&str, u32>::new();
     let mut offered = Resources::default();
     let mut reserved = Resources::default();
-    found.check_quorum(&facts.members);
+    findings.check_quorum(&facts.members);
+
     for (node, report) in nodes {
-        found.check_node(node);
-        if let Some(report) = report.filter(|_| facts.for_operator) {
-            found.check_node_report(&node.name, &report, facts.now_ms);
+        findings.check_node(node);
+        if facts.for_operator
+            && let Some(report) = report
+        {
+            findings.check_node_report(&node.name, &report, facts.now_ms);
         }
         if node.state() == v1::NodeState::Ready {
             *versions.entry(&node.version).or_default() += 1;
@@ -56,20 +59,27 @@ pub(crate) fn assess<'a>(
         offered = offered.plus(Resources::from(&node.capacity.unwrap_or_default()));
         reserved = reserved.plus(Resources::from(&node.reserved.unwrap_or_default()));
     }
-    found.check_capacity(offered, reserved);
-    facts.recovery.iter().for_each(|problem| found.add_recovery_problem(problem));
-    if facts.for_operator {
-        found.check_member_reports(&facts);
-        let of_members = facts.member_versions.iter().map(String::as_str);
-        found.check_versions(of_members.chain(versions.keys().copied()).collect());
-        found.health.members = facts.members;
+    findings.check_capacity(offered, reserved);
+
+    for problem in &facts.recovery {
+        findings.add_recovery_problem(problem);
     }
-    let counted =
-        |(version, count): (&str, u32)| v1::VersionCount { version: version.into(), count };
+
+    if facts.for_operator {
+        findings.check_member_reports(&facts);
+        let of_members = facts.member_versions.iter().map(String::as_str);
+        findings.check_versions(of_members.chain(versions.keys().copied()).collect());
+        findings.health.members = facts.members;
+    }
+
     v1::ClusterHealth {
-        problems: found.problems.into_values().flatten().collect(),
-        node_versions: versions.into_iter().take(LISTED_MAX).map(counted).collect(),
-        ..found.health
+        problems: findings.problems.into_values().flatten().collect(),
+        node_versions: versions
+            .into_iter()
+            .take(LISTED_MAX)
+            .map(|(version, count)| v1::VersionCount { version: version.into(), count })
+            .collect(),
+        ..findings.health
     }
 }
 
@@ -96,6 +106,7 @@ impl Findings {
             self.health.omitted_problems += 1;
             return;
         }
+
         let mut problem = v1::Problem {
             alert: alert.name(),
             critical: alert.is_critical(),
@@ -121,8 +132,12 @@ impl Findings {
         let alert = Alert::RecoveryIncomplete;
         let omitted = self.health.omitted_problems;
         self.add(alert, Subject::Cluster, &text);
-        let added = self.problems.get_mut(&alert).and_then(|listed| listed.last_mut());
-        if let Some(added) = added.filter(|_| self.health.omitted_problems == omitted) {
+
+        // Replace the alert's general advice with the specific one, unless the list was already full.
+        let was_listed = self.health.omitted_problems == omitted;
+        if was_listed
+            && let Some(added) = self.problems.get_mut(&alert).and_then(|listed| listed.last_mut())
+        {
             added.next_step = next_step;
         }
     }
@@ -135,6 +150,7 @@ impl Findings {
                 self.add(Alert::MemberDown, Subject::Member(&member.name), "does not respond");
             }
         }
+
         let v1::ClusterHealth { voters, reachable_voters, .. } = self.health;
         if !members.iter().any(|member| member.leader) {
             let text = "has no leader, so no sandbox can be created or started";
@@ -240,8 +256,12 @@ impl Findings {
 fn near_expiry(expires_ms: u64, lifetime_ms: u64, now_ms: u64) -> Option<String> {
     let notice_ms = EXPIRY_NOTICE_MS.min(lifetime_ms / 4);
     let is_near = expires_ms != 0 && expires_ms < now_ms.saturating_add(notice_ms);
+    if !is_near {
+        return None;
+    }
+
     let verb = if expires_ms <= now_ms { "expired" } else { "expires" };
-    is_near.then(|| format!("{verb} at {}", timestamp(expires_ms)))
+    Some(format!("{verb} at {}", timestamp(expires_ms)))
 }
 
 fn timestamp(unix_ms: u64) -> humantime::Rfc3339Timestamp {

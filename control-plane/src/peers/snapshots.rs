@@ -50,22 +50,27 @@ impl Snapshots {
         if self.busy.load(Ordering::Relaxed) && self.term >= message.term {
             return;
         }
+
         let to = message.to;
         let busy = Arc::new(AtomicBool::new(true));
         self.term = message.term;
         self.busy = Arc::clone(&busy);
         self.tasks = JoinSet::new(); // Aborts the previous transfer.
+
         self.tasks.spawn(async move {
             // The checksum of a large state would block other tasks.
-            let prepare = move || Snapshot::new(message, addresses, tls);
-            let Ok(snapshot) = tokio::task::spawn_blocking(prepare).await else { return };
+            let prepared =
+                tokio::task::spawn_blocking(move || Snapshot::new(message, addresses, tls));
+            let Ok(snapshot) = prepared.await else { return };
             let index = snapshot.label.index;
+
             let sent = tokio::time::timeout(SNAPSHOT_TIMEOUT, snapshot.carry()).await;
             let result = sent.map_err(SendError::from).and_then(|sent| sent);
             match &result {
                 Ok(()) => info!(to, index, "snapshot sent"),
                 Err(error) => warn!(to, index, %error, "snapshot transfer failed"),
             }
+
             busy.store(false, Ordering::Relaxed);
             let _ = core.report(Input::SnapshotSent { to, arrived: result.is_ok() }).await;
         });
@@ -125,6 +130,7 @@ impl Snapshot {
             Err(status) if status.code() == Code::Unimplemented => 0,
             Err(status) => return Err(status.into()),
         };
+
         let from = usize::try_from(arrived).unwrap_or(usize::MAX).min(self.state.len());
         debug!(address, from, "sending snapshot");
         member.carry_snapshot(stream::iter(self.pieces(from))).await?;

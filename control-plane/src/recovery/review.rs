@@ -31,6 +31,7 @@ pub(super) fn items(state: &State, now_ms: u64) -> Vec<Value> {
         Some(ring) => format!("last changed {}", timestamp(ring.since_ms)),
         None => "never rotated".to_owned(),
     };
+
     let kinds = [
         ("users", users, "Users with access", "tow access revoke USER"),
         ("operators", operators, "Operators", "tow access set-role USER user"),
@@ -45,6 +46,7 @@ pub(super) fn items(state: &State, now_ms: u64) -> Vec<Value> {
         ("shares", shares, "Sandboxes whose shares end", "tow share SANDBOX PORT"),
         ("cluster_keys", BTreeSet::from([rotation]), "The cluster's keys", "tow ca rotate"),
     ];
+
     let present = kinds.into_iter().filter(|(_, names, ..)| !names.is_empty());
     present
         .map(|(kind, names, title, command)| {
@@ -59,22 +61,29 @@ pub(super) fn items(state: &State, now_ms: u64) -> Vec<Value> {
         .collect()
 }
 
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}
+
 /// Formats the review in the report of a recovery or of its dry run.
 pub(super) fn summary(report: &Value) -> String {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let mut lines = vec![format!(
         "Once the member runs, it takes later revocations, handovers and restrictions from the nodes. \
          If `tow status` says that no node had any, repeat those made after {}. The state has:",
         text(&report["as_of"])
     )];
+
     for item in report["review"].as_array().into_iter().flatten() {
         let names = item["names"].as_array().into_iter().flatten();
         let mut names: Vec<_> = names.take(PRINTED_NAMES_MAX).map(text).collect();
         let more = item["count"].as_u64().unwrap_or_default().saturating_sub(names.len() as u64);
-        names.extend((more > 0).then(|| format!("and {more} more")));
+        if more > 0 {
+            names.push(format!("and {more} more"));
+        }
         lines.push(format!("  {}: {}", text(&item["title"]), names.join(", ")));
         lines.push(format!("      {}", text(&item["command"])));
     }
+
     lines.push(
         "Users and nodes that enrolled later are not listed, but their certificates are valid."
             .into(),

@@ -42,12 +42,12 @@ impl KeySet {
 
     /// Decrypts a key ring.
     pub(crate) fn open(ring: v1::KeyRing, keys: &Keys) -> Result<Self> {
-        let damaged = || anyhow!("the key ring is damaged, or `token.key` is of another cluster");
         let (nonce, sealed) = ring.sealed.split_first_chunk::<NONCE_LEN>().ok_or_else(damaged)?;
         let nonce = Nonce::assume_unique_for_key(*nonce);
         let mut buffer = sealed.to_vec();
         let plain = keys.ring_key()?.open_in_place(nonce, associated(&ring), &mut buffer);
         let plain = v1::RingKeys::decode(&*plain.map_err(|_| damaged())?)?;
+
         let (old, new) = match plain.keys.as_slice() {
             [only] => (None, only),
             [old, new] => (Some(Signers::of(old)?), new),
@@ -58,7 +58,7 @@ impl KeySet {
 
     /// Returns the encrypted ring of the next generation. Staging creates the new keys.
     pub(crate) fn successor(&self, phase: KeyPhase, keys: &Keys) -> Result<v1::KeyRing> {
-        let kept = match phase {
+        let exported = match phase {
             KeyPhase::Staged => {
                 let cluster = &keys.member.cluster_id;
                 let authority = CertificateAuthority::create(cluster, SystemTime::now())?;
@@ -68,11 +68,13 @@ impl KeySet {
             KeyPhase::Rotated | KeyPhase::Retiring => self.all().map(Signers::export).collect(),
             KeyPhase::Stable => vec![self.new.export()],
         };
+
         let generation = self.ring.generation + 1;
         let phase = phase.into();
         let ring = v1::KeyRing { generation, phase, since_ms: unix_ms(), sealed: Vec::new() };
+
         let nonce = random()?;
-        let mut buffer = v1::RingKeys { keys: kept }.encode_to_vec();
+        let mut buffer = v1::RingKeys { keys: exported }.encode_to_vec();
         let unique = Nonce::assume_unique_for_key(nonce);
         let sealed =
             keys.ring_key()?.seal_in_place_append_tag(unique, associated(&ring), &mut buffer);
@@ -122,7 +124,10 @@ impl KeySet {
 
     /// Returns the old keys before the phase `first`, and the new ones from then on.
     fn new_from(&self, first: KeyPhase) -> &Signers {
-        self.old.as_ref().filter(|_| self.ring.phase() < first).unwrap_or(&self.new)
+        match &self.old {
+            Some(old) if self.ring.phase() < first => old,
+            _ => &self.new,
+        }
     }
 
     fn all(&self) -> impl Iterator<Item = &Signers> {
@@ -146,6 +151,10 @@ impl Signers {
             ..Default::default()
         }
     }
+}
+
+fn damaged() -> anyhow::Error {
+    anyhow!("the key ring is damaged, or `token.key` is of another cluster")
 }
 
 /// Returns the plain fields that the encryption authenticates.

@@ -48,7 +48,9 @@ pub(crate) fn next_phase(
         (true, KeyPhase::Rotated) => KeyPhase::Retiring,
         (true, KeyPhase::Retiring) => KeyPhase::Stable,
     };
-    Ok((status.pending_members.is_empty() && status.pending_nodes.is_empty()).then_some(next))
+
+    let is_confirmed = status.pending_members.is_empty() && status.pending_nodes.is_empty();
+    Ok(if is_confirmed { Some(next) } else { None })
 }
 
 #[cfg(test)]
