@@ -13,11 +13,9 @@ pub(crate) async fn serve(
     let path = uri.path();
     let is_read = matches!(method, Method::GET | Method::HEAD);
     let is_reserved = path.starts_with("/api/") || path.starts_with("/auth/");
-    let file = towline_console::file(path).filter(|_| is_read && !is_reserved);
+    let file = if is_read && !is_reserved { towline_console::file(path) } else { None };
     let file = file.ok_or_else(|| ApiError::missing("route", &format!("{method} {path}")))?;
-    let has = |name: HeaderName, part: &str| {
-        headers.get(name).and_then(|it| it.to_str().ok()).is_some_and(|it| it.contains(part))
-    };
+
     let etag = file.etag();
     let common = [
         (header::CONTENT_TYPE, file.content_type),
@@ -25,11 +23,15 @@ pub(crate) async fn serve(
         (header::VARY, "Accept-Encoding"),
         (header::ETAG, etag.as_str()),
     ];
-    Ok(if has(header::IF_NONE_MATCH, &etag) {
+    Ok(if header_contains(&headers, header::IF_NONE_MATCH, &etag) {
         (StatusCode::NOT_MODIFIED, common).into_response()
-    } else if has(header::ACCEPT_ENCODING, "gzip") {
+    } else if header_contains(&headers, header::ACCEPT_ENCODING, "gzip") {
         (common, [(header::CONTENT_ENCODING, "gzip")], file.gzip).into_response()
     } else {
         (common, file.decompress().map_err(ApiError::internal)?).into_response()
     })
+}
+
+fn header_contains(headers: &HeaderMap, name: HeaderName, part: &str) -> bool {
+    headers.get(name).and_then(|it| it.to_str().ok()).is_some_and(|it| it.contains(part))
 }

@@ -58,9 +58,10 @@ impl FromRequestParts<Arc<Gateway>> for LastKnownUser {
         gateway: &Arc<Gateway>,
     ) -> Result<Self, ApiError> {
         let token = bearer_token(parts)?;
-        let session = match token.starts_with(sessions::PREFIX) {
-            true => Some(last_known_session(gateway, sessions::digest(token)).await?),
-            false => None,
+        let session = if token.starts_with(sessions::PREFIX) {
+            Some(last_known_session(gateway, sessions::digest(token)).await?)
+        } else {
+            None
         };
         user_of(gateway, token, session).await.map(Self)
     }
@@ -76,9 +77,10 @@ fn bearer_token(parts: &Parts) -> Result<&str, ApiError> {
 
 /// Authenticates the token of a session, or a scoped token.
 pub(crate) async fn authenticate(gateway: &Arc<Gateway>, token: &str) -> Result<User, ApiError> {
-    let session = match token.starts_with(sessions::PREFIX) {
-        true => Some(find_session(gateway, sessions::digest(token)).await?),
-        false => None,
+    let session = if token.starts_with(sessions::PREFIX) {
+        Some(find_session(gateway, sessions::digest(token)).await?)
+    } else {
+        None
     };
     user_of(gateway, token, session).await
 }
@@ -93,6 +95,7 @@ async fn user_of(
     if session.as_ref().is_some_and(|session| session.link) {
         return Err(refused("this is the code of a link: exchange it at POST /api/v1/session"));
     }
+
     let (client, credential) = match gateway.cached(&digest) {
         Some(cached) => cached,
         None => {
@@ -104,6 +107,8 @@ async fn user_of(
             (client, credential)
         }
     };
+
+    // The credential of a cached client may have been revoked since it was created.
     gateway.backend.check(&credential)?;
     Ok(User { client, session, gateway: Arc::clone(gateway), credential })
 }
@@ -116,7 +121,8 @@ pub(crate) async fn find_session(
     session_in(gateway.read(MEMBER, Request::GetSession(digest)).await?)
 }
 
-/// Looks up a session without waiting for an election, and without a leader in this replica alone.
+/// Looks up a session without waiting for an election. If there is no leader, it reads only this
+/// member's replica.
 async fn last_known_session(
     gateway: &Gateway,
     digest: Vec<u8>,
@@ -124,7 +130,7 @@ async fn last_known_session(
     let confirmed = gateway.backend.read(MEMBER, Request::GetSession(digest.clone())).await;
     session_in(match confirmed.map_err(ApiError::from) {
         Err(outage) if outage.is_temporary() => {
-            // A session that this replica lacks may be a new one, so its absence is no refusal.
+            // This replica may lack a new session, so report the outage and not a refusal then.
             let stored = gateway.backend.read(MEMBER, Request::GetStoredSession(digest)).await;
             stored.map_err(|_| outage)?
         }
@@ -177,6 +183,7 @@ async fn enroll(gateway: &Gateway, text: &str) -> Result<(Client, Credential), A
     let Some(token) = token.filter(|token| !token.is_secret()) else {
         return Err(refused("the bearer token is neither a session's token nor a scoped token"));
     };
+
     let members = gateway.backend.members();
     let enrolled = enroll_at_leader(&members, &token, &token.id.to_string()).await;
     let (_, enrolled) = enrolled.map_err(|error| match error {
@@ -185,6 +192,7 @@ async fn enroll(gateway: &Gateway, text: &str) -> Result<(Client, Credential), A
         }
         _ => refused("the scoped token has ended or is not of this cluster: ask for a new one"),
     })?;
+
     let client = gateway.client_with(&enrolled.certificate_pem, &enrolled.key_pem)?;
     let peer =
         Peer { not_before: Some(client.session().store().info().not_before), ..Peer::default() };

@@ -68,12 +68,13 @@ impl Config {
         let scheme = if self.cert_file.is_some() { "https" } else { "http" };
         let text = self.url.clone().unwrap_or_else(|| format!("{scheme}://{address}"));
         let url = Url::parse(&text).map_err(|_| ConfigError::Url)?;
+
         let origin = url.origin().ascii_serialization();
         let is_private = url.scheme() == "https" || url.scheme() == "http" && is_loopback(&url);
-        match is_private && url.as_str().strip_suffix('/') == Some(origin.as_str()) {
-            true => Ok(origin),
-            false => Err(ConfigError::Url),
+        if !is_private || url.as_str().strip_suffix('/') != Some(origin.as_str()) {
+            return Err(ConfigError::Url);
         }
+        Ok(origin)
     }
 }
 

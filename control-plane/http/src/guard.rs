@@ -41,8 +41,7 @@ pub(crate) struct Site {
 
 impl Site {
     fn check(&self, headers: &HeaderMap, is_api: bool) -> Result<(), &'static str> {
-        let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-        let host = text("host").unwrap_or_default();
+        let host = header_text(headers, "host").unwrap_or_default();
         let own = format!("{}://{host}", if self.tls { "https" } else { "http" });
         // With TLS, the certificate keeps other names from being pointed at this server.
         let is_known = self.tls
@@ -51,13 +50,21 @@ impl Site {
         if !is_known {
             return Err("this server is not known under that host name: set it in http.url");
         }
-        let is_foreign = text("origin").is_some_and(|origin| origin != own && origin != self.url)
-            || text("sec-fetch-site").is_some_and(|site| !matches!(site, "same-origin" | "none"));
-        match is_api && is_foreign {
-            true => Err("cross-site requests are refused"),
-            false => Ok(()),
+
+        let is_foreign = header_text(headers, "origin")
+            .is_some_and(|origin| origin != own && origin != self.url)
+            || header_text(headers, "sec-fetch-site")
+                .is_some_and(|site| !matches!(site, "same-origin" | "none"));
+        if is_api && is_foreign {
+            return Err("cross-site requests are refused");
         }
+        Ok(())
     }
+}
+
+/// Returns a header's value. One that is not text counts as present and empty.
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name).map(|value| value.to_str().unwrap_or_default())
 }
 
 pub(crate) async fn guard(State(site): State<Arc<Site>>, request: Request, next: Next) -> Response {
@@ -74,9 +81,10 @@ pub(crate) async fn guard(State(site): State<Arc<Site>>, request: Request, next:
 /// Checks a request, and reads its body.
 async fn admit(site: &Site, request: Request) -> Result<Request, ApiError> {
     let (mut parts, body) = request.into_parts();
-    // Other sites may link to the console's pages, which hold no data.
+    // Other sites may link to the console's pages, which contain no data.
     let is_api = parts.uri.path().starts_with("/api/");
     site.check(&parts.headers, is_api).map_err(|text| ApiError::new(Reason::Forbidden, text))?;
+
     let Ok(body) = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, BODY_MAX)).await else {
         let message = format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs());
         return Err(ApiError::invalid(message).with_status(StatusCode::REQUEST_TIMEOUT));
@@ -85,6 +93,7 @@ async fn admit(site: &Site, request: Request) -> Result<Request, ApiError> {
         ApiError::invalid(format!("the body is larger than {} KiB", BODY_MAX >> 10))
             .with_status(StatusCode::PAYLOAD_TOO_LARGE)
     })?;
+
     if body.is_empty() {
         parts.headers.remove(header::CONTENT_TYPE);
     }
@@ -101,10 +110,12 @@ async fn explain(response: Response) -> Response {
     {
         return response;
     }
+
     let text = to_bytes(response.into_body(), 2 * BODY_MAX).await.unwrap_or_default();
-    let message = match text.is_empty() {
-        true => status.canonical_reason().unwrap_or_default().to_lowercase(),
-        false => human::shortened(&String::from_utf8_lossy(&text), MESSAGE_MAX),
+    let message = if text.is_empty() {
+        status.canonical_reason().unwrap_or_default().to_lowercase()
+    } else {
+        human::shortened(&String::from_utf8_lossy(&text), MESSAGE_MAX)
     };
     let status = match status {
         StatusCode::UNPROCESSABLE_ENTITY => StatusCode::BAD_REQUEST,

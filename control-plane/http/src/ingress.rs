@@ -88,18 +88,24 @@ impl Ingress {
         sandbox: SandboxId,
         mut request: Request<Body>,
     ) -> Result<Response, ApiError> {
-        let failed = |error| {
-            ApiError::new(Reason::Unavailable, format!("the guest agent did not answer: {error}"))
-        };
-        let mut upstream = Upstream::new(client.open_envd(sandbox).await?).await.map_err(failed)?;
+        let mut upstream =
+            Upstream::new(client.open_envd(sandbox).await?).await.map_err(no_answer)?;
         request.headers_mut().insert(header::HOST, HeaderValue::from_static("localhost"));
-        let response = upstream.sender.send_request(request).await.map_err(failed)?;
-        let holding = move |error| {
-            let _open_until_the_body_is_dropped = &upstream;
-            error
-        };
-        Ok(response.map(|body| Body::new(body.map_err(holding))))
+        let response = upstream.sender.send_request(request).await.map_err(no_answer)?;
+
+        // Dropping `upstream` closes the connection, so the body has to own it. The closure does nothing
+        // else.
+        Ok(response.map(|body| {
+            Body::new(body.map_err(move |error| {
+                let _open_until_the_body_is_dropped = &upstream;
+                error
+            }))
+        }))
     }
+}
+
+fn no_answer(error: hyper::Error) -> ApiError {
+    ApiError::new(Reason::Unavailable, format!("the guest agent did not answer: {error}"))
 }
 
 /// Answers a request: for a sandbox, or else with `api`.
@@ -113,6 +119,7 @@ async fn dispatch(
     let is_page = refusal::wants_page(&parts.headers);
     let target = Target::of(&parts, &ingress.address.scheme, ingress.config.name());
     parts.uri = parts.uri.path_and_query().cloned().map(Into::into).unwrap_or_default();
+
     match target {
         Ok(Some(target)) => {
             let served = proxy::serve(ingress, connection, &target, parts, body).await;

@@ -110,11 +110,13 @@ impl SignOn {
         if let Some(error) = query.error {
             return Err(SignOnError::Denied(human::excerpt(&error)));
         }
+
         let config = self.provider.config();
         let backend = &self.gateway.backend;
         let claims = self.provider.claims(&self.callback_url(), flow, query.code).await?;
         let user = claims::user(config, &claims)?;
         let group = claims::group(config, &claims, &user)?;
+
         let request = v1::SignOnRequest {
             idempotency_key: towline_sdk::session::new_key(),
             user: user.clone(),
@@ -126,10 +128,10 @@ impl SignOn {
             adopt: config.adopt_users,
             wants_token: flow.is_for_tow,
         };
-        let refused = |error: &dyn std::fmt::Display| SignOnError::Refused(error.to_string());
         let role = if request.is_operator { Role::Operator } else { Role::User };
         let admitted =
             backend.sign_on(request).await.map_err(|status| refused(&status.message()))?;
+
         if flow.is_for_tow {
             let token = admitted.token.parse().map_err(|error| refused(&error))?;
             let code = SignOnCode { user, members: admitted.members, token };
@@ -154,6 +156,10 @@ impl SignOn {
         let encoded: String = url::form_urlencoded::byte_serialize(message.as_bytes()).collect();
         Redirect::to(&format!("/#error={}", encoded.replace('+', "%20"))).into_response()
     }
+}
+
+fn refused(error: &dyn std::fmt::Display) -> SignOnError {
+    SignOnError::Refused(error.to_string())
 }
 
 fn code_page(code: &SignOnCode) -> Html<String> {

@@ -120,9 +120,12 @@ pub(crate) fn router() -> Router<Arc<Gateway>> {
     let (router, api) =
         OpenApiRouter::with_openapi(base).nest("/api/v1", routes::all()).split_for_parts();
     let text = Bytes::from(format!("{:#}\n", document(&api)));
-    let serve =
-        move || std::future::ready(([(header::CONTENT_TYPE, "application/json")], text.clone()));
-    router.route("/api/v1/openapi.json", get(serve))
+    router.route(
+        "/api/v1/openapi.json",
+        get(move || {
+            std::future::ready(([(header::CONTENT_TYPE, "application/json")], text.clone()))
+        }),
+    )
 }
 
 /// Adds the schemas, the bearer scheme and each operation's error response.

@@ -44,7 +44,7 @@ impl<T> Page<T> {
     ) -> Self {
         let rest = &matches[matches.partition_point(is_before)..];
         let (page, more) = rest.split_at(limit.min(rest.len()));
-        let next = page.last().filter(|_| !more.is_empty()).map(cursor);
+        let next = if more.is_empty() { None } else { page.last().map(cursor) };
         Self { items: page.iter().map(item).collect(), total: matches.len(), next }
     }
 }
@@ -71,14 +71,14 @@ impl ListQuery {
     ) -> Result<Page<T>, ApiError> {
         let size = if self.limit.is_some() { limit(self.limit)? } else { usize::MAX };
         let after = self.after.as_deref().unwrap_or_default();
-        let mut keyed: Vec<_> = matches.map(|found| (key(found), found)).collect();
+        let mut keyed: Vec<_> = matches.map(|record| (key(record), record)).collect();
         keyed.sort_unstable_by(|one, other| one.0.cmp(&other.0));
         Ok(Page::of(
             &keyed,
             size,
             |(key, _)| key.as_str() <= after,
             |(key, _)| key.clone(),
-            |(_, found)| item(found),
+            |(_, record)| item(record),
         ))
     }
 }

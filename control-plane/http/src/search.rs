@@ -29,12 +29,16 @@ impl Search {
 
 /// Returns whether one of the fields contains a word of a [`Search`], ignoring ASCII case.
 pub(crate) fn contains<'a>(fields: impl IntoIterator<Item = &'a str>, word: &str) -> bool {
-    let is_word = |part: &[u8]| part.eq_ignore_ascii_case(word.as_bytes());
     fields.into_iter().filter(|field| field.len() >= word.len()).any(|field| {
         // Few fields have capitals. This fold and `str::contains` are both vectorised.
-        match field.bytes().fold(false, |found, byte| found | byte.is_ascii_uppercase()) {
-            true => field.as_bytes().windows(word.len()).any(is_word),
-            false => field.contains(word),
+        let has_capitals = field.bytes().fold(false, |any, byte| any | byte.is_ascii_uppercase());
+        if has_capitals {
+            field
+                .as_bytes()
+                .windows(word.len())
+                .any(|part| part.eq_ignore_ascii_case(word.as_bytes()))
+        } else {
+            field.contains(word)
         }
     })
 }

@@ -68,9 +68,13 @@ impl Server {
         config.check()?;
         let files = config.cert_file.clone().zip(config.key_file.clone());
         let tls = files.map(|(certificate, key)| Tls::open(certificate, key)).transpose()?;
-        let failed = |error| ServerError::Listen(config.listen, error);
-        let listener = TcpListener::bind(config.listen).await.map_err(failed)?;
-        let url = config.base_url(listener.local_addr().map_err(failed)?)?;
+
+        let listener = TcpListener::bind(config.listen)
+            .await
+            .map_err(|error| ServerError::Listen(config.listen, error))?;
+        let local =
+            listener.local_addr().map_err(|error| ServerError::Listen(config.listen, error))?;
+        let url = config.base_url(local)?;
         Ok(Self { listener, tls, oidc: None, url })
     }
 
@@ -90,10 +94,12 @@ impl Server {
         let router = self.router(backend);
         let mut connections = JoinSet::new();
         loop {
+            // Forget the connections that have ended. At the limit, wait for another to end.
             while connections.try_join_next().is_some() {}
             if connections.len() >= CONNECTIONS_MAX {
                 connections.join_next().await;
             }
+
             match self.listener.accept().await {
                 Ok((tcp, _)) => {
                     let tls = self.tls.as_mut().map(Tls::acceptor);

@@ -78,6 +78,7 @@ where
     let slot = user.take_slot().await?;
     let (sender, mut events) = mpsc::channel(QUEUE_MAX);
     let producing = Box::pin(produce(sender.clone()));
+
     tokio::spawn(async move {
         let _slot = slot;
         let ended = tokio::select! {
@@ -90,6 +91,7 @@ where
             let _ = sender.send(last).await;
         }
     });
+
     let events = futures_util::stream::poll_fn(move |context| {
         events.poll_recv(context).map(|event| event.map(Ok::<_, Infallible>))
     });
@@ -105,7 +107,9 @@ where
 {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        if let Some(error) = check().await.err().filter(|error| !error.is_temporary()) {
+        if let Err(error) = check().await
+            && !error.is_temporary()
+        {
             return error;
         }
     }

@@ -42,20 +42,26 @@ impl Tls {
     }
 }
 
+fn unusable(path: &Path, reason: String) -> ServerError {
+    ServerError::Tls { path: path.into(), reason }
+}
+
+fn read(path: &Path) -> Result<String, ServerError> {
+    config_file::read(path, config_file::CONFIG_BYTES_MAX)
+        .map_err(|error| unusable(path, error.to_string()))
+}
+
 fn load(cert_file: &Path, key_file: &Path) -> Result<Arc<ServerConfig>, ServerError> {
-    let unusable = |path: &Path, reason: String| ServerError::Tls { path: path.into(), reason };
-    let read = |path: &Path| {
-        config_file::read(path, config_file::CONFIG_BYTES_MAX)
-            .map_err(|error| unusable(path, error.to_string()))
-    };
     let certificates = read(cert_file)?;
     let chain: Result<Vec<_>, _> =
         CertificateDer::pem_slice_iter(certificates.as_bytes()).collect();
     let chain = chain.ok().filter(|chain| !chain.is_empty());
     let chain = chain.ok_or_else(|| unusable(cert_file, "expected PEM certificates".into()))?;
+
     // The parser's message could quote the key.
     let key = PrivateKeyDer::from_pem_slice(read(key_file)?.as_bytes())
         .map_err(|_| unusable(key_file, "expected a PEM private key without a password".into()))?;
+
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -124,6 +124,7 @@ impl Overview {
         let mut all = Self::default();
         let mut pools: BTreeMap<&str, PoolTotals> = BTreeMap::new();
         let mut models: BTreeMap<&str, GpuTotals> = BTreeMap::new();
+
         for node in nodes {
             all.nodes.total += 1;
             *match NodeStatus::of(node) {
@@ -136,23 +137,26 @@ impl Overview {
             if node.declared_lost {
                 continue;
             }
-            let mut present = 0;
-            let mut reserved = 0;
+
+            let mut present_milli = 0;
+            let mut reserved_milli = 0;
             for gpu in node.gpus.iter().filter(|gpu| !gpu.gone) {
                 let model = models.entry(gpu.model.as_str()).or_default();
                 model.devices += 1;
                 model.unhealthy += u64::from(!gpu.problem.is_empty());
                 model.reserved_milli += u64::from(gpu.reserved_milli);
-                present += 1000;
-                reserved += u64::from(gpu.reserved_milli);
+                present_milli += 1000;
+                reserved_milli += u64::from(gpu.reserved_milli);
             }
+
             let pool = pools.entry(node.pool.as_str()).or_default();
             pool.nodes += 1;
-            pool.capacity.add(node.capacity, present);
-            pool.reserved.add(node.reserved, reserved);
-            all.capacity.add(node.capacity, present);
-            all.reserved.add(node.reserved, reserved);
+            pool.capacity.add(node.capacity, present_milli);
+            pool.reserved.add(node.reserved, reserved_milli);
+            all.capacity.add(node.capacity, present_milli);
+            all.reserved.add(node.reserved, reserved_milli);
         }
+
         all.pools
             .extend(pools.into_iter().map(|(name, it)| PoolTotals { name: name.into(), ..it }));
         all.gpus

@@ -14,7 +14,7 @@ use towline_sdk::storage::StorageOptions;
 use towline_sdk::{Client, e2b, human, ids};
 
 use super::error::{Error, Result};
-use super::request::{Body, Caller, Found, Others};
+use super::request::{Body, Caller, NamedSandbox, Others};
 use super::spec::{NewSandbox, apply_defaults};
 use super::start::{self, Timeout};
 use super::view::{self, Connection};
@@ -67,6 +67,7 @@ pub(super) async fn create(
     let is_public = network.is_public(&caller.ingress.address)?;
     let egress = network.egress(request.allow_internet_access)?;
     let scope = caller.scope().await?;
+
     let mut spec = Box::new(request.spec(&scope.secrets)?);
     egress.apply(&mut spec, &scope, caller.client()).await?;
     if network.masks_host()? {
@@ -87,6 +88,8 @@ pub(super) async fn create(
         Ok(created)
     })
     .await?;
+
+    // A sandbox that does not become ready is removed when `created` is dropped.
     let opened = open(&caller, &created.sandbox, is_public, timeout).await;
     created.is_kept = opened.is_ok();
     Ok((StatusCode::CREATED, Json(opened?)))
@@ -117,6 +120,7 @@ async fn place(
             return submit(caller, from_image, key).await;
         }
     }
+
     let from = caller.client().find_checkpoint(name).await?.ok_or_else(|| {
         let name = human::excerpt(name);
         Error::missing(format!(
@@ -133,11 +137,15 @@ async fn submit(caller: &Caller, mut spec: v1::SandboxSpec, key: &[u8]) -> Resul
     apply_defaults(&mut spec, &caller.ingress.config);
     let request =
         v1::CreateSandboxRequest { idempotency_key: key.to_vec(), spec: Some(spec.clone()) };
-    let attempt = |mut rpc: RpcClient| {
-        let request = request.clone();
-        async move { rpc.create_sandbox(request).await }
-    };
-    match caller.client().call(attempt).await {
+    let created = caller
+        .client()
+        .call(|mut rpc: RpcClient| {
+            let request = request.clone();
+            async move { rpc.create_sandbox(request).await }
+        })
+        .await;
+
+    match created {
         Ok(sandbox) => Ok(sandbox),
         Err(error) => Err(capacity::convert(caller.client(), error, &spec).await),
     }
@@ -161,13 +169,14 @@ pub(super) enum Forked {
 
 /// Clones the memory and disk of a running sandbox.
 pub(super) async fn fork(
-    Found(caller, origin): Found,
+    NamedSandbox(caller, origin): NamedSandbox,
     Body(request): Body<ForkRequest>,
 ) -> Result<(StatusCode, Json<Vec<Forked>>)> {
     request.others.refuse()?;
     let is_public = view::is_public(&origin, &caller.ingress.address);
     let timeout = Timeout::new(request.timeout);
     let client = caller.client().clone();
+
     let clones: Vec<Unclaimed> = finish(async move {
         let count = request.count.unwrap_or(1);
         let clones = match client.fork_sandbox(&origin, count, String::new()).await {
@@ -181,6 +190,7 @@ pub(super) async fn fork(
         Ok(clones.into_iter().map(|clone| Unclaimed::new(&client, clone)).collect())
     })
     .await?;
+
     let caller = &caller;
     let opened = join_all(clones.iter().map(|clone| async move {
         // A clone starts with its origin's timeout.
@@ -188,6 +198,7 @@ pub(super) async fn fork(
         open(caller, &clone.sandbox, is_public, timeout).await
     }))
     .await;
+
     let results = clones.into_iter().zip(opened).map(|(mut clone, opened)| {
         clone.is_kept = opened.is_ok();
         opened.map_or_else(Forked::Error, Forked::Sandbox)

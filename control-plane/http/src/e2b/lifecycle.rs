@@ -12,19 +12,19 @@ use towline_sdk::{ErrorKind, human, processes, sandboxes};
 
 use super::capacity;
 use super::error::{Error, Result};
-use super::request::{Body, Caller, Found, Others};
+use super::request::{Body, Caller, NamedSandbox, Others};
 use super::start::{self, Timeout};
 use super::view::{self, Connection, Detail, State};
 
 /// Time for which a kill waits until the sandbox no longer counts against the token and the quota.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) async fn get(Found(caller, sandbox): Found) -> Json<Detail> {
+pub(super) async fn get(NamedSandbox(caller, sandbox): NamedSandbox) -> Json<Detail> {
     Json(Detail::new(&sandbox, &caller.ingress.address))
 }
 
 /// Removes a sandbox, unless it has a workspace folder, whose changes only `tow` can examine.
-pub(super) async fn kill(Found(caller, sandbox): Found) -> Result<StatusCode> {
+pub(super) async fn kill(NamedSandbox(caller, sandbox): NamedSandbox) -> Result<StatusCode> {
     let has_folder = sandbox.spec.as_ref().is_some_and(|spec| spec.folder.is_some());
     let intent = if has_folder { Intent::Automatic } else { Intent::Requested };
     let (deleting, _) = match caller.client().delete_sandbox(&sandbox, intent).await {
@@ -38,7 +38,8 @@ pub(super) async fn kill(Found(caller, sandbox): Found) -> Result<StatusCode> {
         }
         deleted => deleted?,
     };
-    // The removal is committed, whether or not its node is quick.
+
+    // The removal is committed, so the request succeeds even if the node takes longer than this.
     let removed = Box::pin(caller.client().wait_removed(&deleting, &()));
     let _ = tokio::time::timeout(REMOVAL_TIMEOUT, removed).await;
     Ok(StatusCode::NO_CONTENT)
@@ -52,7 +53,7 @@ pub(super) struct TimeoutRequest {
 }
 
 pub(super) async fn set_timeout(
-    Found(caller, sandbox): Found,
+    NamedSandbox(caller, sandbox): NamedSandbox,
     Body(request): Body<TimeoutRequest>,
 ) -> Result<StatusCode> {
     request.others.refuse()?;
@@ -71,11 +72,13 @@ pub(super) struct PauseRequest {
 
 /// Puts a sandbox to sleep, which suspends its timeout.
 pub(super) async fn pause(
-    Found(caller, sandbox): Found,
+    NamedSandbox(caller, sandbox): NamedSandbox,
     Body(request): Body<PauseRequest>,
 ) -> Result<StatusCode> {
     request.others.refuse()?;
-    // The timeout of a sandbox that is merely idle still runs.
+
+    // A sandbox that has fallen asleep by itself does not count as paused, because its timeout
+    // still runs.
     let is_paused = match &sandbox.sleep {
         Some(sleep) => sleep.trigger() != SleepTrigger::Idle,
         None => !sandbox.should_run() && sandbox.expires_ms == 0,
@@ -83,6 +86,7 @@ pub(super) async fn pause(
     if is_paused {
         return Err(Error::new(StatusCode::CONFLICT, "the sandbox is already paused"));
     }
+
     sleep(&caller, &sandbox, &request).await.map_err(Error::without_conflict)?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -123,7 +127,7 @@ impl ConnectRequest {
 
 /// Resumes a sandbox if it is paused, and extends its timeout. One without a timeout gets none.
 pub(super) async fn connect(
-    Found(caller, mut sandbox): Found,
+    NamedSandbox(caller, mut sandbox): NamedSandbox,
     Body(request): Body<ConnectRequest>,
 ) -> Result<(StatusCode, Json<Connection>)> {
     request.others.refuse()?;
@@ -133,10 +137,12 @@ pub(super) async fn connect(
             "a sandbox changes its size only when it boots: pause it, and resume it with a reboot",
         ));
     }
+
     let timeout = Timeout::new(request.timeout);
     let has_timeout = sandbox.spec.as_ref().is_some_and(|spec| spec.timeout_s != 0);
     let mut extends =
         has_timeout && sandbox.expires_ms < human::now_ms() + timeout.seconds() * 1000;
+
     // The resumption comes first, so that its refusal leaves the timeout as it is.
     if is_paused {
         *sandbox = match resume(&caller, &sandbox, &request).await {
@@ -151,6 +157,7 @@ pub(super) async fn connect(
             }
         };
     }
+
     if extends {
         let ttl_s = if is_paused { timeout.while_starting() } else { timeout.seconds() };
         match caller.client().set_ttl(&sandbox, ttl_s).await {
@@ -161,6 +168,7 @@ pub(super) async fn connect(
             changed => drop(changed?),
         }
     }
+
     let is_public = view::is_public(&sandbox, &caller.ingress.address);
     let connection = start::open(&caller, &sandbox, is_public).await?;
     if is_paused && extends {

@@ -30,7 +30,8 @@ pub(super) fn respond<T: Serialize>(
     size: usize,
 ) -> Response {
     let (mut tokens, page): (Vec<_>, Vec<_>) = items.by_ref().take(size).unzip();
-    let next = items.next().and(tokens.pop()).map(|token| ("x-next-token", token));
+    let has_more = items.next().is_some();
+    let next = if has_more { tokens.pop().map(|token| ("x-next-token", token)) } else { None };
     (AppendHeaders(next), Json(page)).into_response()
 }
 
@@ -69,7 +70,6 @@ struct Filter {
 
 impl Filter {
     fn new(query: &ListQuery) -> Result<Self> {
-        let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let pairs = url::form_urlencoded::parse(query.metadata.as_deref().unwrap_or("").as_bytes());
         let states = query.state.as_deref().unwrap_or("running,paused").split(',');
         let states = states.map(|state| match state {
@@ -77,6 +77,7 @@ impl Filter {
             "paused" => Ok(State::Paused),
             _ => Err(Error::invalid("a `state` is `running` or `paused`")),
         });
+
         let started_after = match &query.started_after {
             Some(text) => parse_time(text).ok_or_else(|| {
                 Error::invalid(format!("`{}` is not a time of RFC 3339", human::excerpt(text)))
@@ -92,13 +93,20 @@ impl Filter {
     }
 
     fn matches(&self, sandbox: &v1::Sandbox) -> bool {
-        let stored = |key| sandbox.spec.as_ref()?.metadata.get(key);
+        let metadata = sandbox.spec.as_ref().map(|spec| &spec.metadata);
         let template = e2b::without_default_tag(view::template(sandbox));
         view::state(sandbox).is_some_and(|state| self.states.contains(&state))
-            && self.metadata.iter().all(|(key, value)| stored(key) == Some(value))
+            && self
+                .metadata
+                .iter()
+                .all(|(key, value)| metadata.and_then(|all| all.get(key)) == Some(value))
             && self.template.as_deref().is_none_or(|own| e2b::without_default_tag(own) == template)
             && UNIX_EPOCH + Duration::from_millis(sandbox.created_ms) >= self.started_after
     }
+}
+
+fn decode(text: &str) -> String {
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 /// Parses a time of RFC 3339 with any offset. humantime reads only UTC.
@@ -136,17 +144,20 @@ async fn list(caller: Caller, query: &ListQuery, size: usize) -> Result<Response
     let last = last.map(|id| id.map(|id| id.to_vec()).ok_or_else(invalid_token)).transpose()?;
     let is_ascending = query.order == Some(Order::Asc);
     let address = caller.ingress.address.clone();
+
     let response = caller.user.scan(move |inventory| {
         let mut records: Vec<_> = inventory.sandboxes().collect();
         if !is_ascending {
             records.reverse();
         }
-        let follows = |id: &Vec<u8>| {
-            last.as_ref().is_none_or(|last| if is_ascending { id > last } else { id < last })
-        };
+
         let items = records
             .into_iter()
-            .filter(|(_, sandbox)| follows(&sandbox.id))
+            .filter(|(_, sandbox)| match &last {
+                None => true,
+                Some(last) if is_ascending => sandbox.id > *last,
+                Some(last) => sandbox.id < *last,
+            })
             .map(|(record, _)| inventory.view(record))
             .filter(|sandbox| filter.matches(sandbox))
             .map(|sandbox| (view::id(&sandbox), Detail::new(&sandbox, &address)));

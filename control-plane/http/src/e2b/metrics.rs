@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use towline_sdk::{human, processes};
 
 use super::error::Result;
-use super::request::{Found, Query};
+use super::request::{NamedSandbox, Query};
 use super::view::{self};
 
 /// Interval between the two measurements that give the use of the CPUs.
@@ -39,7 +39,7 @@ pub(super) struct Sample {
 
 /// Measures a running sandbox. It wakes none.
 pub(super) async fn get(
-    Found(caller, sandbox): Found,
+    NamedSandbox(caller, sandbox): NamedSandbox,
     Query(range): Query<Range>,
 ) -> Result<Json<Vec<Sample>>> {
     let now_ms = human::now_ms();
@@ -50,10 +50,12 @@ pub(super) async fn get(
     if !includes_now || !is_running {
         return Ok(Json(Vec::new()));
     }
+
     let transport = caller.client().connect(&sandbox).await?;
     let before = processes::stats(&transport, false).await?;
     tokio::time::sleep(SAMPLE_INTERVAL).await;
     let after = processes::stats(&transport, false).await?;
+
     let shape = sandbox.spec.as_ref().and_then(|spec| spec.shape).unwrap_or_default();
     let used_us = after.cpu_us.saturating_sub(before.cpu_us) as f64;
     let elapsed_us = after.clock_us.saturating_sub(before.clock_us).max(1) as f64;

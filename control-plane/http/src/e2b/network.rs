@@ -7,7 +7,7 @@ use towline_proto::v1::{self, NodeFeature};
 use towline_sdk::{Client, human};
 
 use super::error::{Error, Result};
-use super::request::{Body, Found, Others};
+use super::request::{Body, NamedSandbox, Others};
 use super::view::NO_NETWORK;
 
 /// The range that stands for all destinations.
@@ -72,6 +72,7 @@ impl Network {
                  out, and set `allowPublicTraffic` to false",
             ));
         }
+
         let denied = self.deny_out.as_deref().unwrap_or_default();
         let denies_all =
             allow_internet_access == Some(false) || denied.iter().any(|range| range == ALL_TRAFFIC);
@@ -97,12 +98,15 @@ impl Egress {
     ) -> Result<()> {
         spec.policy.clone_from(&scope.policy);
         spec.allow.clone_from(&scope.allow);
+
         match self {
             Self::Also(None) => {}
             Self::Also(Some(allowed)) => spec.allow = allowed,
             narrow if can_restrict(client).await? => {
                 spec.restriction = narrow.restriction(spec, client).await?;
             }
+            // Older nodes know no restrictions. The policy `none` has the same effect, and so has a list
+            // of destinations under a policy that allows nothing by itself.
             Self::Closed => {
                 NO_NETWORK.clone_into(&mut spec.policy);
                 spec.allow.clear();
@@ -130,10 +134,11 @@ impl Egress {
             Self::Only(hosts) => (hosts, true),
             Self::Also(hosts) => (hosts.unwrap_or_default(), false),
         };
-        let is_given = |host: &&String| {
-            Pattern::parse(host).is_ok_and(|pattern| spec.allow.contains(&pattern.to_string()))
-        };
-        if let Some(host) = hosts.iter().find(|host| !is_given(host))
+
+        let foreign_host = hosts.iter().find(|host| {
+            !Pattern::parse(host).is_ok_and(|pattern| spec.allow.contains(&pattern.to_string()))
+        });
+        if let Some(host) = foreign_host
             && allows_nothing(client, &spec.policy).await?
         {
             let host = human::excerpt(host);
@@ -146,16 +151,18 @@ impl Egress {
                 ),
             ));
         }
-        Ok(is_narrow.then_some(v1::NetworkRestriction { allow: hosts }))
+        Ok(if is_narrow { Some(v1::NetworkRestriction { allow: hosts }) } else { None })
     }
 }
 
-/// Nodes are upgraded last, so the members then know restrictions too.
+/// Returns whether the cluster supports network restrictions. Nodes are upgraded last, so if all of
+/// them have the feature, the members have it too.
 async fn can_restrict(client: &Client) -> Result<bool> {
     let nodes = client.list_nodes().await?;
-    let has_feature =
-        |node: &v1::Node| node.features().any(|feature| feature == NodeFeature::Restrictions);
-    Ok(!nodes.is_empty() && nodes.iter().all(has_feature))
+    Ok(!nodes.is_empty()
+        && nodes
+            .iter()
+            .all(|node| node.features().any(|feature| feature == NodeFeature::Restrictions)))
 }
 
 async fn allows_nothing(client: &Client, policy: &str) -> Result<bool> {
@@ -174,7 +181,7 @@ pub(super) struct Update {
 
 /// Restricts a sandbox's network within its policy, or lifts the restriction.
 pub(super) async fn update(
-    Found(caller, sandbox): Found,
+    NamedSandbox(caller, sandbox): NamedSandbox,
     Body(request): Body<Update>,
 ) -> Result<StatusCode> {
     let Network { allow_public_traffic, mask_request_host, .. } = &request.network;
@@ -183,6 +190,7 @@ pub(super) async fn update(
             "only a new sandbox takes `allowPublicTraffic` and `maskRequestHost`",
         ));
     }
+
     let egress = request.network.egress(request.allow_internet_access)?;
     let spec = sandbox.spec.clone().unwrap_or_default();
     if spec.policy == NO_NETWORK
@@ -193,6 +201,7 @@ pub(super) async fn update(
             "the sandbox has the policy `none`, which cannot be changed: create a new one";
         return Err(Error::new(StatusCode::CONFLICT, message));
     }
+
     let restriction = egress.restriction(&spec, caller.client()).await?;
     caller.client().restrict_network(&sandbox, restriction).await?;
     Ok(StatusCode::NO_CONTENT)

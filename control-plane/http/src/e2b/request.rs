@@ -40,6 +40,7 @@ impl FromRequestParts<Arc<Ingress>> for Caller {
             let message = "the API key is not one of Towline: get one with `tow e2b env`";
             Error::new(StatusCode::UNAUTHORIZED, message)
         })?;
+
         let user = auth::authenticate(&ingress.gateway, &token).await;
         let user = user.map_err(|error| match error.reason {
             Reason::NotLoggedIn | Reason::Forbidden => Error::new(
@@ -70,27 +71,29 @@ pub(super) async fn scope_of(client: &Client) -> Result<v1::TokenScope> {
     let own_id = client.user();
     let tokens = client.admin().list_scoped_tokens().await?;
     let own = tokens.into_iter().find(|token| id_text::<TokenId>(&token.id) == own_id);
-    let ended = || Error::new(StatusCode::UNAUTHORIZED, "the API key has ended: get a new one");
-    own.and_then(|token| token.scope).ok_or_else(ended)
+    own.and_then(|token| token.scope)
+        .ok_or_else(|| Error::new(StatusCode::UNAUTHORIZED, "the API key has ended: get a new one"))
 }
 
 /// The caller, and the sandbox that the path names. One outside the token's scope is missing.
-pub(super) struct Found(pub(super) Caller, pub(super) Box<v1::Sandbox>);
+pub(super) struct NamedSandbox(pub(super) Caller, pub(super) Box<v1::Sandbox>);
 
-impl FromRequestParts<Arc<Ingress>> for Found {
+impl FromRequestParts<Arc<Ingress>> for NamedSandbox {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, ingress: &Arc<Ingress>) -> Result<Self> {
         let caller = Caller::from_request_parts(parts, ingress).await?;
         let path = Path::<String>::from_request_parts(parts, ingress).await;
         let Path(text) = path.map_err(|error| Error::invalid(error.body_text()))?;
-        let missing =
-            || Error::missing(format!("sandbox `{}` was not found", human::excerpt(&text)));
-        let id = shares::parse_short_id(&text).or_else(|| text.parse().ok()).ok_or_else(missing)?;
-        let sandbox = caller.client().sandbox_by_id(id.as_bytes()).await?;
-        let sandbox =
-            sandbox.filter(|sandbox| view::state(sandbox).is_some()).ok_or_else(missing)?;
-        Ok(Self(caller, Box::new(sandbox)))
+
+        let sandbox = match shares::parse_short_id(&text).or_else(|| text.parse().ok()) {
+            Some(id) => caller.client().sandbox_by_id(id.as_bytes()).await?,
+            None => None,
+        };
+        match sandbox {
+            Some(sandbox) if view::state(&sandbox).is_some() => Ok(Self(caller, Box::new(sandbox))),
+            _ => Err(Error::missing(format!("sandbox `{}` was not found", human::excerpt(&text)))),
+        }
     }
 }
 
@@ -134,11 +137,6 @@ pub(super) struct Others(BTreeMap<String, Value>);
 impl Others {
     /// Refuses each field that asks for something: one that is neither null nor empty.
     pub(super) fn refuse(&self) -> Result<()> {
-        let is_empty = |value: &Value| match value {
-            Value::Array(items) => items.is_empty(),
-            Value::Object(fields) => fields.is_empty(),
-            value => value.is_null(),
-        };
         match self.0.iter().find(|(_, value)| !is_empty(value)) {
             Some((name, _)) => Err(Error::unsupported(format!(
                 "Towline's E2B API does not support `{}`: leave it out",
@@ -146,5 +144,13 @@ impl Others {
             ))),
             None => Ok(()),
         }
+    }
+}
+
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.is_empty(),
+        value => value.is_null(),
     }
 }

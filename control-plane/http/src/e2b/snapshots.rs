@@ -12,7 +12,7 @@ use towline_sdk::ids::id_text;
 use towline_sdk::{e2b, human};
 
 use super::error::{Error, Result};
-use super::request::{Body, Caller, Found, Others, Query};
+use super::request::{Body, Caller, NamedSandbox, Others, Query};
 use super::{list, templates};
 
 #[derive(Serialize)]
@@ -38,7 +38,7 @@ pub(super) struct SnapshotRequest {
 
 /// Takes a checkpoint, and responds once it is ready.
 pub(super) async fn create(
-    Found(caller, sandbox): Found,
+    NamedSandbox(caller, sandbox): NamedSandbox,
     Body(request): Body<SnapshotRequest>,
 ) -> Result<(StatusCode, Json<Snapshot>)> {
     request.others.refuse()?;
@@ -70,6 +70,7 @@ pub(super) async fn list(caller: Caller, Query(query): Query<SnapshotQuery>) -> 
     let last = last.map_err(|_| list::invalid_token())?.map(|id| id.to_vec());
     let sandbox = query.sandbox_id.as_deref().map(shares::parse_short_id);
     let name = query.name.as_deref().map(e2b::without_default_tag);
+
     let checkpoints = caller.client().list_checkpoints(None).await?;
     let selected = checkpoints.into_iter().rev().filter(|checkpoint| {
         checkpoint.kind() == CheckpointKind::Manual

@@ -66,6 +66,7 @@ impl NewSandbox {
             metadata: [(TEMPLATE_KEY.to_owned(), self.template.clone())].into(),
             ..Default::default()
         };
+
         for (key, value) in self.metadata.iter().flatten() {
             match key.strip_prefix(RESERVED_PREFIX) {
                 Some(option) => set_option(&mut spec, option, value).map_err(|problem| {
@@ -81,13 +82,17 @@ impl NewSandbox {
         let pauses = self.auto_pause == Some(true);
         let resumes = self.auto_resume.as_ref().is_some_and(|resume| resume.enabled);
         let discard_memory = self.auto_pause_memory == Some(false);
+
         if (resumes || discard_memory) && !pauses {
             return Err(Error::invalid("`autoResume` and `autoPauseMemory` need `autoPause`"));
         }
         if resumes && discard_memory {
             return Err(Error::invalid("`autoResume` needs a pause that keeps the memory"));
         }
-        Ok(pauses.then_some(v1::SleepOptions { until_started: !resumes, discard_memory }))
+        if !pauses {
+            return Ok(None);
+        }
+        Ok(Some(v1::SleepOptions { until_started: !resumes, discard_memory }))
     }
 }
 

@@ -73,6 +73,7 @@ pub(super) async fn open(
         Box::pin(client.wait_running(sandbox, &())),
         Box::pin(client.create_share(sandbox, 0, is_public, None)),
     )?;
+
     let initialised = tokio::time::timeout(START_TIMEOUT, init(caller, sandbox)).await;
     initialised.map_err(|_| {
         let message = format!(
@@ -94,6 +95,7 @@ async fn init(caller: &Caller, sandbox: &v1::Sandbox) -> Result<()> {
     if response.status().is_success() {
         return Ok(());
     }
+
     let body = axum::body::to_bytes(response.into_body(), PROBLEM_BYTES_MAX).await;
     let body: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
     let problem = body["message"].as_str().unwrap_or("the guest gave no reason");

@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use towline_proto::storage::template_of_cached_step;
 use towline_proto::v1::{self, Verb};
 
-use self::builds::{Builds, Target};
+use self::builds::{BuildTarget, Builds};
 use self::plan::{Plan, PlanRequest};
 pub(super) use self::records::select;
 use super::error::{Error, Result};
@@ -71,12 +71,14 @@ async fn request_build(
 ) -> Reply {
     request.others.refuse()?;
     let (template, tags) = names::parse(&request.name, request.tags.unwrap_or_default())?;
+
     let scope = caller.scope().await?;
     if !VERBS.iter().all(|&verb| scope.verbs.contains(&verb.into())) {
         let message = "a build needs a token with the verbs create, exec, stop, remove and images: \
                        get one with `tow e2b env --verbs create,exec,stop,remove,images`";
         return Err(Error::new(StatusCode::FORBIDDEN, message));
     }
+
     let shape = v1::Shape {
         cpus: request.cpu_count.unwrap_or_default(),
         memory_mib: request.memory_mb.unwrap_or_default(),
@@ -85,11 +87,13 @@ async fn request_build(
     let v1::TokenScope { allow, secrets, .. } = scope;
     let spec =
         Box::new(v1::SandboxSpec { shape: Some(shape), allow, secrets, ..Default::default() });
+
     let user = caller.user.inventory().await?.user.name;
     let holder = Some(caller.client().clone());
     let build =
-        builds.add(caller.client().user(), user, Target { template, tags, spec, holder })?;
-    let Target { template, tags, .. } = &build.target;
+        builds.add(caller.client().user(), user, BuildTarget { template, tags, spec, holder })?;
+
+    let BuildTarget { template, tags, .. } = &build.target;
     let body = json!({
         "templateID": template, "buildID": build.id, "public": false,
         "names": [template], "aliases": [template], "tags": tags,
@@ -128,6 +132,7 @@ async fn upload(
     if let Some(holder) = holder {
         scope_of(&holder).await?;
     }
+
     let length = headers.get(header::CONTENT_LENGTH);
     let Some(length) = length.and_then(|value| value.to_str().ok()?.parse().ok()) else {
         let message = "an upload needs the header Content-Length";
@@ -148,9 +153,11 @@ async fn start_build(
         StatusCode::TOO_MANY_REQUESTS => Error::at_capacity("template builds", error),
         _ => error.into(),
     })?;
+
     let uploads = build.start()?;
     let plan = Plan::new(request, &uploads);
     let plan = plan.inspect_err(|error| builds.finish(&build, Some(error)))?;
+
     tokio::spawn(async move {
         // The future of a whole build is too large for the stack.
         let built = Box::pin(stages::run(&caller, &build, &plan)).await;
@@ -188,8 +195,8 @@ async fn build_status(
 
 async fn alias(caller: Caller, Path(name): Path<String>) -> Result<Json<Value>> {
     let images = caller.client().list_images().await?;
-    let mut found = names::matching(&images, &name);
-    let image = found.next().ok_or_else(|| names::missing(&name))?;
+    let mut tagged = names::matching(&images, &name);
+    let image = tagged.next().ok_or_else(|| names::missing(&name))?;
     let template = names::template_of(&image.name);
     Ok(Json(json!({"templateID": template, "public": image.project.is_empty()})))
 }
@@ -226,50 +233,56 @@ async fn assign_tags(caller: Caller, Body(request): Body<TagsRequest>) -> Reply 
 async fn remove_tags(caller: Caller, Body(request): Body<TagsRequest>) -> Result<StatusCode> {
     request.check()?;
     let images = caller.client().list_images().await?;
-    let found: Vec<_> = names::matching(&images, &request.name).collect();
-    if found.is_empty() {
+    let tagged: Vec<_> = names::matching(&images, &request.name).collect();
+    if tagged.is_empty() {
         return Err(names::missing(&request.name));
     }
-    let is_named = |image: &&v1::Image| request.tags.iter().any(|tag| names::has_tag(image, tag));
-    remove(&caller, found.into_iter().filter(is_named).collect()).await?;
+
+    let removed = tagged
+        .into_iter()
+        .filter(|image| request.tags.iter().any(|tag| names::has_tag(image, tag)));
+    remove(&caller, removed.collect()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn list_tags(caller: Caller, Path(template): Path<String>) -> Result<Json<Vec<Value>>> {
     let images = caller.client().list_images().await?;
-    let describe = |image: &v1::Image| {
-        let created = view::time(image.created_ms);
-        json!({"tag": names::tag_of(image), "buildID": records::build_of(image), "createdAt": created})
-    };
     let tagged = names::matching(&images, &template).filter(|image| !records::is_superseded(image));
-    let tags: Vec<Value> = tagged.map(describe).collect();
+    let tags = tagged.map(|image| {
+        json!({
+            "tag": names::tag_of(image),
+            "buildID": records::build_of(image),
+            "createdAt": view::time(image.created_ms),
+        })
+    });
+    let tags: Vec<Value> = tags.collect();
     if tags.is_empty() { Err(names::missing(&template)) } else { Ok(Json(tags)) }
 }
 
 /// Deletes all tags of a template, or the one that `name` has. Returns whether there was any.
 pub(super) async fn delete(caller: &Caller, name: &str) -> Result<bool> {
     let images = caller.client().list_images().await?;
-    let found: Vec<_> = names::matching(&images, name).collect();
-    let exists = !found.is_empty();
-    remove(caller, found).await?;
+    let tagged: Vec<_> = names::matching(&images, name).collect();
+    let exists = !tagged.is_empty();
+    remove(caller, tagged).await?;
 
     // The cluster deletes the cached steps with the last tag. A build that failed has left no tag.
     if !exists {
-        let is_step = |image: &&v1::Image| template_of_cached_step(&image.name) == Some(name);
-        remove(caller, images.iter().filter(is_step).collect()).await?;
+        let steps =
+            images.iter().filter(|image| template_of_cached_step(&image.name) == Some(name));
+        remove(caller, steps.collect()).await?;
     }
     Ok(exists)
 }
 
 /// Deletes those names that belong to the caller's project.
 async fn remove(caller: &Caller, images: Vec<&v1::Image>) -> Result<()> {
-    let is_shared = |image: &&v1::Image| image.project.is_empty();
-    if !images.is_empty() && images.iter().all(is_shared) {
+    if !images.is_empty() && images.iter().all(|image| image.project.is_empty()) {
         let message = "this template is a shared image: ask an operator to remove it";
         return Err(Error::new(StatusCode::FORBIDDEN, message));
     }
     for image in images {
-        if !is_shared(&image) {
+        if !image.project.is_empty() {
             caller.client().delete_image(image).await?;
         }
     }

@@ -186,6 +186,7 @@ impl Detail {
         };
         let auto_pause = auto_pause(sandbox);
         let is_killed = spec.remove_on_timeout && auto_pause.is_none();
+
         Self {
             summary: Summary::new(sandbox, address),
             state,

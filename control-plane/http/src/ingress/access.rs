@@ -25,16 +25,18 @@ impl Ingress {
         target: &Target,
         proofs: &Proofs,
     ) -> Result<(v1::Sandbox, Grant), Refusal> {
-        let decide = |sandbox: v1::Sandbox| {
-            let grant = proofs.check(&self.key, &sandbox, target, self.config.public_previews)?;
-            Ok((sandbox, grant))
-        };
-        if let Ok(granted) = self.read(target.sandbox, false).await.and_then(decide) {
-            return Ok(granted);
+        if let Ok(sandbox) = self.read(target.sandbox, false).await
+            && let Ok(grant) =
+                proofs.check(&self.key, &sandbox, target, self.config.public_previews)
+        {
+            return Ok((sandbox, grant));
         }
-        // This member may not have the newest share yet.
+
+        // This member may not have the newest share yet, so confirm a refusal with the leader.
         let _permit = self.confirmations.acquire().await;
-        self.read(target.sandbox, true).await.and_then(decide)
+        let sandbox = self.read(target.sandbox, true).await?;
+        let grant = proofs.check(&self.key, &sandbox, target, self.config.public_previews)?;
+        Ok((sandbox, grant))
     }
 
     /// Returns a sandbox's record with its valid shares. A `confirmed` read is linearizable.
@@ -45,9 +47,10 @@ impl Ingress {
     ) -> Result<v1::Sandbox, Refusal> {
         let member = Caller { role: Role::Member, name: String::new() };
         let request = Request::GetShared { sandbox, confirmed };
-        let answer = match confirmed {
-            true => self.gateway.read(member, request).await,
-            false => self.gateway.backend.read(member, request).await.map_err(ApiError::from),
+        let answer = if confirmed {
+            self.gateway.read(member, request).await
+        } else {
+            self.gateway.backend.read(member, request).await.map_err(ApiError::from)
         };
         match answer {
             Ok(Answer::Sandbox(sandbox)) => Ok(*sandbox),
@@ -84,6 +87,8 @@ impl Ingress {
     }
 
     async fn recheck(&self, sandbox: SandboxId) {
+        // Start with all shares in use, and strike out those that are still valid: first by this
+        // member's replica, and then, if any remain, by a confirmed read.
         let mut ended = self.exchanges.shares(sandbox);
         for confirmed in [false, true] {
             match self.read(sandbox, confirmed).await {
@@ -98,6 +103,7 @@ impl Ingress {
                 break;
             }
         }
+
         self.exchanges.close(sandbox, &ended, Instant::now());
     }
 }

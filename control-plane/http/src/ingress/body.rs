@@ -38,11 +38,13 @@ impl http_body::Body for Bounded {
             ready!(pause.as_mut().poll(context));
             return Poll::Ready(Some(Err(io::ErrorKind::TimedOut.into())));
         };
+
         self.pause = None;
         Poll::Ready(frame.map(|frame| {
             let frame = frame.map_err(io::Error::other)?;
-            let left = self.bytes_left.checked_sub(frame.data_ref().map_or(0, Bytes::len) as u64);
-            self.bytes_left = left.ok_or(io::ErrorKind::FileTooLarge)?;
+            let remaining =
+                self.bytes_left.checked_sub(frame.data_ref().map_or(0, Bytes::len) as u64);
+            self.bytes_left = remaining.ok_or(io::ErrorKind::FileTooLarge)?;
             Ok(frame)
         }))
     }

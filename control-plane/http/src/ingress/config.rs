@@ -91,12 +91,13 @@ impl IngressConfig {
         if has_bad_port || !is_domain(self.name()) {
             return Err(IngressConfigError::Domain);
         }
+
         let url = console.and_then(|console| Url::parse(console.url.as_deref()?).ok());
         let host = url.as_ref().and_then(Url::host_str).unwrap_or_default().trim_end_matches('.');
-        match host == self.name() || host.ends_with(&format!(".{}", self.name())) {
-            true => Err(IngressConfigError::Console(host.to_owned())),
-            false => Ok(()),
+        if host == self.name() || host.ends_with(&format!(".{}", self.name())) {
+            return Err(IngressConfigError::Console(host.to_owned()));
         }
+        Ok(())
     }
 
     /// Returns the domain without its port.
@@ -114,26 +115,27 @@ impl IngressConfig {
         // Any other domain without a certificate is behind a proxy that has one.
         let is_plain = is_local && self.cert_file.is_none();
         let (scheme, default_port) = if is_plain { ("http", 80) } else { ("https", 443) };
-        let domain = match self.port().or(is_local.then_some(local.port())) {
+
+        let port = if is_local { self.port().or(Some(local.port())) } else { self.port() };
+        let domain = match port {
             Some(port) if port != default_port => format!("{}:{port}", self.name()),
             _ => self.name().to_owned(),
         };
+
         // Not every program resolves names under `localhost`.
-        let api_url = match is_plain {
-            true => format!("http://{local}"),
-            false => format!("https://api.{domain}"),
-        };
+        let api_url =
+            if is_plain { format!("http://{local}") } else { format!("https://api.{domain}") };
         v1::Ingress { api_url, scheme: scheme.into(), domain, allows_public: self.public_previews }
     }
 }
 
+fn is_label(label: &str) -> bool {
+    (1..=63).contains(&label.len())
+        && label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+        && label.trim_matches('-') == label
+}
+
 fn is_domain(name: &str) -> bool {
-    let is_label = |label: &str| {
-        let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
-        (1..=63).contains(&label.len())
-            && label.bytes().all(is_allowed)
-            && label.trim_matches('-') == label
-    };
     let top = name.rsplit_once('.').map(|(_, top)| top);
     name.len() <= DOMAIN_MAX
         && name.split('.').all(is_label)

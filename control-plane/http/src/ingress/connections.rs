@@ -54,6 +54,7 @@ impl Connections {
             let oldest = *spare.min_by_key(|(_, other)| *other.used.lock())?.0;
             open.remove(&oldest)?.closed.cancel();
         }
+
         let connection = Arc::new(Connection {
             closed: CancellationToken::new(),
             exchanges: AtomicUsize::new(0),

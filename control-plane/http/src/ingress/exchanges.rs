@@ -70,6 +70,7 @@ impl Exchanges {
         if let Some((_, max, scope)) = counts.into_iter().find(|(count, max, _)| count >= max) {
             return Err(Refusal::Busy { scope, max });
         }
+
         let id = table.next_id;
         table.next_id += 1;
         table.total += 1;
@@ -107,11 +108,13 @@ impl Exchanges {
         let table = self.0.lock();
         let mut by_owner: HashMap<&str, Vec<(Instant, &Connection)>> = HashMap::new();
         for open in table.by_sandbox.values().flat_map(HashMap::values) {
-            let is_stalled = |since: &Instant| now.duration_since(*since) >= CHECK_INTERVAL;
-            if let Some(since) = open.connection.blocked_since().filter(is_stalled) {
+            if let Some(since) = open.connection.blocked_since()
+                && now.duration_since(since) >= CHECK_INTERVAL
+            {
                 by_owner.entry(&open.owner).or_default().push((since, &open.connection));
             }
         }
+
         for stalled in by_owner.values_mut() {
             stalled.sort_unstable_by_key(|(since, _)| *since);
             for (_, connection) in stalled.iter().rev().skip(USER_STALLED_MAX) {

@@ -60,16 +60,20 @@ pub(super) fn to_sandbox(
         // Without it, the body of a GET would be dropped.
         headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
     }
+
     // Frameworks would compare a forwarded host with their allowed hosts, and with `Origin`.
     let forwarded = headers.keys().filter(|name| name.as_str().starts_with("x-forwarded-"));
     let forwarded: Vec<HeaderName> = forwarded.cloned().collect();
     for name in forwarded.iter().map(HeaderName::as_str).chain(REQUEST_REMOVED) {
         headers.remove(name);
     }
+
     set(headers, header::HOST, &format!("localhost:{}", target.port));
     let Some(origin) = &target.origin else { return };
     set(headers, HeaderName::from_static(ORIGIN_HEADER), origin);
-    if let Some((scheme, host)) = origin.split_once("://").filter(|_| name == HostName::Public) {
+    if name == HostName::Public
+        && let Some((scheme, host)) = origin.split_once("://")
+    {
         set(headers, header::HOST, host);
         set(headers, HeaderName::from_static("x-forwarded-host"), host);
         set(headers, HeaderName::from_static("x-forwarded-proto"), scheme);
@@ -89,6 +93,8 @@ pub(super) fn to_client(parts: &mut response::Parts, target: &Target, websocket:
     for name in RESPONSE_REMOVED {
         headers.remove(name);
     }
+
+    // A response may set cookies only on an origin of its own, and only for that host.
     let cookies: Vec<_> =
         headers.get_all(header::SET_COOKIE).iter().filter_map(host_only).collect();
     headers.remove(header::SET_COOKIE);
@@ -100,6 +106,7 @@ pub(super) fn to_client(parts: &mut response::Parts, target: &Target, websocket:
             replace_in_links(headers, &inner, origin);
         }
     }
+
     // This keeps nginx from buffering a stream.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
 }
@@ -124,15 +131,18 @@ fn remove_hop_by_hop(headers: &mut HeaderMap, websocket: bool) {
 /// Returns a cookie without its `Domain`, unless it would replace the ingress's own.
 fn host_only(cookie: &HeaderValue) -> Option<HeaderValue> {
     let mut pieces = cookie.as_bytes().split(|byte| *byte == b';');
-    // A browser sends a cookie without a name as just its value.
-    let is_own = |pair: &[u8]| pair.split(|byte| *byte == b'=').take(2).any(is_own_cookie);
-    let pair = pieces.next().filter(|pair| !is_own(pair))?;
+    let pair = pieces.next()?;
+    // A browser sends a cookie without a name as just its value, so check the value like a name.
+    if pair.split(|byte| *byte == b'=').take(2).any(is_own_cookie) {
+        return None;
+    }
+
     let attributes = pieces.filter(|attribute| {
         let name = attribute.split(|byte| *byte == b'=').next().unwrap_or_default();
         !name.trim_ascii().eq_ignore_ascii_case(b"domain")
     });
-    let kept: Vec<&[u8]> = std::iter::once(pair).chain(attributes).collect();
-    HeaderValue::from_bytes(&kept.join(&b';')).ok()
+    let remaining: Vec<&[u8]> = std::iter::once(pair).chain(attributes).collect();
+    HeaderValue::from_bytes(&remaining.join(&b';')).ok()
 }
 
 /// Replaces the origin of the URL in a header, if it is `from`.

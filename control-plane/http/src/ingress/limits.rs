@@ -8,7 +8,7 @@ pub(super) const CONNECTIONS_MAX: usize = 8192;
 pub(super) const EXCHANGES_MAX: usize = 4096;
 /// Exchanges with the sandboxes of one owner.
 pub(super) const USER_EXCHANGES_MAX: usize = 1024;
-/// Exchanges with the sandboxes of one owner whose clients accept no data. Each holds up to 2.5 MB.
+/// Exchanges with the sandboxes of one owner whose clients accept no data. Each buffers up to 2.5 MB.
 pub(super) const USER_STALLED_MAX: usize = 64;
 /// Exchanges with one sandbox.
 pub(super) const SANDBOX_EXCHANGES_MAX: usize = 512;

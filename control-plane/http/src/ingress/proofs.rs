@@ -51,16 +51,17 @@ pub(super) enum Proof {
 impl Proofs {
     /// Takes the proofs out of a request, except for the access token: see [`Grant::conceal`].
     pub(super) fn take(parts: &mut Parts, target: &Target) -> Result<Self, Refusal> {
-        let text = |value: &HeaderValue| value.to_str().ok().map(str::to_owned);
         let link = take_link(&mut parts.uri);
         let access = parts.headers.get(ACCESS_HEADER).and_then(text);
         let headers = TOKEN_HEADERS.iter().filter_map(|name| text(&parts.headers.remove(*name)?));
         let mut tokens: Vec<String> = headers.collect();
+
         let cookies = take_cookies(&mut parts.headers, target.origin.as_deref());
         if target.origin.as_deref().is_some_and(|origin| is_first_party(parts, origin)) {
             tokens.extend(cookies);
         }
         tokens.truncate(TOKENS_MAX);
+
         let signed = if target.is_envd() { SignedUrl::take(parts)? } else { None };
         Ok(Self { link, tokens, access, signed })
     }
@@ -73,29 +74,42 @@ impl Proofs {
         target: &Target,
         allows_public: bool,
     ) -> Result<Grant, Refusal> {
-        let grant = |share: Option<&v1::Share>, by| Some(Grant { share: share?.clone(), by });
-        let by_access = self.access.as_ref().and_then(|token| key.share_for_access(sandbox, token));
-        if let Some(grant) = grant(by_access, Proof::AccessToken) {
-            return Ok(grant);
+        if let Some(token) = &self.access
+            && let Some(share) = key.share_for_access(sandbox, token)
+        {
+            return Ok(Grant::new(share, Proof::AccessToken));
         }
-        let found = match &self.signed {
-            Some(signed) => grant(Some(signed.check(key, sandbox, target)?), Proof::AccessToken),
-            // Commands and files are never open to a port's token, or to the public.
-            None if target.is_envd() => None,
-            None => {
-                let find =
-                    |token: &String| key.share_for_port(sandbox, target.port, Some(token), false);
-                let public = || key.share_for_port(sandbox, target.port, None, allows_public);
-                grant(self.link.as_ref().and_then(find), Proof::Link)
-                    .or_else(|| grant(self.tokens.iter().find_map(find), Proof::Token))
-                    .or_else(|| grant(public(), Proof::None))
+        if let Some(signed) = &self.signed {
+            return Ok(Grant::new(signed.check(key, sandbox, target)?, Proof::AccessToken));
+        }
+
+        // Commands and files are never open to a port's token, or to the public.
+        if target.is_envd() {
+            return Err(Refusal::Unauthorised);
+        }
+
+        if let Some(token) = &self.link
+            && let Some(share) = key.share_for_port(sandbox, target.port, Some(token), false)
+        {
+            return Ok(Grant::new(share, Proof::Link));
+        }
+        for token in &self.tokens {
+            if let Some(share) = key.share_for_port(sandbox, target.port, Some(token), false) {
+                return Ok(Grant::new(share, Proof::Token));
             }
-        };
-        found.ok_or(Refusal::Unauthorised)
+        }
+        match key.share_for_port(sandbox, target.port, None, allows_public) {
+            Some(share) => Ok(Grant::new(share, Proof::None)),
+            None => Err(Refusal::Unauthorised),
+        }
     }
 }
 
 impl Grant {
+    fn new(share: &v1::Share, by: Proof) -> Self {
+        Self { share: share.clone(), by }
+    }
+
     /// Removes the access token. Any other value of its header belongs to the sandbox's server.
     pub(super) fn conceal(&self, headers: &mut HeaderMap) {
         if self.by == Proof::AccessToken {
@@ -107,10 +121,15 @@ impl Grant {
     pub(super) fn cookie(&self, token: &str, origin: &str) -> String {
         let name = cookie_name(origin);
         let secure = if name == SECURE_COOKIE { "; Secure" } else { "" };
-        let life = time_left(&self.share).map(|left| format!("; Max-Age={}", left.as_secs() + 1));
+        let life = time_left(&self.share)
+            .map(|remaining| format!("; Max-Age={}", remaining.as_secs() + 1));
         let life = life.unwrap_or_default();
         format!("{name}={token}; Path=/; HttpOnly; SameSite=Lax{secure}{life}")
     }
+}
+
+fn text(value: &HeaderValue) -> Option<String> {
+    value.to_str().ok().map(str::to_owned)
 }
 
 fn cookie_name(origin: &str) -> &'static str {
@@ -125,21 +144,26 @@ pub(super) fn is_own_cookie(name: &[u8]) -> bool {
 /// Returns whether a browser's request comes from the preview itself, or opens it as a page.
 /// `SameSite` does not suffice, because all previews are one site.
 fn is_first_party(parts: &Parts, origin: &str) -> bool {
-    let value = |name: &str| parts.headers.get(name).map(HeaderValue::as_bytes);
-    match value("sec-fetch-site") {
+    match parts.headers.get("sec-fetch-site").map(HeaderValue::as_bytes) {
         Some(b"same-origin" | b"none") => true,
-        Some(_) => parts.method == Method::GET && value("sec-fetch-dest") == Some(b"document"),
+        Some(_) => {
+            parts.method == Method::GET
+                && parts.headers.get("sec-fetch-dest").is_some_and(|dest| dest == "document")
+        }
         // A WebSocket's handshake has only `Origin`.
-        None => value("origin").is_none_or(|from| from == origin.as_bytes()),
+        None => parts.headers.get("origin").is_none_or(|from| from == origin),
     }
 }
 
+/// Returns the value of a query's `NAME=VALUE` pair, if it is the token.
+fn link_token(pair: &str) -> Option<&str> {
+    pair.strip_prefix(TOKEN_PARAMETER)?.strip_prefix('=')
+}
+
 fn take_link(uri: &mut Uri) -> Option<String> {
-    let token =
-        |pair: &str| Some(pair.strip_prefix(TOKEN_PARAMETER)?.strip_prefix('=')?.to_owned());
     let pairs = uri.query()?.split('&');
-    let link = pairs.clone().find_map(token)?;
-    let others: Vec<&str> = pairs.filter(|pair| token(pair).is_none()).collect();
+    let link = pairs.clone().find_map(link_token)?.to_owned();
+    let others: Vec<&str> = pairs.filter(|pair| link_token(pair).is_none()).collect();
     let separator = if others.is_empty() { "" } else { "?" };
     *uri = format!("{}{separator}{}", uri.path(), others.join("&")).parse().unwrap_or_default();
     Some(link)
@@ -159,6 +183,7 @@ fn take_cookies(headers: &mut HeaderMap, origin: Option<&str>) -> Vec<String> {
             tokens.push(String::from_utf8_lossy(halves.next().unwrap_or_default()).into_owned());
         }
     }
+
     match HeaderValue::from_bytes(&others.join(&b"; "[..])) {
         Ok(rest) if !rest.is_empty() => headers.insert(header::COOKIE, rest),
         _ => headers.remove(header::COOKIE),

@@ -42,48 +42,63 @@ pub(super) async fn serve(
     let proofs = Proofs::take(&mut parts, target)?;
     let (sandbox, grant) = ingress.authorise(target, &proofs).await?;
     grant.conceal(&mut parts.headers);
+
     if let Some(response) = exchange_link(&parts, target, &proofs, &grant) {
         return Ok(response);
     }
-    // Anything that is sent to the guest wakes it, or keeps it awake.
+    // Answer the health check from the record, because any request that reached the guest would wake it
+    // or keep it awake.
     if target.is_envd() && parts.uri.path() == "/health" {
         return health(ingress, target).await;
     }
     if body.size_hint().lower() > BODY_MAX {
         return Err(Refusal::TooLarge);
     }
+
     let exchange =
         ingress.exchanges.begin(target.sandbox, &sandbox.owner, &grant.share, connection)?;
     ingress.exchange_began.notify_one();
+
     let upgrade = parts.extensions.remove::<OnUpgrade>();
-    let upgrade = upgrade.filter(|_| headers::is_websocket(&parts.headers));
+    let upgrade = if headers::is_websocket(&parts.headers) { upgrade } else { None };
     headers::to_sandbox(&mut parts, target, host_name(&sandbox, &grant.share), upgrade.is_some());
     // A command's input is one body, with pauses of any length.
     let timeout = if target.is_envd() { SILENCE_TIMEOUT } else { BODY_TIMEOUT };
     let request = Request::from_parts(parts, body::bounded(Body::new(body), timeout));
+
     let key = PoolKey {
         share: grant.share.id.clone(),
         port: target.port,
         generation: sandbox.generation,
     };
     let sent = send(ingress, target, &grant.share, &key, request).await;
+    // The public must not learn why a sandbox cannot be reached.
     let (response, upstream) = sent.map_err(|refusal| match refusal {
         Refusal::Unavailable(_) if grant.by == Proof::None => Refusal::unavailable(),
         refusal => refusal,
     })?;
+
     let (mut parts, inner) = response.into_parts();
     if parts.status == StatusCode::SWITCHING_PROTOCOLS {
-        let ends = upgrade.zip(parts.extensions.remove::<OnUpgrade>());
-        let ends =
-            ends.filter(|_| headers::is_websocket(&parts.headers)).ok_or(Refusal::BadAnswer)?;
+        // Only a WebSocket that the client has asked for may take over the connection.
+        let (Some(client_end), Some(sandbox_end)) =
+            (upgrade, parts.extensions.remove::<OnUpgrade>())
+        else {
+            return Err(Refusal::BadAnswer);
+        };
+        if !headers::is_websocket(&parts.headers) {
+            return Err(Refusal::BadAnswer);
+        }
+
         headers::to_client(&mut parts, target, true);
         let closed = connection.closed.clone();
         tokio::spawn(async move {
-            let _held = (exchange, upstream);
-            closed.run_until_cancelled(splice(ends)).await
+            let _guards = (exchange, upstream);
+            closed.run_until_cancelled(splice(client_end, sandbox_end)).await
         });
         return Ok(Response::from_parts(parts, Body::empty()));
     }
+
     headers::to_client(&mut parts, target, false);
     let lent = Some((key, upstream));
     let pool = Arc::clone(&ingress.pool);
@@ -104,10 +119,10 @@ fn host_name(sandbox: &v1::Sandbox, share: &v1::Share) -> HostName {
 /// Answers E2B's question whether a sandbox runs, which often follows a pause at another member.
 async fn health(ingress: &Ingress, target: &Target) -> Result<Response, Refusal> {
     let sandbox = ingress.read(target.sandbox, true).await?;
-    match sandbox.lifecycle().is_running() {
-        true => Ok(StatusCode::NO_CONTENT.into_response()),
-        false => Err(Refusal::NotRunning),
+    if !sandbox.lifecycle().is_running() {
+        return Err(Refusal::NotRunning);
     }
+    Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 /// Sends a browser that has opened a link to the same URL without the token, and gives it a cookie.
@@ -122,10 +137,14 @@ fn exchange_link(
     if parts.method != Method::GET || !wants_page(&parts.headers) {
         return None;
     }
+
     // A relative URL would lead elsewhere if the path starts with two slashes.
     let location = [(header::LOCATION, format!("{origin}{}", parts.uri))];
-    let cookie =
-        (grant.by == Proof::Link).then(|| [(header::SET_COOKIE, grant.cookie(token, origin))]);
+    let cookie = if grant.by == Proof::Link {
+        Some([(header::SET_COOKIE, grant.cookie(token, origin))])
+    } else {
+        None
+    };
     let mut response = (StatusCode::SEE_OTHER, location, cookie, ()).into_response();
     add_own_headers(response.headers_mut());
     Some(response)
@@ -144,12 +163,17 @@ async fn send(
     let age_max = if is_repeatable { IDLE_TIMEOUT } else { FRESH_TIMEOUT };
     if let Some(mut upstream) = ingress.pool.take(key, age_max) {
         let (parts, body) = request.into_parts();
-        let copy = is_repeatable.then(|| Request::from_parts(parts.clone(), Body::empty()));
+        let copy = if is_repeatable {
+            Some(Request::from_parts(parts.clone(), Body::empty()))
+        } else {
+            None
+        };
         request = match upstream.sender.try_send_request(Request::from_parts(parts, body)).await {
             Ok(response) => return Ok((response, upstream)),
             Err(mut error) => error.take_message().or(copy).ok_or(Refusal::BadAnswer)?,
         };
     }
+
     let mut upstream = connect(ingress, target, share).await?;
     let response = upstream.sender.send_request(request).await.map_err(bad_answer)?;
     Ok((response, upstream))
@@ -164,9 +188,11 @@ async fn connect(
         tracing::warn!(%error, "cannot act for the creator of a share");
         Refusal::unavailable()
     })?;
-    let tunnel = match target.is_envd() {
-        true => client.open_envd(target.sandbox).await,
-        false => client.open_port(target.sandbox, target.port).await,
+
+    let tunnel = if target.is_envd() {
+        client.open_envd(target.sandbox).await
+    } else {
+        client.open_port(target.sandbox, target.port).await
     };
     match tunnel {
         Ok(tunnel) => Upstream::new(tunnel).await.map_err(bad_answer),
@@ -180,16 +206,15 @@ async fn connect(
 
 fn bad_answer(error: hyper::Error) -> Refusal {
     tracing::debug!(?error, "no response from a sandbox");
-    match error.is_user() {
-        true => {
-            Refusal::Invalid("the request's body is incomplete, too long, or paused for too long")
-        }
-        false => Refusal::BadAnswer,
+    if error.is_user() {
+        Refusal::Invalid("the request's body is incomplete, too long, or paused for too long")
+    } else {
+        Refusal::BadAnswer
     }
 }
 
 /// Copies a WebSocket's bytes in both directions, until either end closes.
-async fn splice((client, sandbox): (OnUpgrade, OnUpgrade)) -> Option<u64> {
+async fn splice(client: OnUpgrade, sandbox: OnUpgrade) -> Option<u64> {
     let (client, sandbox) = tokio::try_join!(client, sandbox).ok()?;
     let (from_client, mut to_client) = tokio::io::split(TokioIo::new(client));
     let (from_sandbox, mut to_sandbox) = tokio::io::split(TokioIo::new(sandbox));
@@ -234,7 +259,9 @@ impl http_body::Body for ResponseBody {
 
 impl Drop for ResponseBody {
     fn drop(&mut self) {
-        if let Some((key, upstream)) = self.lent.take().filter(|_| self.is_end_stream()) {
+        if let Some((key, upstream)) = self.lent.take()
+            && self.is_end_stream()
+        {
             self.pool.put(key, upstream);
         }
     }

@@ -68,18 +68,20 @@ impl Refusal {
                 StatusCode::BAD_GATEWAY
             }
         };
-        let mut response = match is_page {
-            true => (status, Html(self.page(port.map_or(0, |(_, port)| port)))).into_response(),
-            false => {
-                let mut body = json!({"code": status.as_u16(), "message": self.to_string()});
-                if let Some((sandbox, port)) = port.filter(|_| status == StatusCode::BAD_GATEWAY) {
-                    body["sandboxId"] = short_id(sandbox).into();
-                    if *self == Self::PortClosed {
-                        body["port"] = port.into();
-                    }
+
+        let mut response = if is_page {
+            (status, Html(self.page(port.map_or(0, |(_, port)| port)))).into_response()
+        } else {
+            let mut body = json!({"code": status.as_u16(), "message": self.to_string()});
+            if status == StatusCode::BAD_GATEWAY
+                && let Some((sandbox, port)) = port
+            {
+                body["sandboxId"] = short_id(sandbox).into();
+                if *self == Self::PortClosed {
+                    body["port"] = port.into();
                 }
-                (status, Json(body)).into_response()
             }
+            (status, Json(body)).into_response()
         };
         add_own_headers(response.headers_mut());
         response

@@ -66,11 +66,16 @@ impl IngressServer {
         let files = config.cert_file.clone().zip(config.key_file.clone());
         let tls = files.map(|(certificate, key)| Tls::open(certificate, key)).transpose();
         let tls = tls.map_err(IngressError::Tls)?;
-        let failed = |error| IngressError::Listen(config.listen, error);
-        let listener = TcpListener::bind(config.listen).await.map_err(failed)?;
+
+        let listener = TcpListener::bind(config.listen)
+            .await
+            .map_err(|error| IngressError::Listen(config.listen, error))?;
         // The default queue of 128 is shorter than a burst of E2B commands.
-        socket2::SockRef::from(&listener).listen(4096).map_err(failed)?;
-        let address = config.address(listener.local_addr().map_err(failed)?);
+        let local =
+            socket2::SockRef::from(&listener).listen(4096).and_then(|()| listener.local_addr());
+        let address =
+            config.address(local.map_err(|error| IngressError::Listen(config.listen, error))?);
+
         let connections_max =
             CONNECTIONS_MAX.min((descriptors / 2).try_into().unwrap_or(usize::MAX));
         Ok(Self { listener, tls, config: config.clone(), address, connections_max })
@@ -87,6 +92,7 @@ impl IngressServer {
         let ingress = Arc::new(Ingress::new(backend, key, config, address));
         let site = Site { api: crate::e2b::router(Arc::clone(&ingress)), ingress };
         let connections = Connections::new(connections_max);
+
         let accept = async {
             loop {
                 match listener.accept().await {
@@ -108,6 +114,7 @@ impl IngressServer {
                 }
             }
         };
+
         tokio::join!(accept, site.ingress.supervise());
     }
 }
@@ -144,6 +151,7 @@ async fn answer(
             Ok::<_, Infallible>(dispatch(&site.ingress, site.api, &connection, request).await)
         })
     });
+
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)

@@ -35,6 +35,7 @@ impl SignedUrl {
         let query = parts.uri.query().unwrap_or_default().as_bytes();
         let mut query: BTreeMap<_, _> = url::form_urlencoded::parse(query).into_owned().collect();
         let Some(signature) = query.remove("signature") else { return Ok(None) };
+
         let operation = match parts.method {
             Method::GET | Method::HEAD => "read",
             Method::POST => "write",
@@ -43,6 +44,7 @@ impl SignedUrl {
         let expiry = query.get("signature_expiration").map(|text| text.parse()).transpose();
         let expiry =
             expiry.map_err(|_| Refusal::Invalid("`signature_expiration` is no Unix time"))?;
+
         let covered =
             ["path", "username"].map(|name| (name, query.remove(name).unwrap_or_default()));
         let [(_, path), (_, user)] = &covered;
@@ -50,6 +52,8 @@ impl SignedUrl {
         if user.contains(':') {
             return Err(Refusal::Invalid("a user's name cannot contain a colon"));
         }
+
+        // Rebuild the URL from the signed parameters alone, so that no other reaches the guest.
         let pairs = covered.iter().filter(|(_, value)| !value.is_empty());
         let pairs = pairs.map(|(name, value)| {
             format!("{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC))
@@ -71,20 +75,21 @@ impl SignedUrl {
         let mut shares = sandbox.shares.iter().filter(|share| share.port == 0);
         let share = shares.find(|share| self.is_by(&key.access_token(target.sandbox, share)));
         let share = share.ok_or(Refusal::Unauthorised)?;
+
         let now = unix_time().as_secs();
-        match self.expiry.is_some_and(|expiry| expiry < now) {
-            true => Err(Refusal::SignatureExpired),
-            false => Ok(share),
+        if self.expiry.is_some_and(|expiry| expiry < now) {
+            return Err(Refusal::SignatureExpired);
         }
+        Ok(share)
     }
 
     fn is_by(&self, token: &str) -> bool {
-        let hash = |text: &str| digest(&SHA256, text.as_bytes());
         let expiry = self.expiry.map(|expiry| format!(":{expiry}")).unwrap_or_default();
-        let signed = hash(&format!("{}:{token}{expiry}", self.subject));
+        let signed = digest(&SHA256, format!("{}:{token}{expiry}", self.subject).as_bytes());
         let expected = format!("v1_{}", STANDARD_NO_PAD.encode(signed));
         // The time that it takes to compare two digests tells nothing about the signature.
-        hash(&expected).as_ref() == hash(&self.signature).as_ref()
+        digest(&SHA256, expected.as_bytes()).as_ref()
+            == digest(&SHA256, self.signature.as_bytes()).as_ref()
     }
 }
 

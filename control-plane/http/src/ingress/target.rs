@@ -34,14 +34,20 @@ impl Target {
             let origin = format!("{scheme}://{host}{}", outer_port.unwrap_or_default());
             return Ok(Some(Self { sandbox, port, origin: Some(origin) }));
         }
+
         // Any other name may be one that a web site has pointed at this address.
         let is_own = host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
         if !is_own && !matches!(label, Some("api" | "sandbox")) {
             return Err(Refusal::UnknownHost);
         }
-        let text = |name| parts.headers.get(name).map(|value| value.to_str().unwrap_or_default());
-        let Some(id) = text(SANDBOX_HEADER) else { return Ok(None) };
-        let port = text(PORT_HEADER).map_or(Some(ENVD_PORT), |port| port.parse().ok());
+
+        // E2B's SDKs select the sandbox with headers instead.
+        let Some(id) = parts.headers.get(SANDBOX_HEADER) else { return Ok(None) };
+        let id = id.to_str().unwrap_or_default();
+        let port = match parts.headers.get(PORT_HEADER) {
+            Some(port) => port.to_str().unwrap_or_default().parse().ok(),
+            None => Some(ENVD_PORT),
+        };
         let port = port.filter(|port| *port != 0);
         let port = port.ok_or(Refusal::Invalid("`E2b-Sandbox-Port` must be from 1 to 65535"))?;
         Ok(Some(Self { sandbox: parse_short_id(id).ok_or(Refusal::Missing)?, port, origin: None }))
@@ -56,11 +62,15 @@ fn authority(parts: &Parts) -> Result<Authority, Refusal> {
     if parts.method == Method::CONNECT || !parts.uri.path().starts_with('/') {
         return Err(Refusal::Invalid("the request's target must be a path"));
     }
+
     let mut hosts = parts.headers.get_all(header::HOST).iter();
-    let host = hosts.next().filter(|_| hosts.next().is_none());
-    let host = host.and_then(|host| Authority::try_from(host.as_bytes()).ok());
-    let host = host.filter(|host| parts.uri.authority().is_none_or(|other| other == host));
-    host.ok_or(Refusal::Invalid("the request must name exactly one host"))
+    if let (Some(host), None) = (hosts.next(), hosts.next())
+        && let Ok(host) = Authority::try_from(host.as_bytes())
+        && parts.uri.authority().is_none_or(|other| *other == host)
+    {
+        return Ok(host);
+    }
+    Err(Refusal::Invalid("the request must name exactly one host"))
 }
 
 #[cfg(test)]

@@ -51,7 +51,11 @@ impl Pool {
         let idle = pool.get_mut(key)?;
         idle.retain(|(upstream, _)| !upstream.sender.is_closed());
         let newest = idle.iter().rposition(|(upstream, _)| upstream.sender.is_ready())?;
-        (idle[newest].1.elapsed() < age_max).then(|| idle.remove(newest).0)
+        let (_, idle_since) = &idle[newest];
+        if idle_since.elapsed() >= age_max {
+            return None;
+        }
+        Some(idle.remove(newest).0)
     }
 
     pub(super) fn put(&self, key: PoolKey, upstream: Upstream) {

@@ -72,8 +72,10 @@ pub(super) fn is_complete(config: &OidcConfig, claims: &Claims) -> bool {
 
 /// Adds the claims from the userinfo endpoint that the ID token lacks.
 pub(super) fn merge(claims: &mut Claims, mut more: Claims) {
-    // A verification holds only for the address that came with it.
-    if claims.get("email").zip(more.get("email")).is_some_and(|(own, other)| own != other) {
+    // A verification applies only to the address that came with it.
+    if let (Some(own), Some(other)) = (claims.get("email"), more.get("email"))
+        && own != other
+    {
         more.remove("email_verified");
         more.remove("xms_edov");
     }
@@ -109,13 +111,21 @@ pub(super) fn group<'a>(
             None => ClaimsError::NoGroupsClaim(name.clone()),
         });
     };
-    let is_member = |wanted: &&OidcGroup| match groups {
-        Value::Array(groups) => groups.iter().any(|group| group.as_str() == Some(&wanted.group)),
+    config
+        .groups
+        .iter()
+        .find(|wanted| has_group(groups, &wanted.group))
+        .ok_or_else(|| ClaimsError::NoGroup(user.to_owned()))
+}
+
+/// Returns whether the claim with a user's groups names the group `wanted`.
+fn has_group(groups: &Value, wanted: &str) -> bool {
+    match groups {
+        Value::Array(groups) => groups.iter().any(|group| group.as_str() == Some(wanted)),
         // Zitadel maps each role to the organisations that have granted it.
-        Value::Object(roles) => roles.get(&wanted.group).is_some_and(Value::is_object),
-        group => group.as_str() == Some(&wanted.group),
-    };
-    config.groups.iter().find(is_member).ok_or_else(|| ClaimsError::NoGroup(user.to_owned()))
+        Value::Object(roles) => roles.get(wanted).is_some_and(Value::is_object),
+        group => group.as_str() == Some(wanted),
+    }
 }
 
 #[cfg(test)]

@@ -114,13 +114,10 @@ pub enum OidcConfigError {
 impl OidcConfig {
     /// Checks the settings, without reading any file.
     pub fn check(&self) -> Result<(), OidcConfigError> {
-        let is_issuer = |url: Url| {
-            let has_extras = url.query().or(url.fragment()).or(url.password()).is_some();
-            is_protected(&url) && !has_extras
-        };
-        if !Url::parse(&self.issuer).is_ok_and(is_issuer) {
+        if !Url::parse(&self.issuer).is_ok_and(|url| is_issuer(&url)) {
             return Err(OidcConfigError::Issuer);
         }
+
         let empty = [
             ("client_id", self.client_id.is_empty()),
             ("trusted_audiences[]", self.trusted_audiences.iter().any(String::is_empty)),
@@ -133,11 +130,17 @@ impl OidcConfig {
         if let Some((key, _)) = empty.into_iter().find(|(_, is_empty)| *is_empty) {
             return Err(OidcConfigError::Empty(key));
         }
+
         match self.session_s {
             1..=SESSION_MAX_S => Ok(()),
             _ => Err(OidcConfigError::Session),
         }
     }
+}
+
+fn is_issuer(url: &Url) -> bool {
+    let has_extras = url.query().or(url.fragment()).or(url.password()).is_some();
+    is_protected(url) && !has_extras
 }
 
 /// Returns whether requests to a URL are encrypted, or stay on this machine.

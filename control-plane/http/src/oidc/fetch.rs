@@ -46,6 +46,7 @@ impl Fetcher {
             .map_err(|error| error.to_string())?
             .with_root_certificates(roots)
             .with_no_client_auth();
+
         let builder = reqwest::Client::builder()
             .tls_backend_preconfigured(tls)
             .user_agent(concat!("towline/", env!("CARGO_PKG_VERSION")))
@@ -60,6 +61,7 @@ impl Fetcher {
         if !is_protected(request.url()) {
             return Err(FetchError::Plain);
         }
+
         let mut received = self.0.execute(request).await?;
         let mut response = HttpResponse::default();
         *response.status_mut() = received.status();

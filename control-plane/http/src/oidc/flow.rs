@@ -23,8 +23,7 @@ pub(super) struct Flow {
 
 impl Flow {
     pub(super) fn new(is_for_tow: bool) -> Self {
-        let secret = || CsrfToken::new_random_len(SECRET_BYTES).secret().clone();
-        Self { state: secret(), nonce: secret(), verifier: secret(), is_for_tow }
+        Self { state: new_secret(), nonce: new_secret(), verifier: new_secret(), is_for_tow }
     }
 
     /// Returns the `Set-Cookie` value for the site at `url`.
@@ -48,12 +47,19 @@ impl Flow {
 
     fn parse(value: &str) -> Option<Self> {
         let mut parts = value.split('.');
-        let mut secret = || parts.next().filter(|it| it.len() == SECRET_LENGTH).map(str::to_owned);
-        let state = secret()?;
-        let nonce = secret()?;
-        let verifier = secret()?;
+        let state = parse_secret(parts.next()?)?;
+        let nonce = parse_secret(parts.next()?)?;
+        let verifier = parse_secret(parts.next()?)?;
         Some(Self { state, nonce, verifier, is_for_tow: parts.next()?.parse().ok()? })
     }
+}
+
+fn new_secret() -> String {
+    CsrfToken::new_random_len(SECRET_BYTES).secret().clone()
+}
+
+fn parse_secret(text: &str) -> Option<String> {
+    if text.len() == SECRET_LENGTH { Some(text.to_owned()) } else { None }
 }
 
 #[cfg(test)]

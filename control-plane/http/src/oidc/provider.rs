@@ -122,11 +122,13 @@ impl OidcProvider {
         const VERIFY: &str = "verify the identity provider's ID token";
         const TRUST: &str = "accept the ID token's audiences under oidc.trusted_audiences";
         const READ: &str = "read the user's claims from the identity provider";
+
         let client = self.client(callback).await?;
         let exchange =
             client.exchange_code(AuthorizationCode::new(code)).map_err(failed(REDEEM))?;
         let exchange = exchange.set_pkce_verifier(PkceCodeVerifier::new(flow.verifier.clone()));
         let tokens = exchange.request_async(&self.http).await.map_err(failed(REDEEM))?;
+
         let id_token = tokens.id_token().ok_or(ProviderError(VERIFY))?;
         let verifier = client.id_token_verifier().set_other_audience_verifier_fn(|audience| {
             self.config.trusted_audiences.contains(audience)
@@ -143,11 +145,14 @@ impl OidcProvider {
             let cause = format!("the token was issued to the client `{}`", **party);
             return Err(failed(VERIFY)(ClaimsVerificationError::InvalidAudience(cause)));
         }
+
         let subject = verified.subject().clone();
         let mut claims = payload(&id_token.to_string()).ok_or(ProviderError(VERIFY))?;
         if is_complete(&self.config, &claims) || client.user_info_url().is_none() {
             return Ok(claims);
         }
+
+        // Some providers give the user's name or groups only at the userinfo endpoint.
         let request = client.user_info(tokens.access_token().clone(), Some(subject));
         let request = request.map_err(failed(READ))?;
         let more: UserInfoClaims<OtherClaims, CoreGenderClaim> =
@@ -162,12 +167,12 @@ impl OidcProvider {
         const DISCOVER: &str = "reach the identity provider";
         let metadata = tokio::time::timeout(FETCH_TIMEOUT, self.metadata(DISCOVER)).await;
         let metadata = metadata.map_err(failed(DISCOVER))??;
+
         let methods = metadata.token_endpoint_auth_methods_supported();
-        let auth_type =
-            match methods.is_none_or(|it| it.contains(&CoreClientAuthMethod::ClientSecretBasic)) {
-                true => AuthType::BasicAuth,
-                false => AuthType::RequestBody,
-            };
+        let has_basic_auth =
+            methods.is_none_or(|it| it.contains(&CoreClientAuthMethod::ClientSecretBasic));
+        let auth_type = if has_basic_auth { AuthType::BasicAuth } else { AuthType::RequestBody };
+
         let callback = RedirectUrl::new(callback.to_owned()).map_err(failed(DISCOVER))?;
         let id = ClientId::new(self.config.client_id.clone());
         let client = CoreClient::from_provider_metadata(metadata, id, self.secret.clone());

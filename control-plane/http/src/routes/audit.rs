@@ -63,16 +63,20 @@ async fn list_audit(user: User, Query(query): Query<AuditQuery>) -> Reply<AuditP
         refused_only: query.refused.unwrap_or_default(),
         ..Default::default()
     };
+
     let mut items = Vec::new();
     // The control plane searches a bounded part of the log for each call.
     loop {
         request.limit = u32::try_from(limit - items.len()).unwrap_or(u32::MAX);
-        let found = user.client.admin().list_audit(request.clone()).await?;
-        items.extend(found.entries.iter().map(AuditEntryView::from));
-        request.before_sequence = found.next_sequence;
-        if items.len() >= limit || found.next_sequence == 0 {
-            let next = (found.next_sequence != 0).then(|| found.next_sequence.to_string());
-            let enabled = found.status.is_some_and(|status| status.enabled);
+        let response = user.client.admin().list_audit(request.clone()).await?;
+        items.extend(response.entries.iter().map(AuditEntryView::from));
+        request.before_sequence = response.next_sequence;
+        if items.len() >= limit || response.next_sequence == 0 {
+            let next = match response.next_sequence {
+                0 => None,
+                sequence => Some(sequence.to_string()),
+            };
+            let enabled = response.status.is_some_and(|status| status.enabled);
             return Ok(Json(AuditPage { items, next, enabled }));
         }
     }

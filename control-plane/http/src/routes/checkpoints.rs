@@ -14,7 +14,7 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use super::Routes;
-use super::sandboxes::{self, Found, SandboxItem, SandboxPath};
+use super::sandboxes::{self, NamedSandbox, SandboxItem, SandboxPath};
 use crate::auth::User;
 use crate::error::{ApiError, Reply};
 use crate::openapi as doc;
@@ -106,7 +106,7 @@ pub(crate) struct CheckpointRequest {
     params(SandboxPath), request_body = Option<doc::CheckpointRequest>,
     responses((status = 201, description = "The checkpoint.", body = doc::Checkpoint)))]
 async fn create_checkpoint(
-    Found(user, sandbox): Found,
+    NamedSandbox(user, sandbox): NamedSandbox,
     request: Option<Json<CheckpointRequest>>,
 ) -> Result<(StatusCode, Json<CheckpointView>), ApiError> {
     let Json(CheckpointRequest { name }) = request.unwrap_or_default();
@@ -128,7 +128,7 @@ pub(crate) struct RestoreRequest {
     params(SandboxPath), request_body = doc::RestoreRequest,
     responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
 async fn restore_sandbox(
-    Found(user, sandbox): Found,
+    NamedSandbox(user, sandbox): NamedSandbox,
     Json(request): Json<RestoreRequest>,
 ) -> Reply<SandboxItem> {
     let checkpoint = find(&user, &request.checkpoint).await?;
@@ -158,7 +158,7 @@ pub(crate) struct MoveRequest {
     request_body = Option<doc::MoveRequest>,
     responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
 async fn move_sandbox(
-    Found(user, sandbox): Found,
+    NamedSandbox(user, sandbox): NamedSandbox,
     request: Option<Json<MoveRequest>>,
 ) -> Reply<SandboxItem> {
     let Json(MoveRequest { node, pool, gpus }) = request.unwrap_or_default();
@@ -170,7 +170,7 @@ async fn move_sandbox(
 /// Cancels the move or the restore in progress. The sandbox continues on its node.
 #[utoipa::path(delete, path = "/sandboxes/{sandbox}/move", tag = "Checkpoints", params(SandboxPath),
     responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
-async fn cancel_move(Found(user, sandbox): Found) -> Reply<SandboxItem> {
+async fn cancel_move(NamedSandbox(user, sandbox): NamedSandbox) -> Reply<SandboxItem> {
     let staying = user.client.cancel_relocation(&sandbox).await?;
     SandboxItem::reply(&user, &staying).await
 }

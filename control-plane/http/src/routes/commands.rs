@@ -21,7 +21,7 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use super::Routes;
-use super::sandboxes::{Found, SandboxPath, find};
+use super::sandboxes::{NamedSandbox, SandboxPath, find};
 use crate::error::{ApiError, Reply};
 use crate::openapi as doc;
 use crate::page::List;
@@ -67,7 +67,7 @@ fn explain(error: towline_sdk::Error) -> ApiError {
 /// Lists a sandbox's running and recent commands, oldest first. Does not wake the sandbox.
 #[utoipa::path(get, path = "/sandboxes/{sandbox}/commands", tag = "Commands", params(SandboxPath),
     responses((status = 200, description = "The commands.", body = doc::Commands)))]
-async fn list_commands(Found(user, sandbox): Found) -> Reply<List<CommandView>> {
+async fn list_commands(NamedSandbox(user, sandbox): NamedSandbox) -> Reply<List<CommandView>> {
     let transport = user.client.connect(&sandbox).await?;
     let all = commands::list(&transport, &sandbox).await.map_err(explain)?;
     Ok(Json(all.iter().map(CommandView::from).collect()))
@@ -78,7 +78,7 @@ async fn list_commands(Found(user, sandbox): Found) -> Reply<List<CommandView>> 
     params(SandboxPath, CommandPath),
     responses((status = 200, description = "The command.", body = doc::Command)))]
 async fn get_command(
-    Found(user, sandbox): Found,
+    NamedSandbox(user, sandbox): NamedSandbox,
     Path(path): Path<CommandPath>,
 ) -> Reply<CommandView> {
     view(&user.client.connect(&sandbox).await?, &sandbox, path.id()?).await.map(Json)
@@ -140,7 +140,7 @@ impl From<&LogRecord> for LogOutput {
     params(SandboxPath, CommandPath, LogQuery),
     responses((status = 200, description = "The log.", body = doc::Log)))]
 async fn read_log(
-    Found(user, sandbox): Found,
+    NamedSandbox(user, sandbox): NamedSandbox,
     Path(path): Path<CommandPath>,
     Query(query): Query<LogQuery>,
 ) -> Reply<Log> {
@@ -159,7 +159,7 @@ async fn read_log(
     params(SandboxPath, CommandPath, LogQuery),
     responses((status = 200, description = "Server-sent events.", content_type = "text/event-stream", body = doc::LogOutput)))]
 async fn follow_log(
-    Found(user, sandbox): Found,
+    NamedSandbox(user, sandbox): NamedSandbox,
     Path(path): Path<CommandPath>,
     Query(query): Query<LogQuery>,
     headers: HeaderMap,
@@ -167,9 +167,11 @@ async fn follow_log(
     let id = path.id()?;
     let resumed = headers.get("last-event-id").and_then(|id| id.to_str().ok()?.parse().ok());
     let after = resumed.or(query.after).unwrap_or(0);
+
     let transport = user.client.connect(&sandbox).await?;
     // A missing log has to show in the status, before the stream begins.
     logs::read_command(&transport, id, u64::MAX).await.map_err(explain)?;
+
     let sandbox_id = id_text::<SandboxId>(&sandbox.id);
     streams::serve(user.clone(), |events| async move {
         tokio::select! {
@@ -196,8 +198,10 @@ async fn send_log(
             let event = Event::default().event("output").id(offset.to_string());
             let _ = events.send(with_json(event, &LogOutput::from(record))).await;
         }
+        // Read the next part only when the client has taken all events of this one.
         let _ = events.reserve_many(events.max_capacity()).await;
     }
+
     let command = view(transport, sandbox, id).await?;
     let _ = events.send(with_json(Event::default().event("exit"), &command)).await;
     Ok(())
@@ -215,7 +219,7 @@ pub(crate) struct KillRequest {
     params(SandboxPath, CommandPath), request_body = Option<doc::KillRequest>,
     responses((status = 200, description = "The command. After `KILL`, it has exited.", body = doc::Command)))]
 async fn kill_command(
-    Found(user, sandbox): Found,
+    NamedSandbox(user, sandbox): NamedSandbox,
     Path(path): Path<CommandPath>,
     request: Option<Json<KillRequest>>,
 ) -> Reply<CommandView> {
@@ -226,6 +230,7 @@ async fn kill_command(
             ApiError::invalid("`signal` must be the name or number of a signal, such as TERM")
         })?,
     };
+
     let sandbox = Box::new(user.client.ensure_awake(&sandbox, &()).await?);
     let transport = user.client.connect(&sandbox).await?;
     let command = commands::signal_and_find(&transport, &sandbox, id, signal).await;

@@ -1,4 +1,4 @@
-//! Blocked and held connections, and the allowances that let them through.
+//! Connections that were blocked or wait for approval, and the allowances that let them through.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use super::Routes;
-use super::sandboxes::{Found, SandboxItem, SandboxPath};
+use super::sandboxes::{NamedSandbox, SandboxItem, SandboxPath};
 use crate::auth::User;
 use crate::error::{ApiError, Reply};
 use crate::openapi as doc;
@@ -30,7 +30,7 @@ const BLOCKED_MAX: usize = 200;
 /// Maximum number of sandboxes whose feeds are read for approvals, and of concurrent reads.
 const ASKING_MAX: usize = 128;
 const READS_MAX: usize = 32;
-/// Timeout for reading one sandbox's held connections.
+/// Timeout for reading the connections of one sandbox that wait for approval.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) fn router() -> Routes {
@@ -62,7 +62,7 @@ impl Connection {
 fn pattern(decision: &EgressDecision) -> Option<String> {
     let port = Some(u16::try_from(decision.port).ok()?).filter(|port| *port != 0);
     let text = Pattern::of(&Host::parse(&decision.target).ok()?, port).to_string();
-    (decision.secret.is_empty() && Pattern::parse(&text).is_ok()).then_some(text)
+    if decision.secret.is_empty() && Pattern::parse(&text).is_ok() { Some(text) } else { None }
 }
 
 /// Returns whether the rules permit the traffic of an earlier decision.
@@ -87,15 +87,20 @@ fn explain(mut access: v1::SandboxAccess, blocked: &[(u64, EgressDecision)]) -> 
     let patterns = blocked.iter().filter_map(|(_, decision)| pattern(decision));
     access.allowances = patterns.map(|pattern| v1::Allowance { pattern, expires_ms: 0 }).collect();
     let with = Rules::new(&access).unwrap_or_else(|_| Rules::closed());
-    let explained =
-        blocked.iter().map(|it| match !permits(&without, &it.1) && permits(&with, &it.1) {
-            true => Connection::new(it),
-            false => Connection { pattern: None, ..Connection::new(it) },
-        });
+
+    let explained = blocked.iter().map(|entry| {
+        let (_, decision) = entry;
+        let would_help = !permits(&without, decision) && permits(&with, decision);
+        if would_help {
+            Connection::new(entry)
+        } else {
+            Connection { pattern: None, ..Connection::new(entry) }
+        }
+    });
     explained.collect()
 }
 
-fn held(entries: &[FeedEntry]) -> Vec<Connection> {
+fn awaiting_approval(entries: &[FeedEntry]) -> Vec<Connection> {
     let now_ms = towline_sdk::human::now_ms();
     connections::held(entries, now_ms).iter().rev().map(Connection::new).collect()
 }
@@ -120,7 +125,7 @@ pub(crate) struct Connections {
 /// Lists a sandbox's blocked and held connections.
 #[utoipa::path(get, path = "/sandboxes/{sandbox}/connections", tag = "Policies", params(SandboxPath),
     responses((status = 200, description = "The connections.", body = doc::Connections)))]
-async fn list_connections(Found(user, sandbox): Found) -> Reply<Connections> {
+async fn list_connections(NamedSandbox(user, sandbox): NamedSandbox) -> Reply<Connections> {
     let entries = decisions(&user.client, &sandbox).await?;
     let listed = user.scan(move |inventory| {
         let [cluster_ceiling, project_ceiling, document] =
@@ -134,7 +139,10 @@ async fn list_connections(Found(user, sandbox): Found) -> Reply<Connections> {
             ..Default::default()
         };
         let newest = connections::blocked(&entries).into_iter().rev().take(BLOCKED_MAX);
-        Connections { blocked: explain(access, &newest.collect::<Vec<_>>()), held: held(&entries) }
+        Connections {
+            blocked: explain(access, &newest.collect::<Vec<_>>()),
+            held: awaiting_approval(&entries),
+        }
     });
     listed.await.map(Json)
 }
@@ -158,7 +166,7 @@ fn parse_pattern(text: &str) -> Result<String, ApiError> {
     request_body = doc::AllowRequest,
     responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
 async fn add_allowance(
-    Found(user, sandbox): Found,
+    NamedSandbox(user, sandbox): NamedSandbox,
     Json(request): Json<AllowRequest>,
 ) -> Reply<SandboxItem> {
     let pattern = parse_pattern(&request.pattern)?;
@@ -180,7 +188,7 @@ struct AllowanceQuery {
     params(SandboxPath, AllowanceQuery),
     responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
 async fn remove_allowance(
-    Found(user, sandbox): Found,
+    NamedSandbox(user, sandbox): NamedSandbox,
     Query(query): Query<AllowanceQuery>,
 ) -> Reply<SandboxItem> {
     let changed = user.client.remove_allowance(&sandbox, &parse_pattern(&query.pattern)?).await?;
@@ -219,34 +227,40 @@ struct ApprovalQuery {
 
 /// Returns the newest running sandboxes that an `ask` rule applies to, and the number of all.
 fn asking(inventory: &Inventory, all: bool) -> (Vec<v1::Sandbox>, usize) {
-    let mut known = HashMap::new();
-    let mut found = Vec::new();
+    let mut asks_by_policy = HashMap::new();
+    let mut sandboxes = Vec::new();
     for (record, sandbox) in inventory.sandboxes() {
         let project = sandbox.project.as_str();
         let name = policy(sandbox);
-        let asks = |text: &&str| Document::parse(text).is_ok_and(|document| document.asks());
-        let any_asks = || inventory.documents(project, name).iter().any(asks);
         if (all || sandbox.owner == inventory.user.name)
-            && *known.entry((project, name)).or_insert_with(any_asks)
+            && *asks_by_policy
+                .entry((project, name))
+                .or_insert_with(|| has_ask_rule(inventory, project, name))
             && Lifecycle::with_phase(sandbox, inventory.phase(record)).is_running()
         {
-            found.push(sandbox);
+            sandboxes.push(sandbox);
         }
     }
-    (found.iter().rev().take(ASKING_MAX).copied().cloned().collect(), found.len())
+    (sandboxes.iter().rev().take(ASKING_MAX).copied().cloned().collect(), sandboxes.len())
+}
+
+/// Returns whether a policy or one of its ceilings has an `ask` rule.
+fn has_ask_rule(inventory: &Inventory, project: &str, policy: &str) -> bool {
+    let documents = inventory.documents(project, policy);
+    documents.iter().any(|text| Document::parse(text).is_ok_and(|document| document.asks()))
 }
 
 async fn approvals_of(client: Client, sandbox: v1::Sandbox) -> Option<Vec<Approval>> {
     let entries =
         tokio::time::timeout(READ_TIMEOUT, decisions(&client, &sandbox)).await.ok()?.ok()?;
-    let approval = |connection| Approval {
+    let approvals = awaiting_approval(&entries).into_iter().map(|connection| Approval {
         connection,
         sandbox_id: id_text::<SandboxId>(&sandbox.id),
         sandbox: towline_sdk::sandboxes::name(&sandbox),
         project: sandbox.project.clone(),
         owner: sandbox.owner.clone(),
-    };
-    Some(held(&entries).into_iter().map(approval).collect())
+    });
+    Some(approvals.collect())
 }
 
 /// Lists the held connections of the caller's sandboxes.
@@ -255,10 +269,12 @@ async fn approvals_of(client: Client, sandbox: v1::Sandbox) -> Option<Vec<Approv
 async fn list_approvals(user: User, Query(query): Query<ApprovalQuery>) -> Reply<Approvals> {
     let all = query.all.unwrap_or_default();
     let (sandboxes, total) = user.scan(move |inventory| asking(inventory, all)).await?;
+
     let reads: Vec<_> =
         sandboxes.into_iter().map(|sandbox| approvals_of(user.client.clone(), sandbox)).collect();
     let read: Vec<_> =
         futures_util::stream::iter(reads).buffer_unordered(READS_MAX).collect().await;
+
     let unread = total - read.iter().flatten().count();
     let mut items: Vec<Approval> = read.into_iter().flatten().flatten().collect();
     items.sort_by_key(|approval| std::cmp::Reverse(approval.connection.unix_ms));

@@ -28,9 +28,9 @@ pub(super) fn router() -> Routes {
 async fn list_disks(user: User, Query(query): Query<ListQuery>) -> Reply<Page<DiskView>> {
     let search = Search::parse(query.q.as_deref())?;
     let disks = user.client.list_disks().await?;
-    let found =
+    let matching =
         disks.iter().filter(|disk| search.matches(|word| contains([disk.name.as_str()], word)));
-    query.page(found, |disk| format!("{},{}", disk.project, disk.name), DiskView::from).map(Json)
+    query.page(matching, |disk| format!("{},{}", disk.project, disk.name), DiskView::from).map(Json)
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -62,9 +62,10 @@ struct DiskPath {
 
 async fn find(user: &User, name: &str) -> Result<v1::Disk, ApiError> {
     // An operator's bare name must not match the disk of another project.
-    let key = match name.contains('/') || name.parse::<DiskId>().is_ok() {
-        true => name.to_owned(),
-        false => format!("{}/{name}", user.inventory().await?.project),
+    let key = if name.contains('/') || name.parse::<DiskId>().is_ok() {
+        name.to_owned()
+    } else {
+        format!("{}/{name}", user.inventory().await?.project)
     };
     user.client.find_disk(&key).await?.ok_or_else(|| ApiError::missing("disk", name))
 }

@@ -21,7 +21,7 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use super::Routes;
-use super::sandboxes::{Found, SandboxPath, find};
+use super::sandboxes::{NamedSandbox, SandboxPath, find};
 use crate::auth::User;
 use crate::error::{ApiError, Reply};
 use crate::openapi as doc;
@@ -99,9 +99,11 @@ impl EventQuery {
 }
 
 fn parse_kind(text: &str) -> Result<FeedKind, ApiError> {
-    let found = KINDS.iter().find(|(_, name)| *name == text).map(|(kind, _)| *kind);
-    let known = || KINDS.map(|(_, name)| name).join(", ");
-    found.ok_or_else(|| ApiError::invalid(format!("each `kind` must be one of {}", known())))
+    if let Some((kind, _)) = KINDS.iter().find(|(_, name)| *name == text) {
+        return Ok(*kind);
+    }
+    let names = KINDS.map(|(_, name)| name).join(", ");
+    Err(ApiError::invalid(format!("each `kind` must be one of {names}")))
 }
 
 /// Lists a sandbox's newest events, oldest first.
@@ -109,7 +111,7 @@ fn parse_kind(text: &str) -> Result<FeedKind, ApiError> {
     params(SandboxPath, EventQuery),
     responses((status = 200, description = "The events.", body = doc::Events)))]
 async fn list_events(
-    Found(user, sandbox): Found,
+    NamedSandbox(user, sandbox): NamedSandbox,
     Query(query): Query<EventQuery>,
 ) -> Reply<List<EventView>> {
     let filter = query.filter()?;
@@ -126,7 +128,7 @@ async fn list_events(
     params(SandboxPath, EventQuery),
     responses((status = 200, description = "Server-sent events.", content_type = "text/event-stream", body = doc::Event)))]
 async fn follow_events(
-    Found(user, sandbox): Found,
+    NamedSandbox(user, sandbox): NamedSandbox,
     Query(query): Query<EventQuery>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
@@ -136,10 +138,12 @@ async fn follow_events(
     if filter.after != 0 && query.limit.is_none() {
         filter.last = 0;
     }
+
     let transport = user.client.connect(&sandbox).await?;
-    // Following retries all failures, so a refusal has to show in a read first.
+    // Following retries after every failure, so read once first, in order to report a refusal.
     let probe = Filter { after: u64::MAX, last: 1, ..Filter::default() };
     feed::read_filtered(&transport, &probe).await?;
+
     let id = id_text::<SandboxId>(&sandbox.id);
     streams::serve(user.clone(), |events| async move {
         tokio::select! {
@@ -159,19 +163,25 @@ async fn send_entries(
 ) -> Result<(), ApiError> {
     loop {
         let mut after = filter.after;
-        // `None` stands for a full queue.
-        let send = |entry: &FeedEntry| -> Result<(), Option<towline_sdk::Error>> {
-            let event = Event::default().id(entry.sequence.to_string());
-            if events.try_send(with_json(event, &EventView::from(entry))).is_err() {
-                return Err(None);
-            }
-            after = entry.sequence;
-            Ok(())
-        };
-        if let Err(Some(error)) = feed::follow_filtered(transport, &filter, send).await {
+        // The error `None` stands for a full queue.
+        let followed = feed::follow_filtered(
+            transport,
+            &filter,
+            |entry: &FeedEntry| -> Result<(), Option<towline_sdk::Error>> {
+                let event = Event::default().id(entry.sequence.to_string());
+                if events.try_send(with_json(event, &EventView::from(entry))).is_err() {
+                    return Err(None);
+                }
+                after = entry.sequence;
+                Ok(())
+            },
+        );
+        if let Err(Some(error)) = followed.await {
             return Err(error.into());
         }
-        (filter.after, filter.last) = (after, 0);
+
+        filter.after = after;
+        filter.last = 0;
         if events.reserve_many(QUEUE_MAX).await.is_err() {
             return Ok(());
         }

@@ -16,7 +16,7 @@ use towline_sdk::{Reason, exec};
 use utoipa_axum::routes;
 
 use super::Routes;
-use super::sandboxes::{Found, SandboxPath};
+use super::sandboxes::{NamedSandbox, SandboxPath};
 use crate::error::{ApiError, Reply};
 use crate::openapi as doc;
 
@@ -56,7 +56,7 @@ pub(crate) struct ExecResult {
 /// A writer that keeps the start of its input, and counts all of it.
 #[derive(Default)]
 struct Head {
-    kept: Vec<u8>,
+    bytes: Vec<u8>,
     total: usize,
 }
 
@@ -66,8 +66,8 @@ impl AsyncWrite for Head {
         _: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let room = OUTPUT_MAX - self.kept.len();
-        self.kept.extend_from_slice(&bytes[..bytes.len().min(room)]);
+        let room = OUTPUT_MAX - self.bytes.len();
+        self.bytes.extend_from_slice(&bytes[..bytes.len().min(room)]);
         self.total = self.total.saturating_add(bytes.len());
         Poll::Ready(Ok(bytes.len()))
     }
@@ -86,7 +86,7 @@ impl AsyncWrite for Head {
     request_body = doc::ExecRequest,
     responses((status = 200, description = "The result, also of a command that failed.", body = doc::ExecResult)))]
 async fn exec_command(
-    Found(user, sandbox): Found,
+    NamedSandbox(user, sandbox): NamedSandbox,
     Json(request): Json<ExecRequest>,
 ) -> Reply<ExecResult> {
     let timeout_s = request.timeout_s.unwrap_or(TIMEOUT_DEFAULT_S);
@@ -96,10 +96,12 @@ async fn exec_command(
     if request.argv.is_empty() {
         return Err(ApiError::invalid("`argv` is empty: give a program and its arguments"));
     }
+
     let slot = user.take_slot().await?;
     // The timeout does not include the wake.
     let sandbox = Box::new(user.client.ensure_awake(&sandbox, &()).await?);
     let transport = user.client.connect(&sandbox).await?;
+
     // The task enforces the timeout even if the client disconnects.
     let running = tokio::spawn(async move {
         let _slot = slot;
@@ -118,6 +120,7 @@ async fn run(
     let io = (tokio::io::empty(), &mut stdout, &mut stderr);
     let command = ExecStart { keep_log: true, ..exec::command(argv) };
     let ended = exec::run_until(&transport, command, io, sleep(timeout)).await?;
+
     let (code, signal) = match ended.status.and_then(|status| status.how) {
         Some(How::Code(code)) => (Some(code), None),
         Some(How::Signal(signal)) => (None, Some(signal)),
@@ -129,8 +132,8 @@ async fn run(
     Ok(ExecResult {
         code,
         signal,
-        stdout: String::from_utf8_lossy(&stdout.kept).into_owned(),
-        stderr: String::from_utf8_lossy(&stderr.kept).into_owned(),
+        stdout: String::from_utf8_lossy(&stdout.bytes).into_owned(),
+        stderr: String::from_utf8_lossy(&stderr.bytes).into_owned(),
         truncated: stdout.total.max(stderr.total) > OUTPUT_MAX,
     })
 }

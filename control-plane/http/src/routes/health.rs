@@ -48,7 +48,8 @@ pub(crate) struct RecentReports(Mutex<Option<(Instant, Arc<[v1::NodeHealthRow]>)
 impl RecentReports {
     async fn get(&self, user: &User) -> Result<Arc<[v1::NodeHealthRow]>, ApiError> {
         let recent = self.0.lock().clone().filter(|(fetched, _)| fetched.elapsed() < REPORTS_LIFE);
-        // The leader refuses any other caller.
+        // The cache is shared by all users, so check here that the caller is an operator. The leader
+        // refuses anybody else.
         if let Some((_, rows)) = recent
             && user.inventory().await?.is_operator()
         {
@@ -69,18 +70,19 @@ async fn list_node_health(
 ) -> Reply<Page<NodeHealthView>> {
     let search = Search::parse(query.q.as_deref())?;
     let rows = user.gateway.reports.get(&user).await?;
-    let found =
+    let matching =
         rows.iter().filter(|row| search.matches(|word| contains([row.node.as_str()], word)));
-    query.page(found, fullest_first, NodeHealthView::from).map(Json)
+    query.page(matching, fullest_first, NodeHealthView::from).map(Json)
 }
 
 /// Returns a key that orders nodes by pressure and then by their lowest percentage of available
 /// space. Nodes without a report come last.
 fn fullest_first(row: &v1::NodeHealthRow) -> String {
     let file_systems = row.health.iter().flat_map(|health| &health.file_systems);
-    let ranks = file_systems.map(|space| match space.pressure {
-        true => 0,
-        false => {
+    let ranks = file_systems.map(|space| {
+        if space.pressure {
+            0
+        } else {
             1 + (space.available_bytes.saturating_mul(100) / space.total_bytes.max(1)).min(100)
         }
     });

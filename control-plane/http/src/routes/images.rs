@@ -50,26 +50,35 @@ async fn list_images(
 ) -> Reply<Page<ImageItem>> {
     let search = Search::parse(query.q.as_deref())?;
     let all = user.inventory().await?.is_operator();
-    let images = match all {
-        true => user.client.admin().list_images().await?,
-        false => user.client.list_images().await?,
+    let images = if all {
+        user.client.admin().list_images().await?
+    } else {
+        user.client.list_images().await?
     };
     let scanned = user.client.list_image_trust(all, false).await?.images;
     let scanned: HashMap<_, _> = scanned.iter().map(|it| ((&it.project, &it.digest), it)).collect();
-    let trust = |image: &v1::Image| {
-        scanned.get(&(&image.project, &image.digest)).map(|scan| ImageTrustView::from(*scan))
-    };
-    let found = images.iter().filter(|image| {
+
+    let matching = images.iter().filter(|image| {
         let project = if image.project.is_empty() { "shared" } else { &image.project };
-        let is_overdue = || trust(image).is_some_and(|trust| trust.overdue > Some(0));
         search.matches(|word| contains([image.name.as_str(), project, &image.digest], word))
-            && filter.overdue.is_none_or(|wanted| wanted == is_overdue())
+            && filter.overdue.is_none_or(|wanted| {
+                wanted == trust_of(&scanned, image).is_some_and(|trust| trust.overdue > Some(0))
+            })
     });
-    let key = |image: &v1::Image| match all {
-        true => format!("{},{}", image.project, image.name),
-        false => image.name.clone(),
-    };
-    query.page(found, key, |image| ImageItem { image: image.into(), trust: trust(image) }).map(Json)
+    let page = query.page(
+        matching,
+        |image| if all { format!("{},{}", image.project, image.name) } else { image.name.clone() },
+        |image| ImageItem { image: image.into(), trust: trust_of(&scanned, image) },
+    );
+    page.map(Json)
+}
+
+/// Looks up an image among the scans, which are indexed by project and digest.
+fn trust_of(
+    scanned: &HashMap<(&String, &String), &v1::ImageTrust>,
+    image: &v1::Image,
+) -> Option<ImageTrustView> {
+    scanned.get(&(&image.project, &image.digest)).map(|scan| ImageTrustView::from(*scan))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -90,9 +99,9 @@ async fn get_findings(user: User, Query(query): Query<FindingsQuery>) -> Reply<I
     let is_operator = user.inventory().await?.is_operator();
     let project = query.project.filter(|project| is_operator || !project.is_empty());
     let request = v1::GetImageTrustRequest { image: query.name, project, actor: None };
-    let found = user.client.call(move |mut rpc| {
+    let response = user.client.call(move |mut rpc| {
         let request = request.clone();
         async move { rpc.get_image_trust(request).await }
     });
-    Ok(Json(ImageTrustView::from(&found.await?.image.unwrap_or_default())))
+    Ok(Json(ImageTrustView::from(&response.await?.image.unwrap_or_default())))
 }

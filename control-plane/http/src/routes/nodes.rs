@@ -76,15 +76,15 @@ struct NodeQuery {
 
 impl NodeQuery {
     fn selects(&self, node: &v1::Node, search: &Search) -> bool {
-        let models = || node.gpus.iter().filter(|gpu| !gpu.gone).map(|gpu| gpu.model.as_str());
+        let models = node.gpus.iter().filter(|gpu| !gpu.gone).map(|gpu| gpu.model.as_str());
         let names = [node.name.as_str(), node.pool.as_str()];
         passes(self.pool.as_ref(), &node.pool)
             && passes(self.version.as_ref(), &node.version)
             && self.disk_pressure.is_none_or(|wanted| wanted == node.disk_pressure)
             && self.status.is_none_or(|status| status == NodeStatus::of(node))
-            && self.gpus.is_none_or(|wanted| wanted == models().next().is_some())
+            && self.gpus.is_none_or(|wanted| wanted == models.clone().next().is_some())
             && search.matches(|word| {
-                contains(names.into_iter().chain(labels::of(node)).chain(models()), word)
+                contains(names.into_iter().chain(labels::of(node)).chain(models.clone()), word)
             })
     }
 }
@@ -123,8 +123,8 @@ pub(super) struct NodePath {
     responses((status = 200, description = "The node.", body = doc::Node)))]
 async fn get_node(user: User, Path(path): Path<NodePath>) -> Reply<NodeItem> {
     let inventory = user.inventory().await?;
-    let found = inventory.nodes().find(|node| node.name == path.name).map(NodeItem::from);
-    found.map(Json).ok_or_else(|| ApiError::missing("node", &path.name))
+    let item = inventory.nodes().find(|node| node.name == path.name).map(NodeItem::from);
+    item.map(Json).ok_or_else(|| ApiError::missing("node", &path.name))
 }
 
 /// Stops placing sandboxes on a node. Operators only.

@@ -105,7 +105,7 @@ fn by_name<'a, R, V: From<&'a R>>(
     name: fn(&R) -> &str,
 ) -> Reply<Page<V>> {
     let search = Search::parse(query.q.as_deref())?;
-    let found =
+    let matching =
         records.iter().filter(|record| search.matches(|word| contains([name(record)], word)));
-    query.page(found, |record| name(record).to_owned(), V::from).map(Json)
+    query.page(matching, |record| name(record).to_owned(), V::from).map(Json)
 }

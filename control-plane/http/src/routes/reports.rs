@@ -13,7 +13,7 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use super::Routes;
-use super::sandboxes::{Found, SandboxPath};
+use super::sandboxes::{NamedSandbox, SandboxPath};
 use crate::auth::User;
 use crate::error::{ApiError, Reply};
 use crate::{openapi as doc, page};
@@ -55,7 +55,7 @@ async fn get_usage(user: User, Query(query): Query<UsageQuery>) -> Reply<Usage> 
 /// Returns the node's latest measurement of a running sandbox.
 #[utoipa::path(get, path = "/sandboxes/{sandbox}/usage", tag = "Usage", params(SandboxPath),
     responses((status = 200, description = "The usage.", body = doc::SandboxUsage)))]
-async fn get_sandbox_usage(Found(user, sandbox): Found) -> Reply<SandboxUsageView> {
+async fn get_sandbox_usage(NamedSandbox(user, sandbox): NamedSandbox) -> Reply<SandboxUsageView> {
     let rows = user.client.usage(Some(&sandbox)).await?;
     let missing = "the sandbox has no measurement: it is not running, or has just started";
     let row = rows.first().ok_or_else(|| ApiError::new(Reason::NotFound, missing))?;
@@ -82,7 +82,7 @@ pub(crate) struct Stats {
 /// Asks the guest of a running sandbox for its usage.
 #[utoipa::path(get, path = "/sandboxes/{sandbox}/stats", tag = "Usage", params(SandboxPath),
     responses((status = 200, description = "The guest's figures.", body = doc::Stats)))]
-async fn get_sandbox_stats(Found(user, sandbox): Found) -> Reply<Stats> {
+async fn get_sandbox_stats(NamedSandbox(user, sandbox): NamedSandbox) -> Reply<Stats> {
     let transport = user.client.connect(&sandbox).await?;
     let parts = v1::StatsOpen { processes: false, gpus: !sandbox.gpus.is_empty() };
     let stats = processes::measure(&transport, parts).await?;

@@ -75,9 +75,9 @@ pub(super) struct SandboxPath {
 }
 
 /// The caller, and the sandbox that the path names. Another user's sandbox is reported as missing.
-pub(super) struct Found(pub(super) User, pub(super) Box<v1::Sandbox>);
+pub(super) struct NamedSandbox(pub(super) User, pub(super) Box<v1::Sandbox>);
 
-impl FromRequestParts<Arc<Gateway>> for Found {
+impl FromRequestParts<Arc<Gateway>> for NamedSandbox {
     type Rejection = ApiError;
 
     async fn from_request_parts(
@@ -127,10 +127,14 @@ fn parse_phase(name: &str) -> Result<Phase, ApiError> {
 
 fn parse_metadata(text: &str) -> Result<Vec<Filter>, ApiError> {
     let filters = if text.starts_with('{') {
-        let entry = |(key, value)| Filter::Metadata { key, value: Some(value) };
         let entries = serde_json::from_str::<BTreeMap<String, String>>(text);
         entries
-            .map(|entries| entries.into_iter().map(entry).collect())
+            .map(|entries| {
+                entries
+                    .into_iter()
+                    .map(|(key, value)| Filter::Metadata { key, value: Some(value) })
+                    .collect()
+            })
             .map_err(|error| error.to_string())
     } else {
         Filter::metadata(text).map(|filter| vec![filter])
@@ -161,9 +165,10 @@ async fn list_sandboxes(user: User, Query(query): Query<SandboxQuery>) -> Reply<
     let state = state.map_err(|error| ApiError::invalid(format!("`state`: {error}")))?;
     let metadata = query.metadata.as_deref().map(parse_metadata).transpose()?.unwrap_or_default();
     let after = page::cursor::<SandboxId>(query.after.as_deref())?.map(|id| id.to_vec());
+
     let page = user.scan(move |inventory| {
-        let named = |name: &String| inventory.nodes().find(|node| node.name == *name);
-        let node = query.node.as_ref().map(named);
+        let node =
+            query.node.as_ref().map(|name| inventory.nodes().find(|node| node.name == *name));
         let phase_of = inventory.phases();
         let selected = inventory.sandboxes().filter(|(record, sandbox)| {
             passes(query.project.as_ref(), &sandbox.project)
@@ -174,12 +179,15 @@ async fn list_sandboxes(user: User, Query(query): Query<SandboxQuery>) -> Reply<
                 && phase.is_none_or(|phase| phase == phase_of(record))
                 && matches(&metadata, sandbox)
                 && (state.is_none()
-                    // A view is a copy, and its state differs only if the node is silent.
-                    || match phase_of(record) == sandbox.phase() {
- true => matches(state.as_slice(), sandbox),
- false => matches(state.as_slice(), &inventory.view(record)),
+                    // Making a view copies the record, and changes the state only if the node is
+                    // silent. So use the stored record whenever its phase is the current one.
+                    || if phase_of(record) == sandbox.phase() {
+                        matches(state.as_slice(), sandbox)
+                    } else {
+                        matches(state.as_slice(), &inventory.view(record))
                     })
         });
+
         let mut matches: Vec<_> = selected.collect();
         matches.reverse();
         Page::of(
@@ -279,6 +287,7 @@ impl From<CreateRequest> for v1::SandboxSpec {
             Some(OnNodeLoss::Replace) => v1::OnNodeLoss::Replace,
             Some(OnNodeLoss::Wait) | None => v1::OnNodeLoss::Unspecified,
         };
+
         let env = request.env.into_iter().flatten();
         let gpus = request.gpus.filter(|count| *count != 0);
         Self {
@@ -322,10 +331,12 @@ async fn create_sandbox(
         (None, Some(_)) => None,
         _ => return Err(ApiError::invalid("give either `image` or `from_checkpoint`")),
     };
+
     let mounts = request.disks.take().into_iter().flatten().map(Into::into).collect();
     let storage = StorageOptions { checkpoint_every_s: request.checkpoint_every_s, from, mounts };
     let mut spec = request.into();
     storage.apply(&mut spec)?;
+
     let sandbox = user.client.create_sandbox(spec).await?;
     Ok((StatusCode::CREATED, SandboxItem::reply(&user, &sandbox).await?))
 }
@@ -333,11 +344,14 @@ async fn create_sandbox(
 /// Returns a sandbox.
 #[utoipa::path(get, path = "/sandboxes/{sandbox}", tag = "Sandboxes", params(SandboxPath),
     responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
-async fn get_sandbox(Found(user, sandbox): Found) -> Reply<SandboxItem> {
+async fn get_sandbox(NamedSandbox(user, sandbox): NamedSandbox) -> Reply<SandboxItem> {
     SandboxItem::reply(&user, &sandbox).await
 }
 
-async fn set_desired(Found(user, sandbox): Found, desired: Desired) -> Reply<SandboxItem> {
+async fn set_desired(
+    NamedSandbox(user, sandbox): NamedSandbox,
+    desired: Desired,
+) -> Reply<SandboxItem> {
     let changed = user.client.set_desired(&sandbox, desired).await?;
     SandboxItem::reply(&user, &changed).await
 }
@@ -363,7 +377,7 @@ pub(crate) struct DeletedSandbox {
     params(SandboxPath, DeleteQuery),
     responses((status = 200, description = "The sandbox.", body = doc::DeletedSandbox)))]
 async fn delete_sandbox(
-    Found(user, sandbox): Found,
+    NamedSandbox(user, sandbox): NamedSandbox,
     Query(query): Query<DeleteQuery>,
 ) -> Reply<DeletedSandbox> {
     let intent = if query.force == Some(true) { Intent::Forced } else { Intent::Requested };
@@ -391,7 +405,7 @@ async fn delete_sandbox(
 /// Starts a stopped or sleeping sandbox, or resumes a paused one.
 #[utoipa::path(post, path = "/sandboxes/{sandbox}/start", tag = "Sandboxes", params(SandboxPath),
     responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
-async fn start_sandbox(Found(user, sandbox): Found) -> Reply<SandboxItem> {
+async fn start_sandbox(NamedSandbox(user, sandbox): NamedSandbox) -> Reply<SandboxItem> {
     let starting = user.client.start_or_resume(&sandbox).await?;
     SandboxItem::reply(&user, &starting).await
 }
@@ -399,15 +413,15 @@ async fn start_sandbox(Found(user, sandbox): Found) -> Reply<SandboxItem> {
 /// Stops a sandbox, and keeps its disk.
 #[utoipa::path(post, path = "/sandboxes/{sandbox}/stop", tag = "Sandboxes", params(SandboxPath),
     responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
-async fn stop_sandbox(found: Found) -> Reply<SandboxItem> {
-    set_desired(found, Desired::Stopped).await
+async fn stop_sandbox(sandbox: NamedSandbox) -> Reply<SandboxItem> {
+    set_desired(sandbox, Desired::Stopped).await
 }
 
 /// Pauses a sandbox, and keeps its memory.
 #[utoipa::path(post, path = "/sandboxes/{sandbox}/pause", tag = "Sandboxes", params(SandboxPath),
     responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
-async fn pause_sandbox(found: Found) -> Reply<SandboxItem> {
-    set_desired(found, Desired::Paused).await
+async fn pause_sandbox(sandbox: NamedSandbox) -> Reply<SandboxItem> {
+    set_desired(sandbox, Desired::Paused).await
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -424,7 +438,7 @@ pub(crate) struct SleepRequest {
     request_body = Option<doc::SleepRequest>,
     responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
 async fn sleep_sandbox(
-    Found(user, sandbox): Found,
+    NamedSandbox(user, sandbox): NamedSandbox,
     request: Option<Json<SleepRequest>>,
 ) -> Reply<SandboxItem> {
     let Json(request) = request.unwrap_or_default();
@@ -440,7 +454,7 @@ async fn sleep_sandbox(
 /// sandbox that was stopped or paused.
 #[utoipa::path(post, path = "/sandboxes/{sandbox}/wake", tag = "Sandboxes", params(SandboxPath),
     responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
-async fn wake_sandbox(Found(user, sandbox): Found) -> Reply<SandboxItem> {
+async fn wake_sandbox(NamedSandbox(user, sandbox): NamedSandbox) -> Reply<SandboxItem> {
     let waking = user.client.wake_sandbox(&sandbox).await?;
     SandboxItem::reply(&user, &waking).await
 }
@@ -457,7 +471,7 @@ pub(crate) struct IdleRequest {
     request_body = doc::IdleRequest,
     responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
 async fn set_idle_timeout(
-    Found(user, sandbox): Found,
+    NamedSandbox(user, sandbox): NamedSandbox,
     Json(request): Json<IdleRequest>,
 ) -> Reply<SandboxItem> {
     let changed = user.client.set_idle_timeout(&sandbox, request.idle_s).await?;
@@ -478,7 +492,7 @@ pub(crate) struct ForkRequest {
     request_body = Option<doc::ForkRequest>,
     responses((status = 200, description = "The clones.", body = doc::SandboxList)))]
 async fn fork_sandbox(
-    Found(user, sandbox): Found,
+    NamedSandbox(user, sandbox): NamedSandbox,
     request: Option<Json<ForkRequest>>,
 ) -> Reply<List<SandboxItem>> {
     let Json(ForkRequest { count, name }) = request.unwrap_or_default();

@@ -105,8 +105,9 @@ async fn get_session(user: User) -> Reply<Session> {
 #[utoipa::path(delete, path = "/session", tag = "Sessions",
     responses((status = 204, description = "The token is no longer valid.")))]
 async fn log_out(user: User) -> Result<StatusCode, ApiError> {
-    let no_session =
-        || ApiError::invalid("a scoped token has no session: revoke the token instead");
-    user.client.delete_session(user.session.ok_or_else(no_session)?.secret_sha256).await?;
+    let Some(session) = user.session else {
+        return Err(ApiError::invalid("a scoped token has no session: revoke the token instead"));
+    };
+    user.client.delete_session(session.secret_sha256).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -15,7 +15,7 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use super::Routes;
-use super::sandboxes::{Found, SandboxPath};
+use super::sandboxes::{NamedSandbox, SandboxPath};
 use crate::error::{ApiError, Reply};
 use crate::openapi as doc;
 use crate::page::List;
@@ -27,11 +27,8 @@ pub(super) fn router() -> Routes {
 /// Lists a sandbox's previews, and the E2B API's access to it, without their tokens.
 #[utoipa::path(get, path = "/sandboxes/{sandbox}/shares", tag = "Previews", params(SandboxPath),
     responses((status = 200, description = "The shares, oldest first.", body = doc::Shares)))]
-async fn list_shares(Found(user, sandbox): Found) -> Reply<List<ShareView>> {
-    let ingress = match sandbox.shares.is_empty() {
-        true => None,
-        false => user.client.find_ingress().await?,
-    };
+async fn list_shares(NamedSandbox(user, sandbox): NamedSandbox) -> Reply<List<ShareView>> {
+    let ingress = if sandbox.shares.is_empty() { None } else { user.client.find_ingress().await? };
     Ok(Json(ShareView::all(&sandbox, ingress.as_ref()).collect()))
 }
 
@@ -53,7 +50,7 @@ pub(crate) struct ShareRequest {
     request_body = doc::ShareRequest,
     responses((status = 201, description = "The preview.", body = doc::Share)))]
 async fn create_share(
-    Found(user, sandbox): Found,
+    NamedSandbox(user, sandbox): NamedSandbox,
     Json(ShareRequest { port, public, ttl_s, keep_host }): Json<ShareRequest>,
 ) -> Result<(StatusCode, Json<ShareView>), ApiError> {
     let ingress = user.client.ingress().await?;
@@ -75,7 +72,7 @@ struct SharePath {
 #[utoipa::path(delete, path = "/sandboxes/{sandbox}/shares/{share}", tag = "Previews",
     params(SandboxPath, SharePath), responses((status = 204, description = "It is revoked.")))]
 async fn delete_share(
-    Found(user, sandbox): Found,
+    NamedSandbox(user, sandbox): NamedSandbox,
     Path(path): Path<SharePath>,
 ) -> Result<StatusCode, ApiError> {
     let id: ShareId = path.share.parse().map_err(|_| ApiError::missing("share", &path.share))?;

@@ -82,6 +82,7 @@ impl<'a> Builder<'a> {
         self.image_user = parts.next().unwrap_or_default().to_owned();
         self.directory = parts.next().unwrap_or("/").to_owned();
         self.variables = Variables::inherit(parts.next().unwrap_or_default());
+
         let home = self.variables.get("HOME");
         let is_chosen = done.iter().any(|planned| matches!(planned.step, Step::Workdir(_)));
         if matches!(base, Base::Image(..)) && done.is_empty() {
@@ -92,11 +93,13 @@ impl<'a> Builder<'a> {
         } else {
             self.has_workdir = is_chosen || self.directory != home;
         }
+
         self.processes = self.ask(helper(&["processes"])).await?;
         Ok(())
     }
 
-    /// Returns whether an image would hold everything that the steps have left.
+    /// Returns whether an image would capture everything that the steps have left. That is not the
+    /// case if they have left a process running.
     pub(super) async fn is_whole(&self) -> Result<bool> {
         Ok(self.ask(helper(&["processes"])).await? == self.processes)
     }
@@ -112,8 +115,8 @@ impl<'a> Builder<'a> {
             }
             Step::Env(pairs) => {
                 // As in a Dockerfile, a step's values do not see each other.
-                let expand = |(_, value): &(String, String)| self.variables.expand(value);
-                let values = pairs.iter().map(expand).collect::<Result<Vec<_>>>()?;
+                let values = pairs.iter().map(|(_, value)| self.variables.expand(value));
+                let values = values.collect::<Result<Vec<_>>>()?;
                 for ((name, _), value) in pairs.iter().zip(values) {
                     self.variables.set(name, value)?;
                 }
@@ -209,10 +212,13 @@ impl<'a> Builder<'a> {
     }
 
     fn save_request(&self, accept_findings: bool) -> v1::SaveOpen {
-        let workdir = match self.has_workdir {
-            true => Some(self.directory.clone()),
-            // The base image's directory may be the home of its own user.
-            false => self.user.as_ref().map(|_| String::new()),
+        let workdir = if self.has_workdir {
+            Some(self.directory.clone())
+        } else if self.user.is_some() {
+            // The base image's directory may be the home of its own user, so clear it for the new one.
+            Some(String::new())
+        } else {
+            None
         };
         let settings = Some(v1::ImageSettings {
             env: self.variables.pairs().collect(),
@@ -221,6 +227,7 @@ impl<'a> Builder<'a> {
             message: self.message.clone(),
             ..Default::default()
         });
+
         // Tools such as make compare the times of a template's files.
         let compression = v1::LayerCompression::ZstdFrames.into();
         v1::SaveOpen {
@@ -248,13 +255,6 @@ impl<'a> Builder<'a> {
 
     /// Saves the result, and logs the findings that it has accepted.
     pub(super) async fn save(&self, accept_findings: bool) -> Result<v1::Saved> {
-        let describe = |finding: &v1::SecretFinding| {
-            format!(
-                "{} ({})",
-                excerpt(&String::from_utf8_lossy(&finding.place)),
-                excerpt(&finding.rule)
-            )
-        };
         let request = v1::SaveOpen { drop_replaced: true, ..self.save_request(accept_findings) };
         let secrets = match images::save(&self.sandbox, request, &()).await? {
             SaveOutcome::Saved(saved) => {
@@ -276,13 +276,13 @@ impl<'a> Builder<'a> {
             }
             SaveOutcome::Secrets(secrets) => secrets,
         };
+
         let places: Vec<String> =
             secrets.findings.iter().take(FINDINGS_MAX).map(describe).collect();
-        let alternative = match accept_findings {
-            true => "",
-            false => {
-                ", or ask an operator to allow them with `tow project set --refuse-template-secrets false`"
-            }
+        let alternative = if accept_findings {
+            ""
+        } else {
+            ", or ask an operator to allow them with `tow project set --refuse-template-secrets false`"
         };
         Err(failed(format!(
             "the image would expose secrets in {}: remove them, and give them to each sandbox{alternative}",
@@ -292,11 +292,13 @@ impl<'a> Builder<'a> {
 
     /// Runs the start command until the ready command succeeds.
     pub(super) async fn try_start(&self) -> Result<()> {
+        // The start command may exit at once, or run for ever. Only its failure ends the wait.
         let starting = async {
             self.run(self.shell(self.variables.get(START_VARIABLE)), empty(), self.log.writer())
                 .await?;
             std::future::pending::<Result<Infallible>>().await
         };
+
         let probing = async {
             let ready = self.shell(self.variables.get(READY_VARIABLE));
             let sink = tokio::io::sink;
@@ -306,6 +308,7 @@ impl<'a> Builder<'a> {
             }
             Ok(())
         };
+
         tokio::select! {
             Err(error) = starting => Err(error),
             ready = probing => ready,
@@ -316,6 +319,10 @@ impl<'a> Builder<'a> {
             ))),
         }
     }
+}
+
+fn describe(finding: &v1::SecretFinding) -> String {
+    format!("{} ({})", excerpt(&String::from_utf8_lossy(&finding.place)), excerpt(&finding.rule))
 }
 
 /// Returns a call of a function in `steps.sh`. Users' text reaches it only as arguments.

@@ -21,7 +21,7 @@ const RETENTION: Duration = Duration::from_secs(3600);
 
 /// The image that a build makes, and the size and rights of its sandbox.
 #[derive(Debug, Default)]
-pub(super) struct Target {
+pub(super) struct BuildTarget {
     pub(super) template: String,
     pub(super) tags: Vec<String>,
     pub(super) spec: Box<v1::SandboxSpec>,
@@ -41,7 +41,7 @@ enum State {
 #[derive(Debug)]
 pub(super) struct Build {
     pub(super) id: String,
-    pub(super) target: Target,
+    pub(super) target: BuildTarget,
     pub(super) log: Log,
     token: String,
     user: String,
@@ -80,9 +80,12 @@ impl Build {
             State::Ready => json!({"status": "ready"}),
             State::Failed(message) => json!({"status": "error", "reason": {"message": message}}),
         };
-        if let Some((reason, step)) = info.get_mut("reason").zip(self.log.step()) {
+        if let Some(reason) = info.get_mut("reason")
+            && let Some(step) = self.log.step()
+        {
             reason["step"] = step.into();
         }
+
         let entries = self.log.page(offset, limit);
         info["templateID"] = self.target.template.as_str().into();
         info["buildID"] = self.id.as_str().into();
@@ -106,7 +109,7 @@ impl Builds {
         self: &Arc<Self>,
         token: String,
         user: String,
-        target: Target,
+        target: BuildTarget,
     ) -> Result<Arc<Build>> {
         let mut list = self.list.lock();
         let is_user_full =
@@ -123,6 +126,7 @@ impl Builds {
             };
             list.remove(oldest);
         }
+
         let uploads = shared_uploads(&list, &token, &target.template)
             .unwrap_or_else(|| Arc::new(Uploads::new(user.clone(), self.budget.clone())));
         let id = uuid(&ids::random::<16>());
@@ -148,10 +152,11 @@ impl Builds {
     }
 
     pub(super) fn find(&self, token: &str, template: &str, id: &str) -> Result<Arc<Build>> {
-        let is_wanted = |build: &&Arc<Build>| {
+        let list = self.list.lock();
+        let build = list.iter().find(|build| {
             build.id == id && build.token == token && build.target.template == template
-        };
-        self.list.lock().iter().find(is_wanted).cloned().ok_or_else(unknown)
+        });
+        build.cloned().ok_or_else(unknown)
     }
 
     pub(super) fn uploads_of(&self, token: &str, template: &str) -> Result<Arc<Uploads>> {
@@ -191,7 +196,7 @@ mod tests {
     #[tokio::test]
     async fn a_user_at_the_limit_displaces_only_their_own_idle_builds() {
         let builds = Arc::new(Builds::default());
-        let add = |user: &str| builds.add(user.to_owned(), user.to_owned(), Target::default());
+        let add = |user: &str| builds.add(user.to_owned(), user.to_owned(), BuildTarget::default());
         let is_known = |build: &Build| builds.find(&build.token, "", &build.id).is_ok();
         let other = add("b").unwrap();
         builds.finish(&other, None);

@@ -89,25 +89,32 @@ impl Keys {
 
     /// Returns the result of an identical build.
     pub(super) fn result<'a>(&self, images: &'a [v1::Image]) -> Option<&'a v1::Image> {
-        let has_key = |image: &&v1::Image| image.build.iter().any(|build| build.key == self.result);
-        let results = images.iter().filter(has_key).filter(|image| !image.lost);
-        results.max_by_key(|image| image.created_ms).filter(|_| self.forced.is_none())
+        if self.forced.is_some() {
+            return None;
+        }
+        let results = images.iter().filter(|image| {
+            !image.lost && image.build.iter().any(|build| build.key == self.result)
+        });
+        results.max_by_key(|image| image.created_ms)
     }
 
     /// Returns the cached point with the most steps. `own` is the last one that this build has saved.
     pub(super) fn latest(&self, images: &[v1::Image], own: Option<&Point>) -> Option<Point> {
-        (1..self.steps.len()).rev().find_map(|steps| {
-            let is_of_step = |image: &&v1::Image| {
-                template_of_cached_step(&image.name).is_some()
+        for steps in (1..self.steps.len()).rev() {
+            let candidates = images.iter().filter(|image| {
+                !image.lost
+                    && template_of_cached_step(&image.name).is_some()
                     && image.name.ends_with(self.tag(steps))
-            };
-            let usable = images.iter().filter(is_of_step).filter(|image| !image.lost);
-            let newest = usable.max_by_key(|image| image.created_ms)?;
+            });
+            let Some(newest) = candidates.max_by_key(|image| image.created_ms) else { continue };
 
+            // A forced step must run again, unless this very build has already run it.
             let point = Point { steps, digest: newest.digest.clone() };
-            let is_usable = self.forced.is_none_or(|forced| steps <= forced) || own == Some(&point);
-            is_usable.then_some(point)
-        })
+            if self.forced.is_none_or(|forced| steps <= forced) || own == Some(&point) {
+                return Some(point);
+            }
+        }
+        None
     }
 }
 

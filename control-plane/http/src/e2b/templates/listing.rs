@@ -25,12 +25,14 @@ pub(super) struct ListQuery {
 pub(super) async fn list(caller: Caller, Query(query): Query<ListQuery>) -> Result<Response> {
     let size = pages::page_size(query.limit)?;
     let last = query.next_token.map(hex::decode).transpose().map_err(|_| pages::invalid_token())?;
+
     let images = caller.client().list_images().await?;
     let mut templates: BTreeMap<&str, Vec<&v1::Image>> = BTreeMap::new();
     for image in images.iter().filter(|image| template_of_cached_step(&image.name).is_none()) {
         templates.entry(names::template_of(&image.name)).or_default().push(image);
     }
     templates.retain(|name, _| last.as_deref().is_none_or(|last| name.as_bytes() > last));
+
     let config = &caller.ingress.config;
     let items = templates
         .iter()

@@ -69,12 +69,13 @@ impl Log {
     }
 
     pub(super) fn page(&self, offset: usize, limit: Option<usize>) -> Vec<Value> {
-        let describe = |(time, message): &(SystemTime, String)| {
+        let count = limit.unwrap_or(PAGE_MAX).min(PAGE_MAX);
+        let entries = self.0.lock();
+        let page = entries.list.iter().skip(offset).take(count).map(|(time, message)| {
             let timestamp = humantime::format_rfc3339_millis(*time).to_string();
             json!({"timestamp": timestamp, "level": "info", "message": message})
-        };
-        let count = limit.unwrap_or(PAGE_MAX).min(PAGE_MAX);
-        self.0.lock().list.iter().skip(offset).take(count).map(describe).collect()
+        });
+        page.collect()
     }
 
     /// Returns a writer for one output of a command.
@@ -92,6 +93,7 @@ impl Log {
                 entries.push("The log is full, so further output is left out.".to_owned());
             }
         }
+
         if entries.tail.len() == TAIL_LINES {
             entries.tail.pop_front();
         }

@@ -27,6 +27,7 @@ pub(super) fn parse(name: &str, mut tags: Vec<String>) -> Result<(String, Vec<St
             RESERVED.join(", ")
         )));
     }
+
     tags.extend(tag.map(str::to_owned));
     if tags.is_empty() {
         tags.push(DEFAULT.to_owned());

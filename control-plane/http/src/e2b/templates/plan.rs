@@ -115,6 +115,7 @@ impl Plan {
             return Err(Error::invalid(format!("a build has at most {STEPS_MAX} steps")));
         }
         check_texts(request.start_cmd.iter().chain(&request.ready_cmd))?;
+
         let credentials = request.from_image_registry.map(credentials).transpose()?;
         let base = match (request.from_image, request.from_template) {
             (Some(image), None) if image == DEFAULT_IMAGE => {
@@ -124,11 +125,12 @@ impl Plan {
             (None, Some(template)) => Base::Template(template),
             _ => return Err(Error::invalid("give either `fromImage` or `fromTemplate`")),
         };
-        let plan = |step: &StepRequest| {
+
+        let mut steps = Vec::new();
+        for step in &request.steps {
             let identity = json!([step.r#type.to_ascii_uppercase(), step.args, step.files_hash]);
-            Ok(Planned { step: step.parse(uploads)?, line: step.describe(), identity })
-        };
-        let steps = request.steps.iter().map(plan).collect::<Result<_>>()?;
+            steps.push(Planned { step: step.parse(uploads)?, line: step.describe(), identity });
+        }
         let forced = match request.force {
             Some(true) => Some(0),
             _ => request.steps.iter().position(|step| step.force == Some(true)),
@@ -165,14 +167,22 @@ impl StepRequest {
         excerpt(format!("{} {}", self.r#type, words.join(" ")).trim_end())
     }
 
+    fn invalid(&self, why: &str) -> Error {
+        Error::invalid(format!("step `{}`: {why}", self.describe()))
+    }
+
+    /// Returns an optional argument, which is empty if it is missing.
+    fn optional(&self, index: usize) -> String {
+        self.args.get(index).cloned().unwrap_or_default()
+    }
+
     fn parse(&self, uploads: &Uploads) -> Result<Step> {
         self.others.refuse()?;
         check_texts(self.args.iter())?;
-        let invalid = |why: &str| Error::invalid(format!("step `{}`: {why}", self.describe()));
-        let optional = |index: usize| self.args.get(index).cloned().unwrap_or_default();
+
         match (self.r#type.to_ascii_uppercase().as_str(), &self.args[..]) {
             ("RUN", [command, user @ ..]) if user.len() <= 1 => {
-                let user = Some(optional(1)).filter(|user| !user.is_empty());
+                let user = Some(self.optional(1)).filter(|user| !user.is_empty());
                 Ok(Step::Run { command: command.clone(), user })
             }
             ("WORKDIR", [path]) => Ok(Step::Workdir(path.clone())),
@@ -181,23 +191,30 @@ impl StepRequest {
                 let pairs = texts.chunks(2).map(|pair| (pair[0].clone(), pair[1].clone()));
                 let pairs: Vec<_> = pairs.collect();
                 if pairs.iter().any(|(name, _)| name.is_empty() || name.contains('=')) {
-                    return Err(invalid("a variable needs a name without `=`"));
+                    return Err(self.invalid("a variable needs a name without `=`"));
                 }
                 Ok(Step::Env(pairs))
             }
             ("COPY", [pattern, target, options @ ..]) if options.len() <= 2 => {
                 let archive = uploads.get(self.files_hash.as_deref().unwrap_or_default());
-                let archive = archive.ok_or_else(|| invalid("its files were not uploaded"))?;
+                let archive = archive.ok_or_else(|| self.invalid("its files were not uploaded"))?;
                 let source = source_of(pattern);
-                let source = source.ok_or_else(|| invalid("its source is outside the context"))?;
-                let mode = optional(3);
+                let source =
+                    source.ok_or_else(|| self.invalid("its source is outside the context"))?;
+                let mode = self.optional(3);
                 if mode.len() > 5 || !mode.chars().all(|digit| digit.is_digit(8)) {
-                    return Err(invalid("its mode must be an octal number"));
+                    return Err(self.invalid("its mode must be an octal number"));
                 }
-                Ok(Step::Copy { archive, source, target: target.clone(), owner: optional(2), mode })
+                Ok(Step::Copy {
+                    archive,
+                    source,
+                    target: target.clone(),
+                    owner: self.optional(2),
+                    mode,
+                })
             }
             ("RUN" | "WORKDIR" | "USER" | "ENV" | "COPY", _) => {
-                Err(invalid("it has the wrong number of arguments"))
+                Err(self.invalid("it has the wrong number of arguments"))
             }
             _ => Err(Error::unsupported(format!(
                 "the step `{}` is not supported: use COPY, ENV, RUN, WORKDIR or USER",
@@ -210,6 +227,10 @@ impl StepRequest {
 /// Returns the part of a pattern before its first wildcard, unless it leaves the context. The SDK has
 /// put only the matching files into the archive.
 fn source_of(pattern: &str) -> Option<String> {
+    if pattern.starts_with('/') {
+        return None;
+    }
+
     let mut parts = vec!["."];
     for part in pattern.split('/').take_while(|part| !part.contains(['*', '?', '[', '{'])) {
         match part {
@@ -219,7 +240,7 @@ fn source_of(pattern: &str) -> Option<String> {
             _ => parts.push(part),
         }
     }
-    Some(parts.join("/")).filter(|_| !pattern.starts_with('/'))
+    Some(parts.join("/"))
 }
 
 #[cfg(test)]

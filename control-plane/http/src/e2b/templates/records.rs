@@ -1,4 +1,4 @@
-//! The results of builds, which the records of the project's images hold.
+//! The results of builds, which are stored in the records of the project's images.
 //!
 //! A tag's record has the ids of the builds that gave its image. When the tag moves on, that record is
 //! kept as `TEMPLATE:BUILD_ID`, so that a job which names the build continues to get it.
@@ -100,6 +100,7 @@ pub(super) async fn put(
         if let Some(earlier) = earlier.filter(|earlier| !is_same_result(earlier, image)) {
             supersede(client, template, earlier).await?;
         }
+
         let named = client.put_image(v1::Image { name, ..image.clone() }).await?;
         if image.build.is_some() && named.build.is_none() {
             let message = "the control plane is too old to keep a template's size and build id: ask an \
@@ -111,19 +112,24 @@ pub(super) async fn put(
 }
 
 fn is_same_result(first: &v1::Image, second: &v1::Image) -> bool {
-    let size = |image: &v1::Image| image.build.as_ref().map(|build| (build.cpus, build.memory_mib));
-    first.digest == second.digest && size(first) == size(second)
+    first.digest == second.digest && build_size(first) == build_size(second)
+}
+
+/// Returns the CPUs and the memory of the build that gave an image.
+fn build_size(image: &v1::Image) -> Option<(u32, u64)> {
+    image.build.as_ref().map(|build| (build.cpus, build.memory_mib))
 }
 
 async fn supersede(client: &Client, template: &str, earlier: &v1::Image) -> Result<()> {
     let images = client.list_images().await?;
-    let mut kept: Vec<_> =
+    let mut superseded: Vec<_> =
         names::matching(&images, template).filter(|image| is_superseded(image)).collect();
-    kept.sort_by_key(|image| image.created_ms);
-    for image in kept.into_iter().rev().skip(SUPERSEDED_MAX - 1) {
+    superseded.sort_by_key(|image| image.created_ms);
+    for image in superseded.into_iter().rev().skip(SUPERSEDED_MAX - 1) {
         // Another build may have removed it.
         let _ = client.delete_image(image).await;
     }
+
     if make_room(client, earlier.bytes).await? {
         let name = format!("{template}:{}", build_of(earlier));
         client.put_image(v1::Image { name, ..earlier.clone() }).await?;
@@ -146,6 +152,12 @@ pub(super) async fn make_room(client: &Client, bytes: u64) -> Result<bool> {
     Ok(true)
 }
 
+/// Returns whether an image is a project's cached step or superseded build, which may be evicted.
+fn is_spare(image: &v1::Image) -> bool {
+    !image.project.is_empty()
+        && (template_of_cached_step(&image.name).is_some() || is_superseded(image))
+}
+
 /// Returns the images to evict: steps before builds, and the oldest first.
 fn victims(
     images: &[v1::Image],
@@ -153,17 +165,16 @@ fn victims(
     bytes_max: u64,
     now_ms: u64,
 ) -> Option<Vec<&v1::Image>> {
-    let is_spare =
-        |image: &&v1::Image| template_of_cached_step(&image.name).is_some() || is_superseded(image);
-    let mut spare: Vec<_> =
-        images.iter().filter(|image| !image.project.is_empty()).filter(is_spare).collect();
+    let mut spare: Vec<_> = images.iter().filter(|image| is_spare(image)).collect();
     spare.sort_by_key(|image| (is_superseded(image), image.created_ms));
+
     let mut count = spare.len() + 1;
     let mut total = spare.iter().map(|image| image.bytes).fold(bytes, u64::saturating_add);
-    let mut old = spare.into_iter().filter(|image| image.created_ms + EVICTION_AGE_MS <= now_ms);
+    let mut evictable =
+        spare.into_iter().filter(|image| image.created_ms + EVICTION_AGE_MS <= now_ms);
     let mut victims = Vec::new();
     while count > SPARE_MAX || total > bytes_max {
-        let victim = old.next()?;
+        let victim = evictable.next()?;
         count -= 1;
         total -= victim.bytes;
         victims.push(victim);

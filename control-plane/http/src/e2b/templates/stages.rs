@@ -74,7 +74,9 @@ pub(super) async fn run(caller: &Caller, build: &Build, plan: &Plan) -> Result<(
             build.log.begin("finalize", "Reusing the result of an identical build");
             return job.publish(&result.digest, result.bytes).await;
         }
+
         let from = job.keys.latest(&images, own.as_ref());
+        // The step that this build has saved is gone, so the cache is too small to make progress.
         if own.as_ref().is_some_and(|own| from.as_ref().is_none_or(|from| from.steps < own.steps)) {
             job.may_cache = false;
         }
@@ -113,10 +115,12 @@ impl Job<'_> {
             ..(*self.build.target.spec).clone()
         };
         apply_defaults(&mut spec, &self.caller.ingress.config);
+
         let error = match self.client().create_sandbox(spec.clone()).await {
             Ok(sandbox) => return Ok(Some(sandbox)),
             Err(error) => error,
         };
+
         if error.kind() == ErrorKind::Refused(Reason::AlreadyExists) {
             self.build.log.note("Waiting for an identical build");
         } else if from.is_some() && self.is_evicted(image).await? {
@@ -142,6 +146,7 @@ impl Job<'_> {
     ) -> Result<Outcome> {
         let client = self.client();
         let stage = async {
+            // An identical build may have got further while this one waited for the sandbox's name.
             let images = client.list_images().await?;
             if self.keys.result(&images).is_some()
                 || self.keys.latest(&images, own).as_ref() != from
@@ -150,10 +155,12 @@ impl Job<'_> {
             }
             self.stage(sandbox, from.map_or(0, |point| point.steps), own).await
         };
+
         let outcome = tokio::select! {
             outcome = timeout_at(self.deadline, stage) => outcome.unwrap_or_else(|_| Err(too_late())),
             error = renew_timeout(client, sandbox) => Err(error),
         };
+
         // The next sandbox needs its name, or its place in the quota. If this fails, it times out.
         let removal = async {
             let deleting = client.set_desired(sandbox, Desired::Deleted).await?;
@@ -170,26 +177,35 @@ impl Job<'_> {
         own: Option<&Point>,
     ) -> Result<Outcome> {
         let Self { plan, build: Build { log, .. }, .. } = self;
-        let numbered = || plan.steps.iter().zip(1..);
-        for (planned, number) in numbered().take(done).skip(own.map_or(0, |point| point.steps)) {
+        for (index, planned) in
+            plan.steps[..done].iter().enumerate().skip(own.map_or(0, |point| point.steps))
+        {
+            let number = index + 1;
             log.begin(&number.to_string(), &format!("CACHED {}", planned.line));
         }
+
         let running = self.client().wait_running(sandbox, &()).await?;
         let transport = self.client().connect(&running).await?;
         let mut builder = Builder::new(transport, log, &self.base.digest);
         builder.prepare(&plan.base, &plan.steps[..done]).await?;
+
+        // Run the remaining steps. The stage ends with the first one that gets cached.
         let has_commands = plan.start.is_some() || plan.ready.is_some();
         let mut may_cache = self.may_cache;
         let mut is_last_step_whole = false;
-        for (planned, number) in numbered().skip(done) {
+        for (index, planned) in plan.steps.iter().enumerate().skip(done) {
+            let number = index + 1;
             log.begin(&number.to_string(), &planned.line);
             builder.apply(&planned.step).await?;
+
             if !may_cache
                 || !matches!(planned.step, Step::Run { .. })
                 || !builder.is_whole().await?
             {
                 continue;
             }
+
+            // If the result is nothing but the last step, it is saved once, below, and serves as both.
             is_last_step_whole = number == plan.steps.len() && !has_commands;
             if !is_last_step_whole {
                 let saved = builder.save_step().await?;
@@ -199,6 +215,7 @@ impl Job<'_> {
                 }
             }
         }
+
         builder.set_commands(plan)?;
         log.begin("finalize", "Saving the image");
         let saved = builder.save(!self.refuses_secrets).await?;
@@ -207,6 +224,7 @@ impl Job<'_> {
             log.begin("finalize", "Trying the start and ready commands");
             builder.try_start().await?;
         }
+
         self.publish(&saved.digest, saved.bytes).await?;
         if is_last_step_whole && saved.allowed.is_empty() && saved.with_temporary {
             self.cache(plan.steps.len(), Some(saved)).await?;
@@ -221,15 +239,8 @@ impl Job<'_> {
             return Ok(None);
         }
         let v1::Saved { digest, bytes, .. } = saved;
-        match self
-            .client()
-            .put_image(v1::Image {
-                name: self.keys.name(&self.build.target.template, steps),
-                digest,
-                bytes,
-                ..Default::default()
-            })
-            .await
+        let name = self.keys.name(&self.build.target.template, steps);
+        match self.client().put_image(v1::Image { name, digest, bytes, ..Default::default() }).await
         {
             Ok(image) => Ok(Some(Point { steps, digest: image.digest })),
             Err(error) if error.kind() == ErrorKind::Refused(Reason::OverQuota) => Ok(None),
@@ -257,7 +268,9 @@ async fn renew_timeout(client: &Client, sandbox: &v1::Sandbox) -> Error {
     loop {
         sleep(RENEW_INTERVAL).await;
         let renewed = client.set_ttl(sandbox, TIMEOUT_S).await.map_err(ApiError::from);
-        if let Some(error) = renewed.err().filter(|error| !error.is_temporary()) {
+        if let Err(error) = renewed
+            && !error.is_temporary()
+        {
             return failed(format!("the build has lost its sandbox: {error}"));
         }
     }
@@ -279,6 +292,7 @@ async fn base_image(client: &Client, plan: &Plan, log: &Log) -> Result<v1::Image
             return Ok(image.clone());
         }
     }
+
     let Base::Image(_, credentials) = base else { return Err(names::missing(name)) };
     // A bare word may be a template with a typing error, which anybody could have published.
     if !name.contains([':', '/']) || name.starts_with("sha256:") {
@@ -287,6 +301,7 @@ async fn base_image(client: &Client, plan: &Plan, log: &Log) -> Result<v1::Image
             excerpt(name)
         )));
     }
+
     log.begin("base", &format!("Pulling {name}"));
     let credentials = credentials.clone();
     let open = v1::ImagePullOpen { reference: name.clone(), credentials, insecure: false };

@@ -111,17 +111,20 @@ impl Uploads {
     ) -> Result<()> {
         let charge = self.budget.charge(&self.user, length)?;
         let _space = reserve(length)?;
+
         let mut file = File::from_std(tempfile::tempfile().map_err(failed)?);
         let mut chunks = body.into_data_stream();
-        let mut left = length;
+        let mut remaining = length;
         while let Some(chunk) = chunks.next().await {
             let chunk =
                 chunk.map_err(|error| Error::invalid(format!("the upload broke off: {error}")))?;
-            let rest = left.checked_sub(chunk.len() as u64);
-            left = rest.ok_or_else(|| Error::invalid("the upload exceeds its Content-Length"))?;
+            let rest = remaining.checked_sub(chunk.len() as u64);
+            remaining =
+                rest.ok_or_else(|| Error::invalid("the upload exceeds its Content-Length"))?;
             file.write_all(&chunk).await.map_err(failed)?;
         }
         file.flush().await.map_err(failed)?;
+
         self.archives.lock().insert(hash, Arc::new(Archive { file, _charge: charge }));
         Ok(())
     }
