@@ -44,6 +44,7 @@ pub(crate) fn schema() -> Schema {
         },
         expected: "up to 16 `host:port` addresses, separated by commas",
     };
+
     let attributes = [
         Attribute::optional(
             "endpoint",
@@ -90,6 +91,7 @@ pub(crate) fn schema() -> Schema {
             "Whether a plan may destroy an object that seems to be in use. The apply fails if it is.",
         ),
     ];
+
     Schema::new("towline", DESCRIPTION, attributes).with_rules(|config| {
         let login = ["endpoint", "token_file", "token", "user"].map(|other| ("context", other));
         let mut exclusive = login.into_iter().chain([("token", "token_file")]);
@@ -102,6 +104,15 @@ fn is_endpoint(text: &str) -> bool {
     text.trim().rsplit_once(':').is_some_and(|(host, port)| {
         !host.is_empty() && !host.contains(['/', ' ', '@']) && port.parse::<u16>().is_ok()
     })
+}
+
+/// Takes an attribute from an environment variable, unless the provider block sets the attribute, its
+/// `alternative` or a context.
+fn default_from_env(config: &mut Value, attribute: &str, variable: &str, alternative: &str) {
+    if [attribute, alternative, "context"].iter().all(|name| config.get(name).is_null()) {
+        let value = env_vars::get(variable).map(|it| it.to_string_lossy().into_owned());
+        config.set(attribute, value);
+    }
 }
 
 /// The handles to one cluster.
@@ -126,14 +137,8 @@ pub(crate) struct Connection {
 impl Connection {
     /// Combines a valid provider block with the environment.
     pub(crate) fn new(mut config: Value) -> Self {
-        let mut default = |attribute: &str, variable: &str, alternative: &str| {
-            if [attribute, alternative, "context"].iter().all(|name| config.get(name).is_null()) {
-                let value = env_vars::get(variable).map(|it| it.to_string_lossy().into_owned());
-                config.set(attribute, value);
-            }
-        };
-        default("endpoint", ENDPOINT_VARIABLE, "endpoint");
-        default("token_file", TOKEN_FILE_VARIABLE, "token");
+        default_from_env(&mut config, "endpoint", ENDPOINT_VARIABLE, "endpoint");
+        default_from_env(&mut config, "token_file", TOKEN_FILE_VARIABLE, "token");
         Self { config, cluster: RefCell::default(), outage: Cell::new(None) }
     }
 
@@ -181,8 +186,10 @@ impl Connection {
 
     /// Closes a connection whose login can be repeated. Returns whether the next call logs in.
     pub(crate) fn log_in_again(&self) -> bool {
-        let is_repeatable = |login: &Login| login.is_repeatable;
-        if self.opened().is_some_and(|cluster| cluster.login.as_ref().is_some_and(is_repeatable)) {
+        if self
+            .opened()
+            .is_some_and(|cluster| cluster.login.as_ref().is_some_and(|login| login.is_repeatable))
+        {
             self.cluster.take();
         }
         !self.cluster.borrow().initialized()
@@ -190,14 +197,16 @@ impl Connection {
 
     /// Returns the cluster, after one attempt to log in if that is still needed.
     pub(crate) async fn cluster(&self) -> Result<Rc<Cluster>> {
-        let attempt = || async {
+        // The cell stores a success and a permanent failure. After a transient failure it stays empty,
+        // so that the next call tries again.
+        let cell = Rc::clone(&self.cluster.borrow());
+        let settled = cell.get_or_try_init(|| async {
             match self.open().await {
                 Err(error) if error.is_transient => Err(error),
                 settled => Ok(settled.map(Rc::new)),
             }
-        };
-        let cell = Rc::clone(&self.cluster.borrow());
-        cell.get_or_try_init(attempt).await?.clone()
+        });
+        settled.await?.clone()
     }
 
     async fn open(&self) -> Result<Cluster> {
@@ -211,34 +220,39 @@ impl Connection {
                  those resources first with `-target`.",
             ));
         }
-        let incomplete =
-            |detail| Err(Diagnostic::error("Incomplete provider configuration", detail));
+
         let client = match (config.has("endpoint"), config.has("token") || config.has("token_file"))
         {
             (true, true) => {
                 let (client, login) = login::login(config).await?;
                 return Ok(Cluster { admin: client.admin(), client, login: Some(login) });
             }
-            (true, false) => return incomplete("`endpoint` needs `token_file` or `token`."),
-            (false, true) => return incomplete("`token_file` and `token` need `endpoint`."),
+            (true, false) => return Err(incomplete("`endpoint` needs `token_file` or `token`.")),
+            (false, true) => return Err(incomplete("`token_file` and `token` need `endpoint`.")),
             (false, false) if config.has("user") => {
-                return incomplete("`user` needs `endpoint` and a token.");
+                return Err(incomplete("`user` needs `endpoint` and a token."));
             }
             (false, false) => Client::open(Some(config.text("context"))).await?,
         };
+
         let is_embedded = client.context() == EMBEDDED;
         let admin = if is_embedded { embedded_admin().await? } else { client.admin() };
         Ok(Cluster { client, admin, login: None })
     }
 }
 
+fn incomplete(detail: &str) -> Diagnostic {
+    Diagnostic::error("Incomplete provider configuration", detail)
+}
+
+fn not_running(cause: String) -> Diagnostic {
+    Diagnostic::error("Embedded cluster not running", cause)
+        .hint("Start it with `tow up --detach`.")
+}
+
 /// Connects to the embedded cluster's admin socket, because its owner's certificate is a user's.
 async fn embedded_admin() -> Result<Admin> {
-    let stopped = |cause: String| {
-        Diagnostic::error("Embedded cluster not running", cause)
-            .hint("Start it with `tow up --detach`.")
-    };
-    let data = env_vars::data_dir().map_err(|error| stopped(error.to_string()))?;
+    let data = env_vars::data_dir().map_err(|error| not_running(error.to_string()))?;
     let socket = data.join("member/admin.sock");
-    Admin::connect_unix(&socket).await.map_err(|error| stopped(error.to_string()))
+    Admin::connect_unix(&socket).await.map_err(|error| not_running(error.to_string()))
 }

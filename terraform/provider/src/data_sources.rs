@@ -117,16 +117,17 @@ async fn cluster(op: &Operation<'_>) -> Result<Value> {
     let members = op.call(async |cluster| cluster.admin.list_members().await).await?;
     let status = op.call(async |cluster| cluster.client.cluster_status().await).await?;
     let members: Vec<_> = members.iter().map(MemberView::from).collect();
-    let member = |it: &MemberView| {
+    let member_objects = members.iter().map(|it| {
         object! { name: &*it.name, address: &*it.address, role: it.role, healthy: it.answers }
-    };
+    });
+
     Ok(object! {
-        id: status.cluster_id,
-        version: status.version,
-        leader: members.iter().find(|it| it.leads).map(|it| it.name.as_str()),
-        healthy: members.iter().all(|it| it.answers),
-        members: members.iter().map(member).collect::<Vec<_>>(),
-    })
+            id: status.cluster_id,
+            version: status.version,
+            leader: members.iter().find(|it| it.leads).map(|it| it.name.as_str()),
+            healthy: members.iter().all(|it| it.answers),
+    members: member_objects.collect::<Vec<_>>(),
+        })
 }
 
 fn nodes_schema() -> Schema {
@@ -147,6 +148,7 @@ fn nodes_schema() -> Schema {
         Attribute::computed("gpus", models, "The model of each GPU."),
         gpu_attribute(),
     ];
+
     let attributes = [
         Attribute::optional("pool", Type::NAME, "Selects the nodes of this pool."),
         Attribute::optional("labels", Type::Labels, "Selects the nodes with all of these labels."),
@@ -163,17 +165,18 @@ fn nodes_schema() -> Schema {
 async fn nodes(op: &Operation<'_>, config: &Value) -> Result<Value> {
     let labels = config.pairs("labels");
     let wanted = config.number("min_ready").unwrap_or(0usize);
-    let is_selected = |(node, _): &(NodeView, Vec<Value>)| {
-        (!config.has("pool") || node.pool == config.text("pool"))
-            && labels.iter().all(|label| node.labels.contains(label))
-    };
+
     let mut nodes = loop {
         let all = op.call(async |cluster| cluster.client.list_nodes().await).await?;
         let nodes: Vec<_> = all
             .iter()
             .map(|it| (NodeView::from(it), gpu_devices(it)))
-            .filter(is_selected)
+            .filter(|(node, _)| {
+                (!config.has("pool") || node.pool == config.text("pool"))
+                    && labels.iter().all(|label| node.labels.contains(label))
+            })
             .collect();
+
         let ready =
             nodes.iter().filter(|(node, _)| node.state == "ready" && !node.cordoned).count();
         if ready >= wanted {
@@ -185,8 +188,9 @@ async fn nodes(op: &Operation<'_>, config: &Value) -> Result<Value> {
             format!("{ready} of {wanted} nodes are ready; {selected} of {all} are selected");
         op.pause(&status).await?;
     };
+
     nodes.sort_by(|(one, _), (other, _)| one.name.cmp(&other.name));
-    let node = |(node, devices): (NodeView, Vec<Value>)| {
+    let objects = nodes.into_iter().map(|(node, devices)| {
         object! {
             id: node.id,
             name: node.name,
@@ -203,8 +207,8 @@ async fn nodes(op: &Operation<'_>, config: &Value) -> Result<Value> {
             gpus: node.gpus.into_iter().map(|gpu| gpu.model).collect::<Vec<_>>(),
             gpu_devices: devices,
         }
-    };
-    Ok(object! { nodes: nodes.into_iter().map(node).collect::<Vec<_>>() })
+    });
+    Ok(object! { nodes: objects.collect::<Vec<_>>() })
 }
 
 fn offers_schema() -> Schema {
@@ -218,9 +222,15 @@ fn offers_schema() -> Schema {
         count("largest_disk_mib", "That node's free disk space, in MiB."),
         Attribute::computed("free_gpus", Type::Objects(free), "The pool's free GPUs, by model."),
     ];
-    let as_filter = |it| Attribute { origin: Origin::Optional, change: Change::Update, ..it };
+
+    // A sandbox's requirements serve as filters here, so they have no defaults and replace nothing.
+    let filters = sandbox::requirements().into_iter().map(|it| Attribute {
+        origin: Origin::Optional,
+        change: Change::Update,
+        ..it
+    });
     let offers = Attribute::computed("offers", Type::Objects(offer), "One offer per pool.");
-    let attributes = sandbox::requirements().into_iter().map(as_filter).chain([offers]);
+    let attributes = filters.chain([offers]);
     Schema::new("towline_offers", OFFERS, attributes).with_rules(sandbox::check_gpus)
 }
 
@@ -231,7 +241,8 @@ async fn offers(op: &Operation<'_>, config: &Value) -> Result<Value> {
         ..sandbox::spec(config)
     };
     let offers = op.call(async |cluster| cluster.client.list_offers(spec.clone()).await).await?;
-    let offer = |offer: v1::Offer| {
+
+    let objects = offers.into_iter().map(|offer| {
         let largest = offer.largest.unwrap_or_default();
         let free = offer.gpus.into_iter().map(|it| object! { model: it.model, milli: it.milli });
         object! {
@@ -243,8 +254,8 @@ async fn offers(op: &Operation<'_>, config: &Value) -> Result<Value> {
             largest_disk_mib: largest.disk_mib,
             free_gpus: free.collect::<Vec<_>>(),
         }
-    };
-    Ok(object! { offers: offers.into_iter().map(offer).collect::<Vec<_>>() })
+    });
+    Ok(object! { offers: objects.collect::<Vec<_>>() })
 }
 
 fn images_schema() -> Schema {
@@ -266,14 +277,16 @@ fn images_schema() -> Schema {
 }
 
 async fn images(op: &Operation<'_>, config: &Value) -> Result<Value> {
-    let mut images = match config.flag("all_projects") {
-        true => op.call(async |cluster| cluster.admin.list_images().await).await?,
-        false => op.call(async |cluster| cluster.client.list_images().await).await?,
+    let mut images = if config.flag("all_projects") {
+        op.call(async |cluster| cluster.admin.list_images().await).await?
+    } else {
+        op.call(async |cluster| cluster.client.list_images().await).await?
     };
     images.sort_by(|one, other| (&one.name, &one.project).cmp(&(&other.name, &other.project)));
-    let image = |it: v1::Image| {
+
+    let objects = images.into_iter().map(|it| {
         let project = Value::non_empty(&it.project);
         object! { name: it.name, project: project, digest: it.digest, bytes: it.bytes }
-    };
-    Ok(object! { images: images.into_iter().map(image).collect::<Vec<_>>() })
+    });
+    Ok(object! { images: objects.collect::<Vec<_>>() })
 }

@@ -118,6 +118,7 @@ impl From<towline_sdk::Error> for Diagnostic {
             ),
             _ => ("Operation failed", None),
         };
+
         let is_transient = error.is_retryable() || is_outage(kind);
         let this =
             Self { kind: Some(kind), is_transient, ..Self::error(summary, describe(&error)) };
@@ -131,7 +132,7 @@ impl From<towline_sdk::Error> for Diagnostic {
 impl From<Diagnostic> for messages::Diagnostic {
     fn from(diagnostic: Diagnostic) -> Self {
         let Diagnostic { severity, summary, detail, path, .. } = diagnostic;
-        let attribute = (!path.is_empty()).then_some(AttributePath { steps: path });
+        let attribute = if path.is_empty() { None } else { Some(AttributePath { steps: path }) };
         Self { severity, summary: summary.into(), detail, attribute }
     }
 }

@@ -51,6 +51,7 @@ pub(crate) async fn open(
         let pending = object! { id: PLACEHOLDER, token: PLACEHOLDER };
         return Ok((schema.resolve(&planned, &pending), Vec::new()));
     }
+
     let op = Operation::new(connection, stop, "create", connection.connect_timeout());
     let created = token::create(&op, &planned).await?;
     let to_revoke = if planned.flag("revoke_on_close") { created.text("id") } else { "" };

@@ -14,14 +14,14 @@ use crate::schema::{self, Schema};
 use crate::value::Value;
 
 /// A resource type, with the connection that its operations use.
-pub(crate) struct Lifecycle<'a> {
+pub(crate) struct ResourceLifecycle<'a> {
     pub(crate) resource: &'static dyn Resource,
     pub(crate) schema: &'a Schema,
     pub(crate) connection: &'a Connection,
     pub(crate) stop: &'a CancellationToken,
 }
 
-impl Lifecycle<'_> {
+impl ResourceLifecycle<'_> {
     pub(crate) fn begin(&self, action: &'static str, resource: &Value) -> Operation<'_> {
         Operation::new(self.connection, self.stop, action, schema::timeout(resource, action))
     }
@@ -50,7 +50,8 @@ impl Lifecycle<'_> {
         planned: &Value,
         config: &Value,
     ) -> (Value, Vec<Diagnostic>) {
-        let (op, result);
+        let op;
+        let result;
         if planned.is_null() {
             op = self.begin("delete", prior);
             result = self.resource.delete(&op, prior).await.map(|()| Value::Null);
@@ -65,6 +66,7 @@ impl Lifecycle<'_> {
             };
             result = observed.map(|observed| self.schema.resolve(planned, &observed));
         }
+
         let mut diagnostics = op.warnings.take();
         let state = result.unwrap_or_else(|error| {
             diagnostics.push(error);
@@ -75,7 +77,8 @@ impl Lifecycle<'_> {
     }
 
     async fn create(&self, op: &Operation<'_>, planned: &Value, config: &Value) -> Result<Value> {
-        // After this check, an object with the name can be attributed to an unanswered write.
+        // Check that the name is free. If a write then gets no answer and an object with this name
+        // exists, it must be the one that the write has created.
         if self.resource.claims_name()
             && let Some(existing) = self.resource.read(op, planned).await?
         {
@@ -87,6 +90,7 @@ impl Lifecycle<'_> {
         self.resource.create(op, planned, config).await
     }
 
+    /// Returns the state that a failed apply leaves.
     fn after_failure(&self, op: &Operation<'_>, prior: &Value, planned: &Value) -> Value {
         match (op.progress.take(), prior.is_null()) {
             (Some(observed), true) => self.schema.refresh(planned, &observed),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::diagnostic::Diagnostic;
-use crate::lifecycle::Lifecycle;
+use crate::lifecycle::ResourceLifecycle;
 use crate::operation::Operation;
 use crate::resources::Resource;
 use crate::value::Value;
@@ -23,20 +23,20 @@ impl LiftedLimits {
     /// Follows an attempt to delete a resource. Returns a diagnostic for each limit that it restores.
     pub(crate) async fn after_delete(
         &self,
-        of: &Lifecycle<'_>,
+        lifecycle: &ResourceLifecycle<'_>,
         prior: &Value,
         is_deleted: bool,
     ) -> Vec<Diagnostic> {
         let mut diagnostics = Vec::new();
-        match of.schema.name {
+        match lifecycle.schema.name {
             "towline_quota" | "towline_ceiling" if is_deleted => {
-                self.0.borrow_mut().push((of.resource, prior.clone()));
+                self.0.borrow_mut().push((lifecycle.resource, prior.clone()));
             }
             "towline_project" if !is_deleted => {
                 let mut lifted = self.0.borrow().clone();
                 lifted.retain(|(_, limit)| limit.get("project") == prior.get("name"));
                 for (resource, limit) in lifted {
-                    diagnostics.push(restore(of, resource, &limit).await);
+                    diagnostics.push(restore(lifecycle, resource, &limit).await);
                 }
             }
             _ => {}
@@ -45,9 +45,13 @@ impl LiftedLimits {
     }
 }
 
-async fn restore(of: &Lifecycle<'_>, resource: &dyn Resource, limit: &Value) -> Diagnostic {
+async fn restore(
+    lifecycle: &ResourceLifecycle<'_>,
+    resource: &dyn Resource,
+    limit: &Value,
+) -> Diagnostic {
     let never = CancellationToken::new();
-    let op = Operation::new(of.connection, &never, "create", RESTORE_TIMEOUT);
+    let op = Operation::new(lifecycle.connection, &never, "create", RESTORE_TIMEOUT);
     let what = format!("The `{}` of `{}`", resource.schema().name, limit.text("project"));
     match resource.create(&op, limit, limit).await {
         Ok(_) => Diagnostic::warning("Limit restored", format!("{what} is in force again.")).hint(

@@ -40,6 +40,7 @@ pub(crate) async fn login(config: &Value) -> Result<(Client, Login)> {
     if let Some(mistake) = crate::connection::schema().validate(config).pop() {
         return Err(Diagnostic::error("Invalid provider configuration", mistake.detail));
     }
+
     let endpoint = config.text("endpoint");
     let user = if config.has("user") { config.text("user") } else { DEFAULT_USER };
     let secret = read_secret(config)?;
@@ -47,38 +48,46 @@ pub(crate) async fn login(config: &Value) -> Result<(Client, Login)> {
         let detail = format!("The provider's `token` or `token_file` is not usable: {error}");
         Diagnostic::error("Invalid token", detail)
     })?;
+
     let dir = directory(&[endpoint, user, secret.trim()])?;
-    let not_stored = |error: io::Error| {
-        let detail = format!("could not write to `{}`: {error}", dir.display());
-        Diagnostic::error("Could not store the certificate", detail)
-            .hint("Set XDG_STATE_HOME to a writable directory.")
-    };
-    let _lock = lock(&dir).await.map_err(not_stored)?;
-    let with_login = |client| {
-        let login = Login::new(&dir, &client, token.is_secret());
-        (client, login)
-    };
+    let _lock = lock(&dir).await.map_err(|error| not_stored(&dir, &error))?;
     if let Some(client) = resume(&dir).await {
-        return Ok(with_login(client));
+        return Ok(with_login(client, &dir, &token));
     }
+
     let members: Vec<String> = endpoint.split(',').map(|it| it.trim().to_owned()).collect();
     let (leader, enrolled) = match enroll::enroll_at_leader(&members, &token, user).await {
         Ok(enrolled) => enrolled,
         // The cluster may have come back since the first try, and the token may be used up.
         Err(error) => {
-            return resume(&dir)
-                .await
-                .map(with_login)
-                .ok_or_else(|| explain(endpoint, user, error));
+            return match resume(&dir).await {
+                Some(client) => Ok(with_login(client, &dir, &token)),
+                None => Err(explain(endpoint, user, error)),
+            };
         }
     };
-    let context = store_enrolled(&dir, &leader, &enrolled).map_err(not_stored)?;
-    let json = serde_json::to_vec(&context).map_err(|error| not_stored(error.into()))?;
-    config::write_private(&dir.join(CONTEXT_FILE), &json).map_err(not_stored)?;
+
+    let context =
+        store_enrolled(&dir, &leader, &enrolled).map_err(|error| not_stored(&dir, &error))?;
+    let json = serde_json::to_vec(&context).map_err(|error| not_stored(&dir, &error.into()))?;
+    config::write_private(&dir.join(CONTEXT_FILE), &json)
+        .map_err(|error| not_stored(&dir, &error))?;
+
     let session = Session::open(CONTEXT, &context).await.map_err(Error::from)?;
-    let (client, login) = with_login(Client::from_session(Arc::new(session)));
-    login.begin_list().map_err(not_stored)?;
+    let (client, login) = with_login(Client::from_session(Arc::new(session)), &dir, &token);
+    login.begin_list().map_err(|error| not_stored(&dir, &error))?;
     Ok((client, login))
+}
+
+fn with_login(client: Client, dir: &Path, token: &JoinToken) -> (Client, Login) {
+    let login = Login::new(dir, &client, token.is_secret());
+    (client, login)
+}
+
+fn not_stored(dir: &Path, error: &io::Error) -> Diagnostic {
+    let detail = format!("could not write to `{}`: {error}", dir.display());
+    Diagnostic::error("Could not store the certificate", detail)
+        .hint("Set XDG_STATE_HOME to a writable directory.")
 }
 
 fn read_secret(config: &Value) -> Result<String> {
@@ -121,11 +130,12 @@ async fn resume(dir: &Path) -> Option<Client> {
     let json = small_file::read_config(&dir.join(CONTEXT_FILE)).ok()?;
     let context: Context = serde_json::from_str(&json).ok()?;
     let session = Session::open(CONTEXT, &context).await.ok()?;
+
     for _ in 0..PROBES {
-        let probe = |mut rpc: RpcClient| async move {
+        let probe = session.call_once(|mut rpc: RpcClient| async move {
             rpc.get_cluster_status(v1::GetClusterStatusRequest {}).await
-        };
-        match session.call_once(probe).await {
+        });
+        match probe.await {
             Err(RpcError::Unreachable(_)) => {}
             Err(RpcError::Unauthenticated(_)) => return None,
             _ => return Some(Client::from_session(Arc::new(session))),

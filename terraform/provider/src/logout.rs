@@ -41,30 +41,39 @@ impl Logout {
         self.decision.set(Decision::Stay);
     }
 
+    fn is_undecided(&self) -> bool {
+        self.decision.get() == Decision::Undecided
+    }
+
     /// Decides after a deletion. Returns a warning if the user has something left to do.
     pub(crate) async fn prepare(
         &self,
         connection: &Connection,
         stop: &CancellationToken,
     ) -> Option<Diagnostic> {
-        let is_undecided = || self.decision.get() == Decision::Undecided;
-        let cluster =
-            connection.opened().filter(|_| !connection.keeps_login() && is_undecided())?;
-        let login = cluster.login.as_ref()?;
-        let op = Operation::new(connection, stop, "read", CHECK_TIMEOUT);
-        if is_in_use(&op, login).await || !is_undecided() {
+        if connection.keeps_login() || !self.is_undecided() {
             return None;
         }
+        let cluster = connection.opened()?;
+        let login = cluster.login.as_ref()?;
+
+        let op = Operation::new(connection, stop, "read", CHECK_TIMEOUT);
+        // Another call may decide while this one waits for the cluster, so check again afterwards.
+        if is_in_use(&op, login).await || !self.is_undecided() {
+            return None;
+        }
+
         let user = cluster.client.user();
-        let stays = |detail: String| {
-            let hint = format!("If nothing else uses it, run `tow access rm {user}`.");
-            Some(Diagnostic::warning("The provider's user stays", detail).hint(&hint))
-        };
         if !login.is_repeatable && !login.has_complete_list() {
             self.cancel();
             let dir = login.dir().display();
-            return stays(format!("Other configurations may need the key of `{user}` in `{dir}`."));
+            return Some(user_stays(
+                &user,
+                format!("Other configurations may need the key of `{user}` in `{dir}`."),
+            ));
         }
+
+        // The key is deleted in any case. The user is removed too, unless there is a reason to keep it.
         self.decision.set(Decision::DeleteKey);
         let next_login = format!(
             "Another apply needs the operator secret or a valid join token for `{user}`, as from \
@@ -79,12 +88,16 @@ impl Logout {
                     self.decision.set(Decision::RemoveUser);
                 }
                 let is_final = !login.is_repeatable && self.decision.get() != Decision::Stay;
-                return is_final.then(|| Diagnostic::warning("The provider logs out", next_login));
+                if !is_final {
+                    return None;
+                }
+                return Some(Diagnostic::warning("The provider logs out", next_login));
             }
         };
-        stays(format!(
+        let detail = format!(
             "The provider deletes its key, but not the user `{user}`: {reason}. {next_login}"
-        ))
+        );
+        Some(user_stays(&user, detail))
     }
 
     /// Carries out the decision.
@@ -95,10 +108,12 @@ impl Logout {
     ) -> Result<()> {
         let decision = self.decision.get();
         let is_due = matches!(decision, Decision::DeleteKey | Decision::RemoveUser);
-        let cluster = connection.opened().filter(|_| is_due && !stop.is_cancelled());
-        let Some(cluster) = cluster else { return Ok(()) };
+        if !is_due || stop.is_cancelled() {
+            return Ok(());
+        }
+        let Some(cluster) = connection.opened() else { return Ok(()) };
         let Some(login) = &cluster.login else { return Ok(()) };
-        let failed = |cause: String| Diagnostic::error("Could not log out", cause);
+
         let mut removed = Ok(false);
         if decision == Decision::RemoveUser {
             // An `Operation` would log in again if the response were lost.
@@ -108,9 +123,19 @@ impl Logout {
                 Err(elapsed) => Err(failed(elapsed.to_string())),
             };
         }
+
         login.delete(removed == Ok(true)).await.map_err(|error| failed(error.to_string()))?;
         removed.map(drop)
     }
+}
+
+fn user_stays(user: &str, detail: String) -> Diagnostic {
+    let hint = format!("If nothing else uses it, run `tow access rm {user}`.");
+    Diagnostic::warning("The provider's user stays", detail).hint(&hint)
+}
+
+fn failed(cause: String) -> Diagnostic {
+    Diagnostic::error("Could not log out", cause)
 }
 
 async fn remove_user(client: &Client) -> towline_sdk::Result<()> {
@@ -121,11 +146,13 @@ async fn remove_user(client: &Client) -> towline_sdk::Result<()> {
         expect_version: None,
         allow_self: true,
     };
-    let attempt = |mut rpc: RpcClient| {
-        let request = request.clone();
-        async move { rpc.delete_resource(request).await }
-    };
-    client.call(attempt).await.map(drop)
+    client
+        .call(|mut rpc: RpcClient| {
+            let request = request.clone();
+            async move { rpc.delete_resource(request).await }
+        })
+        .await
+        .map(drop)
 }
 
 /// Returns whether a listed resource may still exist. Another machine may have destroyed it.

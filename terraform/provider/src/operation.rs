@@ -101,11 +101,15 @@ impl<'a> Operation<'a> {
                 self.settle(began, connected).await?;
                 continue;
             };
+
+            // The outcome is uncertain while the write is in flight, and after a transient failure. A
+            // refusal settles it only if no earlier attempt has gone unanswered.
             let was_uncertain = self.is_uncertain.replace(true);
             let result = self.bounded(WRITE_TIMEOUT, Box::pin(write(&cluster))).await?;
             let result = result.map_err(Diagnostic::from);
             self.is_uncertain
                 .set(result.as_ref().is_err_and(|it| was_uncertain || it.is_transient));
+
             if let Some(value) = self.settle(began, result).await? {
                 return Ok(value);
             }
@@ -130,6 +134,7 @@ impl<'a> Operation<'a> {
             }
             Err(error) => return Err(error),
         };
+
         let limit = match self.action {
             "read" => self.connection.connect_timeout().min(self.timeout),
             _ => self.connection.connect_timeout(),
@@ -168,6 +173,7 @@ impl<'a> Operation<'a> {
                 sleep(grace).await;
             }
         };
+
         tokio::select! {
             biased;
             () = ended => Err(self.ended()),

@@ -32,10 +32,12 @@ pub(crate) async fn serve(provider: &Provider) -> anyhow::Result<()> {
     listener.announce().context("could not write the handshake")?;
 
     let (queue, mut calls) = mpsc::channel(QUEUE_CAPACITY);
-    let answer = |call: Call| async move {
-        let _ = call.reply.send(provider.call(&call.method, call.request).await);
-    };
-    let answering = stream::poll_fn(|cx| calls.poll_recv(cx)).for_each_concurrent(None, answer);
+    let answering = stream::poll_fn(|cx| calls.poll_recv(cx)).for_each_concurrent(
+        None,
+        |call: Call| async move {
+            let _ = call.reply.send(provider.call(&call.method, call.request).await);
+        },
+    );
     let orphaned = async {
         while parent_id() == parent {
             tokio::time::sleep(PARENT_CHECK_INTERVAL).await;

@@ -13,7 +13,7 @@ use crate::connection::{self, Connection};
 use crate::data_sources::{self, DataSource};
 use crate::diagnostic::{Diagnostic, Result, attribute_step};
 use crate::join_token;
-use crate::lifecycle::Lifecycle;
+use crate::lifecycle::ResourceLifecycle;
 use crate::lifted_limits::LiftedLimits;
 use crate::logout::Logout;
 use crate::operation::Operation;
@@ -78,15 +78,21 @@ impl Provider {
             "UpgradeResourceState" => state(self.upgrade(parse(request)?)),
             "ReadResource" => self.read(parse(request)?).await,
             "PlanResourceChange" => {
-                let failed =
-                    |error| m::PlanResponse { diagnostics: one(error), ..Default::default() };
-                self.plan(parse(request)?).await.unwrap_or_else(failed).encode_to_vec()
+                let response = self.plan(parse(request)?).await;
+                response
+                    .unwrap_or_else(|error| m::PlanResponse {
+                        diagnostics: one(error),
+                        ..Default::default()
+                    })
+                    .encode_to_vec()
             }
             "ApplyResourceChange" => {
                 let request: m::ChangeRequest = parse(request)?;
                 let state = request.prior.clone();
-                let failed = |error| m::ApplyResponse { state, diagnostics: one(error) };
-                self.apply(request).await.unwrap_or_else(failed).encode_to_vec()
+                let response = self.apply(request).await;
+                response
+                    .unwrap_or_else(|error| m::ApplyResponse { state, diagnostics: one(error) })
+                    .encode_to_vec()
             }
             "ImportResourceState" => {
                 let (resource, diagnostics) = split(self.import(parse(request)?).await);
@@ -95,9 +101,13 @@ impl Provider {
             }
             "ReadDataSource" => state(self.read_data_source(parse(request)?).await),
             "OpenEphemeralResource" => {
-                let failed =
-                    |error| m::OpenResponse { diagnostics: one(error), ..Default::default() };
-                self.open(parse(request)?).await.unwrap_or_else(failed).encode_to_vec()
+                let response = self.open(parse(request)?).await;
+                response
+                    .unwrap_or_else(|error| m::OpenResponse {
+                        diagnostics: one(error),
+                        ..Default::default()
+                    })
+                    .encode_to_vec()
             }
             "CloseEphemeralResource" => done(self.close(parse(request)?).await),
             "StopProvider" => {
@@ -117,7 +127,6 @@ impl Provider {
     }
 
     fn schemas(&self) -> m::SchemaResponse {
-        let named = |schema: &Schema| (schema.name.to_owned(), m::Schema::from(schema));
         m::SchemaResponse {
             provider: Some((&connection::schema()).into()),
             resources: self.resources.iter().map(|(schema, _)| named(schema)).collect(),
@@ -140,11 +149,11 @@ impl Provider {
         find(&self.resources, type_name).map(|(schema, _)| schema)
     }
 
-    fn lifecycle(&self, type_name: &str) -> Result<Lifecycle<'_>> {
+    fn lifecycle(&self, type_name: &str) -> Result<ResourceLifecycle<'_>> {
         let (schema, resource) = find(&self.resources, type_name)?;
         let connection = self.connection()?;
         let stop = &self.stop;
-        Ok(Lifecycle { resource: *resource, schema, connection, stop })
+        Ok(ResourceLifecycle { resource: *resource, schema, connection, stop })
     }
 
     fn upgrade(&self, request: m::UpgradeRequest) -> Result<Value> {
@@ -167,6 +176,7 @@ impl Provider {
             return m::StateResponse { state: request.state, diagnostics: one(warning) }
                 .encode_to_vec();
         }
+
         let refresh = async {
             let lifecycle = self.lifecycle(&request.type_name)?;
             let current = lifecycle.refresh(&decode(request.state)?).await?;
@@ -187,6 +197,7 @@ impl Provider {
             }
             return Ok(response);
         }
+
         let planned = lifecycle.schema.plan(&prior, &decode(request.config)?);
         let replacing = lifecycle.schema.replacing(&prior, &planned);
         if prior.is_null() {
@@ -202,8 +213,10 @@ impl Provider {
                 response.private = prior.text("id").into();
             }
         }
-        let path = |name| AttributePath { steps: vec![attribute_step(name)] };
-        response.requires_replace = replacing.into_iter().map(path).collect();
+
+        let paths =
+            replacing.into_iter().map(|name| AttributePath { steps: vec![attribute_step(name)] });
+        response.requires_replace = paths.collect();
         response.planned = encode(&planned);
         Ok(response)
     }
@@ -214,15 +227,18 @@ impl Provider {
         let planned = decode(request.next)?;
         let (state, mut diagnostics) =
             lifecycle.apply(&prior, &planned, &decode(request.config)?).await;
+
         if planned.is_null() {
             diagnostics
                 .extend(self.lifted_limits.after_delete(&lifecycle, &prior, state.is_null()).await);
         }
+
         if request.private == BY_DESTROY && state.is_null() {
             diagnostics.extend(self.logout.prepare(lifecycle.connection, &self.stop).await);
         } else {
             self.logout.cancel();
         }
+
         let diagnostics = diagnostics.into_iter().map(Into::into).collect();
         Ok(m::ApplyResponse { state: encode(&state), diagnostics })
     }
@@ -230,9 +246,10 @@ impl Provider {
     /// Returns a state that identifies the object. Terraform refreshes it next, and reports an
     /// object that does not exist.
     async fn import(&self, request: m::ImportRequest) -> Result<m::ImportedResource> {
-        let Lifecycle { resource, schema, connection, .. } = self.lifecycle(&request.type_name)?;
+        let ResourceLifecycle { resource, schema, connection, .. } =
+            self.lifecycle(&request.type_name)?;
         if !connection.is_known() {
-            // The refresh would be skipped. This explains why.
+            // The refresh would be skipped, so fail here with the error that explains why.
             connection.cluster().await?;
         }
         let state = schema.conform(&resource.import(&request.id)?);
@@ -262,13 +279,17 @@ impl Provider {
     }
 }
 
+fn named(schema: &Schema) -> (String, m::Schema) {
+    (schema.name.to_owned(), m::Schema::from(schema))
+}
+
 fn parse<T: Message + Default>(request: Bytes) -> Result<T, Status> {
     T::decode(request).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
 fn find<'a, T>(types: &'a [(Schema, T)], name: &str) -> Result<&'a (Schema, T)> {
-    let found = types.iter().find(|(schema, _)| schema.name == name);
-    found.ok_or_else(|| unexpected(&format!("the unknown type `{name}`")))
+    let entry = types.iter().find(|(schema, _)| schema.name == name);
+    entry.ok_or_else(|| unexpected(&format!("the unknown type `{name}`")))
 }
 
 fn unexpected(what: &str) -> Diagnostic {

@@ -78,18 +78,30 @@ fn sentences(attribute: &Attribute) -> Vec<String> {
         Change::UpdateIf(accepts) => !accepts(&Value::empty_map(), &Value::empty_map()),
         change => matches!(change, Change::Replace),
     };
-    let note = |applies: bool, text: &str| applies.then(|| text.to_owned());
-    let sentences = [
-        note(attribute.origin == Origin::Required, "**Required.**"),
-        note(attribute.is_write_only, "**Write-only.**"),
-        note(attribute.is_sensitive && !attribute.is_write_only, "**Sensitive.**"),
-        Some(attribute.description.to_owned()),
-        is_constrained.then(|| format!("Accepts {expected}.")),
-        default.map(|default| format!("The default is `{default}`.")),
-        note(attribute.origin == Origin::OptionalComputed, "Computed if unset."),
-        note(replaces, "A change replaces the resource."),
-    ];
-    sentences.into_iter().flatten().collect()
+
+    let mut sentences = Vec::new();
+    if attribute.origin == Origin::Required {
+        sentences.push("**Required.**".to_owned());
+    }
+    if attribute.is_write_only {
+        sentences.push("**Write-only.**".to_owned());
+    } else if attribute.is_sensitive {
+        sentences.push("**Sensitive.**".to_owned());
+    }
+    sentences.push(attribute.description.to_owned());
+    if is_constrained {
+        sentences.push(format!("Accepts {expected}."));
+    }
+    if let Some(default) = default {
+        sentences.push(format!("The default is `{default}`."));
+    }
+    if attribute.origin == Origin::OptionalComputed {
+        sentences.push("Computed if unset.".to_owned());
+    }
+    if replaces {
+        sentences.push("A change replaces the resource.".to_owned());
+    }
+    sentences
 }
 
 #[test]

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::diagnostic::Result;
-use crate::lifecycle::Lifecycle;
+use crate::lifecycle::ResourceLifecycle;
 use crate::value::Value;
 use conflicts::{Cause, Fate, Key, Plan};
 use dependents::Inventory;
@@ -59,46 +59,68 @@ impl Removals {
     }
 
     /// Checks a resource that is destroyed without a successor.
-    pub(crate) async fn check_delete(&self, of: &Lifecycle<'_>, prior: &Value) -> Result<()> {
-        self.remove(of, prior, Cause::Removal).await
+    pub(crate) async fn check_delete(
+        &self,
+        lifecycle: &ResourceLifecycle<'_>,
+        prior: &Value,
+    ) -> Result<()> {
+        self.remove(lifecycle, prior, Cause::Removal).await
     }
 
     /// Checks a resource that is unchanged or updated, or that the attributes `replacing` replace.
     pub(crate) async fn check_change(
         &self,
-        of: &Lifecycle<'_>,
+        lifecycle: &ResourceLifecycle<'_>,
         prior: &Value,
         replacing: &[&str],
     ) -> Result<()> {
-        self.note_existing(of.schema.name, prior);
+        self.note_existing(lifecycle.schema.name, prior);
         if replacing.is_empty() {
-            self.plan.borrow_mut().decide(Key::new(of.schema.name, prior.text("id")), Fate::Kept);
+            self.plan
+                .borrow_mut()
+                .decide(Key::new(lifecycle.schema.name, prior.text("id")), Fate::Kept);
             return self.settle().await;
         }
         let cause = if replacing.contains(&"name") { Cause::Rename } else { Cause::Rebuild };
-        self.remove(of, prior, cause).await
+        self.remove(lifecycle, prior, cause).await
     }
 
     /// Checks a new resource. With the id of an existing one, it is a replacement that no attribute
     /// has caused: `-replace`, a taint or a new address.
-    pub(crate) async fn check_create(&self, of: &Lifecycle<'_>, id: &str) -> Result<()> {
+    pub(crate) async fn check_create(
+        &self,
+        lifecycle: &ResourceLifecycle<'_>,
+        id: &str,
+    ) -> Result<()> {
         self.note_other_call();
-        let prior = self.existing.borrow().get(&Key::new(of.schema.name, id)).cloned();
-        match prior.filter(|_| !id.is_empty()) {
-            Some(prior) => self.remove(of, &prior, Cause::Recreation).await,
-            None => Ok(()),
+        let prior = self.existing.borrow().get(&Key::new(lifecycle.schema.name, id)).cloned();
+        match prior {
+            Some(prior) if !id.is_empty() => {
+                self.remove(lifecycle, &prior, Cause::Recreation).await
+            }
+            _ => Ok(()),
         }
     }
 
-    async fn remove(&self, of: &Lifecycle<'_>, prior: &Value, cause: Cause) -> Result<()> {
-        let key = Key::new(of.schema.name, prior.text("id"));
+    async fn remove(
+        &self,
+        lifecycle: &ResourceLifecycle<'_>,
+        prior: &Value,
+        cause: Cause,
+    ) -> Result<()> {
+        let key = Key::new(lifecycle.schema.name, prior.text("id"));
         self.plan.borrow_mut().decide(key.clone(), Fate::Removed);
-        if of.connection.checks_removals() {
-            let op = of.begin("read", prior);
+        if lifecycle.connection.checks_removals() {
+            let op = lifecycle.begin("read", prior);
             let dependents = self.inventory.dependents(&op, &key, prior, cause).await?;
             self.plan.borrow_mut().remove(key, prior.text("name"), cause, dependents);
         }
         self.settle().await
+    }
+
+    /// Returns whether Terraform has made a call so recently that more may follow.
+    fn is_busy(&self) -> bool {
+        self.last_call.get().is_some_and(|call| call.elapsed() < QUIET_TIMEOUT)
     }
 
     /// Waits for the rest of the plan to resolve all conflicts, and fails with those that remain.
@@ -107,8 +129,8 @@ impl Removals {
         if self.is_waiting.replace(true) {
             return Ok(());
         }
-        let is_busy = || self.last_call.get().is_some_and(|call| call.elapsed() < QUIET_TIMEOUT);
-        while self.plan.borrow().has_conflict() && is_busy() {
+
+        while self.plan.borrow().has_conflict() && self.is_busy() {
             sleep(POLL_INTERVAL).await;
         }
         self.is_waiting.set(false);

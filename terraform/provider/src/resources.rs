@@ -109,9 +109,9 @@ impl<T: Declarative> Resource for T {
     }
 
     async fn read(&self, op: &Operation<'_>, state: &Value) -> Result<Option<Value>> {
-        let found = get::<T::Spec>(op, &state.text(T::KEY).into()).await?;
+        let stored = get::<T::Spec>(op, &state.text(T::KEY).into()).await?;
         // Version 0 marks an object that is only implied, such as a pool that nodes name.
-        Ok(found.filter(|object| object.version != 0).as_ref().map(observe::<T>))
+        Ok(stored.filter(|object| object.version != 0).as_ref().map(observe::<T>))
     }
 
     async fn create(&self, op: &Operation<'_>, planned: &Value, _: &Value) -> Result<Value> {
@@ -220,14 +220,15 @@ async fn put<K: Spec>(
     expect: Expect,
 ) -> Result<Object<K>> {
     match op.write(async |it| it.admin.put(name.clone(), spec.clone(), expect).await).await {
-        // An unanswered attempt may have made the change that this one ran into.
+        // The refusal may be caused by an earlier attempt, which was applied but got no answer. That is
+        // so if the object now has the requested spec.
         Err(error)
             if op.is_uncertain()
                 && (error.is(Reason::AlreadyExists) || error.is(Reason::Conflict)) =>
         {
-            let found = get::<K>(op, name).await?;
+            let stored = get::<K>(op, name).await?;
             op.resolve_uncertainty();
-            found.filter(|object| object.spec == spec).ok_or(error)
+            stored.filter(|object| object.spec == spec).ok_or(error)
         }
         result => result,
     }

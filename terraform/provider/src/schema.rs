@@ -92,6 +92,11 @@ impl Attribute {
         Self { origin: Origin::Computed, ..Self::optional(name, kind, description) }
     }
 
+    /// Returns a computed attribute that any update may change.
+    pub(crate) fn status(name: &'static str, kind: Type, description: &'static str) -> Self {
+        Self::computed(name, kind, description).volatile()
+    }
+
     pub(crate) fn or(self, default: impl Into<Value>) -> Self {
         Self { origin: Origin::Default(default.into()), ..self }
     }
@@ -130,12 +135,27 @@ impl Attribute {
 
     /// Returns the `timeouts` block of a resource.
     pub(crate) fn timeouts() -> Self {
-        let timeout = |name, description| Self::optional(name, Type::TIMEOUT, description);
         let attributes = vec![
-            timeout("create", "Time limit for creating it. The default is `10m`."),
-            timeout("read", "Time limit for refreshing it. The default is `30s`."),
-            timeout("update", "Time limit for changing it. The default is `10m`."),
-            timeout("delete", "Time limit for destroying it. The default is `10m`."),
+            Self::optional(
+                "create",
+                Type::TIMEOUT,
+                "Time limit for creating it. The default is `10m`.",
+            ),
+            Self::optional(
+                "read",
+                Type::TIMEOUT,
+                "Time limit for refreshing it. The default is `30s`.",
+            ),
+            Self::optional(
+                "update",
+                Type::TIMEOUT,
+                "Time limit for changing it. The default is `10m`.",
+            ),
+            Self::optional(
+                "delete",
+                Type::TIMEOUT,
+                "Time limit for destroying it. The default is `10m`.",
+            ),
         ];
         Self::optional("timeouts", Type::Block(attributes), "Time limits of operations.").local()
     }

@@ -1,4 +1,4 @@
-//! Whether the provider's user is only the provider's.
+//! Decides whether anybody besides the provider uses the provider's user.
 //!
 //! Removing a user revokes every certificate with that name, and the cluster does not record
 //! certificates. Only the audit log shows who else has one.
@@ -18,12 +18,15 @@ pub(crate) async fn reason_to_stay(client: &Client, login: &Login) -> Result<Opt
     }
     let admin = client.admin();
     let user = client.user();
+
     let oldest = admin.list_audit(ListAuditRequest { limit: 1, ..Default::default() }).await?;
-    // A log that was enabled after an upgrade begins with that event.
+    // The log is complete if it still has its first entry, and has existed from the start. One that was
+    // enabled after an upgrade begins with `audit.configure` instead.
     let is_complete = oldest.entries.first().is_some_and(|entry| {
         entry.sequence == 1
             && entry.event.as_ref().is_some_and(|event| event.action != "audit.configure")
     });
+
     let about_user = ListAuditRequest { target: user.clone(), ..Default::default() };
     let entries = admin.find_audit(about_user).await?.entries;
     let events: Vec<_> = entries.into_iter().filter_map(|entry| entry.event).collect();
@@ -37,27 +40,40 @@ fn judge(
     user: &str,
     has_secret: bool,
 ) -> Option<&'static str> {
-    let is = |event: &AuditEvent, action: &str| event.action == action && event.refusal.is_empty();
-    let events = match events.iter().rposition(|event| is(event, "user.delete")) {
+    // Only the events since the user's last removal matter.
+    let events = match events.iter().rposition(|event| has_succeeded(event, "user.delete")) {
         Some(removal) => &events[removal + 1..],
         None if is_complete => events,
         None => return Some("the audit log does not reach back far enough to show who uses it"),
     };
-    let with_action = |action| events.iter().filter(move |event| is(event, action));
-    if with_action("user.put").next().is_some() {
+    if with_action(events, "user.put").next().is_some() {
         return Some("an operator has created or changed it");
     }
+
     let is_shared = if user == DEFAULT_USER {
         // Providers with the operator secret log in again. The cluster creates a token for each
         // such login, and the login's event has the token's id.
-        let for_secret = with_action("token.create").filter(|event| event.role == "system");
+        let for_secret = with_action(events, "token.create").filter(|event| event.role == "system");
         let ids: BTreeSet<_> = for_secret.map(|event| event.target_id.as_str()).collect();
-        let is_final = |login: &&AuditEvent| !login.detail.split(' ').any(|id| ids.contains(id));
-        with_action("login").filter(is_final).count() != usize::from(!has_secret)
+
+        // Any other login cannot be repeated. Only the provider's own is expected, if it has used a
+        // token.
+        let final_logins = with_action(events, "login")
+            .filter(|login| !login.detail.split(' ').any(|id| ids.contains(id)));
+        final_logins.count() != usize::from(!has_secret)
     } else {
-        with_action("login").count() != 1
+        with_action(events, "login").count() != 1
     };
-    is_shared.then_some("others have logged in with that name")
+    if is_shared { Some("others have logged in with that name") } else { None }
+}
+
+fn has_succeeded(event: &AuditEvent, action: &str) -> bool {
+    event.action == action && event.refusal.is_empty()
+}
+
+/// Returns the events in which `action` was carried out.
+fn with_action<'a>(events: &'a [AuditEvent], action: &str) -> impl Iterator<Item = &'a AuditEvent> {
+    events.iter().filter(move |event| has_succeeded(event, action))
 }
 
 #[cfg(test)]

@@ -47,21 +47,30 @@ impl Login {
         self.dir.with_file_name(format!("{}.resources", file_name(&[&self.identity])))
     }
 
+    /// Returns the path of a resource's file in the list.
+    fn entry_path(&self, kind: &str, state: &Value) -> PathBuf {
+        self.list().join(file_name(&[kind, state.text("id")]))
+    }
+
     /// Records that a resource's state has changed from `before` to `after`. Either may be null.
     pub(crate) fn track(&self, kind: &str, before: &Value, after: &Value) {
-        let path = |state: &Value| self.list().join(file_name(&[kind, state.text("id")]));
         if after.is_null() {
-            let _ = fs::remove_file(path(before));
-        } else if !path(after).exists() {
-            let text = |name| after.has(name).then(|| after.text(name));
-            let entry = serde_json::json!({
-                "type": kind, "id": text("id"), "name": text("name"), "project": text("project"),
-            });
-            let written = config::ensure_private_dir(&self.list())
-                .and_then(|()| fs::write(path(after), entry.to_string()));
-            if written.is_err() {
-                let _ = fs::remove_file(self.dir.join(IDENTITY_FILE));
-            }
+            let _ = fs::remove_file(self.entry_path(kind, before));
+            return;
+        }
+        let path = self.entry_path(kind, after);
+        if path.exists() {
+            return;
+        }
+
+        let [id, name, project] = ["id", "name", "project"]
+            .map(|key| if after.has(key) { Some(after.text(key)) } else { None });
+        let entry = serde_json::json!({ "type": kind, "id": id, "name": name, "project": project });
+        let written = config::ensure_private_dir(&self.list())
+            .and_then(|()| fs::write(path, entry.to_string()));
+        // The list now lacks a resource, so it must no longer count as complete.
+        if written.is_err() {
+            let _ = fs::remove_file(self.dir.join(IDENTITY_FILE));
         }
     }
 
@@ -77,7 +86,11 @@ impl Login {
         let _lock = super::lock(&self.dir).await?;
         fs::remove_dir_all(&self.dir)?;
         let _ = fs::remove_dir_all(self.list());
-        let Some(root) = self.dir.parent().filter(|_| is_user_removed) else { return Ok(()) };
+        if !is_user_removed {
+            return Ok(());
+        }
+
+        let Some(root) = self.dir.parent() else { return Ok(()) };
         for other in fs::read_dir(root)?.flatten().map(|entry| entry.path()) {
             if fs::read_to_string(other.join(IDENTITY_FILE)).is_ok_and(|text| text == self.identity)
             {

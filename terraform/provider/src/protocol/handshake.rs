@@ -55,6 +55,7 @@ impl Listener {
         let base = std::env::var_os("PLUGIN_UNIX_SOCKET_DIR").filter(|path| !path.is_empty());
         let base = base.map_or_else(std::env::temp_dir, PathBuf::from);
         let base = if is_usable(&base) { base } else { "/tmp".into() };
+
         let directory = tempfile::Builder::new()
             .prefix("towline-")
             .permissions(Permissions::from_mode(0o700))
@@ -62,6 +63,7 @@ impl Listener {
             .context("could not create a directory for the socket; check TMPDIR")?;
         let socket = UnixListener::bind(directory.path().join(SOCKET_NAME))
             .with_context(|| format!("could not listen in `{}`", base.display()))?;
+
         let (tls, certificate) = match std::env::var_os("PLUGIN_CLIENT_CERT") {
             Some(_) => self_signed().map(|(tls, certificate)| (Some(tls), certificate))?,
             None => (None, Vec::new()),

@@ -35,8 +35,11 @@ fn malformed(cause: impl std::fmt::Display) -> Diagnostic {
     Diagnostic::error("Malformed value", format!("could not decode a value: {cause}"))
 }
 
+fn text(packed: Packed) -> Result<String> {
+    String::try_from(packed).map_err(|_| malformed("expected text"))
+}
+
 fn unpack(packed: Packed) -> Result<Value> {
-    let text = |packed: Packed| String::try_from(packed).map_err(|_| malformed("expected text"));
     Ok(match packed {
         Packed::Nil => Value::Null,
         Packed::Ext(..) => Value::Unknown,

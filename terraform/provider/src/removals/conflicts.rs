@@ -112,11 +112,14 @@ impl Plan {
                 None => self.removals.push(removal),
             }
         }
+        if paragraphs.is_empty() {
+            return None;
+        }
+
         paragraphs.truncate(LISTED_MAX);
         let hint =
             "If this plan removes those first, set `skip_removal_check` in the provider block.";
-        (!paragraphs.is_empty())
-            .then(|| Diagnostic::error("Still in use", paragraphs.join("\n\n")).hint(hint))
+        Some(Diagnostic::error("Still in use", paragraphs.join("\n\n")).hint(hint))
     }
 
     fn removes(&self, key: &Key) -> bool {
@@ -128,12 +131,14 @@ impl Plan {
         let is_project = key.kind == PROJECT;
         let lifts_limits = is_project
             && [QUOTA, CEILING].iter().any(|kind| self.removes(&Key::new(kind, &key.id)));
+
         removal.dependents.iter().filter(move |dependent| match self.fates.get(&dependent.key) {
             Some(Fate::Removed) => false,
             _ if dependent.parent.as_ref().is_some_and(|parent| self.removes(parent)) => false,
             // `replace_triggered_by` may still replace it, after it was planned to stay.
             Some(Fate::Kept) => *cause != Cause::Rebuild,
-            // It may be planned later. That is assumed only where a mistake lifts nobody's limits.
+            // The plan has not mentioned it yet, and may still remove it. That is assumed only where a
+            // wrong guess cannot leave the users of a project without its limits.
             None => match cause {
                 _ if dependent.is_foreign => true,
                 Cause::Removal if !self.has_other_calls => true,
@@ -153,6 +158,7 @@ impl Plan {
         if let more @ 1.. = blockers.count() {
             labels.push(format!("{more} more"));
         }
+
         let object = removal.key.label(&removal.name);
         let (verb, next_step) = match removal.cause {
             Cause::Rename => (

@@ -18,7 +18,7 @@ use crate::value::Value;
 const DISK: &str = "towline_disk";
 const POLICY: &str = "towline_policy";
 
-type Found = towline_sdk::Result<Vec<Dependent>>;
+type Listing = towline_sdk::Result<Vec<Dependent>>;
 
 /// The cluster's longest lists, which are read at most once in a plan.
 #[derive(Default)]
@@ -39,27 +39,25 @@ impl Inventory {
         if ![DISK, POLICY, POOL, PROJECT, USER].contains(&key.kind) {
             return Ok(Vec::new());
         }
-        let is_caller = async |Cluster { client, admin, .. }: &Cluster| {
-            Ok(!admin.is_admin_socket() && client.user() == key.id)
-        };
+
         let reason = match key.kind {
             PROJECT if key.id == "default" => "Every cluster has the project `default`.",
-            USER if op.call(is_caller).await? => "The provider is logged in as this user.",
+            USER if is_caller(op, &key.id).await? => "The provider is logged in as this user.",
             _ => return op.call(async |cluster| self.list(cluster, key, prior, cause).await).await,
         };
         Err(Diagnostic::error("Cannot be destroyed", reason).hint("Forget it with `state rm`."))
     }
 
-    async fn list(&self, cluster: &Cluster, key: &Key, prior: &Value, cause: Cause) -> Found {
+    async fn list(&self, cluster: &Cluster, key: &Key, prior: &Value, cause: Cause) -> Listing {
         let name = prior.text("name");
         match key.kind {
             PROJECT => {
-                let mut found = contents(&cluster.admin, name).await?;
-                found.extend(self.workloads(cluster, |project, _| project == name).await?);
+                let mut dependents = contents(&cluster.admin, name).await?;
+                dependents.extend(self.workloads(cluster, |project, _| project == name).await?);
                 if cause == Cause::Recreation {
-                    found.extend(limits(&cluster.admin, name).await?);
+                    dependents.extend(limits(&cluster.admin, name).await?);
                 }
-                Ok(found)
+                Ok(dependents)
             }
             USER => self.workloads(cluster, |_, owner| owner == name).await,
             POOL => {
@@ -76,8 +74,12 @@ impl Inventory {
                 .await
             }
             _ => {
-                let is_disk = |mount: &v1::DiskMount| id_text::<DiskId>(&mount.disk_id) == key.id;
-                self.sandboxes(cluster, |_, spec| spec.disk_mounts().iter().any(is_disk)).await
+                self.sandboxes(cluster, |_, spec| {
+                    spec.disk_mounts()
+                        .iter()
+                        .any(|mount| id_text::<DiskId>(&mount.disk_id) == key.id)
+                })
+                .await
             }
         }
     }
@@ -86,82 +88,114 @@ impl Inventory {
         &self,
         cluster: &Cluster,
         is_wanted: impl Fn(&v1::Sandbox, &v1::SandboxSpec) -> bool,
-    ) -> Found {
+    ) -> Listing {
         let all = self.sandboxes.get_or_try_init(|| cluster.admin.list_sandboxes()).await?;
         let user = cluster.client.user();
-        let key = |id: &[u8]| Key::new("towline_sandbox", id_text::<SandboxId>(id));
-        let describe = |sandbox: &v1::Sandbox| {
-            let spec = sandbox.spec.as_ref().filter(|spec| is_wanted(sandbox, spec))?;
-            (!sandbox.is_deleted()).then(|| Dependent {
-                key: key(&sandbox.id),
+
+        let mut dependents = Vec::new();
+        for sandbox in all {
+            let Some(spec) = &sandbox.spec else { continue };
+            if !is_wanted(sandbox, spec) || sandbox.is_deleted() {
+                continue;
+            }
+            dependents.push(Dependent {
+                key: sandbox_key(&sandbox.id),
                 name: format!("{}/{}", sandbox.project, sandboxes::name(sandbox)),
                 is_foreign: sandbox.owner != user
                     || spec.folder.is_some()
                     || sandbox.forked_from.is_some(),
-                parent: spec.service.as_ref().map(|service| key(&service.owner_id)),
-            })
-        };
-        Ok(all.iter().filter_map(describe).collect())
+                parent: spec.service.as_ref().map(|service| sandbox_key(&service.owner_id)),
+            });
+        }
+        Ok(dependents)
     }
 
     /// Returns the sandboxes, checkpoints and run sets whose project and owner are wanted.
-    async fn workloads(&self, cluster: &Cluster, is_wanted: impl Fn(&str, &str) -> bool) -> Found {
+    async fn workloads(
+        &self,
+        cluster: &Cluster,
+        is_wanted: impl Fn(&str, &str) -> bool,
+    ) -> Listing {
         let Cluster { client, admin, .. } = cluster;
-        let mut found = self
+        let mut dependents = self
             .sandboxes(cluster, |sandbox, _| is_wanted(&sandbox.project, &sandbox.owner))
             .await?;
-        let list = || async { if_supported(admin.list_checkpoints(None).await) };
-        for checkpoint in self.checkpoints.get_or_try_init(list).await? {
+
+        let checkpoints = self
+            .checkpoints
+            .get_or_try_init(|| async { if_supported(admin.list_checkpoints(None).await) });
+        for checkpoint in checkpoints.await? {
             // The other kinds go with their sandbox or their disk.
             if checkpoint.kind() == v1::CheckpointKind::Manual
                 && is_wanted(&checkpoint.project, &checkpoint.owner)
             {
                 let id = id_text::<CheckpointId>(&checkpoint.id);
-                found.push(Dependent {
+                dependents.push(Dependent {
                     is_foreign: checkpoint.owner != client.user(),
                     ..dependent("towline_checkpoint", &id, &checkpoint.name)
                 });
             }
         }
+
         for set in if_supported(admin.list_run_sets().await)? {
             if is_wanted(&set.project, &set.owner) {
                 let name = set.spec.unwrap_or_default().name;
-                found.push(Dependent { is_foreign: true, ..dependent("run_set", &name, &name) });
+                dependents
+                    .push(Dependent { is_foreign: true, ..dependent("run_set", &name, &name) });
             }
         }
-        Ok(found)
+        Ok(dependents)
     }
 }
 
+/// Returns whether the provider is logged in as this user.
+async fn is_caller(op: &Operation<'_>, user: &str) -> Result<bool> {
+    op.call(async |Cluster { client, admin, .. }: &Cluster| {
+        Ok(!admin.is_admin_socket() && client.user() == user)
+    })
+    .await
+}
+
+fn sandbox_key(id: &[u8]) -> Key {
+    Key::new("towline_sandbox", id_text::<SandboxId>(id))
+}
+
 /// Returns the users, tokens, images, disks, policies and secrets of a project.
-async fn contents(admin: &Admin, project: &str) -> Found {
-    let mut found = Vec::new();
+async fn contents(admin: &Admin, project: &str) -> Listing {
+    let mut dependents = Vec::new();
     let users = admin.list::<v1::UserSpec>().await?;
     for user in users.iter().filter(|user| user.spec.project == project) {
         // The provider assigns a role to each of its users.
         let is_foreign = user.spec.role() == TokenRole::Unspecified;
-        found.push(Dependent { is_foreign, ..dependent(USER, &user.name, &user.name) });
+        dependents.push(Dependent { is_foreign, ..dependent(USER, &user.name, &user.name) });
     }
+
     for token in admin.list_tokens().await?.iter().filter(|token| token.project == project) {
         let id = id_text::<TokenId>(&token.id);
         let is_for_user = matches!(token.role(), TokenRole::User | TokenRole::Operator);
-        let parent = is_for_user.then(|| Key::new(USER, &token.name));
-        found.push(Dependent { parent, ..dependent(TOKEN, &id, &id) });
+        let parent = if is_for_user { Some(Key::new(USER, &token.name)) } else { None };
+        dependents.push(Dependent { parent, ..dependent(TOKEN, &id, &id) });
     }
+
     for image in admin.list_images().await?.iter().filter(|image| image.project == project) {
-        found.push(dependent("towline_image", &format!("{project},{}", image.name), &image.name));
+        dependents.push(dependent(
+            "towline_image",
+            &format!("{project},{}", image.name),
+            &image.name,
+        ));
     }
     let disks = if_supported(admin.list_disks().await)?;
     for disk in disks.iter().filter(|disk| disk.project == project) {
-        found.push(dependent(DISK, &id_text::<DiskId>(&disk.id), &disk.name));
+        dependents.push(dependent(DISK, &id_text::<DiskId>(&disk.id), &disk.name));
     }
+
     let policies = named::<v1::PolicySpec>(admin, POLICY, project).await?.into_iter();
-    found.extend(policies.filter(|policy| towline_policy::built_in(&policy.name).is_none()));
-    found.extend(named::<v1::SecretSpec>(admin, "towline_secret", project).await?);
-    Ok(found)
+    dependents.extend(policies.filter(|policy| towline_policy::built_in(&policy.name).is_none()));
+    dependents.extend(named::<v1::SecretSpec>(admin, "towline_secret", project).await?);
+    Ok(dependents)
 }
 
-async fn named<K: Kind>(admin: &Admin, kind: &'static str, project: &str) -> Found {
+async fn named<K: Kind>(admin: &Admin, kind: &'static str, project: &str) -> Listing {
     let listed = async { admin.clone().in_project(project).await?.list::<K>().await };
     let listed = if_supported(listed.await)?;
     let names = listed.iter().map(|object| &object.name);
@@ -170,7 +204,7 @@ async fn named<K: Kind>(admin: &Admin, kind: &'static str, project: &str) -> Fou
 
 /// Returns a project's quota and ceiling. They go with the project, and Terraform would not create
 /// them again for a new project of the same name.
-async fn limits(admin: &Admin, project: &str) -> Found {
+async fn limits(admin: &Admin, project: &str) -> Listing {
     let quota = admin.get::<v1::Amounts>(project).await?.map(|_| QUOTA);
     let ceiling = admin.get::<CeilingSpec>(project).await?.map(|_| CEILING);
     Ok(quota.into_iter().chain(ceiling).map(|kind| dependent(kind, project, project)).collect())

@@ -84,8 +84,8 @@ impl Resource for AuditRetention {
 
 /// Returns the limits, or `None` if the log is not enabled.
 async fn current(op: &Operation<'_>) -> Result<Option<v1::AuditSettings>> {
-    let request = || v1::ListAuditRequest { limit: 1, ..Default::default() };
-    let page = op.call(async |cluster| cluster.admin.list_audit(request()).await).await?;
+    let request = v1::ListAuditRequest { limit: 1, ..Default::default() };
+    let page = op.call(async |cluster| cluster.admin.list_audit(request.clone()).await).await?;
     Ok(page.status.and_then(|status| status.settings))
 }
 

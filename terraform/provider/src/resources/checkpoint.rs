@@ -53,7 +53,11 @@ impl Resource for Checkpoint {
     }
 
     async fn read(&self, op: &Operation<'_>, state: &Value) -> Result<Option<Value>> {
-        Ok(find(op, state).await?.filter(|found| !has_failed(found)).as_ref().map(observe))
+        Ok(find(op, state)
+            .await?
+            .filter(|checkpoint| !has_failed(checkpoint))
+            .as_ref()
+            .map(observe))
     }
 
     async fn create(&self, op: &Operation<'_>, planned: &Value, _: &Value) -> Result<Value> {
@@ -61,11 +65,14 @@ impl Resource for Checkpoint {
         if let Some(failed) = find(op, planned).await?.filter(has_failed) {
             delete(op, &failed).await?;
         }
-        let sandbox = planned.text("sandbox");
-        let found = op.call(async |cluster| cluster.client.find_sandbox(sandbox).await).await?;
-        let missing =
-            || Diagnostic::invalid("sandbox", format!("There is no sandbox `{sandbox}`."));
-        let sandbox = found.ok_or_else(missing)?;
+
+        let sandbox_name = planned.text("sandbox");
+        let sandbox =
+            op.call(async |cluster| cluster.client.find_sandbox(sandbox_name).await).await?;
+        let sandbox = sandbox.ok_or_else(|| {
+            Diagnostic::invalid("sandbox", format!("There is no sandbox `{sandbox_name}`."))
+        })?;
+
         let name = planned.text("name");
         let requested =
             op.write(async |cluster| cluster.client.request_checkpoint(&sandbox, name).await);
@@ -76,6 +83,7 @@ impl Resource for Checkpoint {
             }
             result => result?,
         };
+
         op.progress.replace(Some(observe(&pending)));
         let ready = op.call(async |cluster| cluster.client.wait_checkpoint(&pending, op).await);
         Ok(observe(&ready.await?))

@@ -52,7 +52,7 @@ impl Resource for Disk {
     async fn create(&self, op: &Operation<'_>, planned: &Value, _: &Value) -> Result<Value> {
         let name = planned.text("name");
         let size_mib = planned.number("size_mib").unwrap_or_default();
-        let project = planned.has("project").then(|| planned.text("project"));
+        let project = if planned.has("project") { Some(planned.text("project")) } else { None };
         match op
             .write(async |cluster| cluster.client.create_disk(name, size_mib, project).await)
             .await
@@ -78,13 +78,15 @@ async fn find(op: &Operation<'_>, state: &Value) -> Result<Option<v1::Disk>> {
     let mut key = id_or_name(state);
     // An operator's bare name must not match the disk of another project.
     if !state.has("id") && !state.has("project") {
-        let get = |mut rpc: RpcClient| async move {
-            rpc.get_own_project(v1::GetOwnProjectRequest {}).await
-        };
-        key = format!(
-            "{}/{key}",
-            op.call(async |cluster| cluster.client.call(get).await).await?.name
-        );
+        let project = op.call(async |cluster| {
+            cluster
+                .client
+                .call(|mut rpc: RpcClient| async move {
+                    rpc.get_own_project(v1::GetOwnProjectRequest {}).await
+                })
+                .await
+        });
+        key = format!("{}/{key}", project.await?.name);
     }
     op.call(async |cluster| cluster.client.find_disk(&key).await).await
 }

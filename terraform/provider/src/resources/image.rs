@@ -27,32 +27,32 @@ Import a shared name as `NAME`, and a project's as `PROJECT,NAME`: `tofu import 
 
 const ORIGINS: [&str; 3] = ["source", "path", "digest"];
 
+const REFERENCE: Type = Type::Text(Format {
+    accepts: is_reference,
+    expected: "an image reference such as `team/web:2`, of up to 512 bytes",
+});
+
 pub(super) struct Image;
 
 fn is_reference(text: &str) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:@[]".contains(&byte);
     (1..=512).contains(&text.len())
-        && text.bytes().all(is_allowed)
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:@[]".contains(&byte))
         && !text.contains("//")
         && !text.starts_with("sha256:")
         && text != "local"
 }
 
 fn is_digest(text: &str) -> bool {
-    let is_hex = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
-    text.strip_prefix("sha256:").is_some_and(|hex| hex.len() == 64 && hex.bytes().all(is_hex))
+    let Some(hex) = text.strip_prefix("sha256:") else { return false };
+    hex.len() == 64 && hex.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 #[async_trait(?Send)]
 impl Resource for Image {
     fn schema(&self) -> Schema {
-        let reference = || {
-            let expected = "an image reference such as `team/web:2`, of up to 512 bytes";
-            Type::Text(Format { accepts: is_reference, expected })
-        };
         let digest = Format { accepts: is_digest, expected: "`sha256:` and 64 hexadecimal digits" };
         let attributes = [
-            Attribute::required("name", reference(), "The name that sandboxes use.").replaces(),
+            Attribute::required("name", REFERENCE, "The name that sandboxes use.").replaces(),
             Attribute::optional(
                 "project",
                 Type::NAME,
@@ -60,11 +60,7 @@ impl Resource for Image {
                  only an operator can arrange.",
             )
             .replaces(),
-            Attribute::optional(
-                "source",
-                reference(),
-                "An image in a registry, which a node pulls.",
-            ),
+            Attribute::optional("source", REFERENCE, "An image in a registry, which a node pulls."),
             Attribute::optional(
                 "path",
                 Type::NON_EMPTY,
@@ -87,6 +83,7 @@ impl Resource for Image {
                 .write_only(),
             Attribute::computed("bytes", Type::COUNT, "The compressed size.").volatile(),
         ];
+
         let schema = Schema::new("towline_image", DESCRIPTION, attributes).with_rules(check);
         super::with_common_attributes(schema)
     }
@@ -142,11 +139,15 @@ fn check(config: &Value) -> Option<Diagnostic> {
     if config.text("path") == "-" {
         return Some(Diagnostic::invalid("path", "A provider cannot read standard input."));
     }
+
     let user = "registry_username";
     let password = "registry_password_wo";
-    let lacks = |(given, other): &(&str, &str)| config.has(given) && config.get(other).is_null();
-    let (given, other) = [(user, password), (password, user)].into_iter().find(lacks)?;
-    Some(Diagnostic::invalid(given, format!("`{given}` needs `{other}`.")))
+    for (given, other) in [(user, password), (password, user)] {
+        if config.has(given) && config.get(other).is_null() {
+            return Some(Diagnostic::invalid(given, format!("`{given}` needs `{other}`.")));
+        }
+    }
+    None
 }
 
 fn key(image: &Value) -> ResourceName {
@@ -163,10 +164,15 @@ async fn fetch(op: &Operation<'_>, config: &Value) -> Result<v1::ImageSpec> {
     if config.has("digest") {
         return find(op, config.text("digest")).await;
     }
-    let is_ready = |node: &v1::Node| node.state() == v1::NodeState::Ready;
-    while !op.call(async |cluster| cluster.client.list_nodes().await).await?.iter().any(is_ready) {
+
+    loop {
+        let nodes = op.call(async |cluster| cluster.client.list_nodes().await).await?;
+        if nodes.iter().any(|node| node.state() == v1::NodeState::Ready) {
+            break;
+        }
         op.pause("the cluster has no ready node to store the image").await?;
     }
+
     let origin = if config.has("path") { "path" } else { "source" };
     let stored = op.call(async |cluster| transfer(cluster, config, op).await).await;
     let v1::ImageImported { digest, bytes, .. } = stored.map_err(|error| error.at(origin))?;
@@ -183,11 +189,16 @@ async fn transfer(
         let layout = import::Source::open(Path::new(config.text("path")))?;
         return import::run(&store, config.text("name"), layout, op).await;
     }
-    let credentials = config.has("registry_username").then(|| v1::RegistryCredentials {
-        username: config.text("registry_username").into(),
-        password: config.text("registry_password_wo").into(),
-        ..Default::default()
-    });
+
+    let credentials = if config.has("registry_username") {
+        Some(v1::RegistryCredentials {
+            username: config.text("registry_username").into(),
+            password: config.text("registry_password_wo").into(),
+            ..Default::default()
+        })
+    } else {
+        None
+    };
     let reference = config.text("source").into();
     let insecure = config.flag("insecure");
     images::pull(&store, v1::ImagePullOpen { reference, credentials, insecure }, op).await

@@ -34,7 +34,6 @@ pub(super) struct Node;
 #[async_trait(?Send)]
 impl Resource for Node {
     fn schema(&self) -> Schema {
-        let status = |name, text| Attribute::computed(name, Type::STRING, text).volatile();
         let attributes = [
             Attribute::required("name", Type::IDENTITY, "The node's name.").replaces(),
             Attribute::optional(
@@ -63,9 +62,13 @@ impl Resource for Node {
                  for them until `timeouts.delete`.",
             )
             .local(),
-            status("node_id", "The id that the cluster gave the node."),
-            status("pool", "Its pool, or null."),
-            status("state", "`ready`, or `suspect` if its heartbeats are overdue."),
+            Attribute::status("node_id", Type::STRING, "The id that the cluster gave the node."),
+            Attribute::status("pool", Type::STRING, "Its pool, or null."),
+            Attribute::status(
+                "state",
+                Type::STRING,
+                "`ready`, or `suspect` if its heartbeats are overdue.",
+            ),
             gpu_attribute().volatile(),
         ];
         super::with_common_attributes(Schema::new("towline_node", DESCRIPTION, attributes))
@@ -130,7 +133,7 @@ pub(crate) fn gpu_attribute() -> Attribute {
 }
 
 pub(crate) fn gpu_devices(node: &v1::Node) -> Vec<Value> {
-    let device = |gpu: &v1::Gpu| {
+    let devices = node.gpus.iter().filter(|gpu| !gpu.gone).map(|gpu| {
         let offered: u32 = if gpu.problem.is_empty() { 1000 } else { 0 };
         object! {
             id: gpu.id.as_str(),
@@ -140,8 +143,8 @@ pub(crate) fn gpu_devices(node: &v1::Node) -> Vec<Value> {
             free_milli: offered.saturating_sub(gpu.reserved_milli),
             problem: Value::non_empty(&gpu.problem),
         }
-    };
-    node.gpus.iter().filter(|gpu| !gpu.gone).map(device).collect()
+    });
+    devices.collect()
 }
 
 fn spec(planned: &Value) -> v1::NodeSpec {
@@ -170,41 +173,48 @@ async fn retire(op: &Operation<'_>, prior: &Value) -> Result<()> {
         ..Default::default()
     };
     op.write(async |cluster| cluster.admin.drain_nodes(options.clone()).await).await?;
-    let kept = loop {
+
+    // Wait for the drain. Only stopped sandboxes that cannot move stay on the node after it.
+    let stopped = loop {
         let Some(node) = get::<v1::NodeSpec>(op, &key).await? else { return Ok(()) };
         let node = node.status;
-        let mut held = op.call(async |cluster| cluster.admin.list_sandboxes().await).await?;
-        held.retain(|sandbox| sandbox.node_id == node.id);
+        let mut on_node = op.call(async |cluster| cluster.admin.list_sandboxes().await).await?;
+        on_node.retain(|sandbox| sandbox.node_id == node.id);
         if is_drained(&node) {
-            break held;
+            break on_node;
         }
         if node.drain.is_none() {
             let detail = format!("Someone uncordoned node `{name}` before it was drained.");
             return Err(Diagnostic::error("Drain cancelled", detail));
         }
-        held.retain(|sandbox| !sandbox.is_down() || sandbox.relocation().is_some());
-        if let Some(problem) = stranded_copies(&node).filter(|_| held.is_empty()) {
+
+        on_node.retain(|sandbox| !sandbox.is_down() || sandbox.relocation().is_some());
+        if on_node.is_empty()
+            && let Some(problem) = stranded_copies(&node)
+        {
             let detail = format!(
                 "The drain cannot finish: {problem}. Add a node, remove them, or declare the node \
                  lost once its node agent has stopped."
             );
             return Err(Diagnostic::error("Node has the only copy of data", detail));
         }
-        op.pause(&drain_status(&node, &held)).await?;
+        op.pause(&drain_status(&node, &on_node)).await?;
     };
+
     put(op, &key, v1::NodeSpec { labels: Vec::new(), cordoned: true }, Expect::Any).await?;
-    if !kept.is_empty() {
+    if !stopped.is_empty() {
         op.warnings.borrow_mut().push(Diagnostic::warning(
             "Drained node still holds disks",
             format!(
                 "Node `{name}` has the disks of stopped sandboxes, which are lost if its machine \
                  is destroyed: {}.",
-                names(&kept)
+                names(&stopped)
             ),
         ));
     }
+
     match delete::<v1::NodeSpec>(op, &key).await {
-        // The node is still responding, or holds disks.
+        // The node still responds or has disks, so it stays in the cluster, cordoned.
         Err(error) if error.is(Reason::FailedPrecondition) || error.is(Reason::InUse) => Ok(()),
         result => result,
     }
@@ -218,9 +228,9 @@ fn drain_status(node: &v1::Node, running: &[v1::Sandbox]) -> String {
     format!("node `{}` is draining and still runs {}; {next_step}", node.name, names(running))
 }
 
-fn names(held: &[v1::Sandbox]) -> String {
-    let names: Vec<_> = held.iter().take(NAMES_MAX).map(sandboxes::name).collect();
-    match held.len().saturating_sub(NAMES_MAX) {
+fn names(listed: &[v1::Sandbox]) -> String {
+    let names: Vec<_> = listed.iter().take(NAMES_MAX).map(sandboxes::name).collect();
+    match listed.len().saturating_sub(NAMES_MAX) {
         0 => format!("`{}`", names.join("`, `")),
         more => format!("`{}` and {more} more", names.join("`, `")),
     }

@@ -26,6 +26,7 @@ resource "towline_node_pool" "gpu" {
 Import it by name: `tofu import towline_node_pool.gpu gpu`."#;
 
 const SIZE_MAX: u64 = 10_000;
+const SIZE: Type = Type::Integer(0, SIZE_MAX);
 
 pub(super) struct NodePool;
 
@@ -34,16 +35,14 @@ impl Declarative for NodePool {
     const KEY: &'static str = "name";
 
     fn describe() -> Schema {
-        let size = || Type::Integer(0, SIZE_MAX);
-        let status = |name, text| Attribute::computed(name, Type::COUNT, text).volatile();
         let attributes = [
             Attribute::required("name", Type::NAME, "The name.").replaces(),
             Attribute::optional("labels", Type::Labels, "Labels that all of its nodes get.")
                 .or(Value::empty_map()),
-            Attribute::optional("min_size", size(), "The fewest nodes to keep.").or(0u32),
+            Attribute::optional("min_size", SIZE, "The fewest nodes to keep.").or(0u32),
             Attribute::optional(
                 "max_size",
-                size(),
+                SIZE,
                 "The most nodes to ask for. Without it the pool is not autoscaled.",
             ),
             Attribute::optional(
@@ -58,9 +57,17 @@ impl Declarative for NodePool {
                 "Whether sandboxes that name no pool run here. At most one pool is the default.",
             )
             .or(false),
-            status("size", "The number of nodes."),
-            status("ready_nodes", "The number of nodes that accept sandboxes."),
-            status("desired_size", "The number of nodes that the control plane asks for."),
+            Attribute::status("size", Type::COUNT, "The number of nodes."),
+            Attribute::status(
+                "ready_nodes",
+                Type::COUNT,
+                "The number of nodes that accept sandboxes.",
+            ),
+            Attribute::status(
+                "desired_size",
+                Type::COUNT,
+                "The number of nodes that the control plane asks for.",
+            ),
         ];
         Schema::new("towline_node_pool", DESCRIPTION, attributes).with_rules(check_sizes)
     }
@@ -97,7 +104,11 @@ fn check_sizes(config: &Value) -> Option<Diagnostic> {
         let detail = format!("`{name}` applies only to an autoscaled pool: set `max_size` too.");
         return Some(Diagnostic::invalid(name, detail));
     }
+
     let max: u64 = config.number("max_size")?;
+    if min <= max {
+        return None;
+    }
     let detail = format!("`min_size` is {min}, which exceeds `max_size`, {max}.");
-    (min > max).then(|| Diagnostic::invalid("min_size", detail))
+    Some(Diagnostic::invalid("min_size", detail))
 }

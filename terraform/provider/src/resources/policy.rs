@@ -152,8 +152,10 @@ fn check_name(config: &Value) -> Option<Diagnostic> {
 }
 
 fn check_document(config: &Value) -> Option<Diagnostic> {
-    let error =
-        Document::admit(config.text("document")).err().filter(|_| config.has("document"))?;
+    if !config.has("document") {
+        return None;
+    }
+    let error = Document::admit(config.text("document")).err()?;
     Some(Diagnostic::invalid("document", format!("The document is not valid: {error}")))
 }
 

@@ -42,6 +42,7 @@ impl Declarative for Project {
             },
             expected: "an image name such as `debian:12`, other than `local`",
         };
+
         let attributes = [
             Attribute::required("name", Type::NAME, "The name.").replaces(),
             Attribute::optional("description", Type::Text(line), "A note for people.").or(""),

@@ -40,10 +40,14 @@ impl Declarative for Quota {
         let limits = LIMITS.map(|(name, text)| Attribute::optional(name, Type::COUNT, text));
         let attributes = [project].into_iter().chain(limits);
         Schema::new("towline_quota", DESCRIPTION, attributes).with_rules(|config| {
-            LIMITS.iter().all(|(name, _)| config.get(name).is_null()).then(|| {
-                let names = LIMITS.map(|(name, _)| name).join("`, `");
-                Diagnostic::error("Quota without limits", format!("Set at least one of `{names}`."))
-            })
+            if LIMITS.iter().any(|(name, _)| !config.get(name).is_null()) {
+                return None;
+            }
+            let names = LIMITS.map(|(name, _)| name).join("`, `");
+            Some(Diagnostic::error(
+                "Quota without limits",
+                format!("Set at least one of `{names}`."),
+            ))
         })
     }
 

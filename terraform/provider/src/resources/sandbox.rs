@@ -40,14 +40,16 @@ impl Resource for Sandbox {
     }
 
     async fn read(&self, op: &Operation<'_>, state: &Value) -> Result<Option<Value>> {
-        let found = get::<SandboxSettings>(op, &key(state)).await?;
-        let Some(record) = found.filter(|it| !is_deleted(it)) else { return Ok(None) };
+        let record = get::<SandboxSettings>(op, &key(state)).await?;
+        let Some(record) = record.filter(|it| !is_deleted(it)) else { return Ok(None) };
+
         let mut observed = observe(&record);
         if state.get("env").is_null() && env(&record).is_empty() {
             observed.set("env", Value::empty_map());
             observed.set("secret_env_wo_version", 0u32);
         }
-        // An import must not repeat a restore. Later restores by others are no drift.
+        // Only an import, which has no name yet, takes `restore_to` from the cluster, so that the next
+        // apply does not repeat a restore. A later restore by somebody else is not drift.
         if state.get("name").is_null() {
             observed.set("restore_to", storage::last_restored(&record.status));
         }
@@ -56,9 +58,11 @@ impl Resource for Sandbox {
 
     async fn create(&self, op: &Operation<'_>, planned: &Value, config: &Value) -> Result<Value> {
         let name = key(planned);
+        // A sandbox that is being removed still has the name.
         if let Some(predecessor) = get::<SandboxSettings>(op, &name).await?.filter(is_deleted) {
             op.call(async |it| it.client.wait_removed(&predecessor.status, op).await).await?;
         }
+
         let mut spec = spec(config);
         storage::apply(config, &mut spec)?;
         let created = op
@@ -82,6 +86,7 @@ impl Resource for Sandbox {
             }
             Err(error) => return Err(error),
         };
+
         let record = settle(op, fetch(op, &key).await?).await?;
         if record.status.spec.as_ref().is_some_and(|stored| stored.metadata != spec.metadata) {
             let detail = "The cluster runs a version without `metadata`. Upgrade it, or omit that.";
@@ -101,17 +106,21 @@ impl Resource for Sandbox {
         if prior.get("env").is_null() {
             check_imported_env(&record, config)?;
         }
+
         // The first write then fails if the sandbox has changed since the plan.
         if let Expect::Version(version) = expectation(prior) {
             record.version = version;
         }
+
         if !storage::restores(prior, planned) {
             return reconfigure(op, record, prior, planned).await;
         }
+
         record = unpause(op, record).await?;
         storage::restore(op, &record.status, planned.text("restore_to")).await?;
         let result =
             async { reconfigure(op, reread(op, record).await?, prior, planned).await }.await;
+
         // The next apply must not repeat the restore if a later step has failed.
         let mut progress = op.progress.borrow_mut();
         progress.get_or_insert_with(Value::empty_map).set("restore_to", planned.text("restore_to"));
@@ -198,20 +207,25 @@ async fn reconfigure(
 
 /// Returns the settings to write, in order, to get from `current` to `wanted`.
 fn steps(current: SandboxSettings, is_down: bool, wanted: SandboxSettings) -> Vec<SandboxSettings> {
-    let with = |settings, desired: Desired| SandboxSettings { desired: desired.into(), ..settings };
     let mut steps = vec![current];
     // Only a stopped sandbox can be resized, and one that went down by itself needs a new start.
     if (current.cpus, current.memory_mib) != (wanted.cpus, wanted.memory_mib) || is_down {
-        steps.extend([with(current, Desired::Stopped), with(wanted, Desired::Stopped)]);
+        steps.extend([with_state(current, Desired::Stopped), with_state(wanted, Desired::Stopped)]);
     }
+
     // Only a running sandbox can be paused.
     let is_stopped = steps.last().is_some_and(|last| !last.desired().is_up());
     if is_stopped && wanted.desired().action() == Some(Action::Pause) {
-        steps.push(with(wanted, Desired::Running));
+        steps.push(with_state(wanted, Desired::Running));
     }
+
     steps.push(wanted);
     steps.dedup();
     steps.split_off(1)
+}
+
+fn with_state(settings: SandboxSettings, desired: Desired) -> SandboxSettings {
+    SandboxSettings { desired: desired.into(), ..settings }
 }
 
 /// Brings a sandbox to its planned state, size, timeouts and destinations.
@@ -224,6 +238,7 @@ async fn converge(op: &Operation<'_>, mut record: Record, planned: &Value) -> Re
     };
     let is_resized = (wanted.cpus, wanted.memory_mib) != (record.spec.cpus, record.spec.memory_mib);
     let action = wanted.desired().action();
+
     if is_resized && wanted.desired().is_up() {
         // A size for which there is no room must not leave the sandbox stopped.
         let size = v1::BootSize { cpus: wanted.cpus, memory_mib: wanted.memory_mib };
@@ -231,6 +246,9 @@ async fn converge(op: &Operation<'_>, mut record: Record, planned: &Value) -> Re
             .await?;
         record = settle(op, fetch(op, &id(&record)).await?).await?;
     }
+
+    // A sleeping sandbox counts as running, so it stays asleep if that is all that the plan asks for.
+    // Otherwise its sleep ends first: with a wake if it is to be paused, and else with a stop.
     if record.status.sleep.is_some() {
         if action == Some(Action::Start) && !is_resized {
             wanted.desired = record.spec.desired;
@@ -241,11 +259,13 @@ async fn converge(op: &Operation<'_>, mut record: Record, planned: &Value) -> Re
                     .await?;
         }
     }
+
     let is_down = matches!(state(&record.status), "failed" | "stopped");
     for step in steps(record.spec, is_down, wanted) {
         record =
             settle(op, put(op, &id(&record), step, Expect::Version(record.version)).await?).await?;
     }
+
     let has_new_idle = set_idle(op, &record.status, planned).await?;
     if set_allowances(op, &record.status, planned).await? || has_new_idle {
         record = fetch(op, &id(&record)).await?;

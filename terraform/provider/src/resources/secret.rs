@@ -12,7 +12,6 @@ use super::{
     Resource, VERSION, delete, expectation, get, identified, import_in_project, in_project,
     project_attribute, with_common_attributes,
 };
-use crate::connection::Cluster;
 use crate::diagnostic::{Diagnostic, Result};
 use crate::operation::Operation;
 use crate::schema::{Attribute, Format, Schema, Type};
@@ -60,6 +59,7 @@ impl Resource for Secret {
             accepts: |text| check_secret_value(text.as_bytes()).is_ok(),
             expected: "1 to 8192 bytes without control characters (`chomp` removes a final newline)",
         };
+
         let attributes = [
             Attribute::required("name", Type::Text(NAME), "The name of its variable in sandboxes.")
                 .replaces(),
@@ -80,9 +80,14 @@ impl Resource for Secret {
             Attribute::computed("sandboxes", Type::COUNT, "The number of sandboxes that name it.")
                 .volatile(),
         ];
+
         let schema = Schema::new("towline_secret", DESCRIPTION, attributes).with_rules(|config| {
             let is_empty = *config.get("hosts") == Value::List(Vec::new());
-            is_empty.then(|| Diagnostic::invalid("hosts", "List at least one host."))
+            if is_empty {
+                Some(Diagnostic::invalid("hosts", "List at least one host."))
+            } else {
+                None
+            }
         });
         with_common_attributes(schema)
     }
@@ -132,20 +137,29 @@ async fn write(
         value: config.text("value_wo").into(),
         sealed: Vec::new(),
     };
-    let put = async |it: &Cluster, expect: Expect| {
-        it.admin.put(in_project(planned), spec.clone(), expect).await
-    };
-    let secret = match op.write(async |it| put(it, expect).await).await {
-        // An unanswered attempt may have made the change, and the value cannot be compared.
+
+    let secret = match put(op, planned, &spec, expect).await {
+        // An unanswered attempt may have made the change. The stored value cannot be read to check
+        // that, so write it again without a precondition.
         Err(error)
             if op.is_uncertain()
                 && (error.is(Reason::AlreadyExists) || error.is(Reason::Conflict)) =>
         {
-            op.write(async |it| put(it, Expect::Any).await).await
+            put(op, planned, &spec, Expect::Any).await
         }
         result => result,
     };
     Ok(observe(&secret?))
+}
+
+async fn put(
+    op: &Operation<'_>,
+    planned: &Value,
+    spec: &SecretSpec,
+    expect: Expect,
+) -> Result<Object<SecretSpec>> {
+    op.write(async |cluster| cluster.admin.put(in_project(planned), spec.clone(), expect).await)
+        .await
 }
 
 fn observe(Object { name, project, version, spec, status }: &Object<SecretSpec>) -> Value {

@@ -35,14 +35,21 @@ pub(super) struct SigningKey;
 impl Resource for SigningKey {
     fn schema(&self) -> Schema {
         let project = "Its project. Without it, this is the key of the shared images.";
-        let of_key = |name, text| Attribute::computed(name, Type::STRING, text).volatile();
         let attributes = [
             Attribute::optional("project", Type::NAME, project).replaces(),
             Attribute::optional("rotation", Type::COUNT, "Increase this to rotate the key.")
                 .or_computed(),
             Attribute::computed("id", Type::STRING, "The id for `import`."),
-            of_key("key_id", "The digest of the current public key, as in `tow key ls`."),
-            of_key("public_key_pem", "The current public key, for `cosign verify --key`."),
+            Attribute::status(
+                "key_id",
+                Type::STRING,
+                "The digest of the current public key, as in `tow key ls`.",
+            ),
+            Attribute::status(
+                "public_key_pem",
+                Type::STRING,
+                "The current public key, for `cosign verify --key`.",
+            ),
             Attribute::timeouts(),
         ];
         Schema::new("towline_signing_key", DESCRIPTION, attributes)
@@ -90,16 +97,17 @@ impl Resource for SigningKey {
                           it to rotate the key.";
             op.warnings.borrow_mut().push(Diagnostic::warning("Key not rotated", detail));
         }
+
         let project = Some(prior.text("project"));
         // Only the key that the plan has shown is retired, so a repeated attempt rotates once.
-        let rotate = async |Cluster { admin, .. }: &Cluster| {
+        let keys = op.write(async |Cluster { admin, .. }: &Cluster| {
             let keys = admin.signing_keys(project, true).await?;
             if rotates && keys.keys.first().is_some_and(|key| key.id == prior.text("key_id")) {
                 return admin.rotate_signing_key(project).await;
             }
             Ok(keys)
-        };
-        Ok(observe(&op.write(rotate).await?).into())
+        });
+        Ok(observe(&keys.await?).into())
     }
 
     async fn delete(&self, op: &Operation<'_>, _: &Value) -> Result<()> {

@@ -103,15 +103,16 @@ impl Resource for Token {
     }
 
     async fn read(&self, op: &Operation<'_>, state: &Value) -> Result<Option<Value>> {
-        let found = get::<v1::TokenSpec>(op, &state.text("id").into()).await?;
-        if found.is_none() && stays_spent(op, state).await? {
+        let record = get::<v1::TokenSpec>(op, &state.text("id").into()).await?;
+        if record.is_none() && stays_spent(op, state).await? {
             return Ok(Some(object! { uses_left: 0u32 }));
         }
-        Ok(found.map(|found| {
-            let token = found.status;
+
+        Ok(record.map(|record| {
+            let token = record.status;
             let mut observed = observe(&token);
             if !state.has("ttl") {
-                // After an import. The id holds the time of creation.
+                // An import has no `ttl` yet. It follows from the time of creation, which is in the id.
                 let id = TokenId::try_from(token.id.as_slice());
                 let life_ms = token.expires_ms.saturating_sub(id.map_or(0, |id| id.unix_ms()));
                 observed.set("ttl", Duration::from_secs((life_ms + 500) / 1000));
@@ -137,6 +138,7 @@ async fn stays_spent(op: &Operation<'_>, state: &Value) -> Result<bool> {
         // An import has found nothing.
         return Ok(false);
     }
+
     if !state.flag("keep_valid") && !predates_cluster(op, state).await? {
         return Ok(true);
     }
@@ -147,12 +149,14 @@ async fn stays_spent(op: &Operation<'_>, state: &Value) -> Result<bool> {
     }
 }
 
-/// Returns whether an earlier cluster has issued a token. Both ids hold their time of creation.
+/// Returns whether an earlier cluster has issued a token. Both ids contain their time of creation.
 async fn predates_cluster(op: &Operation<'_>, state: &Value) -> Result<bool> {
-    let id = async |cluster: &Cluster| Ok(cluster.client.session().context().cluster_id.clone());
-    let ids =
-        op.call(id).await?.parse::<ClusterId>().ok().zip(state.text("id").parse::<TokenId>().ok());
-    Ok(ids.is_some_and(|(cluster, token)| token.unix_ms() < cluster.unix_ms()))
+    let cluster_id =
+        op.call(async |cluster| Ok(cluster.client.session().context().cluster_id.clone())).await?;
+    match (cluster_id.parse::<ClusterId>(), state.text("id").parse::<TokenId>()) {
+        (Ok(cluster), Ok(token)) => Ok(token.unix_ms() < cluster.unix_ms()),
+        _ => Ok(false),
+    }
 }
 
 /// Creates a token, and returns its attributes with the secret.
@@ -160,6 +164,7 @@ pub(crate) async fn create(op: &Operation<'_>, planned: &Value) -> Result<Value>
     if let Some(name) = named_user(planned) {
         user::check_not_revoked(op, name).await?;
     }
+
     let options = TokenOptions {
         role: role(planned),
         name: planned.text("name").into(),
@@ -168,14 +173,17 @@ pub(crate) async fn create(op: &Operation<'_>, planned: &Value) -> Result<Value>
         uses: planned.number("uses").unwrap_or(1),
     };
     let key = new_key();
-    let issue =
-        async |Cluster { client, admin, .. }: &Cluster| issue(client, admin, &options, &key).await;
-    let created = op.write(issue).await?;
+    let created = op
+        .write(async |Cluster { client, admin, .. }: &Cluster| {
+            issue(client, admin, &options, &key).await
+        })
+        .await?;
     let id = ids::id_text::<TokenId>(&created.token_id);
     op.progress.replace(Some(object! { id: id.as_str() }));
-    let found = get::<v1::TokenSpec>(op, &id.as_str().into()).await?;
+
+    let record = get::<v1::TokenSpec>(op, &id.as_str().into()).await?;
     // A very short-lived token may have expired already.
-    let mut observed = found.map_or_else(Value::empty_map, |found| observe(&found.status));
+    let mut observed = record.map_or_else(Value::empty_map, |record| observe(&record.status));
     observed.set("id", id);
     observed.set("token", created.token);
     Ok(observed)
@@ -192,6 +200,7 @@ async fn issue(
     if admin.is_admin_socket() {
         return admin.create_token(options).await;
     }
+
     let request = v1::CreateTokenRequest {
         idempotency_key: key.to_vec(),
         role: options.role.into(),
@@ -200,11 +209,12 @@ async fn issue(
         uses_max: options.uses,
         name: options.name.clone(),
     };
-    let attempt = |mut rpc: RpcClient| {
-        let request = request.clone();
-        async move { rpc.create_token(request).await }
-    };
-    client.call(attempt).await
+    client
+        .call(|mut rpc: RpcClient| {
+            let request = request.clone();
+            async move { rpc.create_token(request).await }
+        })
+        .await
 }
 
 pub(crate) async fn revoke(op: &Operation<'_>, id: &str) -> Result<()> {

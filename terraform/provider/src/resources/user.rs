@@ -42,7 +42,7 @@ impl Resource for User {
         let name = state.text("name");
         match ActiveUser.read(op, state).await? {
             None if is_revoked(op, name).await? => Ok(Some(object! { id: name, revoked: true })),
-            found => Ok(found),
+            observed => Ok(observed),
         }
     }
 

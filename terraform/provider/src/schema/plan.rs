@@ -17,8 +17,10 @@ impl Schema {
                     }
                     (configured, _) => configured,
                 };
+            // An equivalent value keeps its prior spelling, so that it causes no difference.
             if attribute.kind.is_equivalent(before, wanted) { before } else { wanted }.clone()
         });
+
         if self.changes_cluster(prior, &planned) {
             let volatile = self.attributes.iter().filter(|attribute| attribute.is_volatile);
             for attribute in volatile.filter(|attribute| config.get(attribute.name).is_null()) {

@@ -79,14 +79,13 @@ impl Type {
 
     /// Returns a noun phrase for the accepted values, or empty text if the Terraform type says it all.
     pub(crate) fn expected(&self) -> String {
-        let duration = |seconds: u64| Value::from(Duration::from_secs(seconds));
         match self {
             Self::Integer(0, COUNT_MAX) => "a whole number, 0 or more".into(),
             Self::Integer(min, max) => format!("a whole number from {min} to {max}"),
             Self::Duration(min, max) => format!(
                 "a duration from `{}` to `{}` in whole seconds",
-                duration(*min).as_text(),
-                duration(*max).as_text()
+                Value::from(Duration::from_secs(*min)).as_text(),
+                Value::from(Duration::from_secs(*max)).as_text()
             ),
             Self::Text(format) => format.expected.into(),
             Self::Choice(choices) => format!("one of `{}`", choices.join("`, `")),
@@ -112,11 +111,9 @@ impl Type {
             && one.is_known()
             && other.is_known()
         {
-            let set = |items: &[Value]| -> BTreeSet<String> {
-                items.iter().map(|item| canonical(item.as_text())).collect()
-            };
-            return set(left) == set(right);
+            return canonical_set(left, *canonical) == canonical_set(right, *canonical);
         }
+
         match (self, one.as_duration()) {
             (Self::Duration(..), Some(duration)) => other.as_duration() == Some(duration),
             (Self::Policy, _) if one != other => match (one, other) {
@@ -165,6 +162,15 @@ impl Type {
     }
 }
 
+fn canonical_set(items: &[Value], canonical: fn(&str) -> String) -> BTreeSet<String> {
+    items.iter().map(|item| canonical(item.as_text())).collect()
+}
+
+/// Returns the error for a value that the attribute's type does not accept.
+fn invalid(Attribute { name, kind, .. }: &Attribute) -> Diagnostic {
+    Diagnostic::invalid(name, format!("`{name}` accepts {}.", kind.expected()))
+}
+
 fn is_name(text: &str) -> bool {
     text.len() <= NAME_MAX && check_name(text).is_ok()
 }
@@ -176,7 +182,7 @@ pub(super) fn check_all(attributes: &[Attribute], block: &Value) -> Vec<Diagnost
 
 pub(super) fn check(attribute: &Attribute, value: &Value) -> Vec<Diagnostic> {
     let Attribute { name, kind, origin, .. } = attribute;
-    let invalid = || Diagnostic::invalid(name, format!("`{name}` accepts {}.", kind.expected()));
+
     match (kind, value) {
         (_, Value::Null) if *origin == Origin::Required => {
             vec![Diagnostic::invalid(name, format!("`{name}` is required and must not be null."))]
@@ -190,14 +196,15 @@ pub(super) fn check(attribute: &Attribute, value: &Value) -> Vec<Diagnostic> {
         {
             vec![Diagnostic::invalid(name, format!("`{name}` {}.", DurationError::Months))]
         }
-        _ if !kind.accepts(value) => vec![invalid()],
+        _ if !kind.accepts(value) => vec![invalid(attribute)],
         (_, Value::Map(entries)) => {
             let wrong = entries.iter().filter(|(key, value)| !kind.accepts_entry(key, value));
-            let in_entry = |key: &str| {
-                let key = towline_sdk::human::excerpt(key);
-                invalid().hint(&format!("The element `{key}` is not valid."))
-            };
-            wrong.map(|(key, _)| in_entry(key).at_key(key)).collect()
+            let mistakes = wrong.map(|(key, _)| {
+                let hint =
+                    format!("The element `{}` is not valid.", towline_sdk::human::excerpt(key));
+                invalid(attribute).hint(&hint).at_key(key)
+            });
+            mistakes.collect()
         }
         _ => Vec::new(),
     }

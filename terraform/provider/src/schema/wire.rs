@@ -17,6 +17,7 @@ fn block(description: &str, attributes: &[Attribute]) -> messages::Block {
         description_kind: MARKDOWN,
         ..Default::default()
     };
+
     for attribute in attributes {
         match &attribute.kind {
             Type::Block(nested) => message.blocks.push(messages::NestedBlock {
@@ -41,18 +42,19 @@ fn block(description: &str, attributes: &[Attribute]) -> messages::Block {
     message
 }
 
+fn object_type(attributes: &[Attribute]) -> serde_json::Value {
+    let types = attributes.iter().map(|it| (it.name.to_owned(), type_json(&it.kind)));
+    json!(["object", types.collect::<serde_json::Map<_, _>>()])
+}
+
 fn type_json(kind: &Type) -> serde_json::Value {
-    let object = |attributes: &[Attribute]| {
-        let types = attributes.iter().map(|it| (it.name.to_owned(), type_json(&it.kind)));
-        json!(["object", types.collect::<serde_json::Map<_, _>>()])
-    };
     match kind {
         Type::Bool => json!("bool"),
         Type::Integer(..) => json!("number"),
         Type::Duration(..) | Type::Text(_) | Type::Policy | Type::Choice(_) => json!("string"),
         Type::Strings(..) | Type::Set(..) => json!(["list", "string"]),
         Type::Map | Type::Labels | Type::Environment => json!(["map", "string"]),
-        Type::Objects(attributes) => json!(["list", object(attributes)]),
-        Type::Block(attributes) => object(attributes),
+        Type::Objects(attributes) => json!(["list", object_type(attributes)]),
+        Type::Block(attributes) => object_type(attributes),
     }
 }

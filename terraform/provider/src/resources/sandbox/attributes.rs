@@ -85,15 +85,13 @@ pub(crate) fn requirements() -> Vec<Attribute> {
 }
 
 pub(super) fn schema() -> Schema {
-    let status = |name, text| Attribute::computed(name, Type::STRING, text).volatile();
     let image =
         Format { accepts: |text| (1..=512).contains(&text.len()), expected: "1 to 512 bytes" };
     let pattern = Format {
         accepts: |text| Pattern::parse(text).is_ok(),
         expected: "the form of a policy's `allow`, such as `*.corp.example:443`",
     };
-    // Null marks an imported sandbox whose variables are not confirmed yet.
-    let is_confirmed = |prior: &Value| !prior.is_null();
+
     let mut attributes = vec![
         Attribute::required("name", Type::SANDBOX_NAME, "The name.").replaces(),
         Attribute::optional(
@@ -113,12 +111,14 @@ pub(super) fn schema() -> Schema {
             prior.text("state") != "lost" || storage::restores(prior, planned)
         }),
     ];
+
     attributes.extend(requirements().into_iter().map(|attribute| match attribute.name {
         "gpus" | "gpu_share_milli" | "all_gpus" | "gpu_models" => {
             attribute.updates_if(storage::moves)
         }
         _ => attribute,
     }));
+
     attributes.extend([
         Attribute::optional("pool", Type::NAME, "The pool to run in. A change moves the sandbox.")
             .or_computed()
@@ -198,11 +198,16 @@ pub(super) fn schema() -> Schema {
         .or(0u32)
         .replaces_if(is_confirmed),
         Attribute::computed("project", Type::STRING, "Its project."),
-        status("phase", "The phase that its node reports, such as `running`."),
-        status("node_id", "The id of its node."),
-        status("image_digest", "The manifest digest of the image in use."),
+        Attribute::status(
+            "phase",
+            Type::STRING,
+            "The phase that its node reports, such as `running`.",
+        ),
+        Attribute::status("node_id", Type::STRING, "The id of its node."),
+        Attribute::status("image_digest", Type::STRING, "The manifest digest of the image in use."),
     ]);
     attributes.extend(storage::attributes());
+
     let schema = Schema::new("towline_sandbox", DESCRIPTION, attributes);
     with_common_attributes(schema.with_rules(|config| {
         [check_gpus, check_allow, check_env, check_metadata, storage::check]
@@ -211,15 +216,18 @@ pub(super) fn schema() -> Schema {
     }))
 }
 
+/// Returns whether a prior value of the variables is known. Null marks an imported sandbox whose
+/// variables are not confirmed yet.
+fn is_confirmed(prior: &Value) -> bool {
+    !prior.is_null()
+}
+
 pub(crate) fn check_gpus(config: &Value) -> Option<Diagnostic> {
     let amounts = ["gpus", "gpu_share_milli"];
     if amounts.iter().chain(&["all_gpus"]).any(|name| !config.get(name).is_known()) {
         return None;
     }
-    let needs_gpus = |name: &str| {
-        let detail = format!("`{name}` needs `gpus`, `gpu_share_milli` or `all_gpus`.");
-        Some(Diagnostic::invalid(name, detail))
-    };
+
     let is_set = amounts.map(|name| config.number::<u64>(name).is_some_and(|amount| amount > 0));
     match (is_set, config.flag("all_gpus")) {
         ([true, true], _) => Some(Diagnostic::invalid(
@@ -230,17 +238,23 @@ pub(crate) fn check_gpus(config: &Value) -> Option<Diagnostic> {
             Some(Diagnostic::invalid("all_gpus", "Set `all_gpus` or an amount of GPUs, not both."))
         }
         ([false, false], false) if !config.strings("gpu_models").is_empty() => {
-            needs_gpus("gpu_models")
+            Some(needs_gpus("gpu_models"))
         }
-        ([false, false], false) if config.seconds("gpu_idle") != 0 => needs_gpus("gpu_idle"),
+        ([false, false], false) if config.seconds("gpu_idle") != 0 => Some(needs_gpus("gpu_idle")),
         _ => None,
     }
 }
 
+fn needs_gpus(name: &str) -> Diagnostic {
+    Diagnostic::invalid(name, format!("`{name}` needs `gpus`, `gpu_share_milli` or `all_gpus`."))
+}
+
 fn check_allow(config: &Value) -> Option<Diagnostic> {
+    if config.text("policy") != "none" || config.strings("allow").is_empty() {
+        return None;
+    }
     let detail = "The policy `none` allows nothing. Use another policy, or omit `allow`.";
-    (config.text("policy") == "none" && !config.strings("allow").is_empty())
-        .then(|| Diagnostic::invalid("allow", detail))
+    Some(Diagnostic::invalid("allow", detail))
 }
 
 /// Returns a pattern in the form in which the cluster stores it.
@@ -273,19 +287,20 @@ fn check_env(config: &Value) -> Option<Diagnostic> {
 
 /// Returns the spec that a configuration asks for. Null attributes get the cluster's defaults.
 pub(crate) fn spec(config: &Value) -> v1::SandboxSpec {
-    let is = |name: &str, choice: &str| config.text(name) == choice;
     let gpus = v1::GpuRequest {
         count: config.number("gpus").unwrap_or_default(),
         share_milli: config.number("gpu_share_milli").unwrap_or_default(),
         models: config.strings("gpu_models").iter().map(|it| it.to_ascii_uppercase()).collect(),
         all: config.flag("all_gpus"),
     };
+    let wants_gpus = gpus.count > 0 || gpus.share_milli > 0 || gpus.all;
     let shape = v1::Shape {
         cpus: config.number("cpus").unwrap_or_default(),
         memory_mib: config.number("memory_mib").unwrap_or_default(),
         disk_mib: config.number("disk_mib").unwrap_or_default(),
         ..Default::default()
     };
+
     let env = [config.pairs("env"), config.pairs("secret_env_wo")].concat();
     let mut spec = v1::SandboxSpec {
         name: config.text("name").into(),
@@ -294,7 +309,7 @@ pub(crate) fn spec(config: &Value) -> v1::SandboxSpec {
         env: env.into_iter().map(String::into_bytes).collect(),
         timeout_s: config.seconds("ttl"),
         pool: config.text("pool").into(),
-        gpus: (gpus.count > 0 || gpus.share_milli > 0 || gpus.all).then_some(gpus),
+        gpus: if wants_gpus { Some(gpus) } else { None },
         gpu_idle_s: config.seconds("gpu_idle"),
         allow: config.strings("allow"),
         secrets: config.strings("secrets"),
@@ -302,20 +317,20 @@ pub(crate) fn spec(config: &Value) -> v1::SandboxSpec {
         metadata: metadata_of(config),
         ..sandboxes::spec(config.text("image"))
     };
+
     if config.has("idle") {
         sleep::set_idle(&mut spec, config.seconds("idle"));
     }
-    if is("isolation", "process") {
+    if config.text("isolation") == "process" {
         spec.set_isolation(Isolation::Process);
     }
-    if is("priority", "low") {
+    if config.text("priority") == "low" {
         spec.set_priority(Priority::Low);
     }
-    if is("on_node_loss", "replace") {
-        spec.set_on_node_loss(OnNodeLoss::Replace);
-    }
-    if is("on_node_loss", "restore") {
-        spec.set_on_node_loss(OnNodeLoss::Restore);
+    match config.text("on_node_loss") {
+        "replace" => spec.set_on_node_loss(OnNodeLoss::Replace),
+        "restore" => spec.set_on_node_loss(OnNodeLoss::Restore),
+        _ => {}
     }
     spec
 }
@@ -338,6 +353,7 @@ pub(super) fn state(sandbox: &v1::Sandbox) -> &'static str {
         Some(Target::Paused) => "paused",
         Some(Target::Stopped) => "stopped",
     };
+
     let recovers =
         sandbox.spec.as_ref().is_some_and(|spec| spec.on_node_loss() == OnNodeLoss::Restore);
     match sandbox.lifecycle() {
@@ -371,6 +387,7 @@ pub(super) fn observe(Object { version, status, .. }: &Object<v1::SandboxSetting
     let gpus = spec.gpus.clone().unwrap_or_default();
     let digest = status.observed.as_ref().map_or("", |observed| &observed.image_digest);
     let entries = spec.metadata.iter().map(|(key, value)| (key.clone(), value.as_str().into()));
+
     let mut observed = object! {
         name: spec.name.as_str(),
         image: views::image_name(&spec),
@@ -399,6 +416,7 @@ pub(super) fn observe(Object { version, status, .. }: &Object<v1::SandboxSetting
         node_id: ids::id_text::<NodeId>(&status.node_id),
         image_digest: Value::non_empty(digest),
     };
+
     storage::observe(status, &mut observed);
     identified(observed, &ids::id_text::<SandboxId>(&status.id), *version)
 }

@@ -21,7 +21,7 @@ pub(super) fn attributes() -> [Attribute; 6] {
         accepts: |text| text.parse::<CheckpointId>().is_ok(),
         expected: "a checkpoint's id, such as `ckpt_…`",
     };
-    let mounts = |name, text| Attribute::optional(name, Type::Map, text).or(Value::empty_map());
+
     [
         Attribute::optional(
             "checkpoint_every",
@@ -53,15 +53,23 @@ pub(super) fn attributes() -> [Attribute; 6] {
     ]
 }
 
+/// Returns an attribute that maps paths in the sandbox to named disks.
+fn mounts(name: &'static str, description: &'static str) -> Attribute {
+    Attribute::optional(name, Type::Map, description).or(Value::empty_map())
+}
+
 pub(super) fn check(config: &Value) -> Option<Diagnostic> {
-    if config.get("from_checkpoint").is_null() {
-        let detail = "Set `image` or `from_checkpoint`.";
-        return config.get("image").is_null().then(|| Diagnostic::invalid("image", detail));
+    if config.get("from_checkpoint").is_null() && config.get("image").is_null() {
+        return Some(Diagnostic::invalid("image", "Set `image` or `from_checkpoint`."));
     }
+    if !config.has("from_checkpoint") {
+        return None;
+    }
+
     let inherited = ["image", "disk_mib", "disk_clones"];
     let name = inherited.into_iter().find(|name| config.has(name))?;
     let detail = format!("`from_checkpoint` provides `{name}`. Set only one of them.");
-    config.has("from_checkpoint").then(|| Diagnostic::invalid(name, detail))
+    Some(Diagnostic::invalid(name, detail))
 }
 
 /// Adds the configured storage to a spec.
@@ -78,6 +86,7 @@ pub(super) fn apply(config: &Value, spec: &mut v1::SandboxSpec) -> Result<()> {
             ..Default::default()
         }));
     }
+
     // `StorageOptions::from` would also inherit settings, whose attributes have their own defaults.
     StorageOptions { checkpoint_every_s, from: None, mounts }.apply(spec)?;
     if let Ok(id) = config.text("from_checkpoint").parse::<CheckpointId>() {
@@ -100,6 +109,7 @@ pub(super) fn observe(sandbox: &v1::Sandbox, observed: &mut Value) {
         let entries = mounts.map(|mount| (mount.path.clone(), mount.name.as_str().into()));
         observed.set(attribute, Value::Map(entries.collect()));
     }
+
     observed.set("from_checkpoint", from);
     observed.set("checkpoint_every", std::time::Duration::from_secs(spec.checkpoint_every_s()));
     observed.set("movable", sandbox.node_binding().is_none());
@@ -110,7 +120,8 @@ pub(super) fn last_restored(sandbox: &v1::Sandbox) -> Option<&str> {
     Some(&sandbox.storage.as_ref()?.restored.as_ref()?.checkpoint)
 }
 
-/// Returns whether a sandbox can move. A state from before `movable` does not lose its disk.
+/// Returns whether a sandbox can move. A state from before the attribute `movable` counts as movable,
+/// because a replacement would delete the disk.
 pub(super) fn can_move(prior: &Value, _planned: &Value) -> bool {
     *prior.get("movable") != Value::Bool(false)
 }
@@ -132,10 +143,11 @@ fn changes(attribute: &str, prior: &Value, planned: &Value) -> bool {
 /// Restores the checkpoint that `restore_to` names.
 pub(super) async fn restore(op: &Operation<'_>, sandbox: &v1::Sandbox, name: &str) -> Result<()> {
     let key = object! { name: name, project: sandbox.project.as_str() };
-    let found = checkpoint::find(op, &key).await?.filter(|found| found.sandbox_id == sandbox.id);
+    let checkpoint = checkpoint::find(op, &key).await?.filter(|it| it.sandbox_id == sandbox.id);
     let detail = format!("The sandbox has no checkpoint `{name}`. `tow checkpoint ls` lists them.");
-    let found = found.ok_or_else(|| Diagnostic::invalid("restore_to", detail))?;
-    relocate(op, sandbox, async |cluster| cluster.client.restore_sandbox(&found, false).await).await
+    let checkpoint = checkpoint.ok_or_else(|| Diagnostic::invalid("restore_to", detail))?;
+    relocate(op, sandbox, async |cluster| cluster.client.restore_sandbox(&checkpoint, false).await)
+        .await
 }
 
 /// Moves a sandbox to the pool of `wanted`, where it gets the GPUs of `wanted`.
@@ -144,13 +156,15 @@ pub(super) async fn change_pool(
     sandbox: &v1::Sandbox,
     wanted: &v1::SandboxSpec,
 ) -> Result<()> {
-    let options = || MoveOptions {
+    let options = MoveOptions {
         node: None,
         pool: Some(wanted.pool.clone()),
         gpus: Some(wanted.gpus.clone().unwrap_or_default()),
     };
-    let start = async |cluster: &Cluster| cluster.client.move_sandbox(sandbox, options()).await;
-    relocate(op, sandbox, start).await
+    relocate(op, sandbox, async |cluster| {
+        cluster.client.move_sandbox(sandbox, options.clone()).await
+    })
+    .await
 }
 
 /// Starts a move or a restore, and waits for its end.
@@ -162,8 +176,8 @@ async fn relocate(
     let started = match op.write(start).await {
         // An unanswered attempt started it.
         Err(error) if error.is(Reason::FailedPrecondition) && op.is_uncertain() => {
-            let found = op.call(async |cluster| cluster.client.sandbox_by_id(&sandbox.id).await);
-            found.await?.filter(|found| found.relocation().is_some()).ok_or(error)?
+            let current = op.call(async |cluster| cluster.client.sandbox_by_id(&sandbox.id).await);
+            current.await?.filter(|current| current.relocation().is_some()).ok_or(error)?
         }
         result => result?,
     };
