@@ -176,6 +176,8 @@ impl State {
     pub fn apply(&mut self, batch: &CommandBatch) -> (Vec<Result<ApplyResult, Refusal>>, Changes) {
         let mut changes = Changes::default();
         self.now_ms = self.now_ms.max(batch.now_ms);
+
+        // Time passes before the commands run, so that none of them sees anything that has expired.
         self.dedup.expire(self.now_ms);
         self.tokens.expire(self.now_ms);
         self.scoped_tokens.expire(self.now_ms, &mut changes);
@@ -183,16 +185,20 @@ impl State {
         self.expire_adopted_rights();
         self.stop_expired(&mut changes);
         self.expire_shares(&mut changes);
+
         let mut notes = batch.audit.iter().peekable();
-        let apply = |(command, position): (&Command, u32)| {
+        let mut results = Vec::with_capacity(batch.commands.len());
+        for (command, position) in batch.commands.iter().zip(0..) {
             let note = notes.next_if(|note| note.command == position);
-            self.apply_audited(command, note.and_then(|note| note.event.as_ref()), &mut changes)
-        };
-        let results = batch.commands.iter().zip(0..).map(apply).collect();
+            let event = note.and_then(|note| note.event.as_ref());
+            results.push(self.apply_audited(command, event, &mut changes));
+        }
         self.audit.trim(self.now_ms);
+
         if changes.revoked {
             self.end_revoked_shares(&mut changes);
         }
+
         self.reconcile_sleep(&mut changes);
         // A restore stops and starts services, and a service can have named disks.
         self.reconcile_storage(&mut changes);
@@ -331,19 +337,24 @@ pub(crate) fn view_of(
     let mut sandbox = record.sandbox.clone().unwrap_or_default();
     let node = NodeId::try_from(sandbox.node_id.as_slice()).ok().and_then(|id| nodes.get(&id));
     let Some(node) = node else { return sandbox };
+
     if draining::move_target(record).is_some() && sandbox.relocation().is_none() {
         let name = node.node.as_ref().map_or("", |node| node.name.as_str());
         sandbox.observed.get_or_insert_default().reason =
             format!("it goes on elsewhere: node `{name}` is drained");
     }
+
     if !nodes::is_silent(node) || sandbox.is_down() {
         return sandbox;
     }
+
+    // The record keeps the node's last report. Only the view says that it may be out of date.
     let name = node.node.as_ref().map_or("", |node| node.name.as_str());
     let observed = sandbox.observed.get_or_insert_default();
-    let waits = match replacing::may_be_replaced(record) {
-        true => ", and it is started anew on another one if that lasts",
-        false => "",
+    let waits = if replacing::may_be_replaced(record) {
+        ", and it is started anew on another one if that lasts"
+    } else {
+        ""
     };
     observed.reason =
         format!("node `{name}` is silent; it last said {}{waits}", observed.phase().name());

@@ -31,8 +31,11 @@ pub(crate) fn version_of(spec: &Kind) -> u64 {
 impl State {
     /// Returns a resource. One that the caller may not see is reported as missing.
     pub(crate) fn resource(&self, caller: &Caller, id: &ResourceId) -> Result<Resource, Refusal> {
-        let found = self.spec_and_status(caller, id).filter(|_| self.is_visible(caller, id));
-        let (mut spec, status) = found.ok_or_else(|| not_found(id))?;
+        if !self.is_visible(caller, id) {
+            return Err(not_found(id));
+        }
+        let (mut spec, status) = self.spec_and_status(caller, id).ok_or_else(|| not_found(id))?;
+
         let is_implicit = id.kind() == ResourceKind::Pool && self.pools.spec(&id.name).is_none();
         let version = if is_implicit { 0 } else { version_of(&spec) };
         if let Kind::Secret(secret) = &mut spec {
@@ -87,8 +90,10 @@ impl State {
                 (Kind::Quota(quota), Status::Project(self.project(name)))
             }
             ResourceKind::User => {
-                let project =
-                    self.projects.users.get(name).filter(|_| self.has_user(name))?.clone();
+                if !self.has_user(name) {
+                    return None;
+                }
+                let project = self.projects.users.get(name)?.clone();
                 let v1::RoleRecord { enrolled, assigned, .. } = self.projects.role_of(name);
                 let role = if assigned == 0 { enrolled } else { assigned };
                 (
@@ -97,8 +102,11 @@ impl State {
                 )
             }
             ResourceKind::Pool => {
-                let implicit = || self.pool_nodes(name).next().map(|_| v1::PoolSpec::default());
-                let spec = self.pools.spec(name).cloned().or_else(implicit)?;
+                // A pool also exists without a record, for as long as a node names it.
+                let spec =
+                    self.pools.spec(name).cloned().or_else(|| {
+                        self.pool_nodes(name).next().map(|_| v1::PoolSpec::default())
+                    })?;
                 (Kind::Pool(spec), Status::Pool(self.pool_status(name)))
             }
             ResourceKind::Node => {
@@ -119,9 +127,10 @@ impl State {
                 )
             }
             ResourceKind::Sandbox => {
-                let by_name = |_| Which::Name(name.to_owned());
-                let which =
-                    name.parse::<SandboxId>().map_or_else(by_name, |id| Which::Id(id.to_vec()));
+                let which = match name.parse::<SandboxId>() {
+                    Ok(id) => Which::Id(id.to_vec()),
+                    Err(_) => Which::Name(name.to_owned()),
+                };
                 let selector = v1::GetSandboxRequest { which: Some(which) };
                 let sandbox = self.view(find(self, caller, &selector).ok()?.1);
                 (Kind::Sandbox(settings_of(&sandbox)), Status::Sandbox(sandbox))
@@ -142,12 +151,15 @@ impl State {
         let id = change.id.clone().unwrap_or_default();
         let current = self.resource(&caller, &id).ok().filter(|it| it.version != 0);
         check_version(&id, current.as_ref(), change.expect_version)?;
+
+        // A change without a spec is a deletion.
         let status = current.and_then(|it| it.status);
         let Some(spec) = change.spec.as_ref().and_then(|spec| spec.kind.as_ref()) else {
             self.delete(&caller, &id, status.ok_or_else(|| not_found(&id))?, changes)?;
             self.revision += 1;
             return Ok(ApplyResult::Nothing);
         };
+
         match (spec, status) {
             (Kind::Project(spec), _) => self.put_project(&id.name, spec)?,
             (Kind::Quota(quota), _) => self.put_quota(&id.name, Some(*quota))?,
@@ -166,6 +178,7 @@ impl State {
             (Kind::Secret(spec), _) => self.put_secret(&id, spec, changes)?,
             (Kind::Node(_) | Kind::Sandbox(_) | Kind::Token(_), _) => return Err(not_found(&id)),
         }
+
         self.revision += 1;
         Ok(ApplyResult::Resource(Box::new(self.resource(&caller, &id)?)))
     }
@@ -206,8 +219,8 @@ impl State {
         // The machine of a released node may already be shutting down, like one that drains itself.
         if !node.released && (spec.cordoned || !drains_itself(node)) {
             node.cordoned = spec.cordoned;
-            node.drain =
-                node.drain.filter(|_| spec.cordoned).map(|it| v1::Drain { by_node: false, ..it });
+            let drain = if spec.cordoned { node.drain } else { None };
+            node.drain = drain.map(|it| v1::Drain { by_node: false, ..it });
         }
     }
 
@@ -245,6 +258,7 @@ impl State {
         let before = settings_of(sandbox);
         let owner = required_owner(caller);
         let v1::SandboxSettings { desired, cpus, memory_mib, timeout_s } = wanted;
+
         if (cpus, memory_mib) != (before.cpus, before.memory_mib) {
             if desired != before.desired {
                 return Err(Refusal::precondition(
@@ -262,6 +276,7 @@ impl State {
         } else if desired != before.desired {
             self.set_desired(&set_desired(caller, sandbox, wanted.desired()), changes)?;
         }
+
         if timeout_s != before.timeout_s {
             let expiry = v1::SetExpiryCommand { id: sandbox.id.clone(), ttl_s: timeout_s, owner };
             self.set_expiry(&expiry, changes)?;

@@ -133,10 +133,10 @@ impl Images {
         project: &str,
         digest: &str,
     ) -> Result<(), Refusal> {
-        match self.uploads.contains_key(&key(project, digest)) {
-            true => Ok(()),
-            false => self.by_digest(project, digest).map(drop),
+        if self.uploads.contains_key(&key(project, digest)) {
+            return Ok(());
         }
+        self.by_digest(project, digest).map(drop)
     }
 
     /// Resolves a reference to a manifest digest, using shared names only.
@@ -154,11 +154,17 @@ impl Images {
                 self.by_digest(project, name).map(|image| image.digest.clone())
             }
             Some(Source::Oci(name)) => {
-                let find = |name: &str| self.get(project, name).or_else(|| self.get(SHARED, name));
-                let found = find(name).or_else(|| find(&format!("{name}:latest")));
-                found.map(|image| image.digest.clone()).ok_or_else(|| no_image(name))
+                let image = self
+                    .own_or_shared(project, name)
+                    .or_else(|| self.own_or_shared(project, &format!("{name}:latest")));
+                image.map(|image| image.digest.clone()).ok_or_else(|| no_image(name))
             }
         }
+    }
+
+    /// Looks up a name. The project's own image hides a shared one.
+    fn own_or_shared(&self, project: &str, name: &str) -> Option<&v1::Image> {
+        self.get(project, name).or_else(|| self.get(SHARED, name))
     }
 
     /// Returns the MiB that a project's images and uploads count against its disk quota.
@@ -218,6 +224,7 @@ impl State {
         if project == SHARED {
             return Err(Refusal::invalid("the image has no project"));
         }
+
         let upload = key(&project, &image.digest);
         // The size counts against the quota, so the size that a user claims is not trusted.
         image.bytes = match self.images.uploads.get(&upload) {
@@ -228,12 +235,14 @@ impl State {
                 usable.map_err(|_| not_uploaded(&image.digest))?.bytes
             }
         };
+
         // A refused name also ends the charge, which would otherwise keep the project over its quota.
         self.images.release_upload(&project, &image.digest);
         let others = self.images.owned_by(&project).filter(|other| other.name != image.name);
         let after = disk_mib(others.chain([&image]), self.images.charged_to(&project));
         let more = after.saturating_sub(self.images.disk_mib(&project));
         self.within_quota(&project, Usage::disk(more))?;
+
         self.images.uploads.remove(&upload);
         if let Some(earlier) = self.images.get(&project, &image.name) {
             keep_build_ids(&mut image, earlier);
@@ -268,16 +277,20 @@ impl State {
         if upload.charged {
             self.check_upload_quota(upload)?;
         }
-        let others = || {
-            let of_project = self.images.uploads().filter(|it| it.project == upload.project);
-            of_project.filter(|it| it.digest != upload.digest)
-        };
-        if others().count() >= UPLOADS_MAX
-            && let Some(oldest) = others().min_by_key(|it| it.expires_ms)
+
+        // At the limit, the upload that would expire first makes room.
+        let others: Vec<&ImageUpload> = self
+            .images
+            .uploads()
+            .filter(|other| other.project == upload.project && other.digest != upload.digest)
+            .collect();
+        if others.len() >= UPLOADS_MAX
+            && let Some(oldest) = others.iter().min_by_key(|other| other.expires_ms)
         {
             let oldest = key(&oldest.project, &oldest.digest);
             self.images.uploads.remove(&oldest);
         }
+
         let expires_ms = self.now_ms.saturating_add(UPLOAD_LIFETIME_MS);
         self.images.insert_upload(ImageUpload { expires_ms, ..upload.clone() });
         self.revision += 1;
@@ -288,16 +301,21 @@ impl State {
     /// largest image. Its name is not known yet, so naming checks the quota exactly.
     fn check_upload_quota(&self, upload: &ImageUpload) -> Result<(), Refusal> {
         let project = &upload.project;
-        let named = || self.images.owned_by(project);
         let before = self.images.disk_mib(project);
-        let after = disk_mib(named(), self.images.charged_to(project).chain([upload]));
-        let more = after.saturating_sub(before);
-        // All unnamed uploads share this allowance.
-        let largest = disk_mib(named().max_by_key(|image| image.bytes), []);
-        let allowance = largest.saturating_sub(before.saturating_sub(disk_mib(named(), [])));
-        let check = |mib| self.within_quota(project, Usage::disk(mib));
+        let charged = self.images.charged_to(project).chain([upload]);
+        let more = disk_mib(self.images.owned_by(project), charged).saturating_sub(before);
+
+        // The upload may replace the largest image, so that much is allowed beyond the quota. All unnamed
+        // uploads share this allowance.
+        let largest = disk_mib(self.images.owned_by(project).max_by_key(|image| image.bytes), []);
+        let of_uploads = before.saturating_sub(disk_mib(self.images.owned_by(project), []));
+        let allowance = largest.saturating_sub(of_uploads);
+        if self.within_quota(project, Usage::disk(more.saturating_sub(allowance))).is_ok() {
+            return Ok(());
+        }
+
         // The refusal states the whole size.
-        check(more.saturating_sub(allowance)).or_else(|_| check(more))
+        self.within_quota(project, Usage::disk(more))
     }
 }
 

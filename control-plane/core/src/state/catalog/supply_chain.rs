@@ -172,6 +172,7 @@ impl State {
         if set.project != SHARED {
             self.projects.check_exists(&set.project)?;
         }
+
         let tables = &mut self.supply_chain;
         let current = tables.attestations(&set.actor_project, &set.digest);
         // A retry finds its own index.
@@ -185,6 +186,7 @@ impl State {
                 "a project has at most {RECORDS_MAX} attested or scanned images: remove some"
             )));
         }
+
         // An index of the actor's project would hide a new shared one, which includes it.
         if let Some(own) = tables.records.get_mut(&key(&set.actor_project, &set.digest)) {
             own.attestations.clear();

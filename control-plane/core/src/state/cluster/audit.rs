@@ -149,38 +149,46 @@ impl State {
         event: Option<&AuditEvent>,
         changes: &mut Changes,
     ) -> Result<ApplyResult, Refusal> {
-        let is_retry = |key| self.dedup.stored_response(key).is_some();
-        let event = event.filter(|_| !command.idempotency.as_ref().is_some_and(is_retry));
-        let done = self.apply_once(command, changes)?;
-        for event in event.map(|event| completed(event, &done)).unwrap_or_default() {
-            self.audit.append(event, self.now_ms);
+        // The retry must be recognised first, because applying the command stores its response.
+        let is_retry = event.is_some()
+            && command
+                .idempotency
+                .as_ref()
+                .is_some_and(|key| self.dedup.stored_response(key).is_some());
+        let result = self.apply_once(command, changes)?;
+
+        if !is_retry && let Some(event) = event {
+            for event in completed(event, &result) {
+                self.audit.append(event, self.now_ms);
+            }
         }
-        Ok(done)
+        Ok(result)
     }
 }
 
 /// Returns one event for each object in a result, with the object's names.
-fn completed(event: &AuditEvent, done: &ApplyResult) -> Vec<AuditEvent> {
-    let event = || event.clone();
-    match done {
-        ApplyResult::Sandbox(sandbox) => vec![on_sandbox(event(), sandbox)],
-        ApplyResult::Several(all) => all.iter().map(|it| on_sandbox(event(), it)).collect(),
+fn completed(event: &AuditEvent, result: &ApplyResult) -> Vec<AuditEvent> {
+    let event = event.clone();
+    match result {
+        ApplyResult::Sandbox(sandbox) => vec![on_sandbox(event, sandbox)],
+        ApplyResult::Several(sandboxes) => {
+            sandboxes.iter().map(|sandbox| on_sandbox(event.clone(), sandbox)).collect()
+        }
         ApplyResult::RunSet(set) => vec![AuditEvent {
             target: name_of(set).to_owned(),
             target_id: id_text::<RunSetId>(&set.id),
             project: set.project.clone(),
             owner: set.owner.clone(),
-            ..event()
+            ..event
         }],
-        ApplyResult::Checkpoint(checkpoint) => vec![on_checkpoint(event(), checkpoint)],
-        ApplyResult::Disk(disk) => vec![on_disk(event(), disk)],
+        ApplyResult::Checkpoint(checkpoint) => vec![on_checkpoint(event, checkpoint)],
+        ApplyResult::Disk(disk) => vec![on_disk(event, disk)],
         ApplyResult::Share(share) => {
-            let event = event();
             let detail = format!("{} {}", id_text::<ShareId>(&share.id), event.detail);
             vec![AuditEvent { detail, ..event }]
         }
-        ApplyResult::Token(id) => vec![AuditEvent { target_id: TokenId::to_string(id), ..event() }],
-        _ => vec![event()],
+        ApplyResult::Token(id) => vec![AuditEvent { target_id: TokenId::to_string(id), ..event }],
+        _ => vec![event],
     }
 }
 

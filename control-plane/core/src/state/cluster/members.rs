@@ -38,9 +38,11 @@ impl Members {
     }
 
     fn named(&mut self, name: &str) -> Result<&mut MemberRecord, Refusal> {
-        let present = |member: &&mut MemberRecord| member.wanted() != MemberRole::Removed;
-        let found = self.by_id.values_mut().filter(present).find(|member| member.name == name);
-        found.ok_or_else(|| {
+        let member = self
+            .by_id
+            .values_mut()
+            .find(|member| member.wanted() != MemberRole::Removed && member.name == name);
+        member.ok_or_else(|| {
             Refusal::not_found(format!("no member `{name}`")).with_remedy(Remedy::ListMembers)
         })
     }
@@ -55,10 +57,12 @@ impl State {
         &mut self,
         add: &v1::AddMemberCommand,
     ) -> Result<ApplyResult, Refusal> {
+        // The work is done on a copy, so that a refusal does not leave the proposer's record behind.
         let mut members = self.members.clone();
         if let Some(proposer) = &add.proposer {
             members.by_id.entry(proposer.id).or_insert_with(|| proposer.clone());
         }
+
         if members.named(&add.name).is_ok() {
             return Err(Refusal::new(
                 RefusalKind::AlreadyExists,
@@ -74,6 +78,7 @@ impl State {
                 "the cluster already has {MEMBERS_MAX} members: remove one first"
             )));
         }
+
         let id = members.by_id.last_key_value().map_or(1, |(last, _)| last + 1);
         let record = MemberRecord {
             id,
@@ -101,6 +106,7 @@ impl State {
                 set.name
             )));
         }
+
         if set.wanted() != MemberRole::Unspecified {
             member.wanted = set.wanted;
         }
@@ -110,6 +116,7 @@ impl State {
         if set.understands != 0 {
             member.understands = set.understands;
         }
+
         let record = member.clone();
         self.revision += 1;
         Ok(ApplyResult::Member(record))

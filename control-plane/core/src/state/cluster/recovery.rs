@@ -57,9 +57,13 @@ impl State {
         let now_ms = now_ms.max(self.now_ms);
         let changes = &mut Changes::default();
         let backup_revision = self.begin_adoption_of_rights();
+
         // Any session may have been ended since.
         self.sessions = Sessions::default();
         self.revise_rules(changes);
+
+        // Nodes and clients have seen revisions and generations that the backup lacks. The new ones leap
+        // past all of them, so that nothing takes a new record for an old one.
         let ids: Vec<SandboxId> = self.sandboxes.after(None).map(|(id, _)| id).collect();
         let floor = now_ms.saturating_mul(CHANGES_PER_MS_MAX);
         self.revision = floor.max(self.revision + REVISIONS_LOST);
@@ -67,6 +71,7 @@ impl State {
         let highest = records.map(|sandbox| sandbox.generation.max(sandbox.epoch)).max();
         let highest = highest.unwrap_or(0).max(self.lowest_new_epoch());
         let generation = floor.max(highest + GENERATIONS_LOST);
+
         for id in ids {
             self.abandon_relocation(id, "the control plane was recovered", changes);
             // A share may have been revoked since, and a timeout extended.
@@ -76,11 +81,13 @@ impl State {
             }
             self.sandboxes.reset_expiry(id, now_ms);
         }
+
         // A checkpoint that was taken now would not have the content of its time.
         let pending = self.checkpoints.after(None).filter(|checkpoint| is_pending(checkpoint));
         for id in pending.map(|checkpoint| checkpoint.id.clone()).collect::<Vec<_>>() {
             self.fail_checkpoint(&id, "the control plane was recovered", changes);
         }
+
         let until_ms = now_ms.saturating_add(CLOCK_SKEW_MS);
         self.forgotten.push(DataLossWindow { from_ms: self.now_ms, until_ms, generation });
         let nodes: Vec<Vec<u8>> = self.nodes.iter().map(|(id, _)| id.to_vec()).collect();
@@ -94,6 +101,8 @@ impl State {
             backup_revision,
             ..Default::default()
         });
+
+        // The old members are marked as removed, and this one continues alone under a new id.
         let members = &mut self.members.by_id;
         members.entry(own.id).or_insert_with(|| own.clone());
         members.values_mut().for_each(|member| member.set_wanted(MemberRole::Removed));
@@ -144,13 +153,13 @@ impl State {
 
     /// Refuses a request that must wait for the end of the hold.
     pub(crate) fn check_not_holding(&self) -> Result<(), Refusal> {
-        match self.is_holding() {
-            true => Err(Refusal::unavailable(
+        if self.is_holding() {
+            return Err(Refusal::unavailable(
                 "the control plane was recovered, and waits for the reports of its nodes: try again \
                  within a minute",
-            )),
-            false => Ok(()),
+            ));
         }
+        Ok(())
     }
 
     /// Returns whether a sandbox's record may be outdated, so that its node must not act on it.
@@ -248,9 +257,8 @@ impl State {
 
     /// Returns whether a recovery waits for the records in the bucket.
     pub(crate) fn awaits_bucket(&self) -> bool {
-        let has_bucket = |(id, _): (NodeId, _)| self.node_has(id.as_bytes(), NodeFeature::Bucket);
         self.recovery.iter().any(|recovery| !recovery.has_read_bucket && !recovery.is_complete)
-            && self.nodes.iter().any(has_bucket)
+            && self.nodes.iter().any(|(id, _)| self.node_has(id.as_bytes(), NodeFeature::Bucket))
     }
 
     /// Notes a registration. A node that the state does not know may have joined in the window.

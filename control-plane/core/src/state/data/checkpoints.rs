@@ -86,9 +86,11 @@ impl Checkpoints {
     /// matches any.
     pub(crate) fn owned(&self, id: &[u8], owner: &str) -> Result<&Checkpoint, Refusal> {
         let id = checkpoint_id(id)?;
-        let found = self.get(id).filter(|checkpoint| checkpoint.kind() != CheckpointKind::Disk);
-        let found = found.filter(|checkpoint| owner.is_empty() || checkpoint.owner == owner);
-        found.ok_or_else(|| no_checkpoint(&id.to_string()))
+        let checkpoint =
+            self.get(id).filter(|checkpoint| checkpoint.kind() != CheckpointKind::Disk);
+        let checkpoint =
+            checkpoint.filter(|checkpoint| owner.is_empty() || checkpoint.owner == owner);
+        checkpoint.ok_or_else(|| no_checkpoint(&id.to_string()))
     }
 
     /// Iterates over the checkpoints of a sandbox or a named disk, oldest first.
@@ -207,10 +209,9 @@ impl State {
 
     /// Returns whether a sandbox is stopped, and has no disk or a current copy of it off its node.
     pub fn is_protected(&self, sandbox: &v1::Sandbox) -> bool {
-        let had_no_disk = |checkpoint: &&Checkpoint| {
+        let empty = self.checkpoints.of_subject(&sandbox.id).filter(|checkpoint| {
             checkpoint.state() == CheckpointState::Ready && checkpoint.parts.is_empty()
-        };
-        let empty = self.checkpoints.of_subject(&sandbox.id).filter(had_no_disk);
+        });
         empty.chain(self.newest_off_node(sandbox)).any(|checkpoint| is_final(checkpoint, sandbox))
     }
 

@@ -123,6 +123,7 @@ impl State {
             let most = amount(DISK_MIB_MAX);
             return Err(Refusal::invalid(format!("a named disk has a size of {least} to {most}")));
         }
+
         if !self.projects.by_name.contains_key(project) {
             let refusal = Refusal::not_found(format!("no project `{project}`"));
             return Err(refusal.with_remedy(Remedy::ListProjects));
@@ -131,6 +132,7 @@ impl State {
             let message = format!("disk `{name}` exists: remove it or choose another name");
             return Err(Refusal::new(RefusalKind::AlreadyExists, message));
         }
+
         if self.disks.of_project(project).count() >= DISKS_MAX {
             let message = format!(
                 "project `{project}` has {DISKS_MAX} disks, which is the limit: remove one"
@@ -138,6 +140,7 @@ impl State {
             return Err(Refusal::new(RefusalKind::Exhausted, message));
         }
         self.within_quota(project, Usage::disk(wanted.size_mib))?;
+
         self.revision += 1;
         let disk = Disk {
             id: id_bytes(self.now_ms, self.revision),
@@ -159,9 +162,12 @@ impl State {
         changes: &mut Changes,
     ) -> Result<ApplyResult, Refusal> {
         let id = disk_id(id)?;
-        let is_visible =
-            |disk: &&Disk| owner.is_empty() || self.projects.of_user(owner) == disk.project;
-        let disk = self.disks.get(id).filter(is_visible).ok_or_else(|| no_disk(&id.to_string()))?;
+        let disk = self
+            .disks
+            .get(id)
+            .filter(|disk| owner.is_empty() || self.projects.of_user(owner) == disk.project)
+            .ok_or_else(|| no_disk(&id.to_string()))?;
+
         let name = &disk.name;
         if !owner.is_empty() && disk.owner != owner {
             return Err(Refusal::forbidden(format!(
@@ -173,6 +179,7 @@ impl State {
                 format!("`{}` has disk `{name}` mounted: remove that sandbox first", name_of(user));
             return Err(Refusal::in_use(message));
         }
+
         self.drop_disk(id, changes);
         Ok(ApplyResult::Nothing)
     }
@@ -230,9 +237,11 @@ impl State {
         }
         let disk = self.disks.find(&mount.disk_id).ok_or_else(|| no_disk(&mount.name))?;
         let Some(writer) = self.sandbox(&disk.writer_id) else { return Ok(()) };
-        let next_step = match writer.is_deleted() {
-            true => "wait until its removal has saved the disk",
-            false => "remove that sandbox",
+
+        let next_step = if writer.is_deleted() {
+            "wait until its removal has saved the disk"
+        } else {
+            "remove that sandbox"
         };
         Err(Refusal::in_use(format!(
             "`{}` is the writer of disk `{}`: {next_step}, or mount a clone",
@@ -306,8 +315,9 @@ impl State {
     /// Returns the content for a new mount: the newest that is not lost, else the newest, so that
     /// the start fails instead of getting an empty disk.
     pub(in crate::state) fn content_of_disk(&self, id: &[u8]) -> Option<&Checkpoint> {
-        let newest_first = || self.checkpoints.of_subject(id).rev();
-        newest_first().find(|content| self.survives(content, &[])).or_else(|| newest_first().next())
+        let surviving =
+            self.checkpoints.of_subject(id).rev().find(|content| self.survives(content, &[]));
+        surviving.or_else(|| self.checkpoints.of_subject(id).next_back())
     }
 
     /// Makes the parts of a writer's ready checkpoint the content of its disks.
@@ -327,11 +337,15 @@ impl State {
             let Some(disk) = disk else { continue };
             disk.saved_ms = checkpoint.captured_ms;
             disk.stored_bytes = part.stored_bytes;
+
+            // A disk that has not changed needs no new record.
             let before = self.checkpoints.find(&disk.checkpoint_id);
-            let is_same = |old: &v1::CheckpointPart| old.manifest == part.manifest;
-            if before.is_some_and(|before| before.parts.iter().all(is_same)) {
+            if before
+                .is_some_and(|before| before.parts.iter().all(|old| old.manifest == part.manifest))
+            {
                 continue;
             }
+
             self.revision += 1;
             let mut content = Checkpoint {
                 id: id_bytes(self.now_ms, self.revision),

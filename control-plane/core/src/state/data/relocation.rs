@@ -77,8 +77,11 @@ pub(crate) fn spec_after_move(
 
 /// Returns whether a sandbox starts after it has been placed again.
 pub(crate) fn should_run(record: &SandboxRecord) -> bool {
-    let is_awake = |sandbox: &v1::Sandbox| sandbox.desired().is_up() && sandbox.sleep.is_none();
-    record.computing && record.sandbox.as_ref().is_some_and(is_awake)
+    let is_awake = record
+        .sandbox
+        .as_ref()
+        .is_some_and(|sandbox| sandbox.desired().is_up() && sandbox.sleep.is_none());
+    record.computing && is_awake
 }
 
 impl State {
@@ -95,6 +98,7 @@ impl State {
         let action = if command.restore_id.is_empty() { Action::Move } else { Action::Restore };
         check_logged(&record, action)?;
         self.check_storage_node(&sandbox.node_id)?;
+
         let mut moving = Relocation { node_id: sandbox.node_id.clone(), ..Relocation::default() };
         if command.restore_id.is_empty() {
             self.reserve_move(id, &record, command)?;
@@ -108,11 +112,14 @@ impl State {
             moving.restore_id.clone_from(&command.restore_id);
             moving.discard = command.discard;
         }
+
         self.node_name(&moving.node_id).clone_into(&mut moving.node_name);
         self.edit_storage(id, changes, |status| {
             status.relocation = Some(moving);
             status.problem.clear();
         });
+
+        // A running sandbox copies most of its disk first, which shortens its stop. Any other stops at once.
         if command.restore_id.is_empty() && record.computing {
             let checkpoint = self.order(id, CheckpointKind::Move, "", changes);
             self.enter_step(id, RelocationStep::Copying, checkpoint.id, changes);
@@ -135,6 +142,7 @@ impl State {
         if command.node_id == sandbox.node_id {
             return Err(Refusal::precondition(format!("{id} is on that node already")));
         }
+
         if command.drain != 0 {
             let drain = self.node_record(&sandbox.node_id).and_then(drain_of);
             let at_once = drain.filter(|drain| drain.number == command.drain);
@@ -144,16 +152,22 @@ impl State {
                 return Err(Refusal::precondition(format!("{id} cannot move now")));
             }
         }
+
         let spec = sandbox.spec.take().unwrap_or_default();
         sandbox.spec = Some(spec_after_move(spec, command.pool.as_ref(), command.gpus.as_ref()));
         let to = node_id(&command.node_id)?;
         let gpus = self.reserve_for(to, &sandbox, record.computing)?;
-        let only_gpus = |parts| Resources { gpus: Gpus::of_parts(parts), ..Resources::default() };
-        let more = Usage::new(0, only_gpus(&gpus)).minus(Usage::new(0, only_gpus(&sandbox.gpus)));
+
+        // The project already pays for the sandbox, so only further GPUs count against its quota.
+        let wanted_gpus = Resources { gpus: Gpus::of_parts(&gpus), ..Resources::default() };
+        let current_gpus =
+            Resources { gpus: Gpus::of_parts(&sandbox.gpus), ..Resources::default() };
+        let more = Usage::new(0, wanted_gpus).minus(Usage::new(0, current_gpus));
         if let Err(refusal) = self.within_quota(&sandbox.project, more) {
             self.nodes.release(to, shape_with(&sandbox, &gpus));
             return Err(refusal);
         }
+
         if let Some(record) = self.sandboxes.by_id.get_mut(&id) {
             record.r#move = Some(Move {
                 to: to.to_vec(),
@@ -193,12 +207,14 @@ impl State {
             Ok(()) | Err(Obstacle::Moving | Obstacle::Restoring) => {}
             Err(obstacle) => return Err(refusal(sandbox, Action::Restore, obstacle)),
         }
+
         let name = name_of(sandbox);
         if !sandbox.run_set.is_empty() {
             return Err(Refusal::precondition(format!(
                 "`{name}` belongs to a run set: start a new sandbox from the checkpoint instead"
             )));
         }
+
         let checkpoint = self.checkpoints.owned(id, &sandbox.owner)?;
         if checkpoint.sandbox_id != sandbox.id {
             return Err(Refusal::precondition(format!(
@@ -238,6 +254,7 @@ impl State {
     pub(in crate::state) fn advance_relocation(&mut self, id: SandboxId, changes: &mut Changes) {
         let Some(sandbox) = self.sandbox(id.as_bytes()).cloned() else { return };
         let Some(moving) = sandbox.relocation() else { return };
+
         let is_restore = !moving.restore_id.is_empty();
         if moving.step() == RelocationStep::Stopping {
             if sandbox.has_ended() && moving.discard {
@@ -250,6 +267,8 @@ impl State {
             }
             return;
         }
+
+        // The other steps wait for a checkpoint. For a move, the target must also have verified its copy.
         let awaited = self.checkpoints.find(&moving.checkpoint_id).cloned().unwrap_or_default();
         let is_early = is_planted(Planted::SourceRemovedEarly) && is_final(&awaited, &sandbox);
         let has_arrived = awaited.state() == CheckpointState::Ready
@@ -258,6 +277,7 @@ impl State {
                 || awaited.parts.is_empty()
                 || (awaited.holders.contains(&moving.node_id)
                     && !awaited.fetchers.contains(&moving.node_id)));
+
         if !has_arrived {
             if !is_pending(&awaited) && !awaited.fetchers.contains(&moving.node_id) {
                 let problem = match awaited.problem.as_str() {
@@ -290,6 +310,7 @@ impl State {
         let spec = sandbox.spec.clone().unwrap_or_default();
         let spec = spec_after_move(spec, planned.pool.as_ref(), planned.gpu_request.as_ref());
         record.sandbox.get_or_insert_default().spec = Some(spec);
+
         let runs = should_run(record);
         let cause = if planned.drain == 0 { Cause::Other } else { Cause::NodeDrained };
         let reason = format!("moved from node `{}`", self.node_name(&sandbox.node_id));
@@ -300,6 +321,7 @@ impl State {
                 status.source_ids = vec![last.id.clone()];
             }
         });
+
         changes.desired.insert(id);
         changes.duties.extend(node_id(&sandbox.node_id));
         changes.left.push(v1::Sandbox {
@@ -381,6 +403,7 @@ impl State {
         else {
             return;
         };
+
         if is_interrupted(record) {
             self.update_desired(id, Desired::Running, Cause::Unspecified, "", changes);
         }
@@ -388,10 +411,12 @@ impl State {
         if self.checkpoints.find(&moving.checkpoint_id).is_some_and(is_pending) {
             self.fail_checkpoint(&moving.checkpoint_id, why, changes);
         }
+
         self.edit_checkpoint(&moving.checkpoint_id, changes, |checkpoint| {
             checkpoint.fetchers.retain(|node| *node != moving.node_id);
         });
         self.edit_storage(id, changes, |status| status.problem = unfinished(&moving, why));
+
         // The problem may be the same as before, but the relocation has ended.
         self.revision += 1;
         if let Some(record) = self.sandboxes.by_id.get_mut(&id) {
@@ -406,7 +431,7 @@ impl State {
         let is_wanted = sandbox.spec.as_ref()?.on_node_loss() == OnNodeLoss::Restore
             && !sandbox.is_deleted()
             && sandbox.transit().is_none();
-        self.newest_off_node(sandbox).filter(|_| is_wanted)
+        if is_wanted { self.newest_off_node(sandbox) } else { None }
     }
 
     /// Restores a sandbox of a lost node elsewhere: by its policy, or on its owner's request once
@@ -422,15 +447,18 @@ impl State {
         check_epoch(id, &sandbox, command.expect_epoch)?;
         check_portable(&sandbox)?;
         let checkpoint = self.checkpoint_to_restore(&sandbox, &command.checkpoint_id)?.clone();
+
         let is_newest = self.recovery_point(record).is_some_and(|point| point.id == checkpoint.id);
         let from = node_id(&sandbox.node_id)?;
         let node = self.nodes.get(from);
         if !node.is_some_and(|node| is_declared_lost(node) || (is_silent(node) && is_newest)) {
             return Err(Refusal::precondition(format!("{id} or its node has changed")));
         }
+
         let runs = should_run(record);
         let to = node_id(&command.node_id)?;
         let gpus = self.reserve_for(to, &sandbox, runs)?;
+
         self.end_move(id);
         let lost_node = self.nodes.fence(from);
         changes.fenced.insert(from);
@@ -444,15 +472,16 @@ impl State {
 
 /// Describes a move or a restore that has ended without a change.
 pub(in crate::state) fn unfinished(moving: &Relocation, why: &str) -> String {
-    match moving.restore_id.is_empty() {
-        true => format!("the move to node `{}` did not finish: {why}", moving.node_name),
-        false => format!("the restore did not finish: {why}"),
+    if moving.restore_id.is_empty() {
+        format!("the move to node `{}` did not finish: {why}", moving.node_name)
+    } else {
+        format!("the restore did not finish: {why}")
     }
 }
 
 fn check_epoch(id: SandboxId, sandbox: &v1::Sandbox, epoch: u64) -> Result<(), Refusal> {
-    match sandbox.epoch == epoch {
-        true => Ok(()),
-        false => Err(Refusal::precondition(format!("{id} has just moved: try again"))),
+    if sandbox.epoch != epoch {
+        return Err(Refusal::precondition(format!("{id} has just moved: try again")));
     }
+    Ok(())
 }

@@ -42,7 +42,8 @@ impl State {
             Some(What::Recover(recover)) => self.recover_sandbox(recover, owner, changes),
             Some(What::CreateDisk(disk)) => self.create_disk(disk),
             Some(What::DeleteDisk(id)) => {
-                let replaced = self.replaced_by_deletion(id).filter(|_| command.charges_disks);
+                let replaced =
+                    if command.charges_disks { self.replaced_by_deletion(id) } else { None };
                 let deleted = self.delete_disk(id, owner, changes)?;
                 if let Some(replaced) = replaced {
                     self.charge_replaced(&replaced, None, changes);
@@ -65,15 +66,23 @@ impl State {
             return;
         };
         self.claim_disks(&sandbox);
-        let origin = self.checkpoints.find(&storage.from_checkpoint);
-        let is_in_origin = |mount: &&v1::DiskMount| {
-            origin.iter().flat_map(|origin| &origin.parts).any(|part| part.disk_id == mount.disk_id)
-        };
-        let mounts = storage.disks.iter().filter(|mount| !is_in_origin(mount));
-        let disks = mounts.filter_map(|mount| self.content_of_disk(&mount.disk_id));
+
         // A fork gets all of its disks from its source.
-        let contents = origin.into_iter().chain(disks).filter(|_| sandbox.forked_from.is_none());
-        let contents: Vec<v1::Checkpoint> = contents.cloned().collect();
+        let mut contents: Vec<v1::Checkpoint> = Vec::new();
+        if sandbox.forked_from.is_none() {
+            let origin = self.checkpoints.find(&storage.from_checkpoint);
+            contents.extend(origin.cloned());
+
+            for mount in &storage.disks {
+                let is_in_origin = origin.is_some_and(|origin| {
+                    origin.parts.iter().any(|part| part.disk_id == mount.disk_id)
+                });
+                if !is_in_origin {
+                    contents.extend(self.content_of_disk(&mount.disk_id).cloned());
+                }
+            }
+        }
+
         let ids = contents.iter().map(|content| self.adopt_content(id, content, changes)).collect();
         self.edit_storage(id, changes, |status| status.source_ids = ids);
         if !storage.arriving_move_id.is_empty() {
@@ -158,17 +167,19 @@ impl State {
                 self.request_copy(source, &sandbox.node_id, changes);
             }
         }
+
         self.prune_subject(&sandbox.id, changes);
-        let captured_ms = |checkpoint: &v1::Checkpoint| checkpoint.captured_ms;
-        let checkpoint_ms = self.history_of(&sandbox).next().map_or(0, captured_ms);
-        let protected_ms = self.newest_off_node(&sandbox).map_or(0, captured_ms);
+        let checkpoint_ms = self.history_of(&sandbox).next().map_or(0, |newest| newest.captured_ms);
+        let protected_ms = self.newest_off_node(&sandbox).map_or(0, |newest| newest.captured_ms);
         self.edit_storage(id, changes, |status| {
             status.checkpoint_ms = checkpoint_ms;
             status.protected_ms = protected_ms;
         });
+
         // The sandbox's state decides which of its checkpoints a node keeps ready.
         changes.duties.extend(node_id(&sandbox.node_id));
         changes.duties.extend(self.checkpoints.of_sandbox(id).flat_map(nodes_of));
+
         // A sandbox that waited for its recovery may have lost its last checkpoint.
         if !sandbox.is_lost() {
             self.lose_if_declared(id, changes);
@@ -235,6 +246,7 @@ impl State {
             }
             None => None,
         };
+
         let storage = v1::DesiredStorage {
             source_ids: source_ids(sandbox).to_vec(),
             restored_ms: restored_ms(sandbox),
@@ -242,6 +254,7 @@ impl State {
             displaced: false,
             keep_disk: sandbox.storage.as_ref().is_some_and(|status| !status.kept_as.is_empty()),
         };
+
         Some(v1::DesiredSandbox {
             sandbox_id: sandbox.id.clone(),
             epoch: sandbox.epoch,
@@ -253,13 +266,13 @@ impl State {
             reason: stop_reason.unwrap_or(&sandbox.desired_reason).to_owned(),
             ran: has_run(sandbox),
             // The fork source exists only on the sandbox's first node.
-            forked_from: sandbox.forked_from.clone().filter(|_| sandbox.epoch == 1),
+            forked_from: if sandbox.epoch == 1 { sandbox.forked_from.clone() } else { None },
             project: sandbox.project.clone(),
             owner: sandbox.owner.clone(),
             gpus: sandbox.gpus.clone(),
             job: sandbox.job.clone(),
             storage: Some(storage).filter(|storage| *storage != v1::DesiredStorage::default()),
-            sleep: desired_sleep(sandbox).filter(|_| stop_reason.is_none()),
+            sleep: if stop_reason.is_none() { desired_sleep(sandbox) } else { None },
         })
     }
 
@@ -273,10 +286,11 @@ impl State {
             ))
             .with_remedy(Remedy::ListNodes));
         };
-        match keeps_checkpoints(node) {
-            true => Ok(()),
-            false => Err(features::unsupported(node, NodeFeature::Checkpoints)),
+
+        if !keeps_checkpoints(node) {
+            return Err(features::unsupported(node, NodeFeature::Checkpoints));
         }
+        Ok(())
     }
 
     /// Looks up a sandbox by the bytes of its id.

@@ -37,6 +37,8 @@ impl State {
         if !storage.disks.is_empty() {
             self.check_not_holding()?;
         }
+
+        // A checkpoint's mounts come first, because their order is the layout of the disk file.
         let requested = std::mem::take(&mut storage.disks);
         storage.foreign_checkpoint.clear();
         if let Some(origin) = self.origin(project, owner, &storage)? {
@@ -45,9 +47,11 @@ impl State {
                 storage.foreign_checkpoint.clone_from(&origin.id);
             }
         }
+
         for mount in requested {
-            let is_same = |old: &DiskMount| old.name == mount.name && old.path == mount.path;
-            if mount.clone && storage.disks.iter().any(is_same) {
+            let is_inherited =
+                storage.disks.iter().any(|old| old.name == mount.name && old.path == mount.path);
+            if mount.clone && is_inherited {
                 continue;
             }
             let disk =
@@ -58,6 +62,7 @@ impl State {
                 ..mount
             });
         }
+
         check_mounts(&storage.disks)?;
         check_folder_is_visible(spec.folder.as_ref(), &storage.disks)?;
         let has_sources = !storage.from_checkpoint.is_empty() || !storage.disks.is_empty();
@@ -71,6 +76,7 @@ impl State {
                 ));
             }
         }
+
         spec.storage = Some(storage);
         Ok(())
     }
@@ -86,6 +92,7 @@ impl State {
         for mount in spec.disk_mounts() {
             self.check_no_writer(mount)?;
         }
+
         let origin = spec.storage.as_ref().map(|storage| self.origin(project, owner, storage));
         let origin = origin.transpose()?.flatten();
         let in_origin = origin.map_or(0, |origin| origin.parts.len() - 1);
@@ -93,12 +100,14 @@ impl State {
         if let Some(mount) = others.find(|mount| self.disks.find(&mount.disk_id).is_none()) {
             return Err(no_disk(&mount.name));
         }
+
         let mounts = spec.disk_mounts().iter().skip(in_origin);
         let disks =
             mounts.filter_map(|mount| Some((&mount.name, self.content_of_disk(&mount.disk_id)?)));
         for (name, content) in disks.chain(origin.map(|origin| (&origin.name, origin))) {
             check_host_may_mount(spec, name, content)?;
         }
+
         match origin {
             Some(origin) => Ok(origin.image_digest.clone()),
             None => self.images.resolve(project, spec.image.as_ref()),
@@ -176,8 +185,9 @@ fn check_host_may_mount(
 fn continue_from(origin: &Checkpoint, spec: &mut SandboxSpec) -> Result<Vec<DiskMount>, Refusal> {
     let name = &origin.name;
     let original = origin.spec.clone().unwrap_or_default();
-    let source = |spec: &SandboxSpec| spec.image.clone().and_then(|image| image.source);
-    match (source(spec), source(&original)) {
+    let wanted_source = spec.image.clone().and_then(|image| image.source);
+    let original_source = original.image.clone().and_then(|image| image.source);
+    match (wanted_source, original_source) {
         (None, _) => spec.image.clone_from(&original.image),
         (Some(Source::Local(_)), Some(Source::Local(_))) => {}
         (Some(Source::Oci(wanted)), Some(Source::Oci(has)))
@@ -188,6 +198,7 @@ fn continue_from(origin: &Checkpoint, spec: &mut SandboxSpec) -> Result<Vec<Disk
             )));
         }
     }
+
     let total_mib = original.shape.unwrap_or_default().disk_mib;
     let own_mib = total_mib.saturating_sub(original.named_disks_mib());
     let shape = spec.shape.get_or_insert_default();
@@ -198,14 +209,19 @@ fn continue_from(origin: &Checkpoint, spec: &mut SandboxSpec) -> Result<Vec<Disk
         )));
     }
     shape.disk_mib = own_mib;
+
     if spec.docker.is_some() && original.docker.is_none() {
         return Err(Refusal::invalid(format!(
             "checkpoint `{name}` has no disk for Docker: start from it without Docker"
         )));
     }
     spec.docker = original.docker;
-    let as_clone = |mount: &DiskMount| DiskMount { clone: true, ..mount.clone() };
-    Ok(original.disk_mounts().iter().map(as_clone).collect())
+
+    Ok(original
+        .disk_mounts()
+        .iter()
+        .map(|mount| DiskMount { clone: true, ..mount.clone() })
+        .collect())
 }
 
 /// Checks the interval of checkpoints, and that the node-loss policy suits the storage.
@@ -240,12 +256,14 @@ pub(in crate::state) fn check_mounts(mounts: &[DiskMount]) -> Result<(), Refusal
             "a sandbox mounts at most {DISK_MOUNTS_MAX} named disks"
         )));
     }
+
     for (position, mount) in mounts.iter().enumerate() {
         check_name("disk", &mount.name, DiskId::PREFIX)?;
         let name = &mount.name;
-        let is_plain = |part: &str| !matches!(part, "" | "." | "..");
-        let is_normal =
-            mount.path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_plain));
+        let is_normal = mount
+            .path
+            .strip_prefix('/')
+            .is_some_and(|rest| rest.split('/').all(|part| !matches!(part, "" | "." | "..")));
         if !is_normal || mount.path.len() > MOUNT_PATH_MAX || mount.path.contains(char::is_control)
         {
             return Err(Refusal::invalid(format!(
@@ -253,6 +271,7 @@ pub(in crate::state) fn check_mounts(mounts: &[DiskMount]) -> Result<(), Refusal
                  a final `/`, and have at most {MOUNT_PATH_MAX} bytes"
             )));
         }
+
         let earlier = &mounts[..position];
         if earlier.iter().any(|other| other.name == *name) {
             return Err(Refusal::invalid(format!(
@@ -260,6 +279,7 @@ pub(in crate::state) fn check_mounts(mounts: &[DiskMount]) -> Result<(), Refusal
                  checkpoint's disks already"
             )));
         }
+
         let mut taken = earlier.iter().map(|other| other.path.as_str()).chain(RESERVED_PATHS);
         if let Some(other) = taken.find(|other| overlap(other, &mount.path)) {
             return Err(Refusal::invalid(format!(
@@ -280,9 +300,11 @@ pub(in crate::state) fn check_folder_is_visible(
     let Some(folder) = folder.map(|folder| String::from_utf8_lossy(&folder.path)) else {
         return Ok(());
     };
-    let hides =
-        |mount: &&DiskMount| overlap(&folder, &mount.path) && mount.path.len() <= folder.len();
-    match mounts.iter().find(hides) {
+
+    let hiding = mounts
+        .iter()
+        .find(|mount| overlap(&folder, &mount.path) && mount.path.len() <= folder.len());
+    match hiding {
         Some(mount) => Err(Refusal::invalid(format!(
             "disk `{}` at `{}` would hide the synced folder: mount it elsewhere, or inside the folder",
             mount.name, mount.path

@@ -54,6 +54,7 @@ impl State {
         let (id, record) = self.sandboxes.owned(&request.id, owner)?;
         let sandbox = record.sandbox.clone().unwrap_or_default();
         let wanted = request.transit.clone().unwrap_or_default();
+
         let Transit { move_id, cluster_id, sandbox_id, context, .. } = &wanted;
         let lengths = [move_id.len(), cluster_id.len(), sandbox_id.len(), context.len()];
         if move_id.is_empty() || lengths.iter().any(|length| *length > FIELD_MAX) {
@@ -61,12 +62,14 @@ impl State {
                 "a move needs an id, and each of its fields has at most {FIELD_MAX} bytes"
             )));
         }
+
         let side = sandbox.transit().filter(|side| side.move_id == *move_id).map(Transit::state);
         let storage = sandbox.spec.as_ref().and_then(|spec| spec.storage.as_ref());
         let came_by_this_move = storage.is_some_and(|storage| storage.arriving_move_id == *move_id);
         let has_missed_prepare =
             sandbox.transit().is_some_and(|side| side.prepared) && !wanted.prepared;
         let is_deleted = sandbox.is_deleted();
+
         match (request.action(), side) {
             (TransitAction::Leave, None) => {
                 check_logged(record, Action::Leave)?;

@@ -79,22 +79,23 @@ impl State {
         &mut self,
         drain: &v1::DrainNodesCommand,
     ) -> Result<ApplyResult, Refusal> {
-        let mut chosen = BTreeSet::new();
+        let mut ids = BTreeSet::new();
         for name in &drain.names {
             let id = self.nodes.id_of(name);
-            chosen.insert(id.ok_or_else(|| no_node(name))?);
+            ids.insert(id.ok_or_else(|| no_node(name))?);
         }
         if !drain.pool.is_empty() {
-            let pool = |record: &v1::NodeRecord| {
+            let in_pool = self.nodes.iter().filter(|(_, record)| {
                 record.node.as_ref().is_some_and(|node| node.pool == drain.pool)
-            };
-            chosen.extend(self.nodes.iter().filter(|(_, it)| pool(it)).map(|(id, _)| id));
+            });
+            ids.extend(in_pool.map(|(id, _)| id));
         }
-        if chosen.is_empty() {
+        if ids.is_empty() {
             let pool = &drain.pool;
             let refusal = Refusal::not_found(format!("no node is in pool `{pool}`"));
             return Err(refusal.with_remedy(Remedy::ListNodes));
         }
+
         self.revision += 1;
         let stop_at_ms = match drain.stop_after_s {
             0 => 0,
@@ -102,7 +103,7 @@ impl State {
         };
         let number = self.revision;
         let at_once = drain.at_once;
-        for id in chosen {
+        for id in ids {
             if let Some(node) = self.nodes.get_mut(id) {
                 let is_nodes_own = !node.cordoned || drains_itself(node);
                 let by_node = drain.by_node && is_nodes_own;
@@ -154,15 +155,19 @@ impl State {
         let id = sandbox_id(&leave.id)?;
         let record = self.sandboxes.get(id).ok_or_else(|| no_sandbox(id))?;
         let sandbox = record.sandbox.clone().unwrap_or_default();
+
         let node = self.nodes.get(node_id(&sandbox.node_id)?).filter(|node| is_ready(node));
         let drain = node.and_then(drain_of).copied();
         let stays = sandbox.epoch != leave.expect_epoch
             || move_target(record).is_some()
             || sandbox.relocation().is_some();
-        let Some(drain) = drain.filter(|_| !stays) else {
+        let drain = if stays { None } else { drain };
+        let Some(drain) = drain else {
             return Err(Refusal::precondition(format!("{id} is not due for eviction")));
         };
+
         let name = node.and_then(|it| it.node.as_ref()).map_or("", |node| node.name.as_str());
+        // A command without a target stops the sandbox, once the drain's time is over.
         if leave.node_id.is_empty() {
             let over = drain.stop_at_ms != 0 && drain.stop_at_ms <= self.now_ms;
             if !over || !sandbox.is_live() {
@@ -172,12 +177,14 @@ impl State {
             self.update_desired(id, Desired::Stopped, v1::Cause::NodeDrained, &reason, changes);
             return Ok(ApplyResult::Nothing);
         }
+
         let to = node_id(&leave.node_id)?;
         let at_once = usize::try_from(drain.at_once).unwrap_or(usize::MAX);
         let full = self.sandboxes.moving_by(drain.number) >= at_once;
         if !may_be_replaced(record) || (full && !is_planted(Planted::DrainUnbounded)) {
             return Err(Refusal::precondition(format!("{id} cannot move now")));
         }
+
         let gpus = self.reserve_on_target(to, &sandbox)?;
         self.revision += 1;
         let revision = self.revision;
@@ -191,6 +198,7 @@ impl State {
         self.sandboxes.moving.insert(id);
         changes.sandboxes.insert(id);
         changes.desired.insert(id);
+
         if is_planted(Planted::MovedEarly) {
             self.complete_move(id, changes);
         }
@@ -255,13 +263,15 @@ impl State {
         start: Option<(v1::Cause, String)>,
     ) {
         let Some(mut record) = self.sandboxes.remove(id) else { return };
-        let held = held_by(&record);
+        let reserved = held_by(&record);
         self.revision += 1;
+
         let mut before = record.sandbox.take().unwrap_or_default();
         self.close_unverified_network(&mut before);
         if let Some(from) = node_id(&before.node_id).ok().filter(|from| *from != to) {
-            self.nodes.release(from, held);
+            self.nodes.release(from, reserved);
         }
+
         let next_epoch = before.epoch + u64::from(!is_planted(Planted::EpochKept));
         let mut sandbox = v1::Sandbox {
             node_id: to.to_vec(),
@@ -273,6 +283,7 @@ impl State {
             memory_id: 0,
             ..before
         };
+
         let mut observed = v1::Observed {
             sandbox_id: id.to_vec(),
             epoch: sandbox.epoch,
@@ -290,14 +301,18 @@ impl State {
         };
         write_desired(&mut sandbox, new);
         sandbox.observed = Some(observed);
+
         // The timeout of a sleeping sandbox runs on, or stays suspended.
         if sandbox.sleep.is_none() {
             sandbox.expires_ms = expiry(&sandbox, self.now_ms);
         }
         record.sandbox = Some(sandbox);
+
         // The move counts against its drain's limit until the sandbox runs.
-        let drain = record.r#move.take().filter(|_| record.computing).map(|moved| moved.drain);
-        record.r#move = drain.map(|drain| Move { drain, ..Move::default() });
+        let drain = record.r#move.take().map(|finished| finished.drain);
+        if record.computing {
+            record.r#move = drain.map(|drain| Move { drain, ..Move::default() });
+        }
         // Cannot fail: the same id was removed above.
         let _ = self.sandboxes.insert(record);
     }

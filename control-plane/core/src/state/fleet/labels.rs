@@ -46,6 +46,7 @@ impl State {
         let name = &command.name;
         let node = self.nodes.id_of(name).and_then(|id| self.nodes.get_mut(id));
         let node = node.ok_or_else(|| no_node(name))?;
+
         let mut merged: BTreeMap<&str, &String> =
             node.operator_labels.iter().map(|label| (key(label), label)).collect();
         for gone in &command.removed_keys {
@@ -60,6 +61,7 @@ impl State {
                 .with_remedy(Remedy::OverrideLabel { node: name.clone(), key: gone.clone() }));
             }
         }
+
         merged.extend(command.labels.iter().map(|label| (key(label), label)));
         if merged.len() > LABELS_MAX {
             return Err(Refusal::precondition(format!(
@@ -69,6 +71,7 @@ impl State {
             ))
             .with_remedy(Remedy::RemoveLabels { node: name.clone() }));
         }
+
         let merged: Vec<String> = merged.into_values().cloned().collect();
         node.operator_labels = merged;
         let node = node.clone();

@@ -153,11 +153,11 @@ impl Nodes {
     ) -> Vec<v1::GpuPart> {
         let node = self.get(id).and_then(|record| record.node.as_ref());
         let gpus = node.map(|node| node.gpus.as_slice()).unwrap_or_default();
-        let known = |part: &&v1::GpuPart| {
+        let known = reported.iter().filter(|part| {
             let gpu = usize::try_from(part.number).ok().and_then(|number| gpus.get(number));
             gpu.is_some_and(|gpu| gpu.id == part.id) && (1..=WHOLE.into()).contains(&part.milli)
-        };
-        reported.iter().filter(known).take(gpus.len()).cloned().collect()
+        });
+        known.take(gpus.len()).cloned().collect()
     }
 
     pub(crate) fn get_mut(&mut self, id: NodeId) -> Option<&mut v1::Node> {
@@ -184,12 +184,15 @@ impl State {
             None => node_id(&command.id)?,
         };
         let known = self.nodes.get(id).and_then(|record| record.node.clone()).unwrap_or_default();
+
         let capacity = reported.capacity.unwrap_or_default();
         let epoch = known.epoch + 1;
         let reserved = reserved_of(&known);
+        // A node may return with less capacity than its sandboxes have reserved already.
         let ceiling = Resources::from(&capacity).max(reserved);
         let has_rebooted = self.nodes.get(id).is_some_and(|it| it.boot_id != reported.boot_id);
         let is_drain_over = has_rebooted && drains_itself(&known);
+
         let node = v1::Node {
             id: id.to_vec(),
             name: reported.name.clone(),
@@ -205,7 +208,7 @@ impl State {
             cordoned: known.cordoned && !is_drain_over,
             declared_lost: false,
             pool: reported.pool.clone(),
-            drain: known.drain.filter(|_| !is_drain_over),
+            drain: if is_drain_over { None } else { known.drain },
             keeps_leases: reported.keeps_leases,
             gpus: gpus::renumber(&known.gpus, &reported.gpus),
             labels: reported.labels.clone(),
@@ -218,15 +221,18 @@ impl State {
             disk_pressure: known.disk_pressure,
             last_copies: Vec::new(),
         };
+
         let boot_id = reported.boot_id.clone();
         let since_ms = self.now_ms;
         let mut record =
             NodeRecord { node: Some(node), boot_id, since_ms, ..NodeRecord::default() };
         set_ceiling(&mut record, ceiling);
         self.nodes.insert(record)?;
+
         self.await_node(id, known.id.is_empty());
         self.revision += 1;
         changes.sandboxes.extend(self.sandboxes.on_node(id));
+
         if has_rebooted || known.declared_lost {
             self.recheck_copies(id, changes);
         }
@@ -243,9 +249,10 @@ impl State {
         let id = self.nodes.id_of(&cordon.name);
         let node = id.and_then(|id| self.nodes.get_mut(id));
         let node = node.ok_or_else(|| no_node(&cordon.name))?;
+
         node.cordoned = cordon.cordoned;
         node.released &= cordon.cordoned;
-        let drain = node.drain.filter(|_| cordon.cordoned);
+        let drain = if cordon.cordoned { node.drain } else { None };
         node.drain = drain.map(|drain| v1::Drain { by_node: false, ..drain });
         let node = node.clone();
         self.revision += 1;
@@ -258,20 +265,22 @@ impl State {
         name: &str,
         changes: &mut Changes,
     ) -> Result<ApplyResult, Refusal> {
-        let found = self.nodes.id_of(name).and_then(|id| Some((id, self.nodes.get(id)?)));
-        let (id, record) = found.ok_or_else(|| no_node(name))?;
+        let node = self.nodes.id_of(name).and_then(|id| Some((id, self.nodes.get(id)?)));
+        let (id, record) = node.ok_or_else(|| no_node(name))?;
         if !is_silent(record) {
             return Err(Refusal::precondition(format!(
                 "node `{name}` is still responding: stop its node agent first"
             )));
         }
+
         let remaining = self.sandboxes.on_node(id).count();
-        let held = record.node.as_ref().map(reserved_of).unwrap_or_default();
-        if remaining > 0 || held != Resources::default() {
+        let reserved = record.node.as_ref().map(reserved_of).unwrap_or_default();
+        if remaining > 0 || reserved != Resources::default() {
             return Err(Refusal::precondition(format!(
                 "node `{name}` still has {remaining} sandboxes: declare the node lost, then remove them"
                 )).with_remedy(Remedy::ClearNode { node: name.to_owned() }));
         }
+
         self.nodes.remove(id, name);
         self.revision += 1;
         changes.fenced.insert(id);
@@ -293,11 +302,13 @@ impl State {
         if node.epoch != set.expect_epoch {
             return Err(Refusal::precondition(format!("{id} has registered again")));
         }
+
         // Older members ignore this field, so it must not change the revision.
         node.disk_pressure = set.disk_pressure.unwrap_or(node.disk_pressure);
         if wanted == NodeState::Unspecified || node.state() == wanted {
             return Ok(ApplyResult::Nothing);
         }
+
         node.set_state(wanted);
         record.since_ms = now_ms;
         self.revision += 1;
@@ -339,8 +350,8 @@ pub(crate) fn is_declared_lost(record: &NodeRecord) -> bool {
 /// Returns the node's allocatable resources. The node agent has already applied any overcommit.
 pub(crate) fn limits_of(node: &v1::Node) -> Resources {
     let offered = node.capacity.as_ref().map(Resources::from).unwrap_or_default();
-    let whole = |gpu: &v1::Gpu| if gpus::is_offered(gpu) { WHOLE.into() } else { 0 };
-    Resources { gpus: Gpus::of(node.gpus.iter().map(whole)), ..offered }
+    let gpus = node.gpus.iter().map(|gpu| if gpus::is_offered(gpu) { WHOLE.into() } else { 0 });
+    Resources { gpus: Gpus::of(gpus), ..offered }
 }
 
 /// Returns the resources reserved on the node.
@@ -366,9 +377,10 @@ pub(crate) fn ceiling_of(record: &NodeRecord) -> Resources {
 fn set_ceiling(record: &mut NodeRecord, ceiling: Resources) {
     record.ceiling = Some(ceiling.into());
     let gpus = record.node.as_ref().map_or(0, |node| node.gpus.len());
-    record.gpu_ceilings = match ceiling.gpus == Gpus::default() {
-        true => Vec::new(),
-        false => ceiling.gpus.each().take(gpus).map(u32::from).collect(),
+    record.gpu_ceilings = if ceiling.gpus == Gpus::default() {
+        Vec::new()
+    } else {
+        ceiling.gpus.each().take(gpus).map(u32::from).collect()
     };
 }
 

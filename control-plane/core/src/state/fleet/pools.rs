@@ -94,8 +94,9 @@ impl State {
                 status.ready_nodes += u32::from(node.state() == NodeState::Ready);
             }
         }
+
         let is_scaled = self.pools.spec(name).is_some_and(|spec| spec.max_size.is_some());
-        let record = self.pools.by_name.get(name).filter(|_| is_scaled);
+        let record = if is_scaled { self.pools.by_name.get(name) } else { None };
         status.desired_size = record.map_or(status.size, |record| record.desired_size);
         status
     }
@@ -113,6 +114,7 @@ impl State {
                 "pool `{other}` is the default pool, and there can be only one: change that pool first"
             )));
         }
+
         let mut desired_size = 0;
         if let Some(max) = spec.max_size {
             if self.pools.spec(name).and_then(|it| it.max_size).is_none_or(|before| max < before) {
@@ -120,6 +122,7 @@ impl State {
             }
             desired_size = self.pool_status(name).desired_size.min(max).max(spec.min_size);
         }
+
         let record = PoolRecord { name: name.to_owned(), spec: Some(spec.clone()), desired_size };
         self.pools.by_name.insert(name.to_owned(), record);
         self.copy_pool_labels(name);
@@ -144,20 +147,21 @@ impl State {
         &mut self,
         scale: &v1::ScalePoolCommand,
     ) -> Result<ApplyResult, Refusal> {
-        let outdated = || Refusal::precondition(format!("pool `{}` has changed", scale.name));
-        let spec = self.pools.spec(&scale.name).ok_or_else(outdated)?;
+        let spec = self.pools.spec(&scale.name).ok_or_else(|| pool_has_changed(&scale.name))?;
         if version_of(&Kind::Pool(spec.clone())) != scale.expect_version {
-            return Err(outdated());
+            return Err(pool_has_changed(&scale.name));
         }
+
         let release: Result<Vec<NodeId>, Refusal> =
             scale.release.iter().map(|id| node_id(id)).collect();
         let release = release?;
         for id in &release {
             let node = self.nodes.get(*id).and_then(|record| record.node.as_ref());
             if !node.is_some_and(|node| node.pool == scale.name && self.is_empty_node(*id, node)) {
-                return Err(outdated());
+                return Err(pool_has_changed(&scale.name));
             }
         }
+
         for id in release {
             if let Some(node) = self.nodes.get_mut(id) {
                 // Cancelling an earlier drain must not take the release back.
@@ -202,4 +206,8 @@ impl State {
             }
         }
     }
+}
+
+fn pool_has_changed(name: &str) -> Refusal {
+    Refusal::precondition(format!("pool `{name}` has changed"))
 }

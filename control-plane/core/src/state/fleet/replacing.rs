@@ -43,6 +43,7 @@ impl State {
         {
             return Err(Refusal::precondition(format!("{id} or its node has changed")));
         }
+
         // A sandbox that was already moving to this node has a reservation on it.
         let gpus = if move_target(record) == Some(to) && sandbox.relocation().is_none() {
             self.sandboxes.move_gpus(id)
@@ -51,6 +52,7 @@ impl State {
             self.end_move(id);
             gpus
         };
+
         let lost = self.nodes.fence(from);
         changes.fenced.insert(from);
         let why = format!("node `{lost}` was lost: started anew from its image");
@@ -75,6 +77,7 @@ impl State {
             ))
             .with_remedy(Remedy::CordonNode { node: name.to_owned() }));
         }
+
         self.revision += 1;
         self.nodes.fence(id);
         changes.fenced.insert(id);
@@ -82,6 +85,7 @@ impl State {
             node.declared_lost = true;
         }
         self.note_changed_holder(id, changes);
+
         let on_node: Vec<SandboxId> = self.sandboxes.on_node(id).collect();
         for sandbox in on_node {
             self.lose_if_declared(sandbox, changes);
@@ -97,11 +101,14 @@ impl State {
         id: SandboxId,
         changes: &mut Changes,
     ) -> Option<v1::Sandbox> {
-        let stays = |record: &&_| !may_be_replaced(record) && self.recovery_point(record).is_none();
-        let record = self.sandboxes.get(id).filter(stays)?;
+        let record = self.sandboxes.get(id)?;
+        if may_be_replaced(record) || self.recovery_point(record).is_some() {
+            return None;
+        }
         let sandbox = record.sandbox.clone()?;
         let node = self.node_of(&sandbox).filter(|record| is_declared_lost(record))?;
         let name = node.node.as_ref().map(|node| node.name.clone()).unwrap_or_default();
+
         if sandbox.is_deleted() {
             // The node will never confirm the deletion.
             let gone = v1::Observed {
@@ -114,16 +121,18 @@ impl State {
             self.forget(id, &gone, changes);
             return Some(v1::Sandbox { observed: Some(gone), ..sandbox });
         }
+
         // If the node does return, it stops the VM and retains the disk.
         let reason = format!("node `{name}` was declared lost");
         let cause = v1::Cause::NodeLost;
         let generation =
             self.update_desired(id, Desired::Stopped, cause, &reason, changes).generation;
+
         let now_ms = self.now_ms;
-        let held = held_by(self.sandboxes.get(id)?);
+        let reserved = held_by(self.sandboxes.get(id)?);
         self.sandboxes.release_compute(id);
         let record = self.sandboxes.by_id.get_mut(&id)?;
-        let freed = held.minus(held_by(record));
+        let freed = reserved.minus(held_by(record));
         let stored = record.sandbox.get_or_insert_default();
         stored.since_ms = now_ms;
         let observed = stored.observed.get_or_insert_default();

@@ -84,10 +84,12 @@ impl State {
         if before.is_none() && self.revoked.by_name.len() >= REVOKED_MAX {
             self.revoked.evict_expired(self.now_ms)?;
         }
+
         // An identity that enrolled again immediately has a certificate dated one second after the
         // previous revocation.
         let earliest_ms = before.map_or(0, |before| before.saturating_add(1000));
         let revoked_ms = self.now_ms.max(earliest_ms);
+
         // Unused tokens for this identity are revoked too.
         self.tokens
             .by_id
@@ -96,6 +98,7 @@ impl State {
             self.projects.roles.remove(&name);
             self.end_sign_on(&name);
         }
+
         self.revoked.insert(Revocation { role: role.into(), name, revoked_ms, admitted_ms: 0 });
         self.revision += 1;
         changes.revoked = true;
@@ -127,9 +130,12 @@ impl State {
         });
         let all = people.chain(nodes).map(|access| ((access.role, access.name.clone()), access));
         let mut all: BTreeMap<(i32, String), Access> = all.collect();
-        let is_removed =
-            |known: &&Revocation| known.role() == TokenRole::User && self.is_removed(&known.name);
-        for known in self.revoked.iter().filter(|known| !is_removed(known)) {
+
+        for known in self.revoked.iter() {
+            if known.role() == TokenRole::User && self.is_removed(&known.name) {
+                continue;
+            }
+
             let role = known.role;
             let name = known.name.clone();
             let access = all.entry((role, name.clone())).or_insert_with(|| Access {

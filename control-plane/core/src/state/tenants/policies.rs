@@ -64,7 +64,7 @@ impl Policies {
             let needs_value = secret.spec.is_some();
             let record = self.secrets.get(&key(&access.project, &secret.name));
             secret.spec = record.and_then(|record| record.spec.clone());
-            if let Some(spec) = secret.spec.as_mut().filter(|_| !needs_value) {
+            if !needs_value && let Some(spec) = &mut secret.spec {
                 spec.sealed.clear();
             }
         }
@@ -160,13 +160,17 @@ impl State {
         if self.policies.documents.get(&key).is_some_and(|it| it.spec.as_ref() == Some(spec)) {
             return Ok(());
         }
-        let size = |record: &PolicyRecord| text(record).len();
+
         let (used, max, what): (usize, _, _) = if name.is_empty() {
-            (self.policies.ceilings().map(size).sum(), CEILINGS_BYTES_MAX, "ceilings")
+            (
+                self.policies.ceilings().map(|record| text(record).len()).sum(),
+                CEILINGS_BYTES_MAX,
+                "ceilings",
+            )
         } else {
             let others = self.policies.of_project(&project).filter(|it| it.name != name);
             check_room(others.count(), PER_PROJECT_MAX, "policies in a project")?;
-            let used = self.policies.of_project(&project).map(size).sum();
+            let used = self.policies.of_project(&project).map(|record| text(record).len()).sum();
             (used, PROJECT_BYTES_MAX, "the project's policies")
         };
         if used - self.policies.document(&key).len() + spec.document.len() > max {
@@ -175,6 +179,7 @@ impl State {
                 max >> 20
             )));
         }
+
         // 0 marks a built-in policy.
         let updated_ms = self.now_ms.max(1);
         let record = PolicyRecord { project, name, spec: Some(spec.clone()), updated_ms };

@@ -54,8 +54,10 @@ impl Projects {
 
     /// Returns when a project was created, which tells it from an earlier one of the same name.
     pub(crate) fn created_ms(&self, name: &str) -> u64 {
-        let record = self.by_name.get(name).filter(|_| name != DEFAULT_PROJECT);
-        record.map_or(0, |record| record.created_ms)
+        if name == DEFAULT_PROJECT {
+            return 0;
+        }
+        self.by_name.get(name).map_or(0, |record| record.created_ms)
     }
 
     pub(in crate::state) fn ensure(&mut self, name: &str, now_ms: u64) {
@@ -121,6 +123,7 @@ impl State {
                 "project `default` cannot be deleted: users who join without a project belong to it",
             ));
         }
+
         let users = self.projects.users.iter();
         let users = users.filter(|(user, project)| *project == name && self.has_user(user));
         let tokens = self.tokens.by_id.values().filter(|token| token.project == name);
@@ -138,6 +141,7 @@ impl State {
             (self.policies.of_project(name).count(), "policy", "policies"),
             (self.policies.secrets_of(name).count(), "secret", "secrets"),
         ];
+
         let contents = contents.into_iter().filter(|(number, ..)| *number > 0);
         let contents: Vec<String> =
             contents.map(|(number, one, many)| count(number, one, many)).collect();
@@ -147,6 +151,7 @@ impl State {
             let remedy = (sandboxes > 0).then_some(Remedy::RemoveSandboxes);
             return Err(Refusal::in_use(message).with_remedy(remedy));
         }
+
         // A later project of this name inherits neither revoked users nor access to uploads.
         self.projects.users.retain(|_, project| project != name);
         self.drop_removed_disks(|record| record.project == name, changes);

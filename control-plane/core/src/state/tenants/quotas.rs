@@ -113,6 +113,7 @@ impl State {
     ) -> Result<(), Refusal> {
         let record = self.projects.by_name.get(project);
         let Some(quota) = record.and_then(|record| record.quota.as_ref()) else { return Ok(()) };
+
         let used = self.used_by(project).minus(released);
         let over = each(quota).into_iter().zip(used.0).zip(more.0).zip(KINDS);
         for (((limit, used), more), (display, what)) in over {
@@ -120,17 +121,19 @@ impl State {
             else {
                 continue;
             };
-            let has_storage = || {
-                self.checkpoints.disk_mib(project) > 0 || self.disks.of_project(project).count() > 0
-            };
+
+            let has_storage = self.checkpoints.disk_mib(project) > 0
+                || self.disks.of_project(project).count() > 0;
             let images = match what {
-                DISK if has_storage() => ", images, checkpoints or named disks",
+                DISK if has_storage => ", images, checkpoints or named disks",
                 DISK => " or images",
                 _ => "",
             };
-            let uploads = match what == DISK && self.images.charged_to(project).next().is_some() {
-                true => "; unnamed image uploads count too, for up to an hour",
-                false => "",
+            let has_uploads = what == DISK && self.images.charged_to(project).next().is_some();
+            let uploads = if has_uploads {
+                "; unnamed image uploads count too, for up to an hour"
+            } else {
+                ""
             };
             return Err(Refusal::new(
                 RefusalKind::Exhausted,
@@ -156,19 +159,17 @@ impl State {
         let record = self.projects.by_name.get_mut(name).ok_or_else(|| {
             Refusal::not_found(format!("no project `{name}`")).with_remedy(Remedy::ListProjects)
         })?;
+
         let requested = set.quota.unwrap_or_default();
         let before = record.quota.unwrap_or_default();
-        let bound = |requested: Option<u64>, before: Option<u64>| match requested {
-            None => before,
-            Some(limit) => Some(limit).filter(|limit| *limit != UNBOUNDED),
-        };
         let quota = Amounts {
-            sandboxes: bound(requested.sandboxes, before.sandboxes),
-            cpus: bound(requested.cpus, before.cpus),
-            memory_mib: bound(requested.memory_mib, before.memory_mib),
-            disk_mib: bound(requested.disk_mib, before.disk_mib),
-            gpus_milli: bound(requested.gpus_milli, before.gpus_milli),
+            sandboxes: changed_limit(requested.sandboxes, before.sandboxes),
+            cpus: changed_limit(requested.cpus, before.cpus),
+            memory_mib: changed_limit(requested.memory_mib, before.memory_mib),
+            disk_mib: changed_limit(requested.disk_mib, before.disk_mib),
+            gpus_milli: changed_limit(requested.gpus_milli, before.gpus_milli),
         };
+
         record.quota = Some(quota).filter(|quota| *quota != Amounts::default());
         self.revision += 1;
         Ok(ApplyResult::Project(self.project(name)))
@@ -185,5 +186,14 @@ impl State {
             default_idle_s: record.map_or(0, |record| record.default_idle_s),
             refuse_template_secrets: record.is_some_and(|record| record.refuse_template_secrets),
         }
+    }
+}
+
+/// Returns a limit after a request, which may leave it alone, set it or lift it.
+fn changed_limit(requested: Option<u64>, before: Option<u64>) -> Option<u64> {
+    match requested {
+        None => before,
+        Some(UNBOUNDED) => None,
+        Some(limit) => Some(limit),
     }
 }

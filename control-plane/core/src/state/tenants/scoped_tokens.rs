@@ -98,9 +98,11 @@ impl ScopedTokens {
 
     /// Iterates over a token and those that it derives from, nearest first.
     pub(crate) fn lineage(&self, id: TokenId) -> impl Iterator<Item = TokenId> {
-        let parent = |id: &TokenId| TokenId::try_from(self.get(*id)?.parent_id.as_slice()).ok();
+        let lineage = std::iter::successors(Some(id), |id| {
+            TokenId::try_from(self.get(*id)?.parent_id.as_slice()).ok()
+        });
         // The bound only matters for a damaged snapshot.
-        std::iter::successors(Some(id), parent).take(DERIVED_MAX + 1)
+        lineage.take(DERIVED_MAX + 1)
     }
 
     /// Iterates over a token and all that derive from it.
@@ -189,20 +191,25 @@ impl State {
             Some(What::ForkSandbox(fork)) => fork.ids.len(),
             _ => 0,
         };
+
         if let Some(id) = issuer {
             let user = command.idempotency.as_ref().map(|key| &key.caller);
             let token = self.scoped_tokens.valid(id, self.now_ms);
             token.filter(|token| Some(&token.user) == user).ok_or_else(ended)?;
             self.check_sandbox_count(id, new_sandboxes)?;
         }
-        let done = self.apply_following_membership(command, changes)?;
-        match (issuer.filter(|_| new_sandboxes > 0), &done) {
+
+        let result = self.apply_following_membership(command, changes)?;
+        let creator = if new_sandboxes > 0 { issuer } else { None };
+        match (creator, &result) {
             (Some(id), ApplyResult::Sandbox(one)) => self.note_created(id, vec![one.id.clone()]),
             (Some(id), ApplyResult::Several(all)) => {
                 self.note_created(id, all.iter().map(|sandbox| sandbox.id.clone()).collect());
             }
             _ => {}
         }
+
+        // These commands can remove a user or change their project, which ends their tokens.
         if let Some(
             What::RevokeIdentity(_)
             | What::UseToken(_)
@@ -213,7 +220,7 @@ impl State {
         {
             self.end_orphaned_tokens(changes);
         }
-        Ok(done)
+        Ok(result)
     }
 
     /// Iterates over the sandboxes that were created with a token and still exist.
@@ -228,8 +235,12 @@ impl State {
 
     /// Refuses new sandboxes beyond the limit of a token, or of one that it derives from.
     pub(crate) fn check_sandbox_count(&self, id: TokenId, new: usize) -> Result<(), Refusal> {
+        if new == 0 {
+            return Ok(());
+        }
+
         let tokens = &self.scoped_tokens;
-        for token in tokens.lineage(id).filter(|_| new > 0).filter_map(|id| tokens.get(id)) {
+        for token in tokens.lineage(id).filter_map(|id| tokens.get(id)) {
             let max = token.scope.as_ref().map_or(0, |scope| scope.sandboxes_max) as usize;
             let used = self.created_with(token).count();
             if used + new > max {
@@ -265,8 +276,9 @@ impl State {
 
     pub(in crate::state) fn end_orphaned_tokens(&mut self, changes: &mut Changes) {
         let tokens = &self.scoped_tokens;
-        let is_orphaned = |id: &TokenId| tokens.get(*id).is_some_and(|it| self.is_orphaned(it));
-        for id in tokens.ids().filter(is_orphaned).collect::<Vec<_>>() {
+        let orphans =
+            tokens.ids().filter(|id| tokens.get(*id).is_some_and(|it| self.is_orphaned(it)));
+        for id in orphans.collect::<Vec<_>>() {
             self.scoped_tokens.end(id, self.now_ms, changes);
         }
     }
@@ -280,6 +292,7 @@ impl State {
         if self.is_orphaned(&token) || tokens.record(token_id(&token.id)?).is_some() {
             return Err(Refusal::precondition("the user's access has changed: try again"));
         }
+
         let parent = TokenId::try_from(token.parent_id.as_slice()).ok();
         let root = parent.and_then(|parent| tokens.lineage(parent).last());
         let of_user =
@@ -297,6 +310,7 @@ impl State {
                 )));
             }
         }
+
         let id = self.scoped_tokens.insert(record.clone())?;
         self.revision += 1;
         Ok(ApplyResult::Token(id))

@@ -20,8 +20,8 @@ pub struct Sessions {
 impl Sessions {
     /// Looks up a session or link that has not expired.
     pub(crate) fn valid(&self, digest: &[u8], now_ms: u64) -> Result<&SessionRecord, Refusal> {
-        let found = self.by_digest.get(&digest.to_vec());
-        found.filter(|record| record.expires_ms > now_ms).ok_or_else(ended)
+        let record = self.by_digest.get(&digest.to_vec());
+        record.filter(|record| record.expires_ms > now_ms).ok_or_else(ended)
     }
 
     pub(crate) fn records(&self) -> impl Iterator<Item = &SessionRecord> {
@@ -34,6 +34,8 @@ impl Sessions {
 
     fn change(&mut self, change: &ChangeSessionCommand, now_ms: u64) -> Result<(), Refusal> {
         let ChangeSessionCommand { user, ended_sha256, created } = change;
+
+        // Nothing is removed before all checks have passed, so that a refusal changes nothing.
         let mut removed = Vec::new();
         if !ended_sha256.is_empty() {
             let record = self.valid(ended_sha256, now_ms)?;
@@ -42,19 +44,26 @@ impl Sessions {
             }
             removed.push(ended_sha256.clone());
         }
+
         let expired = self.records().filter(|record| record.expires_ms <= now_ms);
         removed.extend(expired.map(|record| record.secret_sha256.clone()));
+
         if let Some(created) = created {
             if self.by_digest.contains_key(&created.secret_sha256) {
                 return Err(Refusal::invalid("this secret is in use: generate another"));
             }
-            let is_alike = |it: &&SessionRecord| {
-                it.user == *user && it.link == created.link && it.expires_ms > now_ms
-            };
-            let own: Vec<&SessionRecord> = self.records().filter(is_alike).collect();
-            let oldest = own.iter().min_by_key(|record| record.expires_ms);
-            let evicted = oldest.filter(|_| own.len() >= PER_USER_MAX);
-            removed.extend(evicted.map(|record| record.secret_sha256.clone()));
+
+            // A user at the limit loses the session or link that would expire first.
+            let own: Vec<&SessionRecord> = self
+                .records()
+                .filter(|it| it.user == *user && it.link == created.link && it.expires_ms > now_ms)
+                .collect();
+            if own.len() >= PER_USER_MAX
+                && let Some(oldest) = own.iter().min_by_key(|record| record.expires_ms)
+            {
+                removed.push(oldest.secret_sha256.clone());
+            }
+
             if removed.is_empty() && self.by_digest.len() >= SESSIONS_MAX {
                 return Err(Refusal::precondition(format!(
                     "the limit of {SESSIONS_MAX} sessions is reached: try again when some have expired"
@@ -62,6 +71,7 @@ impl Sessions {
             }
             self.insert(created.clone());
         }
+
         for digest in &removed {
             self.by_digest.remove(digest);
         }

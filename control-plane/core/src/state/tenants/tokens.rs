@@ -76,6 +76,7 @@ impl Tokens {
                 token.name, used.name
             )));
         }
+
         token.uses_left = token.uses_left.saturating_sub(1);
         let admitted = (token.role(), token.project.clone());
         if token.uses_left == 0 {
@@ -118,20 +119,16 @@ impl State {
             ))
             .with_remedy(remedy));
         }
-        let taken = |message: String, remedy: Remedy| {
-            Err(Refusal::unauthenticated(message)
-                .with_reason(Reason::AlreadyExists)
-                .with_remedy(remedy))
-        };
-        match role {
-            TokenRole::User if !is_back && self.projects.knows(name) => taken(
+
+        let (message, remedy) = match role {
+            TokenRole::User if !is_back && self.projects.knows(name) => (
                 format!(
                     "user `{name}` already exists: choose another name or, if it is yours, ask an \
                      operator for a join token issued for it"
                 ),
                 Remedy::CreateUserToken { user: name.to_owned() },
             ),
-            TokenRole::Node if !is_back && self.has_node(name) => taken(
+            TokenRole::Node if !is_back && self.has_node(name) => (
                 format!(
                     "node `{name}` already exists: if this machine is that node or replaces it, \
                      use a join token issued for that name. Declare the node lost only if it is \
@@ -143,8 +140,11 @@ impl State {
             | TokenRole::Operator
             | TokenRole::Node
             | TokenRole::Member
-            | TokenRole::Unspecified => Ok(()),
-        }
+            | TokenRole::Unspecified => return Ok(()),
+        };
+        Err(Refusal::unauthenticated(message)
+            .with_reason(Reason::AlreadyExists)
+            .with_remedy(remedy))
     }
 
     fn has_node(&self, name: &str) -> bool {

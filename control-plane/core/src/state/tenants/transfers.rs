@@ -32,6 +32,7 @@ impl State {
         let (_, record) = self.sandboxes.owned(id, "")?;
         let sandbox = record.sandbox.clone().unwrap_or_default();
         let name = sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str());
+
         if service_of(&sandbox).is_some() {
             return Err(Refusal::precondition(format!(
                 "`{name}` is a service: transfer the sandbox that it serves"
@@ -44,6 +45,7 @@ impl State {
             )));
         }
         self.check_transfer(transfer, name, &sandbox.owner, &sandbox.project)?;
+
         self.set_owner(id, &transfer.to, changes);
         let (_, record) = self.sandboxes.owned(id, "")?;
         Ok(ApplyResult::Sandbox(Box::new(self.view(record))))

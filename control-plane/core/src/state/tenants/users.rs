@@ -56,6 +56,7 @@ impl State {
         if !self.projects.knows(name) {
             check_room(self.projects.users.len(), USERS_MAX, "users")?;
         }
+
         let before = self.projects.role_of(name);
         let stays_operator = match spec.role() {
             TokenRole::Unspecified => {
@@ -66,15 +67,18 @@ impl State {
         if name == caller.name && !stays_operator {
             return Err(would_lock_out("end your own operator role"));
         }
+
         if self.projects.of_user(name) != spec.project {
             // Using a token for the previous project would move the user back.
-            let is_theirs = |token: &&mut v1::TokenRecord| {
-                token.name == name && matches!(token.role(), TokenRole::User | TokenRole::Operator)
-            };
-            for token in self.tokens.by_id.values_mut().filter(is_theirs) {
-                token.project.clone_from(&spec.project);
+            for token in self.tokens.by_id.values_mut() {
+                if token.name == name
+                    && matches!(token.role(), TokenRole::User | TokenRole::Operator)
+                {
+                    token.project.clone_from(&spec.project);
+                }
             }
         }
+
         changes.demoted |= self.has_user(name)
             && spec.role != before.assigned
             && spec.role() != TokenRole::Operator;
@@ -93,6 +97,7 @@ impl State {
         if name == caller.name {
             return Err(would_lock_out("revoke your own access"));
         }
+
         let owned = self.sandboxes_of(name).count();
         let sets = self.run_sets.iter().filter(|set| set.owner == name).count();
         if owned > 0 || sets > 0 {
@@ -106,7 +111,8 @@ impl State {
             );
             return Err(Refusal::in_use(message).with_remedy(Remedy::RemoveSandboxes));
         }
-        // Otherwise a new user of the same name could read them.
+
+        // A new user of the same name could read the checkpoints that this one leaves behind.
         let checkpoints = self
             .checkpoints
             .after(None)
@@ -119,6 +125,7 @@ impl State {
             );
             return Err(Refusal::in_use(message).with_remedy(Remedy::RemoveCheckpoints));
         }
+
         let revoke = v1::RevokeIdentityCommand { role: TokenRole::User.into(), name: name.into() };
         self.revoke_identity(&revoke, changes)?;
         self.drop_removed_disks(|record| record.owner == name, changes);
@@ -129,8 +136,10 @@ impl State {
     }
 
     fn role_mut(&mut self, user: &str) -> &mut RoleRecord {
-        let new = || RoleRecord { user: user.to_owned(), ..RoleRecord::default() };
-        self.projects.roles.entry(user.to_owned()).or_insert_with(new)
+        self.projects
+            .roles
+            .entry(user.to_owned())
+            .or_insert_with(|| RoleRecord { user: user.to_owned(), ..RoleRecord::default() })
     }
 }
 

@@ -11,7 +11,7 @@ use crate::state::workloads::sandboxes::{no_sandbox, sandbox_id};
 
 /// Returns the token that a caller holds.
 pub(crate) fn held_by(caller: &Caller) -> Option<TokenId> {
-    holder(&caller.name).filter(|_| matches!(caller.role, Role::User | Role::Operator))
+    if matches!(caller.role, Role::User | Role::Operator) { holder(&caller.name) } else { None }
 }
 
 /// Returns whether a caller may see a sandbox.
@@ -42,18 +42,22 @@ pub(crate) fn find<'a>(
     match &which.which {
         Some(Which::Id(bytes)) => {
             let id = sandbox_id(bytes)?;
-            // A client forgets what it has for a sandbox that does not exist, and a node may yet offer it.
+            // A client deletes its state for a sandbox that it is told does not exist. Just after a recovery
+            // a node may yet offer this one, so the client is told to try again instead.
             if state.sandboxes.get(id).is_none() && state.may_have_forgotten(id) {
                 state.check_not_holding()?;
             }
+
             let record = state.sandboxes.get(id).filter(|record| is_visible(state, caller, record));
             Ok((id, record.ok_or_else(|| no_sandbox(id))?))
         }
         Some(Which::Name(path)) => {
-            let own = || (state.project_of(&caller.name), path.as_str());
-            let (project, name) = path.rsplit_once('/').unwrap_or_else(own);
-            let found = state.sandboxes.by_name(project, name);
-            found
+            let (project, name) = path
+                .rsplit_once('/')
+                .unwrap_or_else(|| (state.project_of(&caller.name), path.as_str()));
+            state
+                .sandboxes
+                .by_name(project, name)
                 .filter(|(_, record)| is_visible(state, caller, record))
                 .ok_or_else(|| Refusal::not_found(format!("no sandbox named `{}`", excerpt(path))))
         }

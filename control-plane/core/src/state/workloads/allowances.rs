@@ -16,8 +16,12 @@ pub(crate) const ALLOWANCES_MAX: usize = 256;
 
 /// Returns the allowances that have not expired.
 pub(crate) fn unexpired(sandbox: &v1::Sandbox, now_ms: u64) -> Vec<v1::Allowance> {
-    let is_valid = |it: &&v1::Allowance| it.expires_ms == 0 || it.expires_ms > now_ms;
-    sandbox.allowances.iter().filter(is_valid).cloned().collect()
+    sandbox
+        .allowances
+        .iter()
+        .filter(|it| it.expires_ms == 0 || it.expires_ms > now_ms)
+        .cloned()
+        .collect()
 }
 
 pub(crate) fn no_network() -> Refusal {
@@ -36,9 +40,12 @@ impl State {
         let (id, record) = self.sandboxes.owned(&set.id, &set.owner)?;
         let mut sandbox = record.sandbox.clone().unwrap_or_default();
         check_logged(record, Action::Configure)?;
+
+        // The changes are made to a copy, which is stored only if nothing is refused.
         let had_allowance = sandbox.allowances.iter().any(|it| it.pattern == set.pattern);
         sandbox.allowances = unexpired(&sandbox, self.now_ms);
         sandbox.allowances.retain(|it| it.pattern != set.pattern);
+
         let spec = sandbox.spec.get_or_insert_default();
         if let Some(change) = &set.restriction {
             if change.to.is_some() && !self.node_has(&sandbox.node_id, NodeFeature::Restrictions) {
@@ -67,11 +74,13 @@ impl State {
             };
             sandbox.allowances.push(v1::Allowance { pattern: set.pattern.clone(), expires_ms });
         }
+
         self.revision += 1;
         sandbox.revision = self.revision;
         self.sandboxes.by_id.get_mut(&id).ok_or_else(|| no_sandbox(id))?.sandbox = Some(sandbox);
         changes.sandboxes.insert(id);
         changes.access.insert(id);
+
         let record = self.sandboxes.get(id).ok_or_else(|| no_sandbox(id))?;
         Ok(ApplyResult::Sandbox(Box::new(self.view(record))))
     }

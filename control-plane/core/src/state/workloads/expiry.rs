@@ -29,11 +29,10 @@ impl Sandboxes {
         else {
             return;
         };
+
         self.by_expiry.remove(&(sandbox.expires_ms, id));
-        sandbox.expires_ms = match is_planted(Planted::TimeoutUncounted) {
-            true => 0,
-            false => expiry(sandbox, now_ms),
-        };
+        sandbox.expires_ms =
+            if is_planted(Planted::TimeoutUncounted) { 0 } else { expiry(sandbox, now_ms) };
         if sandbox.expires_ms != 0 {
             self.by_expiry.insert((sandbox.expires_ms, id));
         }
@@ -82,14 +81,17 @@ impl State {
         if is_planted(Planted::ExpirySkipped) {
             return;
         }
+
         while let Some((at, id)) = self.sandboxes.by_expiry.first().copied() {
             if at > self.now_ms {
                 return;
             }
+
             let record = self.sandboxes.get(id).and_then(|record| record.sandbox.as_ref());
             let timeout_s = record.and_then(|s| s.spec.as_ref()).map_or(0, |spec| spec.timeout_s);
             let timeout = humantime::format_duration(Duration::from_secs(timeout_s));
             let reason = format!("timeout {timeout}");
+
             if let Some(mut options) = record.and_then(sleep_at_timeout) {
                 options.until_started |= record.is_some_and(is_held_paused);
                 self.fall_asleep(id, SleepTrigger::Timeout, options, changes);
@@ -99,6 +101,7 @@ impl State {
             } else {
                 self.update_desired(id, Desired::Stopped, v1::Cause::Timeout, &reason, changes);
             }
+
             // Stopping has removed the entry already. Removing it again guarantees that the loop
             // ends.
             self.sandboxes.by_expiry.remove(&(at, id));

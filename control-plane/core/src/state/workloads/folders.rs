@@ -16,6 +16,7 @@ impl State {
         let (Some(from), Some(to)) = (&rename.from, &rename.to) else {
             return Err(Refusal::invalid("missing folder"));
         };
+
         // Every spec is checked before the first one changes.
         let mut specs = Vec::new();
         for (id, record) in self.sandboxes.after(None) {
@@ -25,10 +26,13 @@ impl State {
                 specs.push((id, renamed(spec, from, to)?));
             }
         }
-        let is_affected =
-            |set: &&v1::RunSet| set.owner == rename.owner && set.folder.as_ref() == Some(from);
+
         let mut sets = Vec::new();
-        for set in self.run_sets.iter().filter(is_affected) {
+        for set in self
+            .run_sets
+            .iter()
+            .filter(|set| set.owner == rename.owner && set.folder.as_ref() == Some(from))
+        {
             check_follows(set)?;
             sets.push(run_set_id(&set.id)?);
         }

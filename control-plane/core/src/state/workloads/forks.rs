@@ -4,8 +4,6 @@
 //! Each clone reserves as much as its source. Memory that is shared at first may diverge later, and
 //! the control plane never overcommits.
 
-use std::collections::BTreeSet;
-
 use towline_proto::ids::SandboxId;
 use towline_proto::lifecycle::{Action, Lifecycle};
 use towline_proto::remedy::Remedy;
@@ -43,14 +41,18 @@ impl State {
         if ids.is_empty() || ids.len() > FORK_MAX {
             return Err(Refusal::invalid(format!("a fork creates 1 to {FORK_MAX} copies")));
         }
+
+        // Everything that can be refused comes first, because either all clones are created or none.
         check_logged(&record, Action::Fork)?;
         self.can_be_forked(&origin)?;
         let names = self.clone_names(&origin.project, &fork.name, &ids)?;
         self.reserve_clones(&origin, ids.len())?;
+
         // No client renews a clone's timeout, but in the E2B API every timeout removes its sandbox.
         let remove_on_timeout = (origin.spec.as_ref()).is_some_and(|spec| {
             spec.remove_on_timeout && spec.metadata.contains_key(E2B_TOKEN_KEY)
         });
+
         let mut created = Vec::new();
         for (id, name) in ids.into_iter().zip(names) {
             let spec = v1::SandboxSpec {
@@ -75,6 +77,7 @@ impl State {
             };
             let mut sandbox = self.new_sandbox(new);
             sandbox.allowances = unexpired(&origin, self.now_ms);
+
             let image_digest = record.image_digest.clone();
             let record = SandboxRecord {
                 sandbox: Some(sandbox.clone()),
@@ -97,6 +100,7 @@ impl State {
             let permitted = Lifecycle::with_phase(origin, phase).permits(Action::Fork);
             permitted.map_err(|obstacle| refusal(origin, Action::Fork, obstacle))?;
         }
+
         let observed = origin.observed.clone().unwrap_or_default();
         if service_of(origin).is_some() {
             return Err(Refusal::precondition(
@@ -108,12 +112,14 @@ impl State {
                 "a sandbox with GPUs cannot be forked: GPU memory cannot be copied",
             ));
         }
+
         let node = self.nodes.get(node_id(&origin.node_id)?).and_then(|it| it.node.as_ref());
         let drivers = node.map(|node| node.drivers.as_slice()).unwrap_or_default();
         let can_fork = drivers.iter().any(|driver| driver.name == observed.driver && driver.fork);
         if can_fork && !origin.sleeps_and_cannot_fork() {
             return Ok(());
         }
+
         Err(Refusal::precondition(format!(
             "the sandbox uses the driver `{}`, which cannot copy memory: only sandboxes with VM \
              isolation can be forked",
@@ -131,6 +137,7 @@ impl State {
         let each = shape_of(origin);
         let all = (0..count).fold(Resources::default(), |sum, _| sum.plus(each));
         self.within_quota(&origin.project, Usage::new(count as u64, all))?;
+
         self.nodes.reserve_on_ready(node, all, None).map(drop).map_err(|short| {
             let (free, name) = self.nodes.free_and_name(node);
             let (what, wanted, left) = match short {
@@ -162,29 +169,35 @@ impl State {
         wanted: &str,
         ids: &[SandboxId],
     ) -> Result<Vec<String>, Refusal> {
-        let mut taken = BTreeSet::new();
-        let mut is_free = |name: &String| {
-            self.sandboxes.by_name(project, name).is_none() && taken.insert(name.clone())
-        };
-        let name = |(number, id): (usize, &SandboxId)| {
-            let wanted = match (wanted, ids.len()) {
-                ("", _) => {
-                    let generated =
-                        (0..NAME_ATTEMPTS_MAX).map(|attempt| names::from_id(*id, attempt));
-                    let mut generated = generated.filter(&mut is_free);
-                    return generated.next().ok_or_else(no_free_name);
-                }
-                (wanted, 1) => wanted.to_owned(),
-                (wanted, _) => format!("{wanted}-{}", number + 1),
+        let mut chosen: Vec<String> = Vec::new();
+        for (position, id) in ids.iter().enumerate() {
+            let name = if wanted.is_empty() {
+                let mut generated =
+                    (0..NAME_ATTEMPTS_MAX).map(|attempt| names::from_id(*id, attempt));
+                generated
+                    .find(|name| self.is_name_free(project, name, &chosen))
+                    .ok_or_else(no_free_name)?
+            } else if ids.len() == 1 {
+                wanted.to_owned()
+            } else {
+                format!("{wanted}-{}", position + 1)
             };
-            if is_free(&wanted) {
-                return Ok(wanted);
+
+            if !self.is_name_free(project, &name, &chosen) {
+                return Err(Refusal::new(
+                    RefusalKind::AlreadyExists,
+                    format!(
+                        "the name `{name}` is taken: remove that sandbox or choose another name"
+                    ),
+                ));
             }
-            Err(Refusal::new(
-                RefusalKind::AlreadyExists,
-                format!("the name `{wanted}` is taken: remove that sandbox or choose another name"),
-            ))
-        };
-        ids.iter().enumerate().map(name).collect()
+            chosen.push(name);
+        }
+        Ok(chosen)
+    }
+
+    /// Returns whether neither a sandbox nor an earlier clone of the same fork has a name.
+    fn is_name_free(&self, project: &str, name: &String, chosen: &[String]) -> bool {
+        self.sandboxes.by_name(project, name).is_none() && !chosen.contains(name)
     }
 }

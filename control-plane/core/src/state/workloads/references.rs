@@ -49,10 +49,13 @@ impl References {
     }
 
     fn sets_under(&self, document: &Key) -> impl Iterator<Item = &BTreeSet<SandboxId>> {
-        let covers = |wanted: &str, found: &str| wanted.is_empty() || wanted == found;
+        // An empty project or name matches all.
+        let (project, name) = document;
         let from = self.by_policy.range(document.clone()..);
-        from.take_while(move |(it, _)| covers(&document.0, &it.0) && covers(&document.1, &it.1))
-            .map(|(_, ids)| ids)
+        from.take_while(move |(key, _)| {
+            (project.is_empty() || *project == key.0) && (name.is_empty() || *name == key.1)
+        })
+        .map(|(_, ids)| ids)
     }
 
     pub(crate) fn with_secret(&self, secret: &Key) -> impl Iterator<Item = SandboxId> {

@@ -36,6 +36,7 @@ impl State {
         let sandbox = record.sandbox.clone().unwrap_or_default();
         check_logged(record, Action::Configure)?;
         self.check_node_not_lost(&sandbox)?;
+
         let spec = sandbox.spec.clone().unwrap_or_default();
         let before = spec.shape.unwrap_or_default();
         let size = v1::BootSize { cpus: resize.cpus, memory_mib: resize.memory_mib };
@@ -44,10 +45,12 @@ impl State {
             None => spec.gpus.clone(),
             Some(new) => (new.all || new.count != 0 || new.share_milli != 0).then(|| new.clone()),
         };
+
         let has_new_gpus = gpus != spec.gpus;
         if shape == before && !has_new_gpus {
             return Ok(ApplyResult::Sandbox(Box::new(self.view(record))));
         }
+
         if !is_planted(Planted::ResizeUnguarded) {
             check_logged(record, Action::Resize)?;
         }
@@ -57,9 +60,11 @@ impl State {
         if has_new_gpus && let Some(obstacle) = self.gpu_obstacle(&sandbox, &spec) {
             return Err(Refusal::no_capacity(format!("cannot resize: {obstacle}")));
         }
+
         if let Some(record) = self.sandboxes.by_id.get_mut(&id) {
             record.sandbox.get_or_insert_default().spec = Some(spec);
         }
+
         // A newer generation with desired state `Running` would start the sandbox without a
         // reservation.
         let reason = sandbox.desired_reason.clone();
@@ -103,13 +108,15 @@ impl State {
         let Some(node) = node else { return Ok(()) };
         let limits = limits_of(node);
         let want = Resources::of_shape(shape).compute();
+
         fits(limits, Resources::default(), want).map_err(|short| {
-            let text = |of: Resources| match short {
-                Shortage::Cpus => format!("{} CPUs", of.cpus),
-                _ => format!("{} of memory", amount(of.memory_mib)),
+            let (has, wanted) = match short {
+                Shortage::Cpus => (format!("{} CPUs", limits.cpus), format!("{} CPUs", want.cpus)),
+                _ => (
+                    format!("{} of memory", amount(limits.memory_mib)),
+                    format!("{} of memory", amount(want.memory_mib)),
+                ),
             };
-            let has = text(limits);
-            let wanted = text(want);
             Refusal::new(
                 RefusalKind::Exhausted,
                 format!(

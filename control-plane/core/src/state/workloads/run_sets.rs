@@ -99,34 +99,39 @@ impl State {
         if !spec.image_digest.is_empty() && !create.owner.is_empty() {
             self.images.check_named_or_uploaded(&source.project, &spec.image_digest)?;
         }
+
         if spec.timeout_s == 0 {
             spec.timeout_s = source.spec.as_ref().map_or(0, |it| it.timeout_s);
         }
-        let attempt = |(number, item): (u32, &v1::RunSetItem)| v1::Attempt {
+
+        let attempts = (1..).zip(&spec.items).map(|(number, item)| v1::Attempt {
             number,
             label: item.label.clone(),
             state: AttemptState::Pending.into(),
             since_ms: self.now_ms,
             ..Default::default()
-        };
+        });
         let template = template_of(&source);
         let mut set = RunSet {
             id: id.to_vec(),
             project: source.project.clone(),
             owner: source.owner.clone(),
             state: RunSetState::Running.into(),
-            attempts: (1..).zip(&spec.items).map(attempt).collect(),
+            attempts: attempts.collect(),
             folder: template.folder.clone(),
             created_ms: self.now_ms,
             has_check: !spec.check.is_empty(),
             spec: Some(spec),
             ..Default::default()
         };
+
+        // A set that has an image can do without a base to fork from.
         match self.fork_base(&set, create, changes) {
             Ok(()) => set.base_id.clone_from(&create.base_id),
             Err(refusal) if image_of(&set).is_empty() => return Err(refusal),
             Err(_) => {}
         }
+
         self.revision += 1;
         set.revision = self.revision;
         let created = summary(&set);
@@ -167,14 +172,17 @@ impl State {
         changes: &mut Changes,
     ) -> Result<ApplyResult, Refusal> {
         let id = run_set_id(&step.id)?;
+
         // The table's clone shares its records, and lets the action borrow the whole state.
         let before = self.run_sets.by_id.clone();
         let record = before.get(&id).ok_or_else(|| no_run_set(id))?;
         if record.run_set.as_ref().is_none_or(|set| set.revision != step.expect_revision) {
             return Err(Refusal::new(RefusalKind::Raced, format!("{id} has changed")));
         }
+
         self.act(record, step, changes)?;
         drop(before);
+
         self.revision += 1;
         let set = self.run_sets.get_mut(id)?;
         for new in &step.attempts {
@@ -183,6 +191,7 @@ impl State {
                 shorten(&mut attempt.reason);
             }
         }
+
         set.revision = self.revision;
         set.state = step.state;
         set.reason.clone_from(&step.reason);
@@ -202,8 +211,10 @@ impl State {
         changes: &mut Changes,
     ) -> Result<ApplyResult, Refusal> {
         let id = run_set_id(&end.id)?;
-        let is_owners = |set: &&RunSet| end.owner.is_empty() || set.owner == end.owner;
-        let last = summary(self.run_sets.get(id).filter(is_owners).ok_or_else(|| no_run_set(id))?);
+        let set =
+            self.run_sets.get(id).filter(|set| end.owner.is_empty() || set.owner == end.owner);
+        let last = summary(set.ok_or_else(|| no_run_set(id))?);
+
         if end.delete {
             for sandbox in sandboxes_of(&last) {
                 let desired = Desired::Deleted.into();
@@ -212,6 +223,7 @@ impl State {
                 // A user may have removed the sandbox.
                 let _ = self.set_desired(&set, changes);
             }
+
             self.run_sets.deactivate(id);
             self.run_sets.by_id.remove(&id);
             self.run_sets.by_name.remove(&key(&last.project, name_of(&last)));

@@ -111,9 +111,10 @@ impl Sandboxes {
 
     fn count(&mut self, project: &str, less: Usage, more: Usage) {
         let used = self.used_by(project).plus(more).minus(less);
-        match used == Usage::default() {
-            true => drop(self.used.remove(project)),
-            false => drop(self.used.insert(project.to_owned(), used)),
+        if used == Usage::default() {
+            self.used.remove(project);
+        } else {
+            self.used.insert(project.to_owned(), used);
         }
     }
 
@@ -169,6 +170,7 @@ impl Sandboxes {
         if self.by_id.contains_key(&id) {
             return Err(Refusal::new(RefusalKind::AlreadyExists, format!("{id} already exists")));
         }
+
         if !sandbox.is_deleted() {
             self.by_name.insert(name_key(sandbox), id);
         }
@@ -177,6 +179,7 @@ impl Sandboxes {
         self.nodes_by_image.insert(&record.image_digest, &node);
         self.by_folder.insert(sandbox);
         self.by_image.insert(&record.image_digest, &sandbox.project, id);
+
         if sandbox.expires_ms != 0 {
             self.by_expiry.insert((sandbox.expires_ms, id));
         }
@@ -193,6 +196,7 @@ impl Sandboxes {
         if is_low(sandbox) {
             self.low.insert((node, id));
         }
+
         let project = sandbox.project.clone();
         self.count(&project, Usage::default(), Usage::of(&record));
         self.by_id.insert(id, record);
@@ -203,6 +207,7 @@ impl Sandboxes {
         let record = self.by_id.remove(&id)?;
         self.moving.remove(&id);
         self.with_storage.remove(&id);
+
         if let Some(sandbox) = &record.sandbox {
             self.count(&sandbox.project, Usage::of(&record), Usage::default());
             self.free_name(id, sandbox);
@@ -217,6 +222,7 @@ impl Sandboxes {
             if let Some(at) = first_end_ms(sandbox) {
                 self.shared.remove(&(at, id));
             }
+
             let Ok(node) = node_id(&sandbox.node_id) else { return Some(record) };
             self.low.remove(&(node, id));
             self.nodes_by_image.remove(&record.image_digest, &node);
@@ -240,11 +246,12 @@ impl Sandboxes {
         owner: &str,
     ) -> Result<(SandboxId, &SandboxRecord), Refusal> {
         let id = sandbox_id(id)?;
-        let is_owners = |record: &&SandboxRecord| {
-            let owned_by = record.sandbox.as_ref().map_or("", |sandbox| sandbox.owner.as_str());
-            owner.is_empty() || owned_by == owner
-        };
-        let record = self.get(id).filter(is_owners).ok_or_else(|| no_sandbox(id))?;
+        let record = self.get(id).ok_or_else(|| no_sandbox(id))?;
+
+        let owned_by = record.sandbox.as_ref().map_or("", |sandbox| sandbox.owner.as_str());
+        if !owner.is_empty() && owned_by != owner {
+            return Err(no_sandbox(id));
+        }
         Ok((id, record))
     }
 

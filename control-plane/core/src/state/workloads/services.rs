@@ -57,13 +57,15 @@ impl State {
         let all = present.chain(changes.removed.iter().map(|it| (it, true)));
         let related = all.filter(|(it, _)| !it.services.is_empty() || service_of(it).is_some());
         let related: Vec<_> = related.map(|(it, is_gone)| (it.clone(), is_gone)).collect();
+
         for (sandbox, is_gone) in related {
             let is_deleted = is_gone || sandbox.is_deleted();
-            if let Some(service) = service_of(&sandbox).filter(|_| is_deleted) {
-                let unlink =
-                    |all: &mut Vec<v1::ServiceRef>| all.retain(|it| it.sandbox_id != sandbox.id);
-                self.change_services(&service.owner_id, changes, unlink);
+            if is_deleted && let Some(service) = service_of(&sandbox) {
+                self.change_services(&service.owner_id, changes, |services| {
+                    services.retain(|it| it.sandbox_id != sandbox.id);
+                });
             }
+
             let is_requested = sandbox_id(&sandbox.id)
                 .is_ok_and(|id| changes.desired.contains(&id) && !changes.continued.contains(&id));
             let wanted = if is_deleted {
@@ -78,6 +80,7 @@ impl State {
             } else {
                 continue;
             };
+
             for id in sandbox.services.iter().filter_map(|it| sandbox_id(&it.sandbox_id).ok()) {
                 self.follow_owner(id, wanted, changes);
             }

@@ -43,13 +43,15 @@ impl State {
         let sandbox = record.sandbox.as_ref().ok_or_else(|| no_sandbox(id))?;
         let name = name_of(sandbox);
         let remedy = Remedy::ListShares { sandbox: name.to_owned() };
+
         let mut shares = sandbox.shares.clone();
-        let done = match &command.action {
+        let result = match &command.action {
             Some(Action::Create(wanted)) => {
                 check_logged(record, lifecycle::Action::Configure)?;
                 if self.has_lost_creator(wanted) {
                     return Err(Refusal::unauthenticated("your access was revoked: log in again"));
                 }
+
                 let expires_ms = match command.ttl_s {
                     0 => 0,
                     ttl_s => self.now_ms.saturating_add(ttl_s.saturating_mul(1000)),
@@ -58,6 +60,7 @@ impl State {
                 if let Some(existing) = shares.iter().find(|share| serves_for(share, &new)) {
                     return Ok(ApplyResult::Share(existing.clone()));
                 }
+
                 if shares.len() >= SHARES_MAX {
                     let message =
                         format!("`{name}` has {SHARES_MAX} shares, the limit: revoke one");
@@ -76,8 +79,9 @@ impl State {
             }
             None => return Err(Refusal::invalid("the command is empty")),
         };
+
         self.set_shares(id, shares, changes);
-        Ok(done)
+        Ok(result)
     }
 
     /// Replaces a sandbox's shares. All such changes go through this method, which updates the
@@ -118,10 +122,11 @@ impl State {
     fn prune_shares(&mut self, until_ms: u64, changes: &mut Changes) {
         let due = self.sandboxes.shared.iter().take_while(|(at, _)| *at <= until_ms);
         for id in due.map(|(_, id)| *id).collect::<Vec<_>>() {
-            let shares = self.sandbox(id.as_bytes()).into_iter().flat_map(|found| &found.shares);
-            let lasts =
-                |share: &&Share| end_ms(share) > self.now_ms && !self.has_lost_creator(share);
-            self.set_shares(id, shares.filter(lasts).cloned().collect(), changes);
+            let shares =
+                self.sandbox(id.as_bytes()).into_iter().flat_map(|sandbox| &sandbox.shares);
+            let remaining =
+                shares.filter(|share| end_ms(share) > self.now_ms && !self.has_lost_creator(share));
+            self.set_shares(id, remaining.cloned().collect(), changes);
         }
     }
 
@@ -137,9 +142,8 @@ impl State {
 /// Returns whether an existing share takes the place of a new one, so that each connection to a
 /// sandbox through the E2B API gets the same tokens.
 fn serves_for(existing: &Share, new: &Share) -> bool {
-    let is_lasting = |share: &Share| share.port == 0 && share.expires_ms == 0;
-    is_lasting(existing)
-        && is_lasting(new)
+    let are_lasting = [existing, new].iter().all(|share| share.port == 0 && share.expires_ms == 0);
+    are_lasting
         && existing.creator == new.creator
         && (existing.operator, existing.public) == (new.operator, new.public)
 }

@@ -102,6 +102,7 @@ impl State {
         let (id, record) = self.sandboxes.owned(&command.id, &command.owner)?;
         let record = record.clone();
         let sandbox = record.sandbox.as_ref().ok_or_else(|| no_sandbox(id))?;
+
         match command.action {
             Some(sleep_command::Action::Wake(_)) => {
                 check_logged(&record, Action::Configure)?;
@@ -132,6 +133,7 @@ impl State {
     ) {
         let Some(record) = self.sandboxes.get(id) else { return };
         let Some(sandbox) = &record.sandbox else { return };
+
         let (desired, memory_id) = if options.discard_memory || is_interrupted(record) {
             (Desired::Stopped, 0)
         } else if sandbox.sleep.is_some() {
@@ -143,16 +145,19 @@ impl State {
         } else {
             (Desired::Paused, 0)
         };
+
         let sleep = v1::Sleep {
             trigger: trigger.into(),
             until_started: options.until_started,
             since_ms: sandbox.sleep.as_ref().map_or(self.now_ms, |sleep| sleep.since_ms),
         };
+
         // A newer generation would make the node start a paused sandbox that has exited.
         let desired = if sandbox.has_ended() { Desired::Stopped } else { desired };
         let reason = ASLEEP.to_owned();
         let new = DesiredState { desired, cause: Cause::Sleep, reason, sleep: Some(sleep) };
         self.steer_sandbox(id, new, changes);
+
         if let Some(sandbox) = self.sandboxes.sandbox_mut(id) {
             // A sandbox that a recovery withholds has kept its generation.
             sandbox.memory_id = memory_id.min(sandbox.generation);
@@ -181,6 +186,7 @@ impl State {
         if sandbox.should_run() {
             return Ok(());
         }
+
         self.check_node_not_lost(&sandbox)?;
         if !sandbox.wakes_on_use() {
             return Err(stays_down(&sandbox));
@@ -195,6 +201,7 @@ impl State {
             ))
             .with_remedy(Remedy::CheckStatus));
         }
+
         let id = sandbox.id.clone();
         let desired = Desired::Running.into();
         self.set_desired(&v1::SetDesiredCommand { id, desired, ..Default::default() }, changes)?;
@@ -230,25 +237,31 @@ impl State {
     ) -> Result<(), Refusal> {
         let node = node_id(&sandbox.node_id)?;
         let name = name_of(sandbox);
+
         let mut reserved = Vec::new();
         for sleeper in std::iter::once(sandbox).chain(services) {
             let id = sandbox_id(&sleeper.id)?;
             if self.sandboxes.get(id).is_some_and(|record| record.computing) {
                 continue;
             }
-            let action = match sleeper.id == sandbox.id {
-                true => format!("wake `{name}`"),
-                false => format!("wake `{}`, a service of `{name}`", name_of(sleeper)),
+
+            let action = if sleeper.id == sandbox.id {
+                format!("wake `{name}`")
+            } else {
+                format!("wake `{}`, a service of `{name}`", name_of(sleeper))
             };
             let Err(refusal) = self.reserve_again(id, sleeper, &action) else {
                 reserved.push(id);
                 continue;
             };
+
+            // One of them does not fit, so the others give their reservations back.
             for id in reserved {
-                let held = self.sandbox(id.as_bytes()).map(shape_of).unwrap_or_default();
+                let shape = self.sandbox(id.as_bytes()).map(shape_of).unwrap_or_default();
                 self.sandboxes.release_compute(id);
-                self.nodes.release(node, held.compute());
+                self.nodes.release(node, shape.compute());
             }
+
             if refusal.reason != Reason::NoCapacity || sandbox.node_binding().is_some() {
                 return Err(refusal);
             }
@@ -283,8 +296,11 @@ impl State {
         let reported = changes.sandboxes.iter().filter_map(|id| {
             let record = self.sandboxes.get(*id)?;
             let sandbox = record.sandbox.as_ref()?;
-            let is_current = sandbox.is_acknowledged() && sandbox.guest_runs();
-            let observed = sandbox.observed.as_ref().filter(|_| is_current)?;
+            if !sandbox.is_acknowledged() || !sandbox.guest_runs() {
+                return None;
+            }
+
+            let observed = sandbox.observed.as_ref()?;
             let applies = match observed.usage() {
                 Use::Unspecified => false,
                 Use::Resumed => stops_if_idle(sandbox),
@@ -298,6 +314,7 @@ impl State {
             };
             applies.then_some((*id, observed.usage()))
         });
+
         for (id, usage) in reported.collect::<Vec<_>>() {
             match usage {
                 Use::Idle => {
@@ -328,9 +345,11 @@ impl State {
         if stops_if_idle(owner) && !owner.has_ended() {
             return;
         }
+
         // Memory is of no use to a service whose owner boots, and a pause would keep its room.
         let discard_memory = !owner.desired().is_up() && owner.memory_id == 0;
         let options = SleepOptions { until_started: sleep.until_started, discard_memory };
+
         for link in &owner.services {
             let Some(service) = self.sandbox(&link.sandbox_id) else { continue };
             let is_due = match service.sleep.as_deref() {

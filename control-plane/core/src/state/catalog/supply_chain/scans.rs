@@ -50,6 +50,7 @@ impl SupplyChain {
         fn findings(record: &v1::ImageTrustRecord) -> impl Iterator<Item = &ImageFinding> {
             record.scan.iter().flat_map(|scan| &scan.findings)
         }
+
         let known: BTreeMap<_, _> = findings(record).map(|it| (identity(it), it)).collect();
         let unknown = reported.iter().map(identity).filter(|it| !known.contains_key(it));
         let mut first_seen: BTreeMap<_, _> = unknown.map(|it| (it, record.updated_ms)).collect();
@@ -61,6 +62,7 @@ impl SupplyChain {
                 }
             }
         }
+
         let mut all = Vec::new();
         let mut new = Vec::new();
         for finding in reported {
@@ -72,7 +74,9 @@ impl SupplyChain {
                 due_ms: 0,
                 ..finding.clone()
             };
-            new.extend(before.is_none().then(|| timed.clone()));
+            if before.is_none() {
+                new.push(timed.clone());
+            }
             all.push(timed);
         }
         (all, new)
@@ -109,11 +113,13 @@ impl State {
                 "the vulnerability database has changed since the scan began: scan again",
             ));
         };
+
         let digest = scan.digest.as_str();
         let usage = self.image_usage(Some(digest));
         let mut projects: BTreeSet<&str> = usage.keys().map(|(project, _)| *project).collect();
         let uploads = self.images.uploads().filter(|upload| upload.digest == digest);
         projects.extend(uploads.map(|upload| upload.project.as_str()));
+
         let mut records = Vec::new();
         for project in projects.into_iter().filter(|project| tables.has_room(project, digest)) {
             let mut record = tables.draft(project, digest, self.now_ms);
@@ -138,13 +144,17 @@ impl State {
             }
             records.push(record);
         }
-        records.into_iter().for_each(|record| self.supply_chain.insert(record));
+
+        for record in records {
+            self.supply_chain.insert(record);
+        }
         Ok(())
     }
 
     pub(super) fn mark_overdue(&mut self, mark: &v1::MarkOverdueCommand, changes: &mut Changes) {
         let record = self.supply_chain.records.get_mut(&key(&mark.project, &mark.digest));
         let Some(scan) = record.and_then(|record| record.scan.as_mut()) else { return };
+
         let due: BTreeSet<_> = mark.findings.iter().map(identity).collect();
         let mut marked = Vec::new();
         for finding in &mut scan.findings {
@@ -153,8 +163,10 @@ impl State {
                 marked.push(finding.clone());
             }
         }
+
         let usage = self.image_usage(Some(&mark.digest));
-        let found = event(&usage, (&mark.project, &mark.digest), &marked);
-        changes.image_events.extend(found.map(|event| v1::ImageEvent { overdue: true, ..event }));
+        if let Some(event) = event(&usage, (&mark.project, &mark.digest), &marked) {
+            changes.image_events.push(v1::ImageEvent { overdue: true, ..event });
+        }
     }
 }

@@ -43,24 +43,31 @@ impl State {
     /// Returns the uses of one image, or of all. A sandbox counts for its project, unless the
     /// project has the image only from a shared name.
     pub(crate) fn image_usage(&self, only: Option<&str>) -> Usage<'_> {
-        let is_wanted = |digest: &str| only.map_or(!digest.is_empty(), |only| only == digest);
         let mut usage = Usage::new();
-        for image in self.images.iter().filter(|image| is_wanted(&image.digest)) {
+        for image in self.images.iter().filter(|image| is_selected(&image.digest, only)) {
             let uses = usage.entry((image.project.as_str(), image.digest.as_str())).or_default();
             uses.names.push(&image.name);
         }
+
         let index = &self.sandboxes.by_image;
-        let digests = index.digests().filter(|digest| is_wanted(digest));
+        let digests = index.digests().filter(|digest| is_selected(digest, only));
         let groups =
             digests.flat_map(|digest| index.of(digest).map(move |(own, ids)| (digest, own, ids)));
-        // Commands depend on the result, and the result on this order.
+        // Commands depend on the result, and the project chosen for one group depends on the earlier ones.
+        // The order must therefore be the same on every member.
         let mut groups: Vec<_> = groups.collect();
         groups.sort_by_key(|(.., ids)| ids.first().copied());
+
         for (digest, own, ids) in groups {
-            let is_in_use = |project: &&str| usage.contains_key(&(*project, digest));
-            let has_record = |project: &&str| self.supply_chain.record(project, digest).is_some();
-            let project = [own, SHARED].into_iter().find(is_in_use);
-            let project = project.or_else(|| [own, SHARED].into_iter().find(has_record));
+            let candidates = [own, SHARED];
+            let project = candidates
+                .into_iter()
+                .find(|project| usage.contains_key(&(*project, digest)))
+                .or_else(|| {
+                    candidates
+                        .into_iter()
+                        .find(|project| self.supply_chain.record(project, digest).is_some())
+                });
             let uses = usage.entry((project.unwrap_or(own), digest)).or_default();
             uses.sandboxes.push(ids);
         }
@@ -73,16 +80,25 @@ impl State {
         let sets = self.run_sets.iter().filter(|set| !set.state().is_final());
         let mut expected: BTreeSet<&str> = sets.map(image_of).collect();
         expected.extend(self.images.uploads().map(|upload| upload.digest.as_str()));
-        let is_needed = |record: &v1::ImageTrustRecord| {
+
+        let mut unused = Vec::new();
+        for record in self.supply_chain.records() {
             let project = record.project.as_str();
             let digest = record.digest.as_str();
-            now_ms < record.updated_ms.saturating_add(GRACE_MS)
+            let is_needed = now_ms < record.updated_ms.saturating_add(GRACE_MS)
                 || expected.contains(digest)
                 || usage.contains_key(&(project, digest))
                 || usage.contains_key(&(SHARED, digest))
-                || project == SHARED && digests.contains(digest)
-        };
-        let unused = self.supply_chain.records().filter(|record| !is_needed(record));
-        unused.map(|record| key(&record.project, &record.digest)).collect()
+                || project == SHARED && digests.contains(digest);
+            if !is_needed {
+                unused.push(key(project, digest));
+            }
+        }
+        unused
     }
+}
+
+/// Returns whether a digest is the `only` one that is asked for, or is any digest if there is none.
+fn is_selected(digest: &str, only: Option<&str>) -> bool {
+    only.map_or(!digest.is_empty(), |only| only == digest)
 }

@@ -49,6 +49,7 @@ pub(crate) fn view(
     let latest = records.max_by_key(|record| {
         (record.scan.as_ref().map(|scan| scan.scanned_ms), record.failure.is_some())
     });
+
     let mut image = v1::ImageTrust {
         project: project.to_owned(),
         digest: digest.to_owned(),
@@ -57,6 +58,7 @@ pub(crate) fn view(
         failure: latest.and_then(|record| record.failure.clone()),
         ..v1::ImageTrust::default()
     };
+
     for finding in image.scan.iter_mut().flat_map(|scan| &mut scan.findings) {
         finding.due_ms = clock.due_ms(finding).unwrap_or(0);
         finding.overdue = clock.is_overdue(finding, now_ms);

@@ -40,6 +40,7 @@ impl State {
     /// Returns all that grants access at the time `now_ms`.
     pub fn grants(&self, now_ms: u64) -> Grants {
         let mut grants = Grants::default();
+
         for access in self.access().into_iter().filter(|access| access.revoked_ms == 0) {
             if access.role() == TokenRole::Node {
                 grants.nodes.insert(access.name);
@@ -54,6 +55,7 @@ impl State {
             }
             grants.users.insert(access.name);
         }
+
         let join = self
             .tokens
             .by_id
@@ -62,6 +64,7 @@ impl State {
         let scoped = self.scoped_tokens.ids().filter_map(|id| self.scoped_tokens.valid(id, now_ms));
         let ids = join.map(|token| &token.id).chain(scoped.map(|token| &token.id));
         grants.tokens = ids.map(|id| id_text::<TokenId>(id)).collect();
+
         let sessions = self.sessions.records().filter(|session| session.expires_ms > now_ms);
         grants.sessions = sessions.map(|session| session.user.clone()).collect();
         let secrets = self.policies.secrets.values();
@@ -71,6 +74,7 @@ impl State {
             let project = if key.project.is_empty() { "(shared)" } else { &key.project };
             grants.signing_keys.insert(project.to_owned());
         }
+
         for policy in self.policies.documents.values() {
             match (policy.project.as_str(), policy.name.as_str()) {
                 ("", "") => grants.ceilings.insert("(cluster)".to_owned()),
@@ -78,6 +82,7 @@ impl State {
                 (project, name) => grants.policies.insert(format!("{project}/{name}")),
             };
         }
+
         for sandbox in self.sandboxes.after(None).filter_map(|(_, record)| record.sandbox.as_ref())
         {
             let name = sandbox.spec.as_ref().map_or("", |spec| &spec.name);

@@ -85,19 +85,26 @@ impl State {
     }
 
     /// Under the older rules, removes a node from the checkpoints whose content its catalog lacks.
-    fn forget_other_copies(&mut self, node: NodeId, held: &[Vec<u8>], changes: &mut Changes) {
+    fn forget_other_copies(&mut self, node: NodeId, listed_ids: &[Vec<u8>], changes: &mut Changes) {
         let recovered_ms = self.recovery.as_ref().map_or(0, |recovery| recovery.since_ms);
-        let is_held = |checkpoint: &Checkpoint| held.binary_search(&checkpoint.id).is_ok();
-        let on_node = || self.checkpoints.on_node(node);
+        let (listed, unlisted): (Vec<&Checkpoint>, Vec<&Checkpoint>) = self
+            .checkpoints
+            .on_node(node)
+            .partition(|checkpoint| listed_ids.binary_search(&checkpoint.id).is_ok());
+
         // A node that took a checkpoint may not have been told of the records that share its content.
-        let kept: Vec<&Checkpoint> = on_node().filter(|checkpoint| is_held(checkpoint)).collect();
-        let is_given_up = |checkpoint: &&Checkpoint| {
-            let is_kept = |part| kept.iter().any(|other| other.parts.contains(part));
-            !is_held(checkpoint)
-                && created_ms(checkpoint) <= recovered_ms
-                && !checkpoint.parts.iter().all(is_kept)
-        };
-        let ids: Vec<_> = on_node().filter(is_given_up).map(|it| it.id.clone()).collect();
+        // It still has such a record's data if the listed ones cover all of its parts.
+        let mut ids = Vec::new();
+        for checkpoint in unlisted {
+            let is_covered = checkpoint
+                .parts
+                .iter()
+                .all(|part| listed.iter().any(|other| other.parts.contains(part)));
+            if created_ms(checkpoint) <= recovered_ms && !is_covered {
+                ids.push(checkpoint.id.clone());
+            }
+        }
+
         for id in ids {
             self.edit_checkpoint(&id, changes, |checkpoint| {
                 checkpoint.holders.retain(|holder| holder != node.as_bytes());
@@ -111,23 +118,33 @@ impl State {
     pub(super) fn share_holders(&mut self, changes: &mut Changes) {
         let awaited = self.recovery.iter().flat_map(|recovery| &recovery.awaited_inventories);
         let awaited: BTreeSet<&Vec<u8>> = awaited.collect();
-        let ready =
-            || self.checkpoints.after(None).filter(|it| it.state() == CheckpointState::Ready);
+        let ready: Vec<&Checkpoint> = self
+            .checkpoints
+            .after(None)
+            .filter(|it| it.state() == CheckpointState::Ready)
+            .collect();
+
         let mut holders_of: BTreeMap<&[u8], BTreeSet<&Vec<u8>>> = BTreeMap::new();
-        for checkpoint in ready() {
+        for checkpoint in &ready {
             let reported = checkpoint.holders.iter().filter(|node| !awaited.contains(node));
             for part in &checkpoint.parts {
                 holders_of.entry(&part.manifest).or_default().extend(reported.clone());
             }
         }
-        let found = ready().filter(|it| it.holders.is_empty()).filter_map(|checkpoint| {
+
+        // A node counts as a holder only if it has every part.
+        let mut new_holders = Vec::new();
+        for checkpoint in ready.iter().filter(|it| it.holders.is_empty()) {
             let of_parts =
                 checkpoint.parts.iter().map(|part| holders_of[&part.manifest[..]].clone());
-            let of_all = of_parts.reduce(|first, second| &first & &second)?;
-            let holders: Vec<Vec<u8>> = of_all.into_iter().cloned().collect();
-            (!holders.is_empty()).then(|| (checkpoint.id.clone(), holders))
-        });
-        for (id, holders) in found.collect::<Vec<_>>() {
+            let of_all = of_parts.reduce(|first, second| &first & &second).unwrap_or_default();
+            if !of_all.is_empty() {
+                let holders: Vec<Vec<u8>> = of_all.into_iter().cloned().collect();
+                new_holders.push((checkpoint.id.clone(), holders));
+            }
+        }
+
+        for (id, holders) in new_holders {
             self.edit_checkpoint(&id, changes, |checkpoint| {
                 checkpoint.fetchers.retain(|fetcher| !holders.contains(fetcher));
                 checkpoint.holders = holders;

@@ -39,10 +39,8 @@ impl State {
             self.nodes.check_epoch(node, inventory.node_epoch)?;
         }
 
-        let is_awaited = match inventory.from_bucket {
-            true => self.awaits_bucket(),
-            false => self.awaits_inventory(node),
-        };
+        let is_awaited =
+            if inventory.from_bucket { self.awaits_bucket() } else { self.awaits_inventory(node) };
         self.revision += 1;
         for copy in inventory.copies {
             if is_awaited && !inventory.from_bucket {
@@ -52,21 +50,27 @@ impl State {
                 self.adopt_copy(copy, node, changes);
             }
         }
-        for name in inventory.images.into_iter().filter(|_| is_awaited) {
-            self.adopt_image(name);
+        if is_awaited {
+            for name in inventory.images {
+                self.adopt_image(name);
+            }
         }
+
+        // An inventory comes in pages. Only the last one shows what the node lacks.
         if !inventory.is_last {
             return Ok(ApplyResult::Nothing);
         }
-        if let Some(held) = inventory.held.filter(|_| is_awaited) {
-            self.compare_unlisted_copies(node, held.ids, changes);
+        if is_awaited && let Some(listed) = inventory.held {
+            self.compare_unlisted_copies(node, listed.ids, changes);
         }
         if let Some(recovery) = &mut self.recovery {
-            match inventory.from_bucket {
-                true => recovery.has_read_bucket = true,
-                false => recovery.awaited_inventories.retain(|id| id != node.as_bytes()),
+            if inventory.from_bucket {
+                recovery.has_read_bucket = true;
+            } else {
+                recovery.awaited_inventories.retain(|id| id != node.as_bytes());
             }
         }
+
         if is_awaited {
             self.share_holders(changes);
             self.demote_superseded_writers(changes);
@@ -80,8 +84,8 @@ impl State {
     fn adopt_copy(&mut self, copy: v1::CheckpointCopy, node: NodeId, changes: &mut Changes) {
         let Some(mut record) = copy.record else { return };
         // The node had another id if it has joined in the window, or was removed since.
-        let is_held = !record.holders.is_empty();
-        record.holders = if is_held { vec![node.to_vec()] } else { Vec::new() };
+        let has_copy = !record.holders.is_empty();
+        record.holders = if has_copy { vec![node.to_vec()] } else { Vec::new() };
         record.fetchers.clear();
         record.progress = None;
         record.parts = copy.parts;
@@ -89,15 +93,24 @@ impl State {
         if record.state() != CheckpointState::Ready {
             return;
         }
-        copy.disk.into_iter().for_each(|disk| self.adopt_disk(disk));
+
+        if let Some(disk) = copy.disk {
+            self.adopt_disk(disk);
+        }
         let is_content = record.sandbox_id.is_empty();
         if is_content && self.disks.find(subject_of(&record)).is_none() {
             return;
         }
-        let is_same = |known: &&Checkpoint| {
-            known.id == record.id || (record.id.is_empty() && has_same_parts(known, &record))
-        };
-        let known = self.checkpoints.of_subject(subject_of(&record)).rev().find(is_same).cloned();
+
+        // A copy without an id can be recognised only by its content.
+        let known = self
+            .checkpoints
+            .of_subject(subject_of(&record))
+            .rev()
+            .find(|known| {
+                known.id == record.id || (record.id.is_empty() && has_same_parts(known, &record))
+            })
+            .cloned();
         match known {
             Some(known) if known.state() != CheckpointState::Ready => {
                 self.edit_checkpoint(&known.id, changes, |failed| {
@@ -139,11 +152,13 @@ impl State {
         self.projects.ensure(&record.project, self.now_ms);
         if let Some(other) = self.checkpoints.named(&record.project, &record.name).cloned() {
             let spare_name = self.spare_name(&record.name);
-            match self.yields_name(created_ms(&other), created_ms(&record)) {
-                true => self.edit_checkpoint(&other.id, changes, |other| other.name = spare_name),
-                false => record.name = spare_name,
+            if self.yields_name(created_ms(&other), created_ms(&record)) {
+                self.edit_checkpoint(&other.id, changes, |other| other.name = spare_name);
+            } else {
+                record.name = spare_name;
             }
         }
+
         changes.storage.extend(SandboxId::try_from(record.sandbox_id.as_slice()).ok());
         self.add_checkpoint(record, changes);
     }
@@ -194,11 +209,13 @@ impl State {
         self.projects.ensure(&project, self.now_ms);
         if let Some(other) = self.disks.named(&project, &name).cloned() {
             let spare_name = self.spare_name(&name);
-            match self.yields_name(other.created_ms, id.unix_ms()) {
-                true => self.disks.rename(&other.id, spare_name),
-                false => name = spare_name,
+            if self.yields_name(other.created_ms, id.unix_ms()) {
+                self.disks.rename(&other.id, spare_name);
+            } else {
+                name = spare_name;
             }
         }
+
         let created_ms = id.unix_ms();
         let disk = v1::Disk {
             id: offered.id,
@@ -253,21 +270,28 @@ impl State {
 
     /// Keeps the newest checkpoint of each sandbox that no node has offered, as a manual one.
     pub(super) fn keep_unclaimed_checkpoints(&mut self, changes: &mut Changes) {
-        let is_usable =
-            |checkpoint: &&Checkpoint| is_complete(checkpoint) && self.survives(checkpoint, &[]);
-        let is_unclaimed = |checkpoint: &&Checkpoint| {
-            let newest =
-                || self.checkpoints.of_subject(&checkpoint.sandbox_id).rev().find(is_usable);
-            checkpoint.kind() != CheckpointKind::Manual
-                && self.sandbox(&checkpoint.sandbox_id).is_none()
-                && self.is_in_data_loss_window(created_ms(checkpoint))
-                && newest().is_some_and(|newest| newest.id == checkpoint.id)
-        };
-        let unclaimed = self.checkpoints.after(None).filter(is_unclaimed);
+        let unclaimed =
+            self.checkpoints.after(None).filter(|checkpoint| self.is_unclaimed(checkpoint));
         for id in unclaimed.map(|checkpoint| checkpoint.id.clone()).collect::<Vec<_>>() {
-            self.edit_checkpoint(&id, changes, |kept| kept.set_kind(CheckpointKind::Manual));
+            self.edit_checkpoint(&id, changes, |checkpoint| {
+                checkpoint.set_kind(CheckpointKind::Manual);
+            });
             self.add_note(RecoveryNoteKind::KeptCheckpoint, &id, "");
         }
+    }
+
+    /// Returns whether a checkpoint is the newest usable one of a sandbox that the recovery has lost.
+    fn is_unclaimed(&self, checkpoint: &Checkpoint) -> bool {
+        if checkpoint.kind() == CheckpointKind::Manual
+            || self.sandbox(&checkpoint.sandbox_id).is_some()
+            || !self.is_in_data_loss_window(created_ms(checkpoint))
+        {
+            return false;
+        }
+
+        let mut newest_first = self.checkpoints.of_subject(&checkpoint.sandbox_id).rev();
+        let newest = newest_first.find(|other| is_complete(other) && self.survives(other, &[]));
+        newest.is_some_and(|newest| newest.id == checkpoint.id)
     }
 }
 

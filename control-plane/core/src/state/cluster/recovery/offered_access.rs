@@ -26,11 +26,14 @@ impl Offer {
         }
 
         let spec = self.desired.spec.clone().unwrap_or_default();
-        let permanent = |pattern| v1::Allowance { pattern, expires_ms: 0 };
         v1::OfferedAccess {
             revision: self.desired.revision,
             owner: self.desired.owner.clone(),
-            allowances: spec.allow.into_iter().map(permanent).collect(),
+            allowances: spec
+                .allow
+                .into_iter()
+                .map(|pattern| v1::Allowance { pattern, expires_ms: 0 })
+                .collect(),
             restriction: spec.restriction,
         }
     }
@@ -55,14 +58,12 @@ impl State {
         let spec = sandbox.spec.get_or_insert_default();
         let access = offer.newest_access();
         if access.revision > backup_revision {
-            let end_of = |pattern: &String| {
-                let granted = access.allowances.iter().filter(|it| it.pattern == *pattern);
-                granted.map(|it| if it.expires_ms == 0 { u64::MAX } else { it.expires_ms }).max()
-            };
-            spec.allow.retain(|pattern| end_of(pattern) == Some(u64::MAX));
+            spec.allow.retain(|pattern| allowed_until(&access, pattern) == Some(u64::MAX));
             if is_untouched {
                 sandbox.allowances.retain_mut(|allowance| {
-                    let Some(end_ms) = end_of(&allowance.pattern) else { return false };
+                    let Some(end_ms) = allowed_until(&access, &allowance.pattern) else {
+                        return false;
+                    };
                     if end_ms != u64::MAX && !(1..end_ms).contains(&allowance.expires_ms) {
                         allowance.expires_ms = end_ms;
                     }
@@ -142,4 +143,10 @@ impl State {
             self.note_created(id, vec![sandbox.id]);
         }
     }
+}
+
+/// Returns the time until which a node allows a destination, which is `u64::MAX` if it has no end.
+fn allowed_until(access: &v1::OfferedAccess, pattern: &str) -> Option<u64> {
+    let allowances = access.allowances.iter().filter(|it| it.pattern == pattern);
+    allowances.map(|it| if it.expires_ms == 0 { u64::MAX } else { it.expires_ms }).max()
 }

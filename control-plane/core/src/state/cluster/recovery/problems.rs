@@ -96,9 +96,11 @@ impl State {
                 &checkpoint.name,
             )));
         }
+
         let record = self.sandbox(&note.id).filter(|sandbox| !sandbox.is_deleted())?;
         let sandbox = path(&record.project, name_of(record));
         let is_placed_again = record.epoch >= self.lowest_new_epoch();
+
         match note.kind() {
             RecoveryNoteKind::Missing if !is_placed_again => {
                 Some(RecoveryProblem::MissingSandbox(sandbox))

@@ -102,8 +102,10 @@ impl State {
     ) -> Result<ApplyResult, Refusal> {
         let node = node_id(&command.node_id)?;
         self.nodes.check_epoch(node, command.node_epoch)?;
-        let is_awaited = self.awaits_rights(node);
-        let Some(recovery) = self.recovery.as_mut().filter(|_| is_awaited) else {
+        if !self.awaits_rights(node) {
+            return Ok(ApplyResult::Nothing);
+        }
+        let Some(recovery) = &mut self.recovery else {
             return Ok(ApplyResult::Nothing);
         };
 
@@ -170,8 +172,9 @@ impl State {
 
         for removal in &newer.removed_users {
             let known = self.projects.removed.get(&removal.name);
-            let order = |it: &v1::RemovedUser| (it.revision, it.reused);
-            if known.is_none_or(|known| order(known) < order(removal)) {
+            if known.is_none_or(|known| {
+                (known.revision, known.reused) < (removal.revision, removal.reused)
+            }) {
                 self.dedup.forget(&removal.name);
                 self.projects.removed.insert(removal.name.clone(), removal.clone());
             }
@@ -208,12 +211,11 @@ impl State {
             }
         }
 
-        let id_of = |record: &v1::ScopedTokenRecord| record.token.as_ref().map(|it| it.id.clone());
-        let was_known = index(&base.scoped_tokens, id_of);
-        let reported = index(&newer.scoped_tokens, id_of);
+        let was_known = index(&base.scoped_tokens, id_of_token);
+        let reported = index(&newer.scoped_tokens, id_of_token);
         let mut merged: BTreeMap<_, v1::ScopedTokenRecord> = BTreeMap::new();
         for mut record in current.scoped_tokens.iter().cloned() {
-            let id = id_of(&record);
+            let id = id_of_token(&record);
             match reported.get(&id) {
                 Some(reported) => unite_scoped_tokens(&mut record, reported),
                 // The record of a token is dropped some time after its end.
@@ -245,20 +247,21 @@ impl State {
         newer: &RightsRecord,
         changes: &mut Changes,
     ) {
-        let key_of = |record: &v1::PolicyRecord| key(&record.project, &record.name);
-        let is_same = |one: &v1::PolicyRecord, other: &v1::PolicyRecord| {
-            one.updated_ms == other.updated_ms
-                && (one.spec.is_none() || other.spec.is_none() || one.spec == other.spec)
-        };
-
         let documents = &mut self.policies.documents;
-        for (key, reported) in
-            replacements(documents, &base.policies, &newer.policies, key_of, is_same)
-        {
+        let replacements = replacements(
+            documents,
+            &base.policies,
+            &newer.policies,
+            |record| key(&record.project, &record.name),
+            is_same_document,
+        );
+
+        for (key, reported) in replacements {
             match reported {
                 Some(mut record) => {
-                    let lost = || v1::PolicySpec { document: LOST_DOCUMENT.to_owned() };
-                    record.spec.get_or_insert_with(lost);
+                    record.spec.get_or_insert_with(|| v1::PolicySpec {
+                        document: LOST_DOCUMENT.to_owned(),
+                    });
                     documents.insert(key.clone(), record);
                 }
                 None => drop(documents.remove(&key)),
@@ -268,18 +271,16 @@ impl State {
     }
 
     fn follow_secrets(&mut self, base: &RightsRecord, newer: &RightsRecord, changes: &mut Changes) {
-        let key_of = |record: &v1::SecretRecord| key(&record.project, &record.name);
-        let is_same = |one: &v1::SecretRecord, other: &v1::SecretRecord| {
-            let sealed = |record: &v1::SecretRecord| {
-                record.spec.as_ref().map(|spec| spec.sealed.clone()).filter(|it| !it.is_empty())
-            };
-            let is_other_value = sealed(one).zip(sealed(other)).is_some_and(|(a, b)| a != b);
-            one.updated_ms == other.updated_ms && !is_other_value
-        };
-
         let secrets = &mut self.policies.secrets;
-        for (key, reported) in replacements(secrets, &base.secrets, &newer.secrets, key_of, is_same)
-        {
+        let replacements = replacements(
+            secrets,
+            &base.secrets,
+            &newer.secrets,
+            |record| key(&record.project, &record.name),
+            is_same_secret,
+        );
+
+        for (key, reported) in replacements {
             // A secret whose new value is not known is deleted, so that the old one is not used.
             match reported.filter(|record| record.spec.is_some()) {
                 Some(record) => secrets.insert(key.clone(), record),
@@ -290,15 +291,12 @@ impl State {
     }
 
     fn follow_signing_keys(&mut self, base: &RightsRecord, newer: &RightsRecord) {
-        let by_project = |keys: &[v1::SigningKey]| -> Vec<Vec<v1::SigningKey>> {
-            keys.chunk_by(|a, b| a.project == b.project).map(<[_]>::to_vec).collect()
-        };
-        let was_known = by_project(&base.signing_keys);
+        let was_known = keys_by_project(&base.signing_keys);
         let was_known = index(&was_known, |keys| keys[0].project.clone());
 
         // The list of a project stays if its current key is another one than was last adopted.
         let mut merged: BTreeMap<String, Vec<v1::SigningKey>> = BTreeMap::new();
-        for keys in by_project(&newer.signing_keys) {
+        for keys in keys_by_project(&newer.signing_keys) {
             merged.insert(keys[0].project.clone(), keys);
         }
         for keys in self.supply_chain.key_lists() {
@@ -332,11 +330,14 @@ impl State {
         }
 
         // An operator may have deleted a project since the recovery. Nothing of it may return.
-        let exists = |project: &String| self.projects.by_name.contains_key(project);
         let documents = self.policies.documents.iter().map(|(key, _)| key);
         let keys = documents.chain(self.policies.secrets.iter().map(|(key, _)| key));
-        let orphans: Vec<Key> =
-            keys.filter(|(project, _)| !project.is_empty() && !exists(project)).cloned().collect();
+        let orphans: Vec<Key> = keys
+            .filter(|(project, _)| {
+                !project.is_empty() && !self.projects.by_name.contains_key(project)
+            })
+            .cloned()
+            .collect();
         for key in orphans {
             self.policies.documents.remove(&key);
             self.policies.secrets.remove(&key);
@@ -359,6 +360,40 @@ fn index<K: Ord, V>(records: &[V], key_of: impl Fn(&V) -> K) -> BTreeMap<K, &V> 
     records.iter().map(|record| (key_of(record), record)).collect()
 }
 
+fn id_of_token(record: &v1::ScopedTokenRecord) -> Option<Vec<u8>> {
+    record.token.as_ref().map(|token| token.id.clone())
+}
+
+/// Splits a list of keys, in which those of each project are adjacent.
+fn keys_by_project(keys: &[v1::SigningKey]) -> Vec<Vec<v1::SigningKey>> {
+    keys.chunk_by(|a, b| a.project == b.project).map(<[_]>::to_vec).collect()
+}
+
+/// Compares two records of a policy. One that had no room for its document is compared by its time.
+fn is_same_document(one: &v1::PolicyRecord, other: &v1::PolicyRecord) -> bool {
+    one.updated_ms == other.updated_ms
+        && (one.spec.is_none() || other.spec.is_none() || one.spec == other.spec)
+}
+
+/// Compares two records of a secret. One without its value is compared by its time.
+fn is_same_secret(one: &v1::SecretRecord, other: &v1::SecretRecord) -> bool {
+    let is_other_value = match (&one.spec, &other.spec) {
+        (Some(one), Some(other)) => {
+            !one.sealed.is_empty() && !other.sealed.is_empty() && one.sealed != other.sealed
+        }
+        _ => false,
+    };
+    one.updated_ms == other.updated_ms && !is_other_value
+}
+
+/// Returns whether two entries are both missing, or are the same.
+fn agree<V>(one: Option<&V>, other: Option<&V>, is_same: impl Fn(&V, &V) -> bool) -> bool {
+    match (one, other) {
+        (Some(one), Some(other)) => is_same(one, other),
+        (one, other) => one.is_none() && other.is_none(),
+    }
+}
+
 /// Returns the entries of a table that a newer record changes, each with its new value or `None`.
 /// An entry that has changed since the `base` was adopted is left alone.
 fn replacements<V: Clone>(
@@ -370,17 +405,13 @@ fn replacements<V: Clone>(
 ) -> Vec<(Key, Option<V>)> {
     let base = index(base, &key_of);
     let newer = index(newer, &key_of);
-    let agree = |one: Option<&V>, other: Option<&V>| match (one, other) {
-        (Some(one), Some(other)) => is_same(one, other),
-        (one, other) => one.is_none() && other.is_none(),
-    };
 
     let keys: BTreeSet<&Key> = base.keys().chain(newer.keys()).collect();
     let mut replacements = Vec::new();
     for key in keys {
         let current = table.get(key);
         let reported = newer.get(key).copied();
-        if agree(current, base.get(key).copied()) && !agree(current, reported) {
+        if agree(current, base.get(key).copied(), &is_same) && !agree(current, reported, &is_same) {
             replacements.push((key.clone(), reported.cloned()));
         }
     }

@@ -61,11 +61,13 @@ impl State {
     ) -> Result<ApplyResult, Refusal> {
         let node = node_id(&adopt.node_id)?;
         self.nodes.check_epoch(node, adopt.node_epoch)?;
+
         let offered = adopt.sandbox.clone().unwrap_or_default();
         let desired = offered.desired.unwrap_or_default();
         let id = sandbox_id(&desired.sandbox_id)?;
         let observed = offered.observed.unwrap_or_default();
         let offer = Offer { id, node, desired, observed, access: offered.access };
+
         let is_deleted = offer.desired.desired().action() == Some(Action::Delete)
             || offer.observed.phase().is_deletion();
         // A recovery by an earlier release has no progress, and adopts only new sandboxes.
@@ -73,12 +75,15 @@ impl State {
         if is_deleted || !(is_reconciled || self.may_have_forgotten(id)) {
             return Err(Refusal::precondition(format!("{id} cannot be adopted")));
         }
-        // A sandbox that its node has offered before has been removed since.
+
+        // A node offers all of its unknown sandboxes in its first session after the recovery. One that is
+        // unknown at a later offer was adopted then, and has been removed since.
         let is_first_offer = !self.node_has(&adopt.node_id, NodeFeature::Inventory)
             || self
                 .recovery
                 .iter()
                 .all(|recovery| recovery.awaited_offers.contains(&adopt.node_id));
+
         match self.sandbox(id.as_bytes()).cloned() {
             None if self.may_have_forgotten(id) && is_first_offer => {
                 self.adopt_new(&offer, changes)?;
@@ -98,6 +103,7 @@ impl State {
             project => project.to_owned(),
         };
         self.projects.ensure(&project, self.now_ms);
+
         let mut spec = desired.spec.clone().unwrap_or_default();
         // Otherwise a node could obtain any secret by reporting a sandbox that names it.
         if !std::mem::take(&mut spec.secrets).is_empty() {
@@ -107,6 +113,7 @@ impl State {
         // The name may have been reused since the recovery.
         let name = self.take_name(&project, &spec.name, *id);
         spec.name = name.or_else(|_| self.take_name(&project, "", *id))?;
+
         let mut sandbox = self.new_sandbox(NewSandbox {
             id: *id,
             project,
@@ -120,15 +127,20 @@ impl State {
         self.adopt_network(offer, &mut sandbox, true);
         self.insert_offered(offer, sandbox.clone(), desired.image_digest.clone(), changes)?;
         self.adopt_owner(offer, true, changes);
+
         if self.recovery.is_some() {
+            // A node offers a sandbox and its services in any order, so the link is made from both ends.
             self.link_service(&sandbox, changes);
             let on_node = self.sandboxes.on_node(offer.node);
             let others = on_node.filter_map(|other| self.sandbox(other.as_bytes()));
-            let is_its_service = |other: &&v1::Sandbox| {
-                let service = other.spec.as_ref().and_then(|spec| spec.service.as_ref());
-                service.is_some_and(|service| service.owner_id == sandbox.id)
-            };
-            for service in others.filter(is_its_service).cloned().collect::<Vec<_>>() {
+            let services: Vec<v1::Sandbox> = others
+                .filter(|other| {
+                    let service = other.spec.as_ref().and_then(|spec| spec.service.as_ref());
+                    service.is_some_and(|service| service.owner_id == sandbox.id)
+                })
+                .cloned()
+                .collect();
+            for service in services {
                 self.link_service(&service, changes);
             }
         }
@@ -145,9 +157,11 @@ impl State {
     ) {
         let Some((id, record)) = self.sandboxes.by_name(project, name) else { return };
         let is_removed = id < later && record.sandbox.iter().any(|it| self.is_withheld(it));
-        let Some(new_name) = self.take_name(project, "", id).ok().filter(|_| is_removed) else {
+        if !is_removed {
             return;
-        };
+        }
+        let Ok(new_name) = self.take_name(project, "", id) else { return };
+
         let Some(mut record) = self.sandboxes.remove(id) else { return };
         self.revision += 1;
         let sandbox = record.sandbox.get_or_insert_default();
@@ -167,9 +181,11 @@ impl State {
     ) -> Result<(), Refusal> {
         let is_same_node = known.node_id == offer.node.as_bytes();
         let is_withheld = self.is_withheld(known);
+
         // A sandbox that must never run twice stays where it has run since the hold.
         let has_continued =
             !is_withheld && !is_same_node && needs_lease(known) && known.has_guest();
+
         // After two restores, the backup may have an epoch that the first one has abandoned.
         let is_offered = self.recovery.iter().any(|recovery| recovery.offered.contains(&known.id));
         let is_later =
@@ -177,9 +193,11 @@ impl State {
         let is_newer = (offer.desired.epoch > known.epoch || is_later)
             && !is_planted(Planted::OfferedEpochIgnored);
         let is_current = offer.desired.epoch == known.epoch && is_same_node && is_withheld;
+
         if is_current || (is_newer && !has_continued) {
             return self.follow_offer(offer, known, changes);
         }
+
         if !is_same_node {
             changes.displaced.push(offer.removal());
             if is_newer || !offer.has_ended() {
@@ -204,6 +222,8 @@ impl State {
         self.end_move(offer.id);
         let Some(record) = self.sandboxes.remove(offer.id) else { return Ok(()) };
         self.nodes.release(node_id(&known.node_id)?, held_by(&record));
+
+        // The recorded node must give up its copy, which may still run there.
         if known.node_id != offer.node.as_bytes() {
             let generation = known.generation + 1;
             let desired = Desired::Deleted.into();
@@ -214,10 +234,14 @@ impl State {
                 self.add_note(RecoveryNoteKind::Displaced, &known.id, &node);
             }
         }
+
         if let Some(recovery) = &mut self.recovery {
-            let is_missing = |note: &v1::RecoveryNote| note.kind() == RecoveryNoteKind::Missing;
-            recovery.notes.retain(|note| note.id != known.id || !is_missing(note));
+            recovery
+                .notes
+                .retain(|note| note.id != known.id || note.kind() != RecoveryNoteKind::Missing);
         }
+
+        // Take over the settings that may have changed since the backup.
         let mut sandbox = record.sandbox.unwrap_or_default();
         let newer = offer.desired.spec.clone().unwrap_or_default();
         let spec = sandbox.spec.get_or_insert_default();
@@ -226,9 +250,11 @@ impl State {
         spec.pool = newer.pool;
         spec.folder = newer.folder;
         spec.sleep = newer.sleep;
+
         let mounts = spec.storage.iter_mut().flat_map(|storage| &mut storage.disks);
         let newer_mounts = newer.storage.iter().flat_map(|storage| &storage.disks);
         mounts.zip(newer_mounts).for_each(|(mount, newer)| mount.clone = newer.clone);
+
         let is_arriving = offer.desired.storage.as_ref().is_some_and(|storage| storage.arriving);
         if let Some(status) = &mut sandbox.storage {
             status.transit.take_if(|transit| match transit.state() {
@@ -236,6 +262,7 @@ impl State {
                 _ => offer.desired.desired().is_up(),
             });
         }
+
         self.revision += 1;
         sandbox.revision = self.revision;
         sandbox.node_id = offer.node.to_vec();
@@ -259,14 +286,17 @@ impl State {
         let Offer { id, node, desired, .. } = offer;
         let has_ended = offer.has_ended();
         let spec = sandbox.spec.get_or_insert_default();
+
         // Accept only GPUs that the node has. An exited sandbox has released its GPUs.
-        sandbox.gpus = match has_ended || spec.gpus.is_none() {
-            true => Vec::new(),
-            false => self.nodes.known_gpus(*node, &desired.gpus),
+        sandbox.gpus = if has_ended || spec.gpus.is_none() {
+            Vec::new()
+        } else {
+            self.nodes.known_gpus(*node, &desired.gpus)
         };
         if sandbox.gpus.is_empty() && !has_ended {
             spec.gpus = None;
         }
+
         sandbox.epoch = desired.epoch;
         sandbox.generation = self.generation_after(offer, &sandbox);
         sandbox.job.clone_from(&desired.job);
@@ -274,9 +304,12 @@ impl State {
             let wanted = self.wanted_by(offer, &sandbox);
             write_desired(&mut sandbox, wanted);
         }
+
         let may_resume = sandbox.sleep.is_some() || sandbox.desired().is_up();
-        let memory = desired.sleep.filter(|_| may_resume && self.recovery.is_some());
+        let is_recovering = self.recovery.is_some();
+        let memory = if is_recovering && may_resume { desired.sleep } else { None };
         sandbox.memory_id = memory.map_or(0, |memory| memory.memory_id.min(sandbox.generation));
+
         // A disk that has not been built yet must not become an empty one.
         if desired.storage.is_some() || sandbox.storage.is_some() {
             let storage = desired.storage.clone().unwrap_or_default();
@@ -285,9 +318,10 @@ impl State {
             if status.restored.as_ref().map_or(0, |it| it.restored_ms) != storage.restored_ms {
                 let restored_ms = storage.restored_ms;
                 let restored = v1::Restoration { restored_ms, ..Default::default() };
-                status.restored = Some(restored).filter(|_| restored_ms != 0);
+                status.restored = if restored_ms == 0 { None } else { Some(restored) };
             }
         }
+
         let mut observed = offer.observed.clone();
         observed.epoch = desired.epoch;
         // An exited sandbox stays stopped: the new generation is not a start request.
@@ -299,6 +333,7 @@ impl State {
         }
         sandbox.observed = Some(observed);
         sandbox.expires_ms = expiry(&sandbox, self.now_ms);
+
         let record = SandboxRecord {
             sandbox: Some(sandbox),
             image_digest,
@@ -309,6 +344,7 @@ impl State {
         self.sandboxes.insert(record)?;
         changes.sandboxes.insert(*id);
         changes.desired.insert(*id);
+
         if self.recovery.is_some() {
             changes.continued.insert(*id);
             self.reclaim_disks(*id, changes);
@@ -323,15 +359,16 @@ impl State {
         let next = offer.desired.generation.saturating_add(1);
         let Some(recovery) = &self.recovery else { return next };
         let is_untouched = sandbox.generation <= recovery.generation;
-        match recovery.is_holding && needs_lease(sandbox) && is_untouched {
-            true => next.max(recovery.generation),
-            false => next.max(sandbox.generation.max(recovery.generation) + 1),
+        if recovery.is_holding && needs_lease(sandbox) && is_untouched {
+            next.max(recovery.generation)
+        } else {
+            next.max(sandbox.generation.max(recovery.generation) + 1)
         }
     }
 
     fn note_offered(&mut self, id: SandboxId) {
         let is_withheld = self.sandbox(id.as_bytes()).is_some_and(|it| self.is_withheld(it));
-        if let Some(recovery) = self.recovery.as_mut().filter(|_| is_withheld) {
+        if is_withheld && let Some(recovery) = &mut self.recovery {
             recovery.offered.push(id.to_vec());
         }
     }
@@ -340,22 +377,31 @@ impl State {
         let desired = &offer.desired;
         let wanted = if offer.has_ended() { Desired::Stopped } else { desired.desired() };
         let is_stopped = desired.desired().action() == Some(Action::Stop);
+
         let terms = desired.sleep.and_then(|sleep| sleep.terms);
         // An older node keeps no terms, and neither does a record that an older member has sent.
         let knows_terms = self.node_has(offer.node.as_bytes(), NodeFeature::Inventory)
             && (terms.is_some() || desired.sleep.is_none() || !is_stopped);
-        let guessed = desired.sleep.filter(|_| is_stopped).map(|sleep| v1::Sleep {
-            trigger: v1::SleepTrigger::Request.into(),
-            until_started: !sleep.if_idle,
-            since_ms: self.now_ms,
-        });
-        let recorded = sandbox
-            .sleep
-            .as_deref()
-            .copied()
-            .filter(|_| !desired.desired().is_up() || sandbox.desired == desired.desired);
-        let sleep = if knows_terms { terms } else { terms.or(recorded).or(guessed) };
-        let sleep = sleep.filter(|_| sandbox.run_set.is_empty());
+
+        let sleep = if !sandbox.run_set.is_empty() {
+            None
+        } else if knows_terms || terms.is_some() {
+            terms
+        } else {
+            // The backup's sleep still applies, unless the node has been told to be up in another way since.
+            let is_record_current =
+                !desired.desired().is_up() || sandbox.desired == desired.desired;
+            match (sandbox.sleep.as_deref(), desired.sleep) {
+                (Some(recorded), _) if is_record_current => Some(*recorded),
+                (_, Some(sleep)) if is_stopped => Some(v1::Sleep {
+                    trigger: v1::SleepTrigger::Request.into(),
+                    until_started: !sleep.if_idle,
+                    since_ms: self.now_ms,
+                }),
+                _ => None,
+            }
+        };
+
         let cause = if sleep.is_some() { v1::Cause::Sleep } else { v1::Cause::Unspecified };
         DesiredState { cause, sleep, ..DesiredState::requested(wanted) }
     }
@@ -371,6 +417,7 @@ impl State {
                 }
                 continue;
             }
+
             self.adopt_disk(v1::Disk {
                 id: mount.disk_id.clone(),
                 name: mount.name.clone(),
@@ -379,6 +426,7 @@ impl State {
                 size_mib: mount.size_mib,
                 ..Default::default()
             });
+
             let disk = self.disks.find(&mount.disk_id).filter(|it| it.project == sandbox.project);
             let Some(writer) = disk.map(|disk| disk.writer_id.clone()) else {
                 self.demote_writer(&sandbox.id, &mount.disk_id, changes);
@@ -387,6 +435,7 @@ impl State {
             if writer == sandbox.id {
                 continue;
             }
+
             // Ids sort by time, and a disk gets a new writer only when the earlier one is gone.
             if writer > sandbox.id {
                 self.demote_writer(&sandbox.id, &mount.disk_id, changes);
@@ -401,31 +450,35 @@ impl State {
     /// that was cut off offers such a writer, whose next checkpoint would replace the newer content.
     pub(super) fn demote_superseded_writers(&mut self, changes: &mut Changes) {
         let Some(recovery) = self.recovery.as_ref().filter(|it| !it.is_holding) else { return };
-        let is_superseded = |disk: &&v1::Disk| {
-            let Some(writer) = self.sandbox(&disk.writer_id) else { return false };
-            let Some(content) = self.checkpoints.find(&disk.checkpoint_id) else { return false };
-            if content.writer_id == writer.id && content.epoch <= writer.epoch {
-                return false;
-            }
-
-            // The content of an older release does not name its writer. Times decide then, and in
-            // doubt the writer loses, because a clone keeps all of its data.
-            let checkpoints = self.checkpoints.of_subject(&writer.id);
-            let own = checkpoints.filter(|own| own.epoch <= writer.epoch && !own.parts.is_empty());
-            let restored = writer.storage.iter().flat_map(|status| &status.restored);
-            let mut own_times = own
-                .map(|own| own.captured_ms)
-                .chain(restored.map(|restored| restored.restored_ms))
-                .chain([writer.created_ms]);
-            self.node_has(&writer.node_id, NodeFeature::Inventory)
-                && !recovery.awaited_inventories.contains(&writer.node_id)
-                && !content.holders.contains(&writer.node_id)
-                && self.survives(content, &[])
-                && own_times.all(|own_ms| own_ms < content.captured_ms)
-        };
-        for disk in self.disks.iter().filter(is_superseded).cloned().collect::<Vec<_>>() {
+        let superseded =
+            self.disks.iter().filter(|disk| self.has_superseded_writer(disk, recovery));
+        for disk in superseded.cloned().collect::<Vec<_>>() {
             self.demote_writer(&disk.writer_id, &disk.id, changes);
         }
+    }
+
+    /// Returns whether a disk's saved content is newer than anything that its writer can have.
+    fn has_superseded_writer(&self, disk: &v1::Disk, recovery: &v1::Recovery) -> bool {
+        let Some(writer) = self.sandbox(&disk.writer_id) else { return false };
+        let Some(content) = self.checkpoints.find(&disk.checkpoint_id) else { return false };
+        if content.writer_id == writer.id && content.epoch <= writer.epoch {
+            return false;
+        }
+
+        // The content of an older release does not name its writer. Times decide then, and in
+        // doubt the writer loses, because a clone keeps all of its data.
+        let checkpoints = self.checkpoints.of_subject(&writer.id);
+        let own = checkpoints.filter(|own| own.epoch <= writer.epoch && !own.parts.is_empty());
+        let restored = writer.storage.iter().flat_map(|status| &status.restored);
+        let mut own_times = own
+            .map(|own| own.captured_ms)
+            .chain(restored.map(|restored| restored.restored_ms))
+            .chain([writer.created_ms]);
+        self.node_has(&writer.node_id, NodeFeature::Inventory)
+            && !recovery.awaited_inventories.contains(&writer.node_id)
+            && !content.holders.contains(&writer.node_id)
+            && self.survives(content, &[])
+            && own_times.all(|own_ms| own_ms < content.captured_ms)
     }
 
     /// Turns a sandbox's mount of a disk into a clone.

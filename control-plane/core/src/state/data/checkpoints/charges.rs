@@ -19,9 +19,9 @@ pub(in crate::state) struct Replaced {
 /// Returns the parts of a checkpoint that are of disks which its sandbox wrote.
 fn written_parts(checkpoint: &Checkpoint) -> impl Iterator<Item = &v1::CheckpointPart> {
     let mounts = checkpoint.spec.as_ref().map_or(&[][..], v1::SandboxSpec::disk_mounts);
-    let is_written =
-        |disk_id: &[u8]| mounts.iter().any(|mount| !mount.clone && mount.disk_id == disk_id);
-    checkpoint.parts.iter().filter(move |part| is_written(&part.disk_id))
+    checkpoint.parts.iter().filter(move |part| {
+        mounts.iter().any(|mount| !mount.clone && mount.disk_id == part.disk_id)
+    })
 }
 
 impl State {
@@ -50,13 +50,15 @@ impl State {
         sandbox_id: &[u8],
         parts: &[v1::CheckpointPart],
     ) -> Vec<Replaced> {
-        let replaced = |part: &v1::CheckpointPart| {
-            let all = self.replaced_by_deletion(&part.disk_id)?;
+        let mut replaced = Vec::new();
+        for part in parts.iter().filter(|part| self.is_writer(sandbox_id, &part.disk_id)) {
+            let Some(content) = self.replaced_by_deletion(&part.disk_id) else { continue };
+
+            // The bytes that the new part shares with the old content remain the disk's.
             let shared = part.stored_bytes.saturating_sub(part.added_bytes);
-            Some(Replaced { bytes: all.bytes.saturating_sub(shared), ..all })
-        };
-        let written = parts.iter().filter(|part| self.is_writer(sandbox_id, &part.disk_id));
-        written.filter_map(replaced).collect()
+            replaced.push(Replaced { bytes: content.bytes.saturating_sub(shared), ..content });
+        }
+        replaced
     }
 
     /// Returns the whole content of a named disk.

@@ -55,11 +55,10 @@ impl State {
 
     /// Tells a node to fetch a checkpoint, unless it has it or is fetching it.
     pub(in crate::state) fn request_copy(&mut self, id: &[u8], node: &[u8], changes: &mut Changes) {
-        let is_missing = |checkpoint: &Checkpoint| {
-            let mut nodes = checkpoint.holders.iter().chain(&checkpoint.fetchers);
-            !checkpoint.parts.is_empty() && nodes.all(|other| other != node)
-        };
-        if self.checkpoints.find(id).is_some_and(is_missing) {
+        let Some(checkpoint) = self.checkpoints.find(id) else { return };
+        let is_there =
+            checkpoint.holders.iter().chain(&checkpoint.fetchers).any(|other| other == node);
+        if !checkpoint.parts.is_empty() && !is_there {
             self.edit_checkpoint(id, changes, |checkpoint| checkpoint.fetchers.push(node.to_vec()));
         }
     }
@@ -69,11 +68,10 @@ impl State {
     /// be the last.
     pub(in crate::state) fn recheck_copies(&mut self, node: NodeId, changes: &mut Changes) {
         let node_id = node.to_vec();
-        let is_unchecked = |checkpoint: &&Checkpoint| {
+        let unchecked = self.checkpoints.on_node(node).filter(|checkpoint| {
             checkpoint.holders.contains(&node_id) && !checkpoint.fetchers.contains(&node_id)
-        };
-        let held = self.checkpoints.on_node(node).filter(is_unchecked);
-        for id in held.map(|checkpoint| checkpoint.id.clone()).collect::<Vec<_>>() {
+        });
+        for id in unchecked.map(|checkpoint| checkpoint.id.clone()).collect::<Vec<_>>() {
             self.edit_checkpoint(&id, changes, |checkpoint| {
                 checkpoint.fetchers.push(node.to_vec());
             });
@@ -87,13 +85,14 @@ impl State {
         choice: PeerChoice,
         changes: &mut Changes,
     ) {
-        let checkpoint = self.checkpoints.find(id).filter(|found| self.lacks_copy(found));
+        let checkpoint = self.checkpoints.find(id).filter(|checkpoint| self.lacks_copy(checkpoint));
         let Some(checkpoint) = checkpoint else { return };
-        let best = || match choice {
+
+        let peer = self.previous_peer(checkpoint).or_else(|| match choice {
             PeerChoice::Best => self.ranked(checkpoint, self.nodes.iter().map(|(id, _)| id)).pop(),
             PeerChoice::Previous => None,
-        };
-        if let Some(peer) = self.previous_peer(checkpoint).or_else(best) {
+        });
+        if let Some(peer) = peer {
             self.request_copy(id, peer.as_bytes(), changes);
         }
     }
@@ -141,9 +140,11 @@ impl State {
     pub(crate) fn stays(&self, node: &[u8]) -> bool {
         self.node_record(node).is_some_and(|record| {
             let is_gone = is_silent(record) && self.now_ms > record.since_ms + SILENCE_MAX_MS;
-            let leaves = |node: &v1::Node| node.declared_lost || node.released;
-            let is_in_service = |node: &v1::Node| !leaves(node) && node.drain.is_none();
-            !is_gone && record.node.as_ref().is_some_and(is_in_service)
+            let is_in_service = record
+                .node
+                .as_ref()
+                .is_some_and(|node| !node.declared_lost && !node.released && node.drain.is_none());
+            !is_gone && is_in_service
         })
     }
 
@@ -160,9 +161,10 @@ impl State {
     /// Returns some nodes that could get a copy, the best one last.
     pub(crate) fn peers(&self, checkpoint: &Checkpoint) -> Vec<NodeId> {
         let key = format!("{:x?}", subject_of(checkpoint));
-        let is_able =
-            |id: &NodeId| self.nodes.get(*id).is_some_and(|it| may_hold(it, checkpoint, 0));
-        let following = self.nodes.ring.following(&key).filter(is_able);
+        let following =
+            self.nodes.ring.following(&key).filter(|id| {
+                self.nodes.get(*id).is_some_and(|record| may_hold(record, checkpoint, 0))
+            });
         self.ranked(checkpoint, following.take(PEERS_EXAMINED_MAX))
     }
 
@@ -189,32 +191,44 @@ impl State {
         &self,
         checkpoint: &'record Checkpoint,
     ) -> Vec<&'record Vec<u8>> {
-        let is_unreachable = |node: &&Vec<u8>| !self.node_record(node).is_some_and(is_ready);
-        let new_copies =
-            checkpoint.fetchers.iter().filter(|node| !checkpoint.holders.contains(node));
-        let mut surplus: Vec<_> = new_copies.filter(is_unreachable).collect();
-        let sandbox = self.sandbox(&checkpoint.sandbox_id);
-        let runs_sandbox = |node: &Vec<u8>| {
-            let is_target = |moving: &v1::Relocation| moving.node_id == *node;
-            sandbox.is_some_and(|sandbox| {
-                sandbox.node_id == *node || sandbox.relocation().is_some_and(is_target)
-            })
-        };
-        // A restored backup may name holders that have given their copies up since.
-        let is_unconfirmed = |node: &Vec<u8>| {
-            self.recovery.iter().any(|recovery| recovery.awaited_inventories.contains(node))
-        };
-        let is_dependable =
-            |node: &&Vec<u8>| self.stays(node) && !is_unreachable(node) && !is_unconfirmed(node);
-        let dependable = checkpoint.holders.iter().filter(is_dependable).count();
+        // A node that cannot be reached will not finish its fetch.
+        let mut surplus: Vec<_> = checkpoint
+            .fetchers
+            .iter()
+            .filter(|node| !checkpoint.holders.contains(node) && !self.is_reachable(node))
+            .collect();
+
+        let dependable = checkpoint.holders.iter().filter(|node| self.is_dependable(node)).count();
         let is_safe = dependable >= COPIES || checkpoint.in_bucket;
-        for node in checkpoint.holders.iter().filter(|node| !runs_sandbox(node)) {
+
+        let sandbox = self.sandbox(&checkpoint.sandbox_id);
+        for node in &checkpoint.holders {
+            let runs_sandbox = sandbox.is_some_and(|sandbox| {
+                sandbox.node_id == *node
+                    || sandbox.relocation().is_some_and(|moving| moving.node_id == *node)
+            });
+            if runs_sandbox {
+                continue;
+            }
+
             let is_removed = self.node_record(node).is_none();
             if is_removed || dependable > COPIES || (is_safe && !self.stays(node)) {
                 surplus.push(node);
             }
         }
         surplus
+    }
+
+    fn is_reachable(&self, node: &[u8]) -> bool {
+        self.node_record(node).is_some_and(is_ready)
+    }
+
+    /// Returns whether a holder's copy can be counted on when another is given up.
+    fn is_dependable(&self, node: &Vec<u8>) -> bool {
+        // A restored backup may name holders that have given their copies up since.
+        let is_unconfirmed =
+            self.recovery.iter().any(|recovery| recovery.awaited_inventories.contains(node));
+        self.stays(node) && self.is_reachable(node) && !is_unconfirmed
     }
 
     /// Iterates over the checkpoints that matter, and that no node has for which `is_safe` is true.
@@ -227,9 +241,10 @@ impl State {
         self.checkpoints.on_node(id).filter(move |checkpoint| {
             let holders = checkpoint.holders.iter();
             let mut holders = holders.filter_map(|node| NodeId::try_from(node.as_slice()).ok());
-            let is_source = |sandbox| source_ids(sandbox).contains(&checkpoint.id);
             let matters = self.is_worth_copying(checkpoint)
-                || self.sandbox(&checkpoint.sandbox_id).is_some_and(is_source);
+                || self
+                    .sandbox(&checkpoint.sandbox_id)
+                    .is_some_and(|sandbox| source_ids(sandbox).contains(&checkpoint.id));
             matters && !checkpoint.in_bucket && !holders.any(&is_safe)
         })
     }
@@ -254,16 +269,15 @@ impl State {
 }
 
 fn may_hold(record: &NodeRecord, checkpoint: &Checkpoint, needed_mib: u64) -> bool {
-    let is_able = |node: &v1::Node| {
-        let is_open = !node.cordoned && !node.released && !node.embedded;
-        is_open
-            && keeps_checkpoints(node)
-            && !checkpoint.holders.contains(&node.id)
-            && free_disk_mib(node) >= needed_mib
-    };
+    let Some(node) = &record.node else { return false };
+    let is_open = !node.cordoned && !node.released && !node.embedded;
+
     checkpoint.state() == CheckpointState::Ready
         && is_ready(record)
-        && record.node.as_ref().is_some_and(is_able)
+        && is_open
+        && keeps_checkpoints(node)
+        && !checkpoint.holders.contains(&node.id)
+        && free_disk_mib(node) >= needed_mib
 }
 
 fn free_disk_mib(node: &v1::Node) -> u64 {

@@ -30,6 +30,7 @@ impl State {
         let sources = sandboxes.flat_map(source_ids).filter_map(|id| self.checkpoints.find(id));
         let all = self.checkpoints.on_node(node).chain(sources);
         let all: BTreeMap<_, _> = all.map(|checkpoint| (&checkpoint.id, checkpoint)).collect();
+
         let node = node.to_vec();
         let keeps_catalog = self.node_has(&node, NodeFeature::Inventory);
         let mut duties = v1::CheckpointDuties::default();
@@ -44,6 +45,7 @@ impl State {
                 duties.take.push(self.order_for(checkpoint));
                 continue;
             }
+
             let is_ready = self.is_kept_ready(checkpoint, &node);
             duties.hold.push(v1::CheckpointCopy {
                 checkpoint_id: checkpoint.id.clone(),
@@ -52,23 +54,25 @@ impl State {
                 // The node's session numbers its requests.
                 fetch_id: 0,
                 ready_for: if is_ready { checkpoint.sandbox_id.clone() } else { Vec::new() },
-                record: keeps_catalog.then(|| for_catalog(checkpoint, &node)),
-                disk: self
-                    .disks
-                    .find(subject_of(checkpoint))
-                    .filter(|_| keeps_catalog)
-                    .map(identity_of),
+                record: if keeps_catalog { Some(for_catalog(checkpoint, &node)) } else { None },
+                disk: if keeps_catalog {
+                    self.disks.find(subject_of(checkpoint)).map(identity_of)
+                } else {
+                    None
+                },
             });
         }
         duties
     }
 
     fn order_for(&self, checkpoint: &Checkpoint) -> v1::CheckpointOrder {
-        let parent = |lineage: Vec<u8>| {
+        // The new checkpoint of each lineage builds on the newest one that its node has.
+        let parents = lineages_of_order(checkpoint).into_iter().filter_map(|lineage| {
             let newest_first = self.checkpoints.of_subject(&checkpoint.sandbox_id).rev();
-            let held = newest_first.filter(|other| other.holders.contains(&checkpoint.node_id));
-            held.flat_map(|other| &other.parts).find(|part| part.lineage == lineage).cloned()
-        };
+            let on_node = newest_first.filter(|other| other.holders.contains(&checkpoint.node_id));
+            on_node.flat_map(|other| &other.parts).find(|part| part.lineage == lineage).cloned()
+        });
+
         v1::CheckpointOrder {
             checkpoint_id: checkpoint.id.clone(),
             sandbox_id: checkpoint.sandbox_id.clone(),
@@ -76,7 +80,7 @@ impl State {
             stopped: checkpoint.stopped_generation != 0,
             // An upload would lengthen a move's downtime, and a removed disk is charged to nobody.
             to_bucket: !matches!(checkpoint.kind(), CheckpointKind::Move | CheckpointKind::Removed),
-            parents: lineages_of_order(checkpoint).into_iter().filter_map(parent).collect(),
+            parents: parents.collect(),
             displaced: checkpoint.displaced,
         }
     }
@@ -87,38 +91,46 @@ impl State {
         if sandbox.node_id == *node {
             return is_complete(checkpoint) && source_ids(sandbox).contains(&checkpoint.id);
         }
+
         let is_target = sandbox.relocation().is_some_and(|moving| moving.node_id == *node);
         let policy = sandbox.spec.as_ref().map(v1::SandboxSpec::on_node_loss);
-        let is_there =
-            |other: &&Checkpoint| other.holders.contains(node) || other.fetchers.contains(node);
-        (is_target || policy == Some(OnNodeLoss::Restore))
-            && self.history_of(sandbox).find(is_there).is_some_and(|new| new.id == checkpoint.id)
+        if !is_target && policy != Some(OnNodeLoss::Restore) {
+            return false;
+        }
+
+        let newest_there = self
+            .history_of(sandbox)
+            .find(|other| other.holders.contains(node) || other.fetchers.contains(node));
+        newest_there.is_some_and(|newest| newest.id == checkpoint.id)
     }
 
     /// Returns a checkpoint for a node that has a duty for it, or that has its sandbox.
     pub fn open_checkpoint(&self, node: NodeId, id: &[u8]) -> Result<Opened, Refusal> {
         let id = checkpoint_id(id)?;
-        let has_sandbox = |checkpoint: &Checkpoint| {
-            let sandbox = self.sandbox(&checkpoint.sandbox_id);
-            sandbox.is_some_and(|sandbox| sandbox.node_id == node.as_bytes())
-        };
-        let may_open = |checkpoint: &&Checkpoint| {
-            has_sandbox(checkpoint) || nodes_of(checkpoint).any(|other| other == node)
-        };
-        let found = self.checkpoints.get(id).filter(may_open);
-        let checkpoint = found.ok_or_else(|| no_checkpoint(&id.to_string()))?;
+        let checkpoint = self.checkpoints.get(id).ok_or_else(|| no_checkpoint(&id.to_string()))?;
+        let sandbox = self.sandbox(&checkpoint.sandbox_id);
+        let has_sandbox = sandbox.is_some_and(|sandbox| sandbox.node_id == node.as_bytes());
+        if !has_sandbox && !nodes_of(checkpoint).any(|other| other == node) {
+            return Err(no_checkpoint(&id.to_string()));
+        }
+
+        // A node that only stores a copy gets no keys, and so cannot read it.
         let keyed_lineages = if is_pending(checkpoint) {
             lineages_of_order(checkpoint)
-        } else if has_sandbox(checkpoint) || self.is_kept_ready(checkpoint, &node.to_vec()) {
+        } else if has_sandbox || self.is_kept_ready(checkpoint, &node.to_vec()) {
             checkpoint.parts.iter().map(|part| part.lineage.clone()).collect()
         } else {
             Vec::new()
         };
-        let exists =
-            |other: &NodeId| self.nodes.get(*other).is_some_and(|found| !is_declared_lost(found));
+
         let holders = checkpoint.holders.iter();
         let holders = holders.filter_map(|holder| NodeId::try_from(holder.as_slice()).ok());
-        let mut holders: Vec<_> = holders.filter(|holder| *holder != node).filter(exists).collect();
+        let mut holders: Vec<_> = holders
+            .filter(|holder| *holder != node)
+            .filter(|holder| {
+                self.nodes.get(*holder).is_some_and(|record| !is_declared_lost(record))
+            })
+            .collect();
         holders.sort_by_key(|holder| !self.nodes.get(*holder).is_some_and(is_ready));
         Ok(Opened { checkpoint: checkpoint.clone(), keyed_lineages, holders })
     }
@@ -126,14 +138,16 @@ impl State {
     /// Returns the manifests of all checkpoints in these lineages.
     pub fn bucket_roots(&self, lineages: &[Vec<u8>]) -> v1::ListBucketRootsResponse {
         let wanted: BTreeSet<&Vec<u8>> = lineages.iter().collect();
-        let of_lineage = |lineage| {
+        let mut parts = Vec::new();
+        for lineage in wanted {
             let ids = self.checkpoints.by_lineage.get(lineage).into_iter().flatten();
-            let parts = ids.filter_map(|id| self.checkpoints.get(*id)).flat_map(|it| &it.parts);
-            parts.filter(move |part| part.lineage == *lineage)
-        };
+            let all = ids.filter_map(|id| self.checkpoints.get(*id)).flat_map(|it| &it.parts);
+            parts.extend(all.filter(|part| part.lineage == *lineage).cloned());
+        }
+
         let windows = self.forgotten.iter().map(|window| window.until_ms);
         v1::ListBucketRootsResponse {
-            parts: wanted.into_iter().flat_map(of_lineage).cloned().collect(),
+            parts,
             forgotten_until_ms: windows.max().unwrap_or(0),
             ..Default::default()
         }

@@ -40,6 +40,7 @@ impl State {
         let sandbox = record.sandbox.clone().unwrap_or_default();
         let displaced_on = self.node_of_displaced(&order.displaced_node)?;
         self.check_storage_node(displaced_on.as_ref().unwrap_or(&sandbox.node_id))?;
+
         let of_sandbox = self.checkpoints.of_sandbox(id);
         let pending = of_sandbox.filter(|checkpoint| is_pending(checkpoint)).count();
         let is_manual = order.kind() != CheckpointKind::Automatic;
@@ -49,10 +50,12 @@ impl State {
                 name_of(&sandbox)
             )));
         }
+
         if !is_manual {
             self.order(id, CheckpointKind::Automatic, "", changes);
             return Ok(ApplyResult::Nothing);
         }
+
         if displaced_on.is_none() {
             check_logged(record, Action::Checkpoint)?;
         }
@@ -60,6 +63,8 @@ impl State {
         if !order.name.is_empty() {
             check_name("checkpoint", &order.name, CheckpointId::PREFIX)?;
         }
+
+        // A failed checkpoint has no content, so its name is free for another try.
         match self.checkpoints.named(&sandbox.project, &order.name).cloned() {
             Some(failed) if failed.state() == CheckpointState::Failed => {
                 self.drop_checkpoint(&failed.id, changes);
@@ -73,6 +78,7 @@ impl State {
             }
             None => {}
         }
+
         let mut ordered = self.order(id, CheckpointKind::Manual, &order.name, changes);
         if let Some(node_id) = displaced_on {
             ordered = Checkpoint { node_id, displaced: true, stopped_generation: 0, ..ordered };
@@ -87,12 +93,12 @@ impl State {
             return Ok(None);
         }
         let id = self.nodes.id_of(name).ok_or_else(|| no_node(name))?.to_vec();
-        match self.node_has(&id, v1::NodeFeature::Inventory) {
-            true => Ok(Some(id)),
-            false => Err(Refusal::precondition(format!(
+        if !self.node_has(&id, v1::NodeFeature::Inventory) {
+            return Err(Refusal::precondition(format!(
                 "node `{name}` is too old to capture a displaced disk: upgrade it first"
-            ))),
+            )));
         }
+        Ok(Some(id))
     }
 
     /// Refuses another checkpoint that stays until a user deletes it. Its size is unknown, so the
@@ -100,11 +106,12 @@ impl State {
     pub(in crate::state) fn check_room_for_checkpoint(&self, project: &str) -> Result<(), Refusal> {
         self.within_quota(project, Usage::disk(1))?;
         let kinds = self.checkpoints.of_project(project).map(Checkpoint::kind);
-        let is_kept =
-            |kind: &_| matches!(kind, CheckpointKind::Manual | CheckpointKind::BeforeRestore);
-        if kinds.filter(is_kept).count() < CHECKPOINTS_MAX {
+        let permanent = kinds
+            .filter(|kind| matches!(kind, CheckpointKind::Manual | CheckpointKind::BeforeRestore));
+        if permanent.count() < CHECKPOINTS_MAX {
             return Ok(());
         }
+
         let message = format!(
             "project `{project}` has {CHECKPOINTS_MAX} checkpoints, which is the limit: remove some"
         );
@@ -156,6 +163,7 @@ impl State {
         let record = self.sandboxes.get(id).cloned().unwrap_or_default();
         let sandbox = record.sandbox.unwrap_or_default();
         let prefix: String = name_of(&sandbox).chars().take(NAME_PREFIX_MAX).collect();
+
         // A user may have chosen a name of this form. Each try has a new number, so the loop ends.
         let name = loop {
             self.revision += 1;
@@ -164,6 +172,7 @@ impl State {
                 break name;
             }
         };
+
         Checkpoint {
             id: id_bytes(self.now_ms.max(restored_ms(&sandbox)), self.revision),
             name,
@@ -232,14 +241,16 @@ impl State {
     ) -> Result<ApplyResult, Refusal> {
         let report = command.report.clone().unwrap_or_default();
         let id = super::checkpoint_id(&report.checkpoint_id)?;
-        let found = self.checkpoints.get(id).cloned();
-        let checkpoint = found.ok_or_else(|| no_checkpoint(&id.to_string()))?;
+        let checkpoint = self.checkpoints.get(id).cloned();
+        let checkpoint = checkpoint.ok_or_else(|| no_checkpoint(&id.to_string()))?;
+
         let name = &command.node;
         let node = self.nodes.id_of(name).map(|node| node.to_vec()).unwrap_or_default();
         let takes = is_pending(&checkpoint) && checkpoint.node_id == node;
         let fetches = checkpoint.fetchers.contains(&node);
         let choice = if storage.defers_copy { PeerChoice::Previous } else { PeerChoice::Best };
         let is_removed_disk = is_of_removed_disk(&checkpoint);
+
         match report.outcome {
             Some(Outcome::Taken(taken)) if takes && is_removed_disk => {
                 self.removed_disk_taken(&checkpoint, taken, changes)?;
@@ -250,10 +261,10 @@ impl State {
             Some(Outcome::Taken(taken)) if takes => {
                 let replaced = self.replaced_by(&checkpoint.sandbox_id, &taken.parts);
                 self.taken(&checkpoint, taken, choice, changes)?;
-                for replaced in
-                    replaced.iter().filter(|_| storage.charges_disks && !checkpoint.displaced)
-                {
-                    self.charge_replaced(replaced, Some(&checkpoint.id), changes);
+                if storage.charges_disks && !checkpoint.displaced {
+                    for replaced in &replaced {
+                        self.charge_replaced(replaced, Some(&checkpoint.id), changes);
+                    }
                 }
             }
             Some(Outcome::NoDisk(_)) if takes => self.taken_without_disk(&checkpoint, changes)?,
@@ -325,10 +336,12 @@ impl State {
     ) -> Result<(), Refusal> {
         let sandbox = self.sandbox_of_order(order)?;
         check_parts(&sandbox.id, sandbox.spec.as_ref(), &taken.parts)?;
+
         // A named disk is charged with its whole size already.
         let own = taken.parts.iter().filter(|part| !self.is_writer(&sandbox.id, &part.disk_id));
         let charged_bytes = own.fold(0, |sum: u64, part| sum.saturating_add(part.added_bytes));
         let problem = bounded(taken.bucket_problem);
+
         self.edit_checkpoint(&order.id, changes, |checkpoint| {
             checkpoint.set_state(CheckpointState::Ready);
             checkpoint.parts = taken.parts;
@@ -338,9 +351,11 @@ impl State {
             checkpoint.problem.clone_from(&problem);
         });
         self.set_problem(&sandbox.id, problem, changes);
-        match order.displaced {
-            true => self.request_second_copy(&order.id, choice, changes),
-            false => self.became_ready(&order.id, &sandbox, choice, changes),
+
+        if order.displaced {
+            self.request_second_copy(&order.id, choice, changes);
+        } else {
+            self.became_ready(&order.id, &sandbox, choice, changes);
         }
         Ok(())
     }
@@ -370,6 +385,7 @@ impl State {
         let sandbox = self.sandbox_of_order(order)?;
         let mut sources = source_ids(&sandbox).iter().filter_map(|id| self.checkpoints.find(id));
         let source = sources.find(|source| is_complete(source)).cloned();
+
         // The removal of a writer must not wait for a disk that no longer exists.
         let is_removed = sandbox.is_deleted() && order.kind() != CheckpointKind::Manual;
         if has_run(&sandbox) && !is_removed {

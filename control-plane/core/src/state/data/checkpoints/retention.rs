@@ -62,11 +62,11 @@ impl State {
         changes.duties.extend(nodes_of(&dropped));
         changes.storage.extend(sandbox_id(&dropped.sandbox_id));
         self.pass_on_replaced(&dropped, changes);
+
         let inherited = dropped.charged_bytes.saturating_sub(dropped.replaced_disk_bytes);
-        let is_next = |other: &&Checkpoint| {
+        let next = self.checkpoints.of_subject(subject_of(&dropped)).find(|other| {
             other.id > dropped.id && is_complete(other) && !is_of_removed_disk(other)
-        };
-        let next = self.checkpoints.of_subject(subject_of(&dropped)).find(is_next);
+        });
         let Some(next) = next.map(|next| next.id.clone()) else { return };
         self.edit_checkpoint(&next, changes, |next| {
             let both = next.charged_bytes.saturating_add(inherited);
@@ -85,10 +85,12 @@ impl State {
         if checkpoint.sandbox_id.is_empty() {
             return !self.is_needed_by_disk(checkpoint);
         }
+
         let sandbox = self.sandbox(&checkpoint.sandbox_id);
         if sandbox.is_some_and(|sandbox| uses(sandbox, checkpoint)) {
             return false;
         }
+
         let is_old = self.now_ms >= created_ms(checkpoint).saturating_add(FAILED_KEPT_MS);
         match (checkpoint.kind(), checkpoint.state(), sandbox) {
             (CheckpointKind::Manual, CheckpointState::Failed, _) => is_old,
@@ -109,21 +111,25 @@ impl State {
     }
 
     fn is_needed_by_sandbox(&self, checkpoint: &Checkpoint, sandbox: &v1::Sandbox) -> bool {
-        let is_this = |other: &Checkpoint| other.id == checkpoint.id;
-        let is_newest = self.history_of(sandbox).next().is_some_and(is_this);
+        let is_newest =
+            self.history_of(sandbox).next().is_some_and(|newest| newest.id == checkpoint.id);
         if is_final(checkpoint, sandbox) && (is_newest || checkpoint.parts.is_empty()) {
             return true;
         }
+
         let history = self.history_of(sandbox);
         let mut off_node = history.filter(|other| self.survives(other, &sandbox.node_id));
         if interval_s(sandbox) != 0 {
             let is_in_transfer = is_being_copied(checkpoint);
-            return is_newest || is_in_transfer || off_node.take(OFF_NODE_KEPT).any(is_this);
+            return is_newest
+                || is_in_transfer
+                || off_node.take(OFF_NODE_KEPT).any(|other| other.id == checkpoint.id);
         }
+
         // The copy from an unfinished move shortens the next attempt, and outlives the source node.
         let is_unfinished_move = checkpoint.kind() == CheckpointKind::Move
             && checkpoint.epoch == sandbox.epoch
-            && (is_newest || off_node.next().is_some_and(is_this));
+            && (is_newest || off_node.next().is_some_and(|other| other.id == checkpoint.id));
         let shares_named_disks = checkpoint.parts.len() > 1;
         is_unfinished_move || (is_newest && shares_named_disks)
     }
@@ -163,8 +169,8 @@ impl State {
 
 /// Returns whether a sandbox's next start, or its move or restore, depends on a checkpoint.
 pub(super) fn uses(sandbox: &v1::Sandbox, checkpoint: &Checkpoint) -> bool {
-    let is_awaited = |moving: &v1::Relocation| {
+    let is_awaited = sandbox.relocation().is_some_and(|moving| {
         moving.checkpoint_id == checkpoint.id || moving.restore_id == checkpoint.id
-    };
-    source_ids(sandbox).contains(&checkpoint.id) || sandbox.relocation().is_some_and(is_awaited)
+    });
+    is_awaited || source_ids(sandbox).contains(&checkpoint.id)
 }

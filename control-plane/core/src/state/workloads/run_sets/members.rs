@@ -79,9 +79,10 @@ impl State {
             (None, _) => Ok(()),
             (Some(Action::Steer(steer)), _) => self.steer(steer, changes),
             (Some(Action::Fork(fork_id)), attempts) => {
-                let clone =
-                    |it: &v1::Attempt| Ok((self.unused_id(&it.sandbox_id)?, it.number.to_string()));
-                let clones = attempts.iter().map(clone).collect::<Result<_, Refusal>>()?;
+                let mut clones = Vec::new();
+                for attempt in attempts {
+                    clones.push((self.unused_id(&attempt.sandbox_id)?, attempt.number.to_string()));
+                }
                 self.fork_members(set, &set.base_id, fork_id, clones, changes)
             }
             (Some(Action::Copy(node)), [attempt]) => {
@@ -105,6 +106,7 @@ impl State {
         let origin = record.sandbox.unwrap_or_default();
         self.can_be_forked(&origin)?;
         self.reserve_clones(&origin, clones.len())?;
+
         for (id, suffix) in clones {
             let forked_from =
                 v1::ForkOrigin { sandbox_id: source.to_vec(), fork_id: fork_id.to_vec() };
@@ -136,6 +138,7 @@ impl State {
         let template = record.template.as_ref().ok_or_else(|| Refusal::invalid("missing spec"))?;
         let spec = copy_spec(template, image_of(set));
         self.policies.check_exist(&set.project, &spec)?;
+
         let want = Resources::of_shape(&spec.shape.unwrap_or_default());
         let gpus = self.nodes.reserve_on_ready(node, want, spec.gpus.as_ref());
         let gpus = gpus
@@ -145,6 +148,7 @@ impl State {
             self.nodes.release(node, takes);
             return Err(refusal);
         }
+
         let project = set.project.clone();
         let owner = set.owner.clone();
         let node_id = node.to_vec();
@@ -183,27 +187,30 @@ impl State {
 
     fn steer(&mut self, steer: &v1::SteerSandbox, changes: &mut Changes) -> Result<(), Refusal> {
         let id = sandbox_id(&steer.id)?;
-        let is_unchanged = |state: &Self| {
-            let sandbox = state.sandboxes.get(id).and_then(|record| record.sandbox.as_ref());
-            sandbox.is_some_and(|sandbox| sandbox.generation == steer.expect_generation)
-        };
-        if !is_unchanged(self) {
+        if !self.has_generation(id, steer.expect_generation) {
             return Err(Refusal::new(RefusalKind::Raced, format!("{id} has changed")));
         }
+
         let bytes = steer.id.clone();
         let desired = steer.desired;
         self.set_desired(
             &v1::SetDesiredCommand { id: bytes, desired, ..Default::default() },
             changes,
         )?;
+
         if steer.job.is_some() {
             // A node acts only on a new generation.
-            if is_unchanged(self) {
+            if self.has_generation(id, steer.expect_generation) {
                 self.update_desired(id, steer.desired(), v1::Cause::Unspecified, "", changes);
             }
             self.sandboxes.set_job(id, steer.job.clone());
         }
         Ok(())
+    }
+
+    fn has_generation(&self, id: SandboxId, generation: u64) -> bool {
+        let sandbox = self.sandboxes.get(id).and_then(|record| record.sandbox.as_ref());
+        sandbox.is_some_and(|sandbox| sandbox.generation == generation)
     }
 
     fn unused_id(&self, bytes: &[u8]) -> Result<SandboxId, Refusal> {

@@ -1,6 +1,7 @@
 //! The two halves of a restart. Each is refused as a whole, so that a sandbox that cannot start again
 //! keeps its processes, its size and its timeout.
 
+use towline_proto::ids::SandboxId;
 use towline_proto::lifecycle::Action;
 use towline_proto::v1::{self, Desired};
 
@@ -14,7 +15,7 @@ use crate::state::workloads::resizing::resized;
 use crate::state::{ApplyResult, Changes, State};
 
 impl State {
-    /// Refuses a sandbox that could not start with a new size once it has released what it holds.
+    /// Refuses a sandbox that could not start with a new size once it has released its reservation.
     pub(crate) fn check_room_to_restart(
         &self,
         record: &v1::SandboxRecord,
@@ -24,8 +25,11 @@ impl State {
         self.check_node_not_lost(sandbox)?;
         let shape = resized(sandbox, size);
         self.check_fits_node(sandbox, &shape)?;
-        let node = self.nodes.get(node_id(&sandbox.node_id)?).and_then(|found| found.node.as_ref());
+
+        let node =
+            self.nodes.get(node_id(&sandbox.node_id)?).and_then(|record| record.node.as_ref());
         let Some(node) = node else { return Ok(()) };
+
         let own = held_by(record).compute();
         let others = reserved_of(node).minus(own);
         let want = Resources::of_shape(&shape).compute();
@@ -47,6 +51,7 @@ impl State {
                 node.name
             ))
         })?;
+
         // A project can be above a quota that was lowered, so even the same size may not fit.
         self.within_quota_after(&sandbox.project, Usage::new(0, own), Usage::new(0, takes))
     }
@@ -63,21 +68,26 @@ impl State {
         let sandbox = record.sandbox.as_ref().ok_or_else(|| no_sandbox(id))?;
         let shape = resized(sandbox, v1::BootSize { cpus: boot.cpus, memory_mib: boot.memory_mib });
         self.check_fits_node(sandbox, &shape)?;
-        // The sandbox holds only its disk, so no total depends on the CPUs and memory of its spec.
-        let set_shape = |state: &mut Self, shape: Option<v1::Shape>| {
-            let spec = state.sandboxes.sandbox_mut(id)?.spec.as_mut()?;
-            std::mem::replace(&mut spec.shape, shape)
-        };
-        let before = set_shape(self, Some(shape));
+
+        // The start reserves by the spec, so the new size is written first and undone after a refusal.
+        // That is safe because the sandbox has reserved only its disk, whose size does not change.
+        let before = self.replace_shape(id, Some(shape));
         let desired = Desired::Running.into();
         let start = v1::SetDesiredCommand { id: boot.id.clone(), desired, ..Default::default() };
         if let Err(refusal) = self.set_desired(&start, changes) {
-            set_shape(self, before);
+            self.replace_shape(id, before);
             return Err(refusal);
         }
+
         if let Some(sandbox) = self.sandboxes.sandbox_mut(id) {
             sandbox.memory_id = 0;
         }
         Ok(self.sandbox_result(id))
+    }
+
+    /// Sets the shape in a sandbox's spec, and returns the previous one.
+    fn replace_shape(&mut self, id: SandboxId, shape: Option<v1::Shape>) -> Option<v1::Shape> {
+        let spec = self.sandboxes.sandbox_mut(id)?.spec.as_mut()?;
+        std::mem::replace(&mut spec.shape, shape)
     }
 }

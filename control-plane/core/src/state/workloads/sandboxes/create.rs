@@ -35,6 +35,7 @@ impl State {
                 "the first attempt of this request failed",
             ));
         }
+
         let node = node_id(&create.node_id)?;
         self.check_not_removed(&create.owner)?;
         let mut spec = create.spec.clone().ok_or_else(|| Refusal::invalid("missing spec"))?;
@@ -42,14 +43,19 @@ impl State {
         if !std::mem::take(&mut spec.project).is_empty() {
             self.projects.check_exists(&create.project)?;
         }
+
         let shape = spec.shape.ok_or_else(|| Refusal::invalid("missing shape"))?;
         let image_digest = self.admit_storage(&create.project, &create.owner, &spec)?;
         if self.sandboxes.by_id.contains_key(&id) {
             return Err(Refusal::new(RefusalKind::AlreadyExists, format!("{id} already exists")));
         }
         self.policies.check_exist(&create.project, &spec)?;
-        spec.service.as_ref().map(|it| self.owner_for(it, &create.owner)).transpose()?;
+        if let Some(service) = &spec.service {
+            self.owner_for(service, &create.owner)?;
+        }
         spec.name = self.take_name(&create.project, &spec.name, id)?;
+
+        // The quota is checked after the reservation, which decides how many GPUs the sandbox gets.
         let want = Resources::of_shape(&shape);
         let gpus = self.nodes.reserve_on_ready(node, want, spec.gpus.as_ref()).map_err(|_| {
             Refusal::new(RefusalKind::Raced, format!("{node} is out of capacity: try again"))
@@ -59,6 +65,7 @@ impl State {
             self.nodes.release(node, takes);
             return Err(refusal);
         }
+
         let sandbox = self.new_sandbox(NewSandbox {
             id,
             project: create.project.clone(),
@@ -78,6 +85,7 @@ impl State {
         self.link_service(&sandbox, changes);
         changes.sandboxes.insert(id);
         changes.desired.insert(id);
+
         if sandbox.storage.is_none() {
             return Ok(ApplyResult::Sandbox(Box::new(sandbox)));
         }
@@ -95,6 +103,7 @@ impl State {
             phase: Phase::Placed.into(),
             ..Default::default()
         };
+
         let mut sandbox = v1::Sandbox {
             emulation_reason: String::new(),
             storage: new.spec.storage.as_ref().map(|_| Box::default()),

@@ -68,16 +68,19 @@ impl State {
                 sandbox.generation, set.expect_generation
             )));
         }
+
         let desired = set.desired();
         let action = desired.action().ok_or_else(|| Refusal::invalid("missing desired state"))?;
         let keeps_sleep = is_planted(Planted::StopKeepsSleep) && sandbox.desired == set.desired;
         if is_repeated(record, action) || (action == Action::Stop && keeps_sleep) {
             return Ok(ApplyResult::Sandbox(Box::new(self.view(record))));
         }
+
         check_logged(record, action)?;
         if desired.is_up() {
             self.check_node_not_lost(&sandbox)?;
         }
+
         if action == Action::Start {
             if sandbox.sleep.is_some() {
                 self.begin_wake(&sandbox, changes)?;
@@ -92,6 +95,7 @@ impl State {
         if set.keep_disk && action == Action::Delete && self.can_keep_disk(&sandbox) {
             self.keep_removed_disk(id, changes);
         }
+
         let steered = self.update_desired(id, desired, Cause::Unspecified, "", changes);
         let lost = self.lose_if_declared(id, changes);
         Ok(ApplyResult::Sandbox(Box::new(lost.unwrap_or(steered))))
@@ -108,7 +112,8 @@ impl State {
         let node = node_id(&sandbox.node_id)?;
         let want = shape_of(sandbox).compute();
         let gpus = sandbox.spec.as_ref().and_then(|spec| spec.gpus.as_ref());
-        let given = self.nodes.reserve(node, want, gpus).map_err(|short| {
+
+        let assigned_gpus = self.nodes.reserve(node, want, gpus).map_err(|short| {
             let (free, name) = self.nodes.free_and_name(node);
             let (what, wanted, left) = match short {
                 Some(Shortage::Memory) => {
@@ -139,12 +144,13 @@ impl State {
                 ),
             )
         })?;
-        let takes = Resources { gpus: Gpus::of_parts(&given), ..want };
+
+        let takes = Resources { gpus: Gpus::of_parts(&assigned_gpus), ..want };
         if let Err(refusal) = self.within_quota(&sandbox.project, Usage::new(0, takes)) {
             self.nodes.release(node, takes);
             return Err(refusal);
         }
-        self.sandboxes.reserve_compute(id, given);
+        self.sandboxes.reserve_compute(id, assigned_gpus);
         Ok(())
     }
 
@@ -161,7 +167,7 @@ impl State {
         // A sleeping sandbox that is only resized, or must give up its room, can still wake.
         let sleeps_on = desired.action() == Some(Action::Stop)
             && matches!(cause, Cause::Sleep | Cause::Preempted | Cause::NodeDrained);
-        let sandbox = self.sandbox(id.as_bytes()).filter(|_| sleeps_on);
+        let sandbox = if sleeps_on { self.sandbox(id.as_bytes()) } else { None };
         let sleep = sandbox.and_then(|sandbox| sandbox.sleep.as_deref().copied());
         self.steer_sandbox(
             id,
@@ -183,6 +189,7 @@ impl State {
         let Some(record) = self.sandboxes.by_id.get_mut(&id) else {
             return v1::Sandbox::default();
         };
+
         let sandbox = record.sandbox.get_or_insert_default();
         let continues_run = sandbox.is_live() && new.desired.is_up();
         let resets_expiry = match (trigger_of(sandbox), new.sleep.map(|sleep| sleep.trigger())) {
@@ -195,11 +202,13 @@ impl State {
             // Any other sleep suspends the timeout, and its end restarts it.
             _ => true,
         };
+
         write_desired(sandbox, new);
         if !stays_withheld {
             sandbox.generation += 1;
         }
         sandbox.revision = self.revision;
+
         // The report on the previous run must not be taken for the outcome of this start.
         if sandbox.should_run() && !continues_run {
             let observed = sandbox.observed.get_or_insert_default();
@@ -212,9 +221,11 @@ impl State {
             observed.hibernated = false;
             sandbox.since_ms = self.now_ms;
         }
+
         if resets_expiry {
             self.sandboxes.reset_expiry(id, self.now_ms);
         }
+
         let sandbox = self.sandbox(id.as_bytes()).cloned().unwrap_or_default();
         if sandbox.is_deleted() {
             self.sandboxes.free_name(id, &sandbox);

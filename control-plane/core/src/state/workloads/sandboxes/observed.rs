@@ -30,10 +30,11 @@ impl State {
         let Ok(id) = sandbox_id(&observed.sandbox_id) else { return };
         let Some(record) = self.sandboxes.by_id.get_mut(&id) else { return };
         let Some(sandbox) = record.sandbox.as_mut() else { return };
-        let seen = sandbox.observed.as_ref().map_or(0, |o| o.generation);
-        let stale = observed.epoch != sandbox.epoch || observed.generation < seen;
+
+        let last_generation = sandbox.observed.as_ref().map_or(0, |o| o.generation);
+        let is_stale = observed.epoch != sandbox.epoch || observed.generation < last_generation;
         if sandbox.node_id != node.as_bytes()
-            || stale
+            || is_stale
             || observed.generation > sandbox.generation
             || !observed.phase().is_reportable()
             // Once CPU and memory are released, only a start reserves them again.
@@ -41,10 +42,12 @@ impl State {
         {
             return;
         }
+
         if observed.phase().is_gone() && sandbox.is_deleted() {
             self.forget(id, observed, changes);
             return;
         }
+
         let mut observed = observed.clone();
         if observed.phase().is_gone() {
             observed.set_phase(Phase::Lost);
@@ -54,11 +57,15 @@ impl State {
         if let Some(exit) = observed.job.as_mut().and_then(|job| job.exit.as_mut()) {
             shorten(&mut exit.reason);
         }
+
         // A restarted node agent does not know which driver its predecessor used.
-        if let Some(before) = sandbox.observed.as_ref().filter(|_| observed.driver.is_empty()) {
+        if observed.driver.is_empty()
+            && let Some(before) = &sandbox.observed
+        {
             observed.driver.clone_from(&before.driver);
             observed.isolation.clone_from(&before.isolation);
         }
+
         // These alone are no change, because an older member does not keep them.
         if let Some(before) = &mut sandbox.observed {
             before.cause = observed.cause;
@@ -67,13 +74,15 @@ impl State {
         if sandbox.observed.as_ref() == Some(&observed) {
             return;
         }
+
         self.revision += 1;
         sandbox.revision = self.revision;
         if sandbox.observed.as_ref().map(v1::Observed::phase) != Some(observed.phase()) {
             sandbox.since_ms = self.now_ms;
         }
         sandbox.observed = Some(observed);
-        let ended = sandbox.has_ended()
+
+        let has_ended = sandbox.has_ended()
             || (sandbox.guest_is_frozen() && is_planted(Planted::PauseFreesRoom));
         let is_up = sandbox.is_acknowledged() && sandbox.guest_runs();
         let leaves = move_target(record).is_some();
@@ -84,26 +93,28 @@ impl State {
         let step = sandbox.relocation().map(v1::Relocation::step);
         let freed = shape_of(sandbox).compute();
         let is_idle = trigger_of(sandbox) == Some(SleepTrigger::Idle);
+
         // The node must drop the values of the sandbox's secrets.
-        if ended && sandbox.spec.as_ref().is_some_and(|spec| !spec.secrets.is_empty()) {
+        if has_ended && sandbox.spec.as_ref().is_some_and(|spec| !spec.secrets.is_empty()) {
             changes.access.insert(id);
         }
-        if ended && step == Some(v1::RelocationStep::Copying) {
+        if has_ended && step == Some(v1::RelocationStep::Copying) {
             self.abandon_relocation(id, "the sandbox stopped meanwhile", changes);
         }
-        if ended && !keeps_room && (computing || is_planted(Planted::ReleasedTwice)) {
+        if has_ended && !keeps_room && (computing || is_planted(Planted::ReleasedTwice)) {
             self.sandboxes.release_compute(id);
             self.nodes.release(node, freed);
         }
         // The user did not ask for a sleep for idleness, so the deadline that they set still applies.
-        if ended && !is_idle {
+        if has_ended && !is_idle {
             self.sandboxes.reset_expiry(id, self.now_ms);
         }
+
         match step {
             // `advance_relocation` takes the next step.
             Some(_) => {}
-            None if ended && leaves => self.complete_move(id, changes),
-            None if ended || is_up => self.end_move(id),
+            None if has_ended && leaves => self.complete_move(id, changes),
+            None if has_ended || is_up => self.end_move(id),
             None => {}
         }
         changes.sandboxes.insert(id);

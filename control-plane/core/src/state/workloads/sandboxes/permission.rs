@@ -41,7 +41,8 @@ pub(crate) fn check_logged(record: &SandboxRecord, action: Action) -> Result<(),
 /// Returns the obstacle to an action that the table refuses, but that the state machine would accept.
 pub(crate) fn tolerated_obstacle(record: &SandboxRecord, action: Action) -> Option<Obstacle> {
     let sandbox = record.sandbox.as_ref()?;
-    sandbox.permits(action).err().filter(|_| is_tolerated(record, sandbox, action))
+    let obstacle = sandbox.permits(action).err()?;
+    if is_tolerated(record, sandbox, action) { Some(obstacle) } else { None }
 }
 
 /// Returns whether released members accept an action in a state whose row of the table refuses it.
