@@ -306,15 +306,16 @@ impl SandboxDir {
 
     /// Reads the files that belong with the disk.
     pub(crate) fn attachments(&self) -> Result<Vec<DiskAttachment>, StoreError> {
-        let read = |name: &str| {
+        let mut attachments = Vec::new();
+        for name in ATTACHMENTS {
             let path = self.root.join(name);
             match fs::read(&path) {
-                Ok(content) => Some(Ok(DiskAttachment { name: name.to_owned(), content })),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-                Err(error) => Some(Err(failed("read", &path)(error))),
+                Ok(content) => attachments.push(DiskAttachment { name: name.to_owned(), content }),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(failed("read", &path)(error)),
             }
-        };
-        ATTACHMENTS.into_iter().filter_map(read).collect()
+        }
+        Ok(attachments)
     }
 
     /// Replaces those files durably. Unknown names are ignored.
@@ -451,13 +452,15 @@ impl SandboxDir {
     pub(crate) fn set_first_state(&self, state: &State) -> Result<(), StoreError> {
         let path = self.root.join(STATE);
         let new = self.root.join(".new-state");
-        let replace = || {
-            let mut file =
-                File::options().create(true).truncate(true).write(true).mode(0o600).open(&new)?;
-            file.write_all(&state.encode_to_vec())?;
-            fs::rename(&new, &path)
-        };
-        replace().map_err(failed("write", &path))
+        File::options()
+            .create(true)
+            .truncate(true)
+            .write(true)
+            .mode(0o600)
+            .open(&new)
+            .and_then(|mut file| file.write_all(&state.encode_to_vec()))
+            .and_then(|()| fs::rename(&new, &path))
+            .map_err(failed("write", &path))
     }
 
     /// Writes the state durably.
@@ -537,12 +540,15 @@ fn remove_file(path: &Path) -> Result<(), StoreError> {
 
 /// Returns the disk usage below a directory, without files that have other hard links.
 fn disk_use(folder: &Path) -> u64 {
-    let size = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(meta) if meta.is_dir() => disk_use(&entry.path()),
-        Ok(meta) if meta.nlink() == 1 => meta.blocks() * 512,
-        Ok(_) | Err(_) => 0,
-    };
-    fs::read_dir(folder).into_iter().flatten().flatten().map(size).sum()
+    let mut bytes = 0;
+    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        match entry.metadata() {
+            Ok(meta) if meta.is_dir() => bytes += disk_use(&entry.path()),
+            Ok(meta) if meta.nlink() == 1 => bytes += meta.blocks() * 512,
+            Ok(_) | Err(_) => {}
+        }
+    }
+    bytes
 }
 
 /// Creates a directory that only its owner can access.
@@ -553,14 +559,16 @@ pub fn private_dir(path: &Path) -> Result<(), StoreError> {
 /// Writes a file atomically and durably.
 pub(crate) fn write(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), StoreError> {
     let path = dir.join(name);
-    let keep = || -> io::Result<()> {
-        let mut file = tempfile::Builder::new().prefix(".new-").tempfile_in(dir)?;
-        file.write_all(bytes)?;
-        file.as_file().sync_all()?;
-        file.persist(&path)?;
-        File::open(dir)?.sync_all()
-    };
-    keep().map_err(failed("write", &path))
+    replace_durably(dir, &path, bytes).map_err(failed("write", &path))
+}
+
+fn replace_durably(dir: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = tempfile::Builder::new().prefix(".new-").tempfile_in(dir)?;
+    file.write_all(bytes)?;
+    file.as_file().sync_all()?;
+
+    file.persist(path)?;
+    File::open(dir)?.sync_all()
 }
 
 #[cfg(test)]

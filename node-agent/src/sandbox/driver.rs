@@ -117,8 +117,10 @@ impl Driver {
             self.executor.checkpoints.registered(&registered);
             self.executor.egress.add_control_plane(&registered.members);
         }
-        let found = self.find().await?;
-        self.step(Input::Recovered(found)).await;
+
+        let sandboxes = self.find().await?;
+        self.step(Input::Recovered(sandboxes)).await;
+
         tokio::pin!(stop);
         while !self.core.has_shut_down() {
             let now = boottime();
@@ -135,6 +137,7 @@ impl Driver {
             };
             self.step(input).await;
         }
+
         tracing::info!("all sandboxes are suspended");
         Ok(())
     }
@@ -144,9 +147,10 @@ impl Driver {
         let executor = Arc::clone(&self.executor);
         let sandboxes = executor.store.sandboxes()?;
         let crashed = crashes::take(&executor.store.crash_journal())?;
-        let mut found = Vec::new();
+
+        let mut recovered = Vec::new();
         for sandbox in sandboxes {
-            let one = match executor.store.sandbox(sandbox).record() {
+            let state = match executor.store.sandbox(sandbox).record() {
                 Some(mut record) if record.assignment.sandbox == sandbox => {
                     if crashed.contains(&sandbox) {
                         executor.count_crash(&mut record).await;
@@ -161,9 +165,10 @@ impl Driver {
                     Found::Leftover(sandbox)
                 }
             };
-            found.push(one);
+            recovered.push(state);
         }
-        Ok(found)
+
+        Ok(recovered)
     }
 
     async fn step(&mut self, input: Input) {
@@ -171,18 +176,23 @@ impl Driver {
         if let Input::Registered { node, .. } = &input {
             self.on_registered(&node.to_string());
         }
+
         let effects = self.core.step(boottime(), input.clone());
         let checked = self.watcher.observe(&input, &effects);
         if let Err(broken) = checked.and_then(|()| towline_node_core::check(&self.core)) {
             tracing::error!(broken, "an invariant of the node agent does not hold");
         }
+
+        // Ready guests may use only the memory that no sandbox has been promised.
         let offered = self.core.capacity();
         let promised = self.core.promised();
         self.executor.ready.free(offered.memory_mib.saturating_sub(promised.memory_mib));
+
         for effect in effects {
             tracing::trace!(?effect);
             self.effect(effect).await;
         }
+
         if let Input::Destroyed { sandbox, .. } = input {
             self.executor.feeds.forget(sandbox);
             self.executor.access.forget(sandbox);
@@ -310,6 +320,7 @@ impl Driver {
         let phase = observed.phase();
         let reason = &observed.reason;
         tracing::info!(?sandbox, phase = phase.as_str_name(), reason, "reported");
+
         let word = match phase {
             Phase::Running => "running",
             Phase::Paused => "paused",
@@ -320,11 +331,13 @@ impl Driver {
             // The phase is transitional, or the feed is gone.
             _ => return,
         };
+
         let Some(sandbox) = sandbox else { return };
         let Some(feed) = self.executor.feeds.existing(sandbox) else { return };
         let reason = if observed.hibernated { "its memory is saved" } else { reason };
         let colon = if reason.is_empty() { "" } else { ": " };
         feed.note(&format!("{word}{colon}{reason}"));
+
         if phase == Phase::Stopped {
             self.executor.feeds.release(sandbox, &feed);
             self.executor.release(sandbox);

@@ -289,13 +289,14 @@ impl EffectExecutor {
 
     async fn remove(&self, sandbox: SandboxId) -> Result<u64, TeardownError> {
         self.kill_for_removal(sandbox).await?;
+
         let dir = self.store.sandbox(sandbox);
         let feeds = Arc::clone(&self.feeds);
-        let remove = move || {
+        let removal = tokio::task::spawn_blocking(move || {
             feeds.retain(sandbox);
             dir.remove()
-        };
-        Ok(tokio::task::spawn_blocking(remove).await??)
+        });
+        Ok(removal.await??)
     }
 
     /// Stops any VM that runs in the sandbox's directory and returns the exit reason.

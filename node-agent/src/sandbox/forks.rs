@@ -170,6 +170,7 @@ impl Forks {
         if self.images.contains::<Metadata>(&fork.id.to_string()) {
             return Ok(());
         }
+
         let mut outcome = {
             let mut in_progress = self.in_progress.lock();
             in_progress.retain(|_, outcome| outcome.borrow().is_none());
@@ -183,16 +184,17 @@ impl Forks {
                     // Use a separate task: cancelling a clone must not leave the source paused.
                     tokio::spawn(async move {
                         // The table holds one receiver, and each waiting clone another.
-                        let made = forks.make(fork, source, || done.receiver_count() > 2).await;
+                        let result = forks.make(fork, source, || done.receiver_count() > 2).await;
                         forks.prune();
-                        let _ = done.send(Some(made));
+                        let _ = done.send(Some(result));
                     });
                     outcome
                 }
             }
         };
-        let made = outcome.wait_for(Option::is_some).await;
-        made.ok().and_then(|made| made.clone()).unwrap_or_else(|| {
+
+        let result = outcome.wait_for(Option::is_some).await;
+        result.ok().and_then(|result| result.clone()).unwrap_or_else(|| {
             Err(permanent(format!("the node could not save the source's memory: {RETRY_HINT}")))
         })
     }
@@ -315,16 +317,16 @@ impl Source {
     }
 
     async fn save_frozen(&self, to: &Path) -> Result<(), Failure> {
-        let bounded = |what: &str| {
-            let problem = format!("{what} took too long");
-            move |_| save_failure(&io::Error::other(problem))
-        };
         let vm = &self.guest.vm;
-        let paused = timeout(PAUSE_TIMEOUT, vm.pause()).await.map_err(bounded("pausing its VM"))?;
+        let paused = timeout(PAUSE_TIMEOUT, vm.pause())
+            .await
+            .map_err(|_| took_too_long("pausing its VM"))?;
         paused.map_err(|error| save_failure(&error))?;
         let saved = timeout(SAVE_TIMEOUT, self.driver.save(vm, &saved_in(to))).await;
-        let saved = saved.map_err(bounded("saving its memory"))?;
+        let saved = saved.map_err(|_| took_too_long("saving its memory"))?;
         saved.map_err(|error| save_failure(&error))?;
+
+        // The VM is still paused, so the copy of the disk matches the saved memory.
         let from = self.dir.clone();
         let to = to.to_owned();
         let copied = tokio::task::spawn_blocking(move || {
@@ -343,6 +345,7 @@ impl Source {
             }
             Ok(())
         });
+
         copied.await.unwrap_or_else(|error| Err(save_failure(&io::Error::other(error))))
     }
 }
@@ -355,6 +358,10 @@ fn inherited(dir: &SandboxDir) -> [(&'static str, PathBuf); 4] {
         (HOT_LAYER, dir.hot_layer()),
         (AUTHORITY, dir.authority()),
     ]
+}
+
+fn took_too_long(step: &str) -> Failure {
+    save_failure(&io::Error::other(format!("{step} took too long")))
 }
 
 fn snapshot_is_gone() -> Failure {

@@ -36,6 +36,7 @@ pub fn guest_configure(
     let spec = &assignment.spec;
     let ImageConfig { env, user, workdir, entrypoint, cmd, stop_signal, volumes } = &image.config;
     let shape = spec.shape.unwrap_or_default();
+
     let configure = GuestConfigure {
         resync_marker: resync_marker.to_vec(),
         hostname: hostname(&spec.name),
@@ -74,6 +75,7 @@ pub fn guest_configure(
         disks: disks::guest_disks(spec),
         ..GuestConfigure::default()
     };
+
     let size = configure.encoded_len();
     if size > FRAME_BODY_MAX {
         let message = format!(
@@ -91,7 +93,9 @@ pub fn guest_configure(
 fn restored_ms(assignment: &Assignment) -> u64 {
     let id = machine_id(assignment);
     let unique = u64::from_le_bytes(std::array::from_fn(|byte| id[byte]));
-    let storage = assignment.spec.storage.as_ref().filter(|_| assignment.fork.is_none());
+    // A clone has its source's spec, but its disk comes from the fork.
+    let storage = if assignment.fork.is_none() { assignment.spec.storage.as_ref() } else { None };
+
     match (assignment.storage.restored_ms, storage) {
         // It differs for each arrival, because the other cluster may have restored the disk since the last.
         (0, Some(storage)) if !storage.arriving_move_id.is_empty() => (unique & !COPIED) | 1,
@@ -133,9 +137,12 @@ fn environment(image: &[Vec<u8>], spec: &SandboxSpec) -> Vec<Vec<u8>> {
 
 /// Returns `NAME=placeholder` for each of the sandbox's secrets.
 fn placeholders(assignment: &Assignment) -> Vec<Vec<u8>> {
-    let placeholder = |name: &str| towline_policy::placeholder(&assignment.project, name);
-    let names = assignment.spec.secrets.iter();
-    names.map(|name| format!("{name}={}", placeholder(name)).into_bytes()).collect()
+    let mut variables = Vec::new();
+    for name in &assignment.spec.secrets {
+        let placeholder = towline_policy::placeholder(&assignment.project, name);
+        variables.push(format!("{name}={placeholder}").into_bytes());
+    }
+    variables
 }
 
 /// Merges the sandbox's environment over the image's. Each name appears once.
@@ -150,8 +157,11 @@ fn merged(image: &[Vec<u8>], sandbox: &[Vec<u8>]) -> Vec<Vec<u8>> {
 
 /// Converts a sandbox's name to a hostname.
 fn hostname(name: &str) -> String {
-    let allowed = |c: char| if c.is_ascii_alphanumeric() || c == '.' { c } else { '-' };
-    let host: String = name.chars().map(allowed).take(HOSTNAME_MAX).collect();
+    let host: String = name
+        .chars()
+        .map(|c| if c.is_ascii_alphanumeric() || c == '.' { c } else { '-' })
+        .take(HOSTNAME_MAX)
+        .collect();
     let host = host.trim_matches(['-', '.']);
     if host.is_empty() { "sandbox".into() } else { host.into() }
 }

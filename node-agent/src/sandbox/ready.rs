@@ -183,11 +183,13 @@ impl ReadyGuests {
         // Kill the guests even if this task is cancelled.
         let _all = ClearOnDrop(&self);
         tokio::pin!(stop);
+
         let mut changed = self.changed.subscribe();
         let (exits, mut exited) = mpsc::channel(EXITS_MAX);
         let mut work = JoinSet::new();
         let mut watchers = JoinSet::new();
         let mut making = BTreeMap::new();
+
         loop {
             changed.mark_unchanged();
             let (effects, deadline) = {
@@ -211,6 +213,7 @@ impl ReadyGuests {
                     }
                 }
             }
+
             let wait = deadline.map(|at| at.saturating_sub(boottime()));
             tokio::select! {
                 biased;
@@ -253,6 +256,8 @@ impl ReadyGuests {
                 },
             }
         }
+
+        // A guest whose start completes despite the cancellation must be killed too.
         making.clear();
         let waiting = std::mem::take(&mut self.lock().waiting);
         for (id, guest) in waiting {
@@ -274,13 +279,14 @@ impl ReadyGuests {
     ) -> Outcome {
         let folder = OnceLock::new();
         let vm = OnceLock::new();
-        let made = tokio::select! {
+        let result = tokio::select! {
             biased;
             // The sender was dropped to cancel the start.
             _ = cancelled => None,
-            made = self.start(driver.as_ref(), &kind, &folder, &vm) => Some(made),
+            result = self.start(driver.as_ref(), &kind, &folder, &vm) => Some(result),
         };
-        let done = match made {
+
+        let outcome = match result {
             Some(Ok(Some(guest))) => return Outcome::Made(id, Box::new(guest)),
             Some(Ok(None)) => Outcome::Absent(id),
             Some(Err(error)) => {
@@ -290,13 +296,14 @@ impl ReadyGuests {
             }
             None => Outcome::Ended(id),
         };
+
         if let Some(vm) = vm.into_inner() {
             vm.wait_exit().await;
         }
         if let Some(folder) = folder.into_inner() {
             remove(folder).await;
         }
-        done
+        outcome
     }
 
     /// Starts a ready guest, or returns `None` if there is no template. Stores its directory and VM
@@ -311,11 +318,13 @@ impl ReadyGuests {
         let secret = random::<32>()?;
         let folder = new_folder(&self.dir)?;
         let folder = made_folder.get_or_init(|| folder).clone();
+
         let cache = self.cache_dir.clone();
         let upper = folder.join(UPPER);
         let disk_mib = kind.disk_mib;
         let disk = upper.clone();
         tokio::task::spawn_blocking(move || disks::create(&cache, &disk, disk_mib)).await??;
+
         let spec = VmSpec {
             cpus: kind.cpus,
             memory_mib: kind.memory_mib,
@@ -325,6 +334,7 @@ impl ReadyGuests {
             dir: folder.join(VM),
             console: false,
         };
+
         let restored = driver.restore(&spec).await?;
         let Some(vm) = restored.map(Arc::new) else { return Ok(None) };
         let vm = made_vm.get_or_init(|| vm);
@@ -333,7 +343,9 @@ impl ReadyGuests {
         if link.hello.configured {
             return Err(StartError::AlreadyConfigured);
         }
+
         if warm_up::pays(driver) {
+            // The rehearsal writes to the disk, which the sandbox must get empty.
             warm_up::run(&mut link, vm, WarmUp::Rehearsal, kind.layers.len()).await?;
             let cache = self.cache_dir.clone();
             let disk = folder.join(UPPER);
@@ -385,10 +397,11 @@ pub(crate) async fn kill_leftovers(hypervisors: &Hypervisors, store: &Store) -> 
         if taken.contains(&folder) {
             continue;
         }
+
         let dir = folder.join(VM);
-        let found = hypervisors.adopt(&dir).map_err(io::Error::other)?;
+        let vm = hypervisors.adopt(&dir).map_err(io::Error::other)?;
         // The guest may run under a VMM that is no longer configured.
-        if let Some(vm) = found.or_else(|| Vm::recorded(&dir)) {
+        if let Some(vm) = vm.or_else(|| Vm::recorded(&dir)) {
             tracing::info!(dir = %folder.display(), "killing a ready guest of an earlier node agent");
             vm.kill()?;
             vm.wait_exit().await;

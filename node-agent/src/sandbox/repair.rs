@@ -87,6 +87,7 @@ pub(super) async fn repair_copy(
 ) -> Result<RepairedCopy, RepairError> {
     let (dir, tools) = spawn_blocking(move || prepare(&disk)).await??;
     let copy = dir.path().join(UPPER);
+
     let shape = spec.shape.unwrap_or_default();
     let vm_spec = VmSpec {
         cpus: 1,
@@ -100,6 +101,7 @@ pub(super) async fn repair_copy(
     disks::list_named(&vm_spec.dir, spec)?;
     let vm = Arc::new(driver.boot_for_repair(&vm_spec).await?);
     let kill = KillOnDrop(Some(Arc::clone(&vm)));
+
     let work = async {
         let mut link = GuestLink::connect(&vm, random()?, HELLO_TIMEOUT).await?;
         let request = GuestConfigure {
@@ -111,9 +113,11 @@ pub(super) async fn repair_copy(
         };
         link.repair_disk(&vm, &request, REPAIR_TIMEOUT).await
     };
+
     let report = work.await;
     drop(kill);
     vm.wait_exit().await;
+
     let report = report?;
     spawn_blocking(move || File::open(copy)?.sync_all()).await??;
     Ok(RepairedCopy { dir, report })

@@ -74,7 +74,8 @@ pub(super) fn id_for(
 ) -> Option<ForkId> {
     let spec = &assignment.spec;
     let shape = spec.shape.unwrap_or_default();
-    let is_plain = spec.docker.is_none()
+
+    let needs_only_the_image = spec.docker.is_none()
         && spec.storage.is_none()
         && spec.folder.is_none()
         && spec.user.is_none()
@@ -84,10 +85,14 @@ pub(super) fn id_for(
         && !assignment.brings_disk();
     let is_wanted =
         spec.metadata.contains_key(TEMPLATE_KEY) && is_requested(&image.config.env, &spec.env);
-    if !is_plain || !is_wanted || assignment.ran || shape.memory_mib > MEMORY_MAX_MIB {
+    if !needs_only_the_image || !is_wanted || assignment.ran || shape.memory_mib > MEMORY_MAX_MIB {
         return None;
     }
-    let compat_key = driver.snapshot_compat_key().filter(|_| driver.capabilities().snapshot)?;
+
+    if !driver.capabilities().snapshot {
+        return None;
+    }
+    let compat_key = driver.snapshot_compat_key()?;
     let size = [shape.cpus.into(), shape.memory_mib, shape.disk_mib, shape.processes_max.into()];
     let key = serde_json::json!([assignment.project, project_id, image.digest, size, compat_key]);
     Sha256::digest(key.to_string()).first_chunk().copied().map(ForkId::from_bytes)
@@ -95,16 +100,18 @@ pub(super) fn id_for(
 
 /// Returns whether an image asks for a snapshot, and a sandbox's own variables change nothing of that.
 fn is_requested(image: &[Vec<u8>], sandbox: &[Vec<u8>]) -> bool {
-    let value = |variables: &[Vec<u8>], name: &str| {
-        let mut newest_first = variables.iter().rev();
-        newest_first.find_map(|variable| {
-            Some(variable.strip_prefix(name.as_bytes())?.strip_prefix(b"=")?.to_vec())
-        })
-    };
     let names = [START_VARIABLE, READY_VARIABLE, SNAPSHOT_VARIABLE];
-    value(image, SNAPSHOT_VARIABLE).is_some_and(|value| value == b"1")
-        && value(image, START_VARIABLE).is_some_and(|command| !command.is_empty())
-        && names.iter().all(|name| value(sandbox, name).is_none())
+    value_of(image, SNAPSHOT_VARIABLE) == Some(b"1")
+        && value_of(image, START_VARIABLE).is_some_and(|command| !command.is_empty())
+        && names.iter().all(|name| value_of(sandbox, name).is_none())
+}
+
+/// Returns the last value of a name among `NAME=value` variables.
+fn value_of<'a>(variables: &'a [Vec<u8>], name: &str) -> Option<&'a [u8]> {
+    variables
+        .iter()
+        .rev()
+        .find_map(|variable| variable.strip_prefix(name.as_bytes())?.strip_prefix(b"="))
 }
 
 impl StartSnapshots {

@@ -60,26 +60,30 @@ impl InitialUpload {
         if !is_expected(assignment) {
             return Self::default();
         }
+
         let offer = gates.offer_upload(assignment.sandbox, assignment.epoch);
         let disk = disk.to_owned();
         let size_mib = disks::own_mib(&assignment.spec);
         let owner = owner(&assignment.spec, image_user);
+
         let handle = task.spawn(async move {
             let Ok(Ok(((from_client, to_client), slot))) = timeout(OPEN_TIMEOUT, offer).await
             else {
                 return Ok(None);
             };
+
             let receiver = spawn_blocking(move || {
                 let now_ns = unix_ns().cast_signed();
-                let mut all = FileSystem::create(&disk, size_mib, now_ns, random()?)?;
-                let start = all.end_of_content()?;
-                let mut receiver = Receiver::new(all, owner, now_ns, random()?);
+                let mut file_system = FileSystem::create(&disk, size_mib, now_ns, random()?)?;
+                let start = file_system.end_of_content()?;
+                let mut receiver = Receiver::new(file_system, owner, now_ns, random()?);
                 receiver.seeding = slot.map(|slot| Seeding::new(slot, disk, start));
                 receiver.compresses = !is_client_local;
                 io::Result::Ok(receiver)
             });
             receive(receiver.await??, from_client, to_client).await.map(Some)
         });
+
         Self { task, handle: Some(handle), written: None }
     }
 
@@ -106,16 +110,17 @@ impl InitialUpload {
             Some(Err(error)) => tracing::warn!(%error, "could not write the initial upload"),
             None => {}
         }
+
         let path = disk.clone();
         let size_mib = disks::own_mib(spec);
-        let format = move || {
+        let format = spawn_blocking(move || {
             if !ext4::is_unfinished(&path)? {
                 return Ok(());
             }
             disks::format_empty(&path, size_mib, unix_ns().cast_signed(), random()?)
-        };
-        let done = spawn_blocking(format).await.unwrap_or_else(|error| Err(error.into()));
-        done.map_err(disks::failed("write", &disk))
+        });
+        let result = format.await.unwrap_or_else(|error| Err(error.into()));
+        result.map_err(disks::failed("write", &disk))
     }
 }
 
@@ -147,12 +152,13 @@ async fn receive(
     let mut reader = FrameReader::new(from_client);
     let mut writer = FrameWriter::new(to_client);
     let end = Instant::now() + UPLOAD_TIMEOUT;
-    let deadline = || end.min(Instant::now() + IDLE_TIMEOUT);
+
     'upload: while !receiver.has_ended()
         && Instant::now() < end
-        && let Ok(Ok(Some(mut batch))) = timeout_at(deadline(), read_batch(&mut reader)).await
+        && let Ok(Ok(Some(mut batch))) =
+            timeout_at(idle_deadline(end), read_batch(&mut reader)).await
     {
-        let take_all = move || {
+        let handling = spawn_blocking(move || {
             let mut replies = Vec::new();
             while !receiver.has_ended()
                 && let Some(frame) = batch.pop_front()
@@ -160,18 +166,25 @@ async fn receive(
                 replies.extend(receiver.take(frame)?);
             }
             io::Result::Ok((replies, receiver))
-        };
+        });
         let replies;
-        (replies, receiver) = spawn_blocking(take_all).await??;
+        (replies, receiver) = handling.await??;
+
         for reply in replies {
-            if !matches!(timeout_at(deadline(), writer.send(&reply)).await, Ok(Ok(()))) {
+            if !matches!(timeout_at(idle_deadline(end), writer.send(&reply)).await, Ok(Ok(()))) {
                 break 'upload;
             }
         }
     }
+
     // The client opens its next stream while the disk is flushed.
     drop((reader, writer));
     spawn_blocking(move || receiver.finish()).await?
+}
+
+/// Returns the time by which the client must send or take the next frame.
+fn idle_deadline(end_of_upload: Instant) -> Instant {
+    end_of_upload.min(Instant::now() + IDLE_TIMEOUT)
 }
 
 /// Fuzz entry point: writes the frames of an arbitrary upload into a new disk.

@@ -66,13 +66,16 @@ impl towline_images::Reclaim for Room {
 /// Measures the file system of a directory.
 pub(crate) fn measure(dir: &Path) -> io::Result<Space> {
     let stat = rustix::fs::statvfs(dir)?;
-    let amount = |blocks: u64, inodes: u64| Amount {
-        bytes: blocks.saturating_mul(stat.f_frsize),
-        // Btrfs has no limit on inodes, and reports none.
-        inodes: if stat.f_files == 0 { u64::MAX } else { inodes },
-    };
+
+    // Btrfs has no limit on inodes, and reports none.
+    let (total_inodes, available_inodes) =
+        if stat.f_files == 0 { (u64::MAX, u64::MAX) } else { (stat.f_files, stat.f_favail) };
+
     Ok(Space {
-        total: amount(stat.f_blocks, stat.f_files),
-        available: amount(stat.f_bavail, stat.f_favail),
+        total: Amount { bytes: stat.f_blocks.saturating_mul(stat.f_frsize), inodes: total_inodes },
+        available: Amount {
+            bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
+            inodes: available_inodes,
+        },
     })
 }

@@ -163,8 +163,11 @@ fn key_of(parts: &Value) -> String {
 fn processor() -> Vec<String> {
     let text = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let first = text.split("\n\n").next().unwrap_or_default();
-    let is_wanted = |line: &&str| line.starts_with("model name") || line.starts_with("flags");
-    first.lines().filter(is_wanted).map(str::to_owned).collect()
+    first
+        .lines()
+        .filter(|line| line.starts_with("model name") || line.starts_with("flags"))
+        .map(str::to_owned)
+        .collect()
 }
 
 impl Templates {

@@ -51,13 +51,14 @@ impl EffectExecutor {
     async fn source_guest(&self, source: SandboxId) -> Option<Arc<Guest>> {
         let poll = Poll::new(ADOPT_TIMEOUT, SOURCE_POLL_INTERVAL);
         loop {
-            let guest = self.guests.get(source);
-            let lives = || {
-                let found = self.hypervisors.adopt(&self.store.sandbox(source).vm());
-                found.is_ok_and(|vm| vm.is_some())
-            };
-            if guest.is_some() || !lives() || !poll.pause_with(sleep).await {
-                return guest;
+            if let Some(guest) = self.guests.get(source) {
+                return Some(guest);
+            }
+
+            let vm = self.hypervisors.adopt(&self.store.sandbox(source).vm());
+            let is_alive = vm.is_ok_and(|vm| vm.is_some());
+            if !is_alive || !poll.pause_with(sleep).await {
+                return None;
             }
         }
     }
@@ -77,18 +78,21 @@ impl EffectExecutor {
             let secret = supervisor.secret;
             let link = GuestLink::connect_copy(vm, secret, snapshot.secret, HELLO_TIMEOUT).await;
             let mut link = link.map_err(|error| transient(&error))?;
+
             // A workload that ran before the identity change would share the source's secrets.
             if !link.hello.configured || !link.hello.frozen {
                 return Err(permanent(format!(
                     "the copy's workload was not frozen when it was saved: {RETRY_HINT}"
                 )));
             }
+
             let order =
                 guest_become(assignment, fork, secret).map_err(|error| transient(&error))?;
             let order = Become { own, ..order };
             let opened = supervisor.become_copy(&mut link, order, CONFIGURE_TIMEOUT).await;
             Ok((link, opened.map_err(|error| transient(&error))?))
         };
+
         let result = handshake.await;
         self.supervise_or_kill(supervisor, result).await
     }

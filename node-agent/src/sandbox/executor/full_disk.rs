@@ -40,14 +40,17 @@ impl EffectExecutor {
         let reserve = data_dir.join(RESERVE);
         let mut is_full = false;
         let mut has_reserve = false;
+
         loop {
             let Ok(space) = measure(&data_dir) else {
                 sleep(INTERVAL_MAX).await;
                 continue;
             };
+
             let Amount { bytes: free, .. } = space.available;
             let reserve_bytes = RESERVE_BYTES_MAX.min(space.total.bytes / 50);
             let guests = self.guests.all();
+
             if !is_full && free < FULL_BELOW_BYTES {
                 tracing::warn!("the disk is full, pausing all sandboxes");
                 is_full = true;
@@ -68,6 +71,8 @@ impl EffectExecutor {
                     self.notify(Input::DiskFull(false)).await;
                 }
             }
+
+            // The next measurement comes before the fastest writer could use up what is free now.
             let interval = Duration::from_millis(free / (FILL_BYTES_PER_S / 1000));
             let is_watched = !guests.is_empty() && !is_full;
             drop(guests);

@@ -49,8 +49,11 @@ impl EffectExecutor {
 
     /// Watches a running sandbox's GPUs until its VM exits.
     pub(super) fn watch_gpus(&self, assignment: &Assignment) {
-        let guest = self.guests.get(assignment.sandbox).filter(|_| !assignment.gpus.is_empty());
-        let Some(guest) = guest else { return };
+        if assignment.gpus.is_empty() {
+            return;
+        }
+        let Some(guest) = self.guests.get(assignment.sandbox) else { return };
+
         let watcher = Watcher {
             ids: assignment.gpus.iter().map(|part| part.id.clone()).collect(),
             idle_max: Duration::from_secs(assignment.spec.gpu_idle_s),

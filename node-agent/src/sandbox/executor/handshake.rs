@@ -61,6 +61,7 @@ impl EffectExecutor {
             disk: self.store.sandbox(sandbox).upper(),
         };
         self.guests.usage.track(assignment, probe);
+
         let egress = self.egress.with_access(
             sandbox,
             &assignment.spec.name,
@@ -68,6 +69,7 @@ impl EffectExecutor {
             self.feeds.of(sandbox),
             Arc::clone(&self.gates),
         );
+
         GuestSupervisor {
             sandbox,
             run,
@@ -147,11 +149,16 @@ impl EffectExecutor {
     ) -> Result<JoinSet<()>, StartError> {
         let image = image.ok_or_else(|| permanent("it has no image".into()))?;
         let driver = self.driver(assignment)?.as_ref();
+
+        // The guest may not mount its disk before the upload has ended, but it can use the wait to mount
+        // the layers.
         if upload.is_running() && warm_up::pays(driver) && assignment.gpus.is_empty() {
-            let mounted = warm_up::run(link, &supervisor.vm, WarmUp::Layers, image.layers.len());
-            mounted.await.map_err(|error| transient(&error))?;
+            let warm_up_layers =
+                warm_up::run(link, &supervisor.vm, WarmUp::Layers, image.layers.len());
+            warm_up_layers.await.map_err(|error| transient(&error))?;
         }
         self.finish_upload(assignment, upload).await?;
+
         let mut configure = guest_configure(assignment, image, supervisor.secret)
             .map_err(|error| transient(&error))?;
         configure.folder_index = upload.take_index();
@@ -162,6 +169,7 @@ impl EffectExecutor {
         configure.disk_was_repaired = repair_notice.is_some();
         configure.require_journal = require_journal;
         restarting::add_to(&mut configure, &dir.log());
+
         let is_slow = configure.gpus.is_some()
             || configure.folder_from_image
             || !configure.disks.is_empty()
@@ -169,6 +177,8 @@ impl EffectExecutor {
             || !configure.folder_index.is_empty();
         let bound = if is_slow { GPU_START_TIMEOUT } else { CONFIGURE_TIMEOUT };
         let opened = supervisor.configure(link, &configure, bound).await?;
+
+        // The notice is removed only now, so that a start that fails does not lose it.
         if let Some(notice) = repair_notice {
             supervisor.served.notices.send_modify(|warning| {
                 *warning = if warning.is_empty() { notice } else { format!("{notice}; {warning}") };

@@ -70,11 +70,11 @@ impl EffectExecutor {
     /// Executes `Effect::AdoptVm` for a paused sandbox: pauses the VM and only watches for its
     /// exit.
     pub(super) async fn adopt_paused(&self, run: Run, sandbox: SandboxId) {
-        let found = self.hypervisors.adopt(&self.store.sandbox(sandbox).vm());
-        let Ok(Some(vm)) = found else {
+        let Ok(Some(vm)) = self.hypervisors.adopt(&self.store.sandbox(sandbox).vm()) else {
             let reason = "the VM ended while the node agent was down".to_owned();
             return self.notify(Input::VmExited { sandbox, run, reason }).await;
         };
+
         let paused = timeout(VMM_COMMAND_TIMEOUT, vm.pause()).await;
         if !matches!(paused, Ok(Ok(()))) {
             let failure =
@@ -82,8 +82,10 @@ impl EffectExecutor {
             kill_and_wait(&vm).await;
             return self.notify(Input::VmFailed { sandbox, run, failure }).await;
         }
+
         tracing::info!(%sandbox, run, "paused vm found");
         self.notify(Input::VmPaused { sandbox, run }).await;
+
         let reason = exit_reason(&vm.wait_exit().await);
         self.notify(Input::VmExited { sandbox, run, reason }).await;
     }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use towline_node_core::{Assignment, Failure, Input, Run};
+use towline_proto::ids::SandboxId;
 use towline_telemetry::trace::Span;
 
 use super::EffectExecutor;
@@ -72,13 +73,12 @@ impl EffectExecutor {
         if !checkpoint::needs_build(&self.store.sandbox(sandbox), assignment) {
             return Ok(());
         }
-        let notify = |text: String| {
-            let _ = self.inputs.try_send(Input::PrepareProgress { sandbox, run, text });
-        };
+
+        let notify = self.progress_reporter(sandbox, run);
         let part = step.child("restore disk");
-        let built = part.instrument(self.checkpoints.build_disk(assignment, notify)).await;
+        let result = part.instrument(self.checkpoints.build_disk(assignment, notify)).await;
         self.access.of(sandbox).history.reload();
-        built
+        result
     }
 
     /// Fetches the sandbox's image from another node if it is missing. For a remote image, fetches
@@ -90,16 +90,27 @@ impl EffectExecutor {
         step: &Span,
     ) -> Result<(), Failure> {
         let sandbox = assignment.sandbox;
-        let notify = |text: String| {
-            let _ = self.inputs.try_send(Input::PrepareProgress { sandbox, run, text });
-        };
+        let notify = self.progress_reporter(sandbox, run);
+
         // A local image has no digest.
         let Ok(digest) = assignment.image_digest.parse() else {
             let dir = self.store.sandbox(sandbox);
             return self.images.fetch_manifest(assignment, &dir, notify).await;
         };
+
         let part = step.child("fetch image");
         part.instrument(self.neighbours.fetch(self.images.store(), digest, notify)).await
+    }
+
+    /// Returns a callback that reports the progress of a preparation. A full queue drops the report.
+    fn progress_reporter(
+        &self,
+        sandbox: SandboxId,
+        run: Run,
+    ) -> impl Fn(String) + Copy + Send + Sync {
+        move |text| {
+            let _ = self.inputs.try_send(Input::PrepareProgress { sandbox, run, text });
+        }
     }
 
     async fn prepare_blocking(
@@ -111,6 +122,7 @@ impl EffectExecutor {
     ) -> Result<String, Failure> {
         let executor = Arc::clone(self);
         let step = Arc::clone(step);
+
         let work = crashes::spawn_blocking(move || {
             let sandbox = assignment.sandbox;
             let dir = executor.store.sandbox(sandbox);
@@ -118,6 +130,9 @@ impl EffectExecutor {
             if (assignment.ran || assignment.brings_disk()) && !dir.upper().exists() {
                 return Err(permanent(LOST_DISK.into()));
             }
+
+            // A guest that continues from saved memory must keep the version of the local image that it has
+            // mounted. Only one that boots gets the newest.
             let boots = snapshot.is_none() && !executor.has_memory_image(&assignment);
             if let Some(snapshot) = &snapshot {
                 // This replaces any disk left by a failed attempt.
@@ -125,26 +140,28 @@ impl EffectExecutor {
             } else if boots {
                 executor.images.renew_local(&dir);
             }
-            let mut progress = |text: String| {
-                // Drop the progress report if the queue is full.
-                let _ = executor.inputs.try_send(Input::PrepareProgress { sandbox, run, text });
-            };
+
+            let mut progress = executor.progress_reporter(sandbox, run);
             let part = step.child("image");
             let image = executor.images.prepare(&assignment, &dir, &mut progress)?;
             if boots && let (Some(hot), Some(local)) = (&executor.images.hot, &image.local) {
                 hot.attach(local, &dir);
             }
             drop(part);
+
             let _part = step.child("disk");
             let spec = &assignment.spec;
-            let is_plain = spec.docker.is_none() && spec.disk_mounts().is_empty();
-            let created = match upload::is_expected(&assignment) && is_plain {
-                true => disks::create_unfinished(&dir.upper(), disks::own_mib(spec)),
-                false => disks::create_for(&executor.cache_dir, &dir.upper(), spec),
+            let has_one_file_system = spec.docker.is_none() && spec.disk_mounts().is_empty();
+            let result = if upload::is_expected(&assignment) && has_one_file_system {
+                // The upload writes the file system itself.
+                disks::create_unfinished(&dir.upper(), disks::own_mib(spec))
+            } else {
+                disks::create_for(&executor.cache_dir, &dir.upper(), spec)
             };
-            created.map_err(disk_failure)?;
+            result.map_err(disk_failure)?;
             Ok(image.digest)
         });
+
         work.await
             .unwrap_or_else(|error| Err(permanent(format!("the preparation task failed: {error}"))))
     }

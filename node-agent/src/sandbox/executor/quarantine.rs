@@ -24,17 +24,20 @@ impl EffectExecutor {
             OnNodeLoss::Replace | OnNodeLoss::Restore => CRASHES_MAX_REPLACED,
             OnNodeLoss::Unspecified | OnNodeLoss::Wait => CRASHES_MAX,
         };
+
         // If the count cannot be stored, quarantine at once to avoid a crash loop.
         let crashes = dir.count_crash().unwrap_or(limit);
         tracing::error!(%sandbox, crashes, "the node agent crashed while working for this sandbox");
         if crashes < limit {
             return;
         }
+
         if let Err(error) = self.end_vm(sandbox).await {
             let reason = chain(&error);
             tracing::error!(%sandbox, reason, "not quarantined: its vm could not be ended");
             return;
         }
+
         let reason = "quarantined because it crashed the node agent; its disk is kept. Tell the \
                       node's operator, then remove it (`tow rm`) or try again (`tow start`)";
         record.rest = Some(Rest::Failed { reason: reason.into() });

@@ -67,6 +67,7 @@ impl EffectExecutor {
             Err(error) if !error.is_disk_fault() => return Err(error.failure),
             Err(error) => error.disk_fault,
         };
+
         let driver = self.driver(assignment)?;
         let text = "checking its disk".to_owned();
         self.notify(Input::GuestNotice { sandbox, run, text }).await;
@@ -76,6 +77,7 @@ impl EffectExecutor {
         };
         self.notify(Input::DiskRepairing { sandbox, run }).await;
         self.notify(Input::GuestNotice { sandbox, run, text: String::new() }).await;
+
         match repaired {
             Ok(()) => {}
             Err(error) if fault == DiskFault::Damaged || error.suggests_damage() => {
@@ -88,6 +90,8 @@ impl EffectExecutor {
             // A disk without known damage is as usable as it was before.
             Err(error) => self.note(sandbox, &format!("no journal was added: {}", chain(&error))),
         }
+
+        // The guest has just had its repair, so a further try would find the same damage.
         self.start_vm(run, assignment, true).await.map_err(|error| {
             let is_damaged = error.disk_fault == DiskFault::Damaged;
             if is_damaged { permanent(error.failure.reason) } else { error.failure }

@@ -99,11 +99,13 @@ impl EffectExecutor {
         // Without a guest, the VM's exit is about to be reported.
         let Some(guest) = self.guests.get(sandbox) else { return };
         let _hibernating = guest.hibernating.lock().await;
+
         let began = Instant::now();
         let result = self.try_to_hibernate(&guest, memory_id, if_idle).await;
         if let Err(error) = &result {
             tracing::info!(%sandbox, run, reason = chain(error), "vm not hibernated");
         }
+
         let (outcome, input) = match result {
             Ok(()) => ("hibernated", Some(Input::MemorySaved { sandbox, run })),
             Err(_) if !guest.vm.is_running() => ("stopped", None),
@@ -112,6 +114,7 @@ impl EffectExecutor {
                 ("stopped", Some(Input::MemoryNotSaved { sandbox, run, reason: chain(&error) }))
             }
         };
+
         self.hibernations.sleeps.count(outcome, began.elapsed());
         if let Some(input) = input {
             self.notify(input).await;
@@ -126,6 +129,8 @@ impl EffectExecutor {
     ) -> Result<(), SleepError> {
         let sandbox = guest.sandbox;
         let run = guest.run;
+
+        // Wait for any fork of this guest, and for a free place among the node's saves.
         let turn = async { (guest.saving.lock().await, self.hibernations.saves.acquire().await) };
         let _turn = tokio::select! {
             biased;
@@ -133,17 +138,23 @@ impl EffectExecutor {
             exit = guest.vm.wait_exit() => return Err(io::Error::other(exit.to_string()).into()),
             never = self.postpone_hibernation(sandbox, run) => match never {},
         };
+
         let plan = self.plan(guest, memory_id).await;
         if !if_idle {
             return self.save_and_end(guest, plan?).await;
         }
+
         let idle = guest.idle().await.ok_or(SleepError::InUse)?;
-        let is_unused = || guest.access.use_count() == idle.use_count;
+        // The gate shuts only if no stream has arrived since the guest was found idle.
         let result = match plan {
             Err(error) if idle.needs_memory => Err(error),
-            _ if !self.gates.shut_if(sandbox, is_unused) => return Err(SleepError::InUse),
+            _ if !self.gates.shut_if(sandbox, || guest.access.use_count() == idle.use_count) => {
+                return Err(SleepError::InUse);
+            }
             plan => self.save_and_end(guest, plan?).await,
         };
+
+        // Stopping a sandbox whose servers listen would end them, so it stays awake instead.
         result.map_err(|error| {
             if !idle.needs_memory {
                 return error;
@@ -163,14 +174,18 @@ impl EffectExecutor {
 
     async fn plan(self: &Arc<Self>, guest: &Guest, memory_id: u64) -> Result<Plan<'_>, SleepError> {
         let dir = self.store.sandbox(guest.sandbox);
-        let lost = || io::Error::other("its record is unreadable");
-        let (record, state) = blocking(|| dir.record().zip(dir.state())).ok_or_else(lost)?;
+        let Some((record, state)) = blocking(|| dir.record().zip(dir.state())) else {
+            return Err(io::Error::other("its record is unreadable").into());
+        };
+
         // The image is valid only with this state, which a first start has not flushed.
         blocking(|| dir.set_state(&state)).map_err(io::Error::other)?;
+
         let assignment = Assignment { epoch: state.epoch, ..record.assignment };
         let (driver, key) = self.saver(&assignment)?;
         let (_, spec) = self.spec(&assignment, None).await.map_err(SleepError::Image)?;
         let metadata = Metadata::new(&assignment, memory_id, key, state.resync_marker, &spec)?;
+
         let bytes = driver.snapshot_bytes(&guest.vm, spec.memory_mib);
         self.store.make_room(bytes).await;
         Ok(Plan { driver, image: blocking(|| self.hibernations.begin(&dir, bytes))?, metadata })
@@ -178,11 +193,14 @@ impl EffectExecutor {
 
     /// Saves the VM and ends it. After an error, a VM that is still alive runs on.
     async fn save_and_end(&self, guest: &Guest, plan: Plan<'_>) -> Result<(), SleepError> {
+        // The marker tells the next node agent that the VMM may be busy, and must not be killed for that.
         let marker = self.store.sandbox(guest.sandbox).saving_marker();
         fs::write(&marker, "")?;
+
         let quiesced = quiesce(guest).await;
         let _orders = guest.orders.lock().await;
         guest.set_saved(true);
+
         let end = async {
             quiesced?;
             save(guest, &plan).await?;
@@ -190,6 +208,7 @@ impl EffectExecutor {
             let _ = self.guests.usage.settle(guest.sandbox).await;
             Ok(guest.vm.quit(QUIT_TIMEOUT).await?)
         };
+
         let result = match end.await {
             Ok(_) => blocking(|| plan.image.commit(plan.metadata)).map_err(SleepError::Io),
             Err(error) => {
@@ -199,6 +218,7 @@ impl EffectExecutor {
                 Err(error)
             }
         };
+
         let _ = fs::remove_file(marker);
         result
     }
@@ -234,6 +254,7 @@ impl EffectExecutor {
         let sandbox = assignment.sandbox;
         let driver = self.driver(assignment)?.as_ref();
         let dir = self.store.sandbox(sandbox);
+
         let problem = match self.hibernations.find(&dir, assignment.epoch, Some(driver)) {
             Some(Ok(image)) if image.memory_id == assignment.sleep.memory_id => {
                 self.record_attempt(assignment, attempt);
@@ -248,6 +269,7 @@ impl EffectExecutor {
             Some(Err(unusable)) => Some(unusable.to_string()),
             Some(Ok(_)) | None => None,
         };
+
         hibernation::discard(&dir);
         if let Some(reason) = problem {
             tracing::warn!(%sandbox, reason, "memory not resumed, booting instead");
@@ -274,6 +296,7 @@ impl EffectExecutor {
         metadata: &Metadata,
     ) -> Result<Result<(), String>, Failure> {
         let dir = self.store.sandbox(assignment.sandbox);
+
         // The guest keeps its secret, so a restarted node agent can adopt it at any moment.
         let secret = metadata.secret[..].try_into().map_err(|error| transient(&error))?;
         self.access.of(assignment.sandbox).wake(assignment).await?;
@@ -281,17 +304,23 @@ impl EffectExecutor {
         if let Err(unusable) = metadata.check_devices(&spec) {
             return Ok(Err(unusable.to_string()));
         }
+
         let memory = self.ready.wait_for_memory().await;
         memory.map_err(|reason| Failure { reason, transient: true })?;
+
         // The node's kernel or guest agent may have been updated since the sandbox booted.
         let files = driver.boot_files().map(|new| BootFiles::read(&dir.boot_files(), new));
         let with_files = files.and_then(|files| driver.with_boot_files(&files));
         let driver = with_files.as_deref().unwrap_or(driver);
+
+        // Once the guest runs, the disk no longer matches the image. Claiming it first ensures that no
+        // later start resumes it again, even after a crash.
         let claimed = blocking(|| Claimed::take(&dir)).map_err(|error| transient(&error))?;
         let vm = match driver.start_copy(&spec, &claimed.saved()).await {
             Ok(vm) => self.started_vm(assignment.sandbox, Arc::new(vm)),
             Err(error) => return Ok(Err(chain(&error))),
         };
+
         let link = match greet(&vm, secret).await {
             Ok(link) => Greeting::Done(Box::new(link)),
             Err(error) => {
@@ -299,6 +328,7 @@ impl EffectExecutor {
                 return Ok(Err(chain(&error)));
             }
         };
+
         let supervisor = self.supervisor(run, assignment, &vm, secret, Some(&image));
         let upload = &mut InitialUpload::default();
         let setup = Setup { image: Some(&image), upload, require_journal: true };
@@ -309,9 +339,13 @@ impl EffectExecutor {
     /// Waits for a limited time until these services run, so that a command finds them and their
     /// variables as it did before the sleep.
     pub(crate) async fn wait_for_services(&self, services: &[SandboxId]) {
-        let is_running = |service: &SandboxId| self.gates.enter_running(*service).is_ok();
         let poll = Poll::new(SERVICES_TIMEOUT, SERVICES_POLL_INTERVAL);
-        while !services.iter().all(is_running) && poll.pause_with(sleep).await {}
+        loop {
+            let all_run = services.iter().all(|service| self.gates.enter_running(*service).is_ok());
+            if all_run || !poll.pause_with(sleep).await {
+                return;
+            }
+        }
     }
 }
 

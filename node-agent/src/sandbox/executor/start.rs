@@ -224,10 +224,11 @@ impl EffectExecutor {
         assignment: &Assignment,
     ) -> Result<(), Failure> {
         let dir = self.store.sandbox(assignment.sandbox);
-        let found = self.hypervisors.adopt(&dir.vm()).map_err(|error| transient(&error))?;
-        let Some(vm) = found.map(Arc::new) else {
+        let vm = self.hypervisors.adopt(&dir.vm()).map_err(|error| transient(&error))?;
+        let Some(vm) = vm.map(Arc::new) else {
             return Err(permanent("the VM ended before it could be adopted".into()));
         };
+
         // An earlier node agent may have died while the VM was halted for a pause or a snapshot.
         vm.open_link_ahead().await;
         match timeout(VMM_COMMAND_TIMEOUT, vm.resume()).await {
@@ -243,11 +244,13 @@ impl EffectExecutor {
                 )));
             }
         }
+
         let secret = dir.state().and_then(|state| state.resync_marker.try_into().ok());
         let Some(secret) = secret else {
             kill_and_wait(&vm).await;
             return Err(permanent("the VM's secret was lost, so its guest is unreachable".into()));
         };
+
         self.access.of(assignment.sandbox).adopt(assignment).await;
         // A running guest already has its layer disks. Only a local image still needs serving.
         let image = match self.spec(assignment, None).await {
@@ -257,6 +260,7 @@ impl EffectExecutor {
                 None
             }
         };
+
         let supervisor = self.supervisor(run, assignment, &vm, secret, image.as_ref());
         self.guests.usage.adopted(assignment.sandbox);
         let guest = Greeting::Within(ADOPT_TIMEOUT);
@@ -278,16 +282,18 @@ impl EffectExecutor {
         let work = crashes::spawn_blocking(move || {
             let dir = executor.store.sandbox(assignment.sandbox);
             let image = executor.images.prepare(&assignment, &dir, &mut |_| {})?;
+
             if let Some(secret) = starting {
                 let state = state(&assignment, secret);
-                let kept = match dir.state() {
+                let result = match dir.state() {
                     None => dir.set_first_state(&state),
                     Some(_) => dir.set_state(&state),
                 };
-                kept.map_err(|error| transient(&error))?;
+                result.map_err(|error| transient(&error))?;
                 crate::vm::disks::list_named(&dir.vm(), &assignment.spec)
                     .map_err(|error| transient(&error))?;
             }
+
             let shape = assignment.spec.shape.unwrap_or_default();
             let spec = VmSpec {
                 cpus: shape.cpus,
@@ -300,6 +306,7 @@ impl EffectExecutor {
             };
             Ok((image, spec))
         });
+
         work.await.unwrap_or_else(|error| Err(permanent(format!("the start task failed: {error}"))))
     }
 

@@ -28,10 +28,12 @@ impl EffectExecutor {
         if !self.warm || !is_of_template || dir.state().is_some() {
             return Ok(());
         }
+
         let driver = self.driver(assignment)?.as_ref();
         let (image, spec) = self.spec(assignment, None).await?;
         let project_id = self.access.of(sandbox).current().project_id();
         let Some(id) = id_for(assignment, &image, project_id, driver) else { return Ok(()) };
+
         if self.start_snapshots.open(id, driver).is_none() {
             let text = "running the template's start command".to_owned();
             let _ = self.inputs.try_send(Input::PrepareProgress { sandbox, run, text });
@@ -41,6 +43,7 @@ impl EffectExecutor {
                 Origin { assignment, project_id, image: &image, driver, dir: &dir, spec: &spec };
             self.start_snapshots.ensure(id, origin).await;
         }
+
         Ok(())
     }
 

@@ -56,7 +56,7 @@ struct Incoming {
 /// Writes the ops of one stream into a file system.
 #[derive(Debug)]
 pub(super) struct Receiver {
-    all: FileSystem,
+    file_system: FileSystem,
     folder: u32,
     owner: (u32, u32),
     now_ns: i64,
@@ -75,11 +75,16 @@ pub(super) struct Receiver {
 
 impl Receiver {
     /// Creates the folder in a new file system, whose time is `now_ns`.
-    pub(super) fn new(mut all: FileSystem, owner: (u32, u32), now_ns: i64, index: IndexId) -> Self {
+    pub(super) fn new(
+        mut file_system: FileSystem,
+        owner: (u32, u32),
+        now_ns: i64,
+        index: IndexId,
+    ) -> Self {
         let with = Attributes { mode: 0o755, uid: owner.0, gid: owner.1, mtime_ns: now_ns };
         Self {
-            folder: all.add_directory(ext4::ROOT, initial::FOLDER.as_bytes(), with),
-            all,
+            folder: file_system.add_directory(ext4::ROOT, initial::FOLDER.as_bytes(), with),
+            file_system,
             owner,
             now_ns,
             index,
@@ -125,14 +130,16 @@ impl Receiver {
     /// Drops an incomplete file, adds the listing and completes the file system. Blocks.
     pub(super) fn finish(mut self) -> io::Result<IndexId> {
         if let Some(file) = self.streaming.take() {
-            self.all.discard(file.content)?;
+            self.file_system.discard(file.content)?;
         }
-        let end = self.all.end_of_content()?;
+
+        let end = self.file_system.end_of_content()?;
         let mut content = Content::default();
-        self.all.write(&mut content, 0, &self.listing)?;
+        self.file_system.write(&mut content, 0, &self.listing)?;
         let with = Attributes { mode: 0o600, uid: 0, gid: 0, mtime_ns: self.now_ns };
         let content = (content, self.listing.len() as u64);
-        self.all.add_file(ext4::ROOT, initial::LISTING.as_bytes(), with, content)?;
+        self.file_system.add_file(ext4::ROOT, initial::LISTING.as_bytes(), with, content)?;
+
         std::thread::scope(|scope| {
             // The seed is copied while the disk is flushed.
             if let Some(seeding) = self.seeding {
@@ -142,8 +149,9 @@ impl Receiver {
                     }
                 });
             }
-            self.all.finish()
+            self.file_system.finish()
         })?;
+
         drop(self.listing);
         crate::memory::trim();
         tracing::debug!(entries = self.entries, "initial upload written");
@@ -160,27 +168,31 @@ impl Receiver {
             let decompressor = self.decompressor.take().map_or_else(Decompressor::new, Ok)?;
             frame = self.decompressor.insert(decompressor).decompress(&frame)?;
         }
-        let is = |kind| wire::is(&frame, kind);
-        if is(FilesKind::Hello) && self.entries == 0 {
+
+        // The node answers questions only about an empty tree. Later ones need the guest.
+        let is_empty = self.entries == 0;
+        if wire::is(&frame, FilesKind::Hello) && is_empty {
             return self.hello(wire::expect(&frame, FilesKind::Hello, "HELLO")?).map(Some);
         }
-        if is(FilesKind::Scan) && self.entries == 0 {
+        if wire::is(&frame, FilesKind::Scan) && is_empty {
             let scanned =
                 v1::FilesScanned { index: self.index(), complete: true, ..Default::default() };
             return Ok(Some(wire::frame(FilesKind::Scanned, &scanned)));
         }
-        if (is(FilesKind::Lookup) || is(FilesKind::Writers)) && self.entries == 0 {
+        if (wire::is(&frame, FilesKind::Lookup) || wire::is(&frame, FilesKind::Writers)) && is_empty
+        {
             let paths = frame.decode::<v1::FilesLookup>().map_err(WireError::from)?.paths;
             let entries = wire::paths(paths)?.iter().map(entry::nothing).collect();
             return Ok(Some(wire::frame(FilesKind::Found, &v1::FilesFound { entries })));
         }
-        if is(FilesKind::Data) {
+
+        if wire::is(&frame, FilesKind::Data) {
             let (offset, bytes) = wire::split_data(&frame)?;
             self.write(offset, &bytes)?;
-        } else if is(FilesKind::OpEnd) {
+        } else if wire::is(&frame, FilesKind::OpEnd) {
             let end: v1::FilesEnd = wire::expect(&frame, FilesKind::OpEnd, "OP_END")?;
             results.results.push(self.end_file(end.whole)?);
-        } else if is(FilesKind::Ops) {
+        } else if wire::is(&frame, FilesKind::Ops) {
             let ops: v1::FilesOps = wire::expect(&frame, FilesKind::Ops, "OPS")?;
             let last = ops.last;
             let from_seed: Vec<bool> = ops.ops.iter().map(|op| op.from_seed).collect();
@@ -227,10 +239,14 @@ impl Receiver {
         else {
             return Err(Stop::HandOver("an op that creates nothing"));
         };
-        let child = |directory, name| self.all.find(directory, name);
-        let parent = path.components().take(path.depth() - 1).try_fold(self.folder, child);
-        let parent = parent.filter(|parent| self.all.can_add(*parent, path.name()));
+
+        let parent = path
+            .components()
+            .take(path.depth() - 1)
+            .try_fold(self.folder, |directory, name| self.file_system.find(directory, name));
+        let parent = parent.filter(|parent| self.file_system.can_add(*parent, path.name()));
         let parent = parent.ok_or(Stop::HandOver("a path that cannot be created"))?;
+
         let is_within_limits = self.entries < ENTRIES_MAX
             && self.listing.len() < LISTING_BYTES_MAX
             && entry.stamp.size <= FILE_BYTES_MAX;
@@ -238,12 +254,15 @@ impl Receiver {
             return Err(Stop::HandOver("too many files, or too large a file"));
         }
         self.check_room()?;
+
         let name = path.name();
         let with = self.attributes(&entry);
         let inode = match (entry.kind, payload) {
-            (Kind::Directory, Payload::Inline(_)) => self.all.add_directory(parent, name, with),
+            (Kind::Directory, Payload::Inline(_)) => {
+                self.file_system.add_directory(parent, name, with)
+            }
             (Kind::Symlink, Payload::Inline(_)) => {
-                self.all.add_symlink(parent, name, with, entry.target())?
+                self.file_system.add_symlink(parent, name, with, entry.target())?
             }
             (Kind::File, _) if from_seed => {
                 let content = self.copy_from_seed(&path, entry.stamp.size)?;
@@ -261,42 +280,49 @@ impl Receiver {
             }
             _ => return Err(Stop::HandOver("a resumed transfer")),
         };
+
         let stamp = Stamp { inode: inode.into(), ..Stamp::default() };
         Ok(Some(self.record(&path, entry, stamp)))
     }
 
     fn copy_from_seed(&mut self, path: &TreePath, size: u64) -> Result<Content, Stop> {
-        let missing = || Stop::HandOver("a file that the seed lacks");
-        let seeding = self.seeding.as_mut().ok_or_else(missing)?;
-        let seed = seeding.current.as_ref().ok_or_else(missing)?;
+        const MISSING: Stop = Stop::HandOver("a file that the seed lacks");
+        let seeding = self.seeding.as_mut().ok_or(MISSING)?;
+        let seed = seeding.current.as_ref().ok_or(MISSING)?;
         let (_, content) =
-            seed.files.get(path).filter(|(kept, _)| *kept == size).ok_or_else(missing)?;
-        if !self.all.has_room(content.bytes() + self.listing.len() as u64) {
+            seed.files.get(path).filter(|(seed_size, _)| *seed_size == size).ok_or(MISSING)?;
+
+        if !self.file_system.has_room(content.bytes() + self.listing.len() as u64) {
             return Err(Stop::HandOver("a disk that is nearly full"));
         }
         seeding.reused_bytes = seeding.reused_bytes.saturating_add(size);
-        Ok(self.all.copy(&seed.disk, content)?)
+        Ok(self.file_system.copy(&seed.disk, content)?)
     }
 
     /// Leaves room for the next block and for the listing.
     fn check_room(&self) -> Result<(), Stop> {
-        let has_room = self.all.has_room((BLOCK + self.listing.len()) as u64);
+        let has_room = self.file_system.has_room((BLOCK + self.listing.len()) as u64);
         if has_room { Ok(()) } else { Err(Stop::HandOver("a disk that is nearly full")) }
     }
 
     fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Stop> {
         self.check_room()?;
-        let is_next_block = |file: &&mut Incoming| {
-            let len = file.entry.stamp.size.saturating_sub(offset).min(BLOCK as u64);
-            offset >= file.next
-                && offset.is_multiple_of(BLOCK as u64)
-                && (len, len > 0) == (bytes.len() as u64, true)
-                && file.content.extents() < EXTENTS_MAX
-        };
-        let file = self.streaming.as_mut().filter(is_next_block);
-        let file = file.ok_or(Stop::HandOver("an unexpected block"))?;
+
+        // Blocks come whole and in order. A gap between them is a hole in the file.
+        const UNEXPECTED: Stop = Stop::HandOver("an unexpected block");
+        let file = self.streaming.as_mut().ok_or(UNEXPECTED)?;
+        let expected_len = file.entry.stamp.size.saturating_sub(offset).min(BLOCK as u64);
+        let is_next_block = offset >= file.next
+            && offset.is_multiple_of(BLOCK as u64)
+            && expected_len > 0
+            && bytes.len() as u64 == expected_len
+            && file.content.extents() < EXTENTS_MAX;
+        if !is_next_block {
+            return Err(UNEXPECTED);
+        }
+
         file.next = offset + BLOCK as u64;
-        Ok(self.all.write(&mut file.content, offset, bytes)?)
+        Ok(self.file_system.write(&mut file.content, offset, bytes)?)
     }
 
     /// Adds the current file, unless it changed while the client read it.
@@ -304,7 +330,7 @@ impl Receiver {
         let Incoming { path, parent, entry, content, .. } =
             self.streaming.take().ok_or(Stop::HandOver("the end of no file"))?;
         if !is_whole {
-            self.all.discard(content)?;
+            self.file_system.discard(content)?;
             return Ok(result(v1::FilesOutcome::Changed, entry::nothing(&path)));
         }
         let with = self.attributes(&entry);
@@ -312,7 +338,7 @@ impl Receiver {
         if let Some(seeding) = &mut self.seeding {
             seeding.add(&path, size, &content);
         }
-        let inode = self.all.add_file(parent, path.name(), with, (content, size))?.into();
+        let inode = self.file_system.add_file(parent, path.name(), with, (content, size))?.into();
         let stamp = Stamp { inode, size, mtime_ns: with.mtime_ns, ctime_ns: self.now_ns };
         Ok(self.record(&path, entry, stamp))
     }
