@@ -52,6 +52,8 @@ pub(crate) fn check_start(config: &Config) -> Result<()> {
         return Ok(());
     }
 
+    // Joining takes both members to contact and a token, or a join that was already started. Only a
+    // configuration with neither founds a cluster.
     let joining = dir.join(JOINING_DIR).exists();
     match (config.join.is_empty(), config.token_file.is_some() || joining) {
         (false, true) => {}

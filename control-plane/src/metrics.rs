@@ -151,6 +151,7 @@ fn storage_figures(all: &mut metrics::Metrics, storage: &StorageMetrics) {
     let help = "Interval between a sandbox's checkpoints";
     all.family("checkpoint_interval_seconds", help, Kind::Gauge, intervals);
 
+    // Export every combination, even with a count of zero, so that each series exists from the start.
     let operations = [
         (StorageOperation::Checkpoint, "checkpoint"),
         (StorageOperation::Copy, "copy"),

@@ -116,6 +116,7 @@ impl SnapshotReceiver {
             .filter(|partial| partial.stream == stream)
             .ok_or(ReceiveError::StaleStream)?;
 
+        // A length of 0 means that the sender has not announced one.
         let limit = match partial.source.label.length {
             0 => STATE_BYTES_MAX,
             length => length,

@@ -45,6 +45,8 @@ fn request(text: &str) -> Result<GpuRequest, Problem> {
         return Err(Problem::Devices);
     }
 
+    // The full form is `MODELS:AMOUNT`. An amount alone accepts any model, and models alone mean one
+    // device.
     let is_amount = matches!(text, "ALL" | "NONE") || !text.contains(char::is_alphabetic);
     let (models, amount) = match text.split_once(':') {
         Some((models, amount)) => (Some(models), amount.trim()),
@@ -57,6 +59,7 @@ fn request(text: &str) -> Result<GpuRequest, Problem> {
     models.sort();
     models.dedup();
 
+    // The amount is either whole devices or a share of one, so 1.5 is refused.
     let milli = match amount {
         "ALL" => return Ok(GpuRequest { all: true, models, ..GpuRequest::default() }),
         "NONE" => 0,

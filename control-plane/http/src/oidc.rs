@@ -111,12 +111,14 @@ impl SignOn {
             return Err(SignOnError::Denied(human::excerpt(&error)));
         }
 
+        // Ask the identity provider who has signed in, and find the group that gives them their rights.
         let config = self.provider.config();
         let backend = &self.gateway.backend;
         let claims = self.provider.claims(&self.callback_url(), flow, query.code).await?;
         let user = claims::user(config, &claims)?;
         let group = claims::group(config, &claims, &user)?;
 
+        // The cluster has the last word on whether this user is admitted.
         let request = v1::SignOnRequest {
             idempotency_key: towline_sdk::session::new_key(),
             user: user.clone(),
@@ -132,11 +134,13 @@ impl SignOn {
         let admitted =
             backend.sign_on(request).await.map_err(|status| refused(&status.message()))?;
 
+        // `tow` gets a code that contains a token. A browser gets a link that signs it in.
         if flow.is_for_tow {
             let token = admitted.token.parse().map_err(|error| refused(&error))?;
             let code = SignOnCode { user, members: admitted.members, token };
             return Ok(code_page(&code).into_response());
         }
+
         let identity =
             Identity::new(backend.ca().cluster(), role, &user).map_err(|error| refused(&error))?;
         let link = self.gateway.link_for(identity).await;

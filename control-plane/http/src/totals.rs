@@ -134,6 +134,8 @@ impl Overview {
                 NodeStatus::Suspect => &mut all.nodes.suspect,
                 NodeStatus::Lost => &mut all.nodes.lost,
             } += 1;
+
+            // A lost node is counted above, but its resources are not.
             if node.declared_lost {
                 continue;
             }
@@ -157,10 +159,10 @@ impl Overview {
             all.reserved.add(node.reserved, reserved_milli);
         }
 
-        all.pools
-            .extend(pools.into_iter().map(|(name, it)| PoolTotals { name: name.into(), ..it }));
-        all.gpus
-            .extend(models.into_iter().map(|(name, it)| GpuTotals { model: name.into(), ..it }));
+        let pools = pools.into_iter().map(|(name, pool)| PoolTotals { name: name.into(), ..pool });
+        let gpus = models.into_iter().map(|(name, gpus)| GpuTotals { model: name.into(), ..gpus });
+        all.pools.extend(pools);
+        all.gpus.extend(gpus);
         all
     }
 }

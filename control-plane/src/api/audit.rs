@@ -89,6 +89,7 @@ impl Service {
                 return result;
             }
 
+            // Try the other members in turn, and skip any that cannot be reached in time.
             let others = self.core.members().into_iter();
             for member in others.filter(|member| member.id != self.keys.member.member) {
                 let call = Box::pin(async {

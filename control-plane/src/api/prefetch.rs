@@ -23,6 +23,8 @@ impl Service {
     ) -> Option<BinaryMetadataValue> {
         let spec = sandbox.spec.as_ref().filter(|spec| spec.initial_upload)?;
 
+        // Make the calls with the peer's own rights, so that the header reveals nothing that the client
+        // could not have asked for.
         let ticket = v1::IssueTicketRequest {
             sandbox_id: sandbox.id.clone(),
             purpose: "sync".to_owned(),
@@ -44,6 +46,7 @@ impl Service {
             cluster_ceiling,
             project_ceiling,
         };
+
         let message = prefetch.encode_to_vec();
         if message.len() > PREFETCH_BYTES_MAX {
             return None;

@@ -89,6 +89,7 @@ impl Service {
             }
         }
 
+        // A statement can be large, so sign it outside the runtime's worker threads.
         let private = open(&self.keys.sealer().map_err(internal)?, &mut key)?;
         let signed = tokio::task::spawn_blocking(move || private.sign_statement(&statement)).await;
         let signature = signed.ok().and_then(Result::ok);

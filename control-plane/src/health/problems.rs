@@ -65,6 +65,7 @@ pub(crate) fn assess<'a>(
         findings.add_recovery_problem(problem);
     }
 
+    // Only operators are told about the members and their reports.
     if facts.for_operator {
         findings.check_member_reports(&facts);
         let of_members = facts.member_versions.iter().map(String::as_str);

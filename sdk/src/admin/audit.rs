@@ -28,6 +28,7 @@ impl Admin {
         let wanted = request.limit;
         let mut response = self.list_audit(request.clone()).await?;
 
+        // Only the first response's checkpoint is returned, so later pages need none.
         request.checkpoint = false;
         while response.next_sequence != 0 {
             let count = u32::try_from(response.entries.len()).unwrap_or(u32::MAX);

@@ -221,6 +221,7 @@ impl Connection {
             ));
         }
 
+        // An endpoint with a token logs in. Without either, use the login of a `tow` context.
         let client = match (config.has("endpoint"), config.has("token") || config.has("token_file"))
         {
             (true, true) => {

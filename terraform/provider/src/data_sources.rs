@@ -166,6 +166,7 @@ async fn nodes(op: &Operation<'_>, config: &Value) -> Result<Value> {
     let labels = config.pairs("labels");
     let wanted = config.number("min_ready").unwrap_or(0usize);
 
+    // Poll until enough of the selected nodes are ready and not cordoned.
     let mut nodes = loop {
         let all = op.call(async |cluster| cluster.client.list_nodes().await).await?;
         let nodes: Vec<_> = all
@@ -182,6 +183,7 @@ async fn nodes(op: &Operation<'_>, config: &Value) -> Result<Value> {
         if ready >= wanted {
             break nodes;
         }
+
         let selected = nodes.len();
         let all = all.len();
         let status =

@@ -140,8 +140,9 @@ pub(super) async fn running(
 
 async fn list(caller: Caller, query: &ListQuery, size: usize) -> Result<Response> {
     let filter = Filter::new(query)?;
-    let last = query.next_token.as_deref().map(shares::parse_short_id);
-    let last = last.map(|id| id.map(|id| id.to_vec()).ok_or_else(invalid_token)).transpose()?;
+    let last_id = query.next_token.as_deref().map(shares::parse_short_id);
+    let last_id =
+        last_id.map(|id| id.map(|id| id.to_vec()).ok_or_else(invalid_token)).transpose()?;
     let is_ascending = query.order == Some(Order::Asc);
     let address = caller.ingress.address.clone();
 
@@ -151,12 +152,13 @@ async fn list(caller: Caller, query: &ListQuery, size: usize) -> Result<Response
             records.reverse();
         }
 
+        // The token is the last id of the previous page, so this page starts behind that id.
         let items = records
             .into_iter()
-            .filter(|(_, sandbox)| match &last {
+            .filter(|(_, sandbox)| match &last_id {
                 None => true,
-                Some(last) if is_ascending => sandbox.id > *last,
-                Some(last) => sandbox.id < *last,
+                Some(last_id) if is_ascending => sandbox.id > *last_id,
+                Some(last_id) => sandbox.id < *last_id,
             })
             .map(|(record, _)| inventory.view(record))
             .filter(|sandbox| filter.matches(sandbox))

@@ -42,6 +42,7 @@ pub(super) async fn get(
     NamedSandbox(caller, sandbox): NamedSandbox,
     Query(range): Query<Range>,
 ) -> Result<Json<Vec<Sample>>> {
+    // No history is kept. The only sample is of the present, so any other range is empty.
     let now_ms = human::now_ms();
     let now_s = now_ms / 1000;
     let includes_now = range.start.is_none_or(|start| start <= now_s + RESOLUTION_S)
@@ -51,6 +52,7 @@ pub(super) async fn get(
         return Ok(Json(Vec::new()));
     }
 
+    // CPU time is a counter, so its rate takes two readings.
     let transport = caller.client().connect(&sandbox).await?;
     let before = processes::stats(&transport, false).await?;
     tokio::time::sleep(SAMPLE_INTERVAL).await;

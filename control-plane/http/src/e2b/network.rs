@@ -191,6 +191,7 @@ pub(super) async fn update(
         ));
     }
 
+    // A restriction only narrows the policy, so it cannot open a sandbox whose policy is `none`.
     let egress = request.network.egress(request.allow_internet_access)?;
     let spec = sandbox.spec.clone().unwrap_or_default();
     if spec.policy == NO_NETWORK

@@ -79,6 +79,7 @@ async fn request_build(
         return Err(Error::new(StatusCode::FORBIDDEN, message));
     }
 
+    // The build's sandboxes get the allowances and secrets of the caller's token.
     let shape = v1::Shape {
         cpus: request.cpu_count.unwrap_or_default(),
         memory_mib: request.memory_mb.unwrap_or_default(),

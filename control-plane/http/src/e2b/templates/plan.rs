@@ -131,6 +131,7 @@ impl Plan {
             let identity = json!([step.r#type.to_ascii_uppercase(), step.args, step.files_hash]);
             steps.push(Planned { step: step.parse(uploads)?, line: step.describe(), identity });
         }
+
         let forced = match request.force {
             Some(true) => Some(0),
             _ => request.steps.iter().position(|step| step.force == Some(true)),

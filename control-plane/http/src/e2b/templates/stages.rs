@@ -105,6 +105,8 @@ impl Job<'_> {
 
     /// Creates the sandbox of a stage. Returns `None` if the build has to wait.
     async fn create(&self, from: Option<&Point>) -> Result<Option<v1::Sandbox>> {
+        // The name is derived from the build's cache key, so it acts as a lock: of several identical
+        // builds, only one can have a sandbox at a time.
         let image = from.map_or(&self.base.digest, |point| &point.digest);
         let mut spec = v1::SandboxSpec {
             name: format!("build-{}", hex::encode(&self.keys.result[..8])),
@@ -121,6 +123,7 @@ impl Job<'_> {
             Err(error) => error,
         };
 
+        // Three causes are temporary and make the build wait. Any other one fails it.
         if error.kind() == ErrorKind::Refused(Reason::AlreadyExists) {
             self.build.log.note("Waiting for an identical build");
         } else if from.is_some() && self.is_evicted(image).await? {
