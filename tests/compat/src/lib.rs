@@ -24,5 +24,6 @@ mod node_core;
 mod node_helper;
 mod proto;
 mod release_85e693a1;
+mod release_e4c42495;
 mod release_ff3057d6;
 mod streams;

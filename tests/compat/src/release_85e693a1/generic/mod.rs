@@ -103,3 +103,5 @@ generic_methods! { towline_workspace::forward::Forwarding: during }
 generic_methods! { towline_workspace::frontend::Progress: new, set }
 generic_methods! { towline_workspace::guest::Guest: announcing_wake }
 generic_methods! { towline_workspace::signal::Termination: or }
+generic_methods! { towline_sdk::Client: reboot_sandbox, replaced_data }
+generic_methods! { towline_sdk::logs::Follower: next }
