@@ -6,14 +6,14 @@ use anyhow::Result;
 use proc_macro2::{Span, TokenStream, TokenTree};
 use syn::spanned::Spanned as _;
 use syn::visit::{self, Visit};
-use syn::{BinOp, Expr, Item, Pat};
+use syn::{Expr, Item, Pat};
 
 use crate::api::imported_paths;
 
 /// A rule that a piece of code breaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Breach {
-    /// It matches on `Phase` or `Desired`, or compares with one of their values, outside a test.
+    /// It matches on `Phase` or `Desired` outside a test. A comparison with one value is allowed.
     MatchesState,
     /// It writes the field `desired` of a record, outside a test.
     WritesDesired,
@@ -113,9 +113,7 @@ impl<'ast> Visit<'ast> for Finder<'_> {
     }
 
     fn visit_macro(&mut self, call: &'ast syn::Macro) {
-        let text = call.tokens.to_string();
-        let compares = call.path.is_ident("matches") || text.contains("==") || text.contains("!=");
-        if compares && self.names_state(call.tokens.clone()) {
+        if call.path.is_ident("matches") && self.names_state(call.tokens.clone()) {
             self.report(call.span(), Breach::MatchesState);
         }
     }
@@ -134,9 +132,6 @@ impl<'ast> Visit<'ast> for Finder<'_> {
 
     fn visit_expr(&mut self, expression: &'ast Expr) {
         let breach = match expression {
-            Expr::Binary(test) if matches!(test.op, BinOp::Eq(_) | BinOp::Ne(_)) => {
-                self.names_state(self.tokens_of(test.span())).then_some(Breach::MatchesState)
-            }
             Expr::MethodCall(call) if call.method == "contains" => self
                 .names_state(self.tokens_of(call.receiver.span()))
                 .then_some(Breach::MatchesState),

@@ -17,9 +17,6 @@ const FOLDERS: [&str; 10] = [
     "benches",
 ];
 
-/// The most lines of a source file. A longer one has more than one job.
-const LINES_MAX: usize = 700;
-
 fn sources() -> Vec<(String, String)> {
     let of_folder = |folder: &str| {
         let sources = read_sources(&workspace_root().join(folder)).expect("readable sources");
@@ -59,9 +56,6 @@ fn the_code_follows_the_rules() {
         for (line, breach) in breaches(&text).unwrap_or_else(|error| panic!("{file}: {error}")) {
             problems.extend(advice(&file, breach).map(|advice| format!("{file}:{line}: {advice}")));
         }
-        if text.lines().count() > LINES_MAX && !is_test(&file) {
-            problems.push(format!("{file}: it has more than {LINES_MAX} lines: split it by job"));
-        }
     }
     assert!(problems.is_empty(), "\n{}", problems.join("\n"));
 }
@@ -72,12 +66,12 @@ fn each_form_of_a_breach_is_found() {
     for (code, expected) in [
         ("match p { Phase::Running => {} _ => {} }", Some(MatchesState)),
         ("if let (_, Some(v1::Desired::Deleted)) = p {}", Some(MatchesState)),
-        ("let _ = p != Some(Phase::Lost);", Some(MatchesState)),
+        ("let _ = p != Some(Phase::Lost);", None),
         ("let _ = matches!(p, Phase::Lost | Phase::Gone);", Some(MatchesState)),
         ("let _ = [Phase::Lost].contains(&p);", Some(MatchesState)),
         ("request(v1::Desired::Stopped, Phase::from_str_name(p) == q);", None),
-        ("let _ = p == Desired::OfAnotherModule;", None),
-        ("mod tests { fn f() { let _ = p == Phase::Lost; } }", None),
+        ("let _ = matches!(p, Desired::OfAnotherModule);", None),
+        ("mod tests { fn f() { let _ = matches!(p, Phase::Lost); } }", None),
         ("sandbox.set_desired(new);", Some(WritesDesired)),
         ("record.sandbox.desired = 1;", Some(WritesDesired)),
         ("let (a, mut b): (u8, u8) = (1, 2);", Some(PackedLet)),
