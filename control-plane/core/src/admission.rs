@@ -53,12 +53,14 @@ pub(crate) fn check_spec(spec: &mut SandboxSpec) -> Result<Requirements, Refusal
     if !spec.name.is_empty() {
         names::check(&spec.name)?;
     }
+
     rights::check_rights(spec)?;
     check_isolation(spec)?;
     let local_image = check_image(spec.image.as_mut())?;
     check_on_node_loss(spec.on_node_loss, local_image)?;
     let shape = spec.shape.unwrap_or_default();
     check_shape(&shape)?;
+
     check_paths(spec)?;
     check_docker(spec)?;
     check_service(spec)?;
@@ -68,6 +70,7 @@ pub(crate) fn check_spec(spec: &mut SandboxSpec) -> Result<Requirements, Refusal
     check_idle(spec.idle_s())?;
     check_metadata(spec)?;
     check_git(spec.git.as_ref())?;
+
     check_pool(&spec.pool)?;
     labels::check_all(&spec.node_labels).map_err(Refusal::invalid)?;
     check_gpus(spec.gpus.as_mut())?;
@@ -77,10 +80,12 @@ pub(crate) fn check_spec(spec: &mut SandboxSpec) -> Result<Requirements, Refusal
             "an idle time for GPUs applies only to a sandbox with GPUs: request one, or omit it",
         ));
     }
+
     if Priority::try_from(spec.priority).is_err() {
         return Err(Refusal::invalid("unknown priority: upgrade the control plane"));
     }
     check_size(spec)?;
+
     let want = Requirements::new(spec);
     // `lent` only affects placement. It is not stored, because older members would drop it.
     if let Some(Source::Local(image)) = spec.image.as_mut().and_then(|it| it.source.as_mut()) {
@@ -110,6 +115,7 @@ fn check_isolation(spec: &mut SandboxSpec) -> Result<(), Refusal> {
     }
 }
 
+/// Validates an image, and returns whether it is the client's local system.
 fn check_image(image: Option<&mut v1::ImageRef>) -> Result<bool, Refusal> {
     match image.and_then(|image| image.source.as_mut()) {
         None => Err(image_required()),
@@ -126,8 +132,8 @@ fn check_image(image: Option<&mut v1::ImageRef>) -> Result<bool, Refusal> {
 }
 
 pub(crate) fn check_pool(pool: &str) -> Result<(), Refusal> {
-    let good = pool.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
-    if good && pool.len() <= POOL_MAX {
+    let is_plain = pool.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
+    if is_plain && pool.len() <= POOL_MAX {
         return Ok(());
     }
     Err(Refusal::invalid(format!(
@@ -163,15 +169,18 @@ fn check_gpus(gpus: Option<&mut v1::GpuRequest>) -> Result<(), Refusal> {
             "a request names at most {MODELS_MAX} GPU models, of up to {MODEL_MAX} bytes each"
         )));
     }
+
     if gpus.all {
         return match (gpus.count, gpus.share_milli) {
             (0, 0) => Ok(()),
             _ => Err(Refusal::invalid("request all GPUs of a node or an amount, not both")),
         };
     }
+
     // A full share and an empty request both mean one whole GPU.
     if gpus.share_milli == u32::from(WHOLE) || gpus.count == 0 && gpus.share_milli == 0 {
-        (gpus.count, gpus.share_milli) = (1, 0);
+        gpus.count = 1;
+        gpus.share_milli = 0;
     }
     Ok(())
 }
@@ -190,22 +199,32 @@ fn check_on_node_loss(policy: i32, local_image: bool) -> Result<(), Refusal> {
 
 /// Validates a shape. A zero field is unset.
 pub(crate) fn check_shape(shape: &v1::Shape) -> Result<(), Refusal> {
-    let bad = |what: &str, range: String| {
-        Err(Refusal::invalid(format!("{what} must be in the range {range}, or unset")))
-    };
     if shape.cpus > CPUS_MAX {
-        return bad("CPUs", format!("1 to {CPUS_MAX}"));
+        return Err(out_of_range("CPUs", &format!("1 to {CPUS_MAX}")));
     }
     if shape.memory_mib != 0 && !MEMORY_MIB.contains(&shape.memory_mib) {
-        return bad("memory", format!("{} MiB to {} MiB", MEMORY_MIB.start(), MEMORY_MIB.end()));
+        return Err(out_of_range(
+            "memory",
+            &format!("{} MiB to {} MiB", MEMORY_MIB.start(), MEMORY_MIB.end()),
+        ));
     }
     if shape.disk_mib != 0 && !DISK_MIB.contains(&shape.disk_mib) {
-        return bad("disk", format!("{} MiB to {} MiB", DISK_MIB.start(), DISK_MIB.end()));
+        return Err(out_of_range(
+            "disk",
+            &format!("{} MiB to {} MiB", DISK_MIB.start(), DISK_MIB.end()),
+        ));
     }
     if shape.processes_max != 0 && !PROCESSES.contains(&shape.processes_max) {
-        return bad("processes", format!("{} to {}", PROCESSES.start(), PROCESSES.end()));
+        return Err(out_of_range(
+            "processes",
+            &format!("{} to {}", PROCESSES.start(), PROCESSES.end()),
+        ));
     }
     Ok(())
+}
+
+fn out_of_range(what: &str, range: &str) -> Refusal {
+    Refusal::invalid(format!("{what} must be in the range {range}, or unset"))
 }
 
 fn check_docker(spec: &SandboxSpec) -> Result<(), Refusal> {
@@ -214,6 +233,7 @@ fn check_docker(spec: &SandboxSpec) -> Result<(), Refusal> {
         let message = "a Docker daemon needs a kernel of its own: use VM isolation";
         return Err(Refusal::invalid(message).with_remedy(Remedy::UseVmIsolation));
     }
+
     let least = DOCKER_DISK_MIB_MIN;
     let disk_mib = complete(&spec.shape.unwrap_or_default(), 1).disk_mib;
     if docker.disk_mib == 0 || (least..=disk_mib.saturating_sub(least)).contains(&docker.disk_mib) {
@@ -241,6 +261,7 @@ fn check_paths(spec: &SandboxSpec) -> Result<(), Refusal> {
     if let Some(folder) = &spec.folder {
         check_path("the folder", &folder.path)?;
     }
+
     let Some(user) = &spec.user else { return Ok(()) };
     if user.name.len() > TEXT_MAX || user.groups.len() > GROUPS_MAX {
         return Err(Refusal::invalid("the user's name is too long, or it has too many groups"));
@@ -281,6 +302,7 @@ fn check_metadata(SandboxSpec { metadata, .. }: &SandboxSpec) -> Result<(), Refu
             metadata.len()
         )));
     }
+
     for (key, value) in metadata {
         if key.is_empty() || key.contains(char::is_control) || value.contains('\0') {
             return Err(Refusal::invalid(format!(
@@ -312,6 +334,7 @@ pub(crate) fn check_env(env: &[Vec<u8>]) -> Result<(), Refusal> {
              files"
         )));
     }
+
     for entry in env {
         if entry.len() > ENV_ENTRY_MAX {
             let name = entry.split(|b| *b == b'=').next().unwrap_or_default();

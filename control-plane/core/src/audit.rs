@@ -82,7 +82,9 @@ impl Recorder<'_> {
         if !self.auditor.is_enabled(self.state) {
             return;
         }
+
         let event = bounded(event);
+        // A follower cannot propose, so its driver sends the event to the leader.
         if !self.leads {
             if self.auditor.outbox.len() < OUTBOX_MAX {
                 self.auditor.outbox.push(event);
@@ -139,12 +141,15 @@ impl Recorder<'_> {
         if self.auditor.open.is_empty() {
             return;
         }
+
         effects.retain(|effect| {
             let Effect::Answer(id, answer) = effect else { return true };
             let Some((described, _)) = self.auditor.open.remove(id) else { return true };
+
             match (answer, described.recorded) {
                 (Ok(answer @ Answer::Ticket { sandbox: Some(sandbox), .. }), _) => {
                     let event = on_sandbox(described.event, sandbox);
+                    // Access to another user's sandbox is granted only once its record is committed.
                     if !describe::is_by_owner(&event) {
                         let waiter = Waiter::Withheld(*id, Box::new(answer.clone()));
                         self.pending.push((waiter, internal(What::Audit(event))));
@@ -167,11 +172,14 @@ impl Recorder<'_> {
     pub(crate) fn audit_tick(&mut self) {
         let ticks = self.ticks;
         for summary in self.auditor.budgets.take_summaries(ticks) {
-            match self.leads {
-                true => self.pending.push((Waiter::Internal, internal(What::Audit(summary)))),
-                false => self.record(summary),
+            // The leader bypasses `record`, which would charge the summary to a budget again.
+            if self.leads {
+                self.pending.push((Waiter::Internal, internal(What::Audit(summary))));
+            } else {
+                self.record(summary);
             }
         }
+
         if ticks.is_multiple_of(OPEN_TIMEOUT_TICKS) {
             self.auditor.open.retain(|_, (_, since)| ticks - *since < OPEN_TIMEOUT_TICKS);
         }
@@ -185,9 +193,11 @@ pub(crate) fn checked_settings(
 ) -> Result<AuditSettings, Refusal> {
     let current = state.audit.settings().unwrap_or(DEFAULT_SETTINGS);
     let wanted = request.settings.unwrap_or_default();
-    let or = |wanted, current| if wanted == 0 { current } else { wanted };
-    let retention_s = or(wanted.retention_s, current.retention_s);
-    let entries_max = or(wanted.entries_max, current.entries_max);
+    let retention_s =
+        if wanted.retention_s == 0 { current.retention_s } else { wanted.retention_s };
+    let entries_max =
+        if wanted.entries_max == 0 { current.entries_max } else { wanted.entries_max };
+
     if !RETENTION_DAYS.contains(&(retention_s / DAY_S)) || !ENTRIES.contains(&entries_max) {
         return Err(Refusal::invalid(format!(
             "the audit log retains {} to {} entries, for {} to {} days: choose such limits",
@@ -262,6 +272,7 @@ fn bounded(mut event: AuditEvent) -> AuditEvent {
         refusal,
         count: _,
     } = &mut event;
+
     let fields = [actor, role, on_behalf_of, action, target, target_id, project, owner, refusal];
     let limits = fields.into_iter().map(|text| (text, FIELD_MAX)).chain([(detail, DETAIL_MAX)]);
     for (text, max) in limits.filter(|(text, max)| text.len() > *max) {

@@ -141,6 +141,7 @@ impl ControlPlane {
                 v1::ConfState { voters: config.voters.clone(), ..Default::default() },
             ),
         };
+
         let entries = recovered.entries.into_iter().filter(|entry| entry.index > base.0).collect();
         let replica = Replica::new(InitialState {
             member: config.member,
@@ -151,6 +152,7 @@ impl ControlPlane {
             entries,
         })
         .map_err(|error| error.to_string())?;
+
         let ids = IdSource::new(config.seed);
         let reads = Reads { context: first_context(&config), ..Reads::default() };
         let mut watch_cache = WatchCache::default();
@@ -205,27 +207,38 @@ impl ControlPlane {
         if self.halted {
             return effects;
         }
+
         self.now = now;
         self.handle_input(input, &mut effects);
-        // A creation that lost a race is placed and proposed again, a bounded number of times.
+
+        // Each pass proposes the pending commands, and runs Raft until it is idle. That can produce
+        // more work: for example, a creation that lost a race is placed and proposed again, a bounded
+        // number of times.
         loop {
             self.flush(&mut effects);
             if let Err(halt) = self.drive(&mut effects) {
                 self.halt(&halt, &mut effects);
                 break;
             }
+
+            // Requests that arrived during an election can go on once this member is ready to lead,
+            // or can be redirected once it is clear that it will not lead.
             if self.ready || !(self.replica.leads() || self.replica.expects_leader()) {
                 for (id, caller, request) in std::mem::take(&mut self.early) {
                     self.request(id, caller, request, &mut effects);
                 }
             }
+
             self.recorder().audit_answers(&mut effects);
             if self.pending.is_empty() && self.reads.fresh.is_empty() && !self.init_due() {
                 break;
             }
         }
+
         self.serve_follower_reads(&mut effects);
         self.recorder().audit_answers(&mut effects);
+
+        // Publish each list at most once per step, however many entries have changed it.
         self.publish_members(&mut effects);
         self.publish_revocations(&mut effects);
         effects.extend(self.rights_feed.send(&self.state, &self.sessions));
@@ -256,8 +269,10 @@ impl ControlPlane {
     /// Returns the address of the leader, if that is another member.
     #[doc(hidden)] // internal
     pub fn leader_address(&self) -> Option<&str> {
-        let leader = self.state.members.get(self.replica.leader()).filter(|_| self.follows())?;
-        Some(&leader.address)
+        if !self.follows() {
+            return None;
+        }
+        Some(&self.state.members.get(self.replica.leader())?.address)
     }
 
     /// Returns the index of the last applied entry.
@@ -336,11 +351,13 @@ impl ControlPlane {
         if self.replica.leads() {
             return None;
         }
+
         let leader = self.replica.leader();
         let kind = RefusalKind::NotLeader { leader };
         let Some(member) = self.state.members.get(leader) else {
             return Some(Refusal::new(kind, "the control plane has no leader: try again"));
         };
+
         let ask = Some(member.address.clone());
         let message =
             format!("member `{}` is the leader: retry at {}", member.name, member.address);
@@ -352,39 +369,58 @@ impl ControlPlane {
         self.replica.tick();
         self.retry_follower_reads(effects);
         self.recorder().audit_tick();
+
+        // Everything else is the leader's work. It decides nothing until it is ready, because its state
+        // may still lack changes that its predecessor acknowledged.
         if !self.replica.leads() {
             return;
         }
+
         self.retry_reads(effects);
         if !self.ready {
             return;
         }
+
         for set in self.scheduling.liveness.transitions(&self.state, self.now.mono_ms) {
             self.pending.push((Waiter::Internal, internal(What::SetNodeState(set))));
         }
+
         self.confirm_heartbeats();
         effects.extend(self.sessions.tick(&self.state));
         self.rights_feed.tick();
+
+        // During a recovery's grace period the nodes are still reporting what they have, so nothing is
+        // moved, pruned or scaled on the basis of the incomplete state.
         self.scheduler().advance_recovery();
         if !self.state.is_holding() {
             self.scheduler().scan_storage();
             self.scheduler().replace_lost();
             self.scheduler().drain();
         }
+
         self.scheduler().retry_preemptions(effects);
         self.scheduler().run_sets_tick();
+
         self.record_peer_versions();
         self.reregister_stripped(effects);
-        if self.scheduler().place_images(effects)
+
+        // The review assigns its duties to the holders of images, so it follows a finished sweep.
+        let has_swept = self.scheduler().place_images(effects);
+        if has_swept
             && (std::mem::take(&mut self.image_review_stale)
                 || self.scheduler().is_image_review_due())
         {
             self.scheduler().review_images(effects);
         }
+
         if !self.state.is_holding() {
             self.scheduler().autoscale();
         }
+
         self.reconcile_members();
+
+        // Replicated time advances only with log entries, so a quiet cluster needs entries of its own
+        // for anything to expire.
         self.expire();
         if self.ticks - self.advanced_at >= ADVANCE_TICKS && self.has_expired_records() {
             self.advanced_at = self.ticks;
@@ -404,22 +440,27 @@ impl ControlPlane {
     /// Returns the next timeout of a sandbox, share or token, at which the leader advances time.
     /// `None` on a follower.
     pub fn next_deadline_unix_ms(&self) -> Option<u64> {
-        let all = [
+        if !self.replica.leads() {
+            return None;
+        }
+
+        let deadlines = [
             self.state.sandboxes.next_expiry_ms(),
             self.state.sandboxes.next_share_expiry_ms(),
             self.state.scoped_tokens.next_deadline_ms(),
         ];
-        all.into_iter().flatten().min().filter(|_| self.replica.leads())
+        deadlines.into_iter().flatten().min()
     }
 
     /// Proposes to advance replicated time once the next timeout is due.
     fn expire(&mut self) {
         let next = self.next_deadline_unix_ms();
         let Some(at) = next.filter(|at| *at <= self.time_ms()) else { return };
-        let asked = self.expiring.is_some_and(|(expiry, asked_at)| {
+
+        let is_proposed = self.expiring.is_some_and(|(expiry, asked_at)| {
             expiry == at && self.ticks - asked_at < EXPIRE_RETRY_TICKS
         });
-        if !asked {
+        if !is_proposed {
             self.expiring = Some((at, self.ticks));
             self.pending.push((Waiter::Internal, internal(What::AdvanceTime(true))));
         }
@@ -458,18 +499,26 @@ impl ControlPlane {
             self.pending.insert(0, (Waiter::Internal, internal(What::InitCluster(name))));
             self.recorder().start_audit();
         }
+
+        self.propose_pending(effects);
+        self.confirm_fresh_reads();
+    }
+
+    fn propose_pending(&mut self, effects: &mut Vec<Effect>) {
         let mut waiters = Vec::new();
         let mut commands = Vec::new();
         let mut bytes = 0;
-        let floor = self.cluster_version();
+        let cluster_version = self.cluster_version();
         for (waiter, command) in std::mem::take(&mut self.pending) {
-            if command::version_of(&command) > floor
+            // A member that does not support a command would halt on it.
+            if command::version_of(&command) > cluster_version
                 && !self.auditor.is_audit_record(&self.state, &command)
             {
                 let version_skew = self.version_skew();
                 self.fail(waiter, &version_skew, effects);
                 continue;
             }
+
             let size = prost::Message::encoded_len(&command);
             if size > COMMAND_BYTES_MAX {
                 let text = format!(
@@ -478,31 +527,38 @@ impl ControlPlane {
                 self.fail(waiter, &Refusal::invalid(text), effects);
                 continue;
             }
-            let full = commands.len() >= BATCH_COMMANDS_MAX || bytes + size > BATCH_BYTES_MAX;
-            if full && !commands.is_empty() {
-                let batch = (std::mem::take(&mut waiters), std::mem::take(&mut commands));
-                self.propose(batch.0, batch.1, effects);
+
+            let is_full = commands.len() >= BATCH_COMMANDS_MAX || bytes + size > BATCH_BYTES_MAX;
+            if is_full && !commands.is_empty() {
+                self.propose(std::mem::take(&mut waiters), std::mem::take(&mut commands), effects);
                 bytes = 0;
             }
             bytes += size;
             waiters.push(waiter);
             commands.push(command);
         }
+
         if !commands.is_empty() {
             self.propose(waiters, commands, effects);
         }
+    }
+
+    /// Asks Raft to confirm this member's leadership, once for all reads that have arrived.
+    fn confirm_fresh_reads(&mut self) {
         let reads = std::mem::take(&mut self.reads.fresh);
-        if !reads.is_empty() {
-            self.reads.context += 1;
-            self.reads.asked.push(ReadRound {
-                context: self.reads.context,
-                asked_at: self.ticks,
-                first_asked_at: self.ticks,
-                index: is_planted(Planted::ReadUnconfirmed).then_some(0),
-                reads,
-            });
-            self.replica.read_index(self.reads.context);
+        if reads.is_empty() {
+            return;
         }
+
+        self.reads.context += 1;
+        self.reads.asked.push(ReadRound {
+            context: self.reads.context,
+            asked_at: self.ticks,
+            first_asked_at: self.ticks,
+            index: if is_planted(Planted::ReadUnconfirmed) { Some(0) } else { None },
+            reads,
+        });
+        self.replica.read_index(self.reads.context);
     }
 
     fn propose(&mut self, waiters: Vec<Waiter>, commands: Vec<Command>, effects: &mut Vec<Effect>) {
@@ -512,13 +568,14 @@ impl ControlPlane {
             None => {
                 match self.replica.propose(command::encode_audited(self.time_ms(), commands, notes))
                 {
-                    Ok(place) => return self.proposals.add(place, waiters),
+                    Ok(position) => return self.proposals.add(position, waiters),
                     Err(_) => Refusal::unavailable(
                         "the control plane has too much uncommitted work: try again shortly",
                     ),
                 }
             }
         };
+
         for waiter in waiters {
             self.fail(waiter, &refusal, effects);
         }
@@ -549,26 +606,32 @@ impl ControlPlane {
 
     /// Fails all pending requests, sessions and watches after losing leadership.
     fn step_down(&mut self, effects: &mut Vec<Effect>) {
+        // The next leader may still commit what has been proposed, so its outcome is unknown.
         let unknown = Refusal::unknown();
         for waiter in self.proposals.take_all() {
             self.fail(waiter, &unknown, effects);
         }
-        let lost = Refusal::unavailable("this member is no longer the leader: try another");
+
+        // Nothing else has reached the log, so its callers can safely retry with another member.
+        let not_leader = Refusal::unavailable("this member is no longer the leader: try another");
         for (waiter, _) in std::mem::take(&mut self.pending) {
-            self.fail(waiter, &lost, effects);
+            self.fail(waiter, &not_leader, effects);
         }
         for (id, ..) in std::mem::take(&mut self.early) {
-            effects.push(Effect::Answer(id, Err(lost.clone())));
+            effects.push(Effect::Answer(id, Err(not_leader.clone())));
         }
+
         let rounds = std::mem::take(&mut self.reads.asked);
         let fresh = std::mem::take(&mut self.reads.fresh);
         let reads = rounds.into_iter().flat_map(|round| round.reads).chain(fresh);
-        effects.extend(reads.filter_map(|read| refuse_read(read, &lost)));
+        effects.extend(reads.filter_map(|read| refuse_read(read, &not_leader)));
         self.reads.beats.clear();
-        effects.extend(self.scheduler().fail_preemptions(&lost));
-        effects.extend(self.sessions.end_all(&lost));
-        effects.extend(self.watches.end_all(&lost));
-        effects.extend(self.watch_cache.end_all(&lost));
+
+        effects.extend(self.scheduler().fail_preemptions(&not_leader));
+        effects.extend(self.sessions.end_all(&not_leader));
+        effects.extend(self.watches.end_all(&not_leader));
+        effects.extend(self.watch_cache.end_all(&not_leader));
+
         self.rights_feed = RightsFeed::default();
         self.proposals = Proposals::default();
         self.scheduling.step_down();

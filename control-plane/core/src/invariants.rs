@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::NodeId;
 use towline_proto::limits::SHARES_MAX;
-use towline_proto::v1::{Attempt, AttemptState, Sandbox, SandboxRecord};
+use towline_proto::v1::{Attempt, AttemptState, Sandbox};
 
 use crate::capacity::resources::Resources;
 use crate::state::State;
@@ -50,10 +50,11 @@ fn needed_images_are_indexed(state: &State) -> Result<(), Violation> {
     needed.extend(state.checkpoints.after(None).map(|record| record.image_digest.as_str()));
     needed.extend(state.run_sets.iter().filter(|set| !set.state().is_final()).map(image_of));
     needed.remove("");
-    match state.needed_images_after("").eq(needed) {
-        true => Ok(()),
-        false => Err(Violation("the index of needed images is outdated".to_owned())),
+
+    if !state.needed_images_after("").eq(needed) {
+        return Err(Violation("the index of needed images is outdated".to_owned()));
     }
+    Ok(())
 }
 
 fn projects_have_one_current_key(state: &State) -> Result<(), Violation> {
@@ -73,9 +74,9 @@ fn projects_have_one_current_key(state: &State) -> Result<(), Violation> {
 
 fn run_sets_are_consistent(state: &State) -> Result<(), Violation> {
     for set in state.run_sets.iter() {
-        let states = || set.attempts.iter().map(Attempt::state);
-        let is_over = states().all(AttemptState::is_final) && set.base_id.is_empty();
-        let active = states().filter(|it| !it.is_final() && *it != AttemptState::Pending).count();
+        let states = set.attempts.iter().map(Attempt::state);
+        let is_over = states.clone().all(AttemptState::is_final) && set.base_id.is_empty();
+        let active = states.filter(|it| !it.is_final() && *it != AttemptState::Pending).count();
         let parallel = set.spec.as_ref().map_or(0, |spec| spec.parallel);
         if set.state().is_final() && !is_over {
             return Err(Violation(format!("run set `{}` has ended too early", name_of(set))));
@@ -84,9 +85,12 @@ fn run_sets_are_consistent(state: &State) -> Result<(), Violation> {
             return Err(Violation(format!("run set `{}` has {active} attempts", name_of(set))));
         }
     }
+
     for (id, record) in state.sandboxes.after(None) {
-        let is_member = |it: &&Sandbox| !it.run_set.is_empty() && !it.is_deleted();
-        let Some(sandbox) = record.sandbox.as_ref().filter(is_member) else { continue };
+        let Some(sandbox) = &record.sandbox else { continue };
+        if sandbox.run_set.is_empty() || sandbox.is_deleted() {
+            continue;
+        }
         let set = state.run_sets.by_name(&sandbox.project, &sandbox.run_set);
         if !set.is_some_and(|set| sandboxes_of(set).any(|it| it == sandbox.id)) {
             return Err(Violation(format!("run set `{}` has left {id} behind", sandbox.run_set)));
@@ -104,6 +108,7 @@ fn sandboxes_are_consistent(state: &State) -> Result<(), Violation> {
         if node.and_then(|node| state.nodes.get(node)).is_none() {
             return Err(Violation(format!("{id} is on a node that does not exist")));
         }
+
         let observed = sandbox.observed.clone().unwrap_or_default();
         if observed.generation > sandbox.generation || observed.epoch > sandbox.epoch {
             return Err(Violation(format!("{id} was observed at a generation not yet decided")));
@@ -111,6 +116,7 @@ fn sandboxes_are_consistent(state: &State) -> Result<(), Violation> {
         if sandbox.revision > state.revision {
             return Err(Violation(format!("{id} is newer than the state")));
         }
+
         let wanted = sandbox.spec.as_ref().is_some_and(|spec| spec.gpus.is_some());
         if sandbox.gpus.is_empty() == (wanted && record.computing) {
             return Err(Violation(format!("{id} has GPUs {:?}, and should not", sandbox.gpus)));
@@ -127,19 +133,23 @@ fn timeouts_are_tracked(state: &State) -> Result<(), Violation> {
     for (id, record) in state.sandboxes.after(None) {
         let Some(sandbox) = &record.sandbox else { continue };
         let timeout_s = sandbox.spec.as_ref().map_or(0, |spec| spec.timeout_s);
-        let counts = is_timed(sandbox);
-        if counts != (sandbox.expires_ms != 0) {
+        let has_timeout = is_timed(sandbox);
+        if has_timeout != (sandbox.expires_ms != 0) {
             return Err(Violation(format!(
                 "{id} has a timeout of {timeout_s} s, is wanted {:?}, and expires at {}",
                 sandbox.desired(),
                 sandbox.expires_ms
             )));
         }
-        if counts && sandbox.expires_ms <= state.now_ms {
+
+        if has_timeout && sandbox.expires_ms <= state.now_ms {
             return Err(Violation(format!("{id} was not stopped by its timeout")));
         }
-        next = next.into_iter().chain(counts.then_some(sandbox.expires_ms)).min();
+        if has_timeout {
+            next = next.into_iter().chain([sandbox.expires_ms]).min();
+        }
     }
+
     if state.sandboxes.next_expiry_ms() != next {
         return Err(Violation(format!("the next timeout is at {next:?}, but the index disagrees")));
     }
@@ -172,10 +182,11 @@ fn shares_are_current(state: &State) -> Result<(), Violation> {
         }
         shared.insert((end_ms, id));
     }
-    match shared == state.sandboxes.shared {
-        true => Ok(()),
-        false => Err(Violation("the index of shares is outdated".to_owned())),
+
+    if shared != state.sandboxes.shared {
+        return Err(Violation("the index of shares is outdated".to_owned()));
     }
+    Ok(())
 }
 
 fn names_are_unique(state: &State) -> Result<(), Violation> {
@@ -189,7 +200,7 @@ fn names_are_unique(state: &State) -> Result<(), Violation> {
         if name.is_empty() || !names.insert((sandbox.project.as_str(), name)) {
             return Err(Violation(format!("{id}: the name `{name}` is empty or a duplicate")));
         }
-        if state.sandboxes.by_name(&sandbox.project, name).map(|(found, _)| found) != Some(id) {
+        if state.sandboxes.by_name(&sandbox.project, name).map(|(named, _)| named) != Some(id) {
             return Err(Violation(format!("{id} is not found by its name `{name}`")));
         }
     }
@@ -203,6 +214,7 @@ fn projects_are_counted(state: &State) -> Result<(), Violation> {
         let before = used.entry(project).or_default();
         *before = before.plus(Usage::of(record));
     }
+
     match used.into_iter().find(|(project, used)| state.sandboxes.used_by(project) != *used) {
         Some((project, used)) => Err(Violation(format!(
             "project `{project}` has {used:?}, and {:?} is counted",
@@ -218,6 +230,7 @@ fn pools_are_consistent(state: &State) -> Result<(), Violation> {
             return Err(Violation(format!("node `{}` lacks the labels of its pool", node.name)));
         }
     }
+
     match state.pools.iter().find(|(record, spec)| record.desired_size < spec.min_size) {
         Some((record, _)) => {
             Err(Violation(format!("pool `{}` is desired below its minimum size", record.name)))
@@ -234,6 +247,7 @@ fn policies_are_consistent(state: &State) -> Result<(), Violation> {
     if references != state.sandboxes.references {
         return Err(Violation("the index of policies and secrets is outdated".to_owned()));
     }
+
     let documents = &state.policies.documents;
     let secrets = &state.policies.secrets;
     let owners = documents.values().map(|it| &it.project).filter(|it| !it.is_empty());
@@ -241,6 +255,7 @@ fn policies_are_consistent(state: &State) -> Result<(), Violation> {
     if let Some(project) = owners.find(|it| !state.projects.by_name.contains_key(*it)) {
         return Err(Violation(format!("a policy or a secret has outlived project `{project}`")));
     }
+
     match secrets.values().find(|it| it.spec.as_ref().is_none_or(|spec| !spec.value.is_empty())) {
         Some(secret) => Err(Violation(format!("secret `{}` is not sealed", secret.name))),
         None => Ok(()),
@@ -250,12 +265,14 @@ fn policies_are_consistent(state: &State) -> Result<(), Violation> {
 fn drains_are_bounded(state: &State) -> Result<(), Violation> {
     for (id, _) in state.sandboxes.moving() {
         let record = state.sandboxes.get(id).filter(|record| move_target(record).is_some());
-        let has_disk =
-            |record: &SandboxRecord| record.sandbox.iter().any(|it| it.relocation().is_some());
-        if record.is_some_and(|record| !has_disk(record) && !may_be_replaced(record)) {
+        if let Some(record) = record
+            && !record.sandbox.iter().any(|it| it.relocation().is_some())
+            && !may_be_replaced(record)
+        {
             return Err(Violation(format!("{id} leaves its node and cannot be started anew")));
         }
     }
+
     for drain in state.nodes.iter().filter_map(|(_, record)| drain_of(record)) {
         let moving = state.sandboxes.moving_by(drain.number);
         if moving > usize::try_from(drain.at_once).unwrap_or(usize::MAX) {
@@ -275,6 +292,7 @@ fn storage_is_consistent(state: &State) -> Result<(), Violation> {
             return Err(Violation(format!("{id} has a reservation that does not match its move")));
         }
     }
+
     let written = state.disks.iter().filter(|disk| !disk.writer_id.is_empty());
     match written.into_iter().find(|disk| state.sandbox(&disk.writer_id).is_none()) {
         Some(disk) => Err(Violation(format!("disk `{}` has outlived its writer", disk.name))),
@@ -287,20 +305,23 @@ fn nothing_is_oversold(state: &State) -> Result<(), Violation> {
         let Some(node) = &record.node else {
             return Err(Violation(format!("{id} has no record")));
         };
+
+        // A node's reservations are those of its sandboxes, plus those of the sandboxes moving to it.
         let placed = state.sandboxes.on_node(id).filter_map(|sandbox| state.sandboxes.get(sandbox));
         let coming = state.sandboxes.moving().filter_map(|(sandbox, _)| {
-            let (to, held) = move_reservation(state.sandboxes.get(sandbox)?)?;
-            (to == id).then_some(held)
+            let (to, reserved) = move_reservation(state.sandboxes.get(sandbox)?)?;
+            if to == id { Some(reserved) } else { None }
         });
-        let held = placed.map(held_by).chain(coming).fold(Resources::default(), Resources::plus);
-        if held != reserved_of(node) {
+        let total = placed.map(held_by).chain(coming).fold(Resources::default(), Resources::plus);
+
+        if total != reserved_of(node) {
             return Err(Violation(format!(
-                "{id} has {:?} reserved, and its sandboxes hold {held:?}",
+                "{id} has {:?} reserved, and its sandboxes hold {total:?}",
                 reserved_of(node)
             )));
         }
-        if !held.within(limits_of(node).max(ceiling_of(record))) {
-            return Err(Violation(format!("{id} is oversold: {held:?} of {:?}", limits_of(node))));
+        if !total.within(limits_of(node).max(ceiling_of(record))) {
+            return Err(Violation(format!("{id} is oversold: {total:?} of {:?}", limits_of(node))));
         }
     }
     Ok(())

@@ -33,12 +33,12 @@ pub struct Inventory {
 impl Inventory {
     /// Takes a copy for a caller that is authorized to list nodes and sandboxes.
     pub fn of(state: &State, caller: &Caller) -> Self {
-        let covered = |id| state.scoped_tokens.covered(id).cloned().collect();
         Self {
             revision: state.revision,
             user: user_of(state, caller),
             project: state.project_of(&caller.name).to_owned(),
-            scope: held_by(caller).map(covered),
+            scope: held_by(caller)
+                .map(|token| state.scoped_tokens.covered(token).cloned().collect()),
             nodes: state.nodes.by_id.clone(),
             sandboxes: state.sandboxes.by_id.clone(),
             policies: state.policies.clone(),
@@ -72,7 +72,7 @@ impl Inventory {
         self.sandboxes.values().filter_map(|record| {
             let sandbox = record.sandbox.as_ref()?;
             let is_in_scope = self.scope.as_ref().is_none_or(|scope| scope.contains(&sandbox.id));
-            (is_in_scope && can_see(&self.user, record)).then_some((record, sandbox))
+            if is_in_scope && can_see(&self.user, record) { Some((record, sandbox)) } else { None }
         })
     }
 

@@ -81,6 +81,7 @@ impl MetricsSnapshot {
         for checkpoint in checkpoints.values() {
             *metrics.storage.checkpoints.entry(checkpoint.state()).or_default() += 1;
         }
+
         for node in nodes.values().filter_map(|record| record.node.as_ref()) {
             let word = match (node.declared_lost, node.state()) {
                 (true, _) => "lost",
@@ -92,19 +93,22 @@ impl MetricsSnapshot {
             if node.state() == v1::NodeState::Ready {
                 metrics.node_versions.insert(node.version.clone());
             }
+
             let offered = limits_of(node);
             let reserved = reserved_of(node);
             metrics.gpus_offered_milli += offered.gpus.total();
             metrics.gpus_reserved_milli += reserved.gpus.total();
             // GPU indexes are per node, so they cannot be summed across nodes.
-            let but_gpus = |of: Resources| Resources { gpus: Gpus::default(), ..of };
-            metrics.offered = metrics.offered.plus(but_gpus(offered));
-            metrics.reserved = metrics.reserved.plus(but_gpus(reserved));
+            metrics.offered = metrics.offered.plus(Resources { gpus: Gpus::default(), ..offered });
+            metrics.reserved =
+                metrics.reserved.plus(Resources { gpus: Gpus::default(), ..reserved });
         }
+
         let mut phases: BTreeMap<v1::Phase, u64> = BTreeMap::new();
         for record in sandboxes.values() {
             *phases.entry(visible_phase(&nodes, record)).or_default() += 1;
-            metrics.asleep += u64::from(record.sandbox.iter().any(|found| found.sleep.is_some()));
+            metrics.asleep +=
+                u64::from(record.sandbox.iter().any(|sandbox| sandbox.sleep.is_some()));
         }
         metrics.sandboxes =
             phases.into_iter().map(|(phase, count)| (phase_name(phase), count)).collect();

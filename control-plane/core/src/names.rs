@@ -27,8 +27,8 @@ const NAME_MAX: usize = 63;
 /// Validates a requested name.
 pub(crate) fn check(name: &str) -> Result<(), Refusal> {
     let starts_well = name.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric());
-    let all_good = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
-    if name.len() > NAME_MAX || !starts_well || !all_good {
+    let is_plain = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
+    if name.len() > NAME_MAX || !starts_well || !is_plain {
         return Err(Refusal::invalid(format!(
             "invalid sandbox name `{}`: use 1 to {NAME_MAX} letters, digits, `-`, `_` or `.`, \
              starting with a letter or digit",

@@ -55,6 +55,7 @@ impl PolicyChecks {
         if spec.shape.unwrap_or_default().memory_mib != 0 {
             return;
         }
+
         let project = state.project_of_new(user, spec).to_owned();
         let limit = self.memory_limit(state, &project, &spec.policy);
         if let Some((limit, _)) = limit.filter(|(limit, _)| *limit < DEFAULT_MEMORY_MIB) {
@@ -71,6 +72,7 @@ impl PolicyChecks {
     ) -> Result<(), Refusal> {
         let project = state.project_of_new(user, spec).to_owned();
         state.policies.check_exist(&project, spec)?;
+
         let version = cluster_version(state);
         if needs_enforcement(spec) && version < POLICIES
             || !needed_features(spec).is_empty() && version < AGENTS
@@ -78,6 +80,7 @@ impl PolicyChecks {
         {
             return Err(version_skew(state));
         }
+
         self.check_memory(state, &project, &spec.policy, spec.shape.unwrap_or_default().memory_mib)
     }
 
@@ -139,6 +142,7 @@ impl PolicyChecks {
     ) -> Result<(), Refusal> {
         let Some(sandbox) = owned(state, id, owner) else { return Ok(()) };
         let Some(spec) = &sandbox.spec else { return Ok(()) };
+
         if (needs_enforcement(spec) || state.policies.has_ceiling(&sandbox.project))
             && let Some(node) = old_node(state, sandbox)
         {
@@ -148,6 +152,7 @@ impl PolicyChecks {
                 spec.name
             )));
         }
+
         check_node_of(state, sandbox, &self.document_features.of(&sandbox.project, &spec.policy))?;
         let memory_mib = resized(sandbox, size).memory_mib;
         self.check_memory_of(state, id, owner, memory_mib)
@@ -162,9 +167,8 @@ impl PolicyChecks {
         memory_mib: u64,
     ) -> Result<(), Refusal> {
         let Some(sandbox) = owned(state, id, owner) else { return Ok(()) };
-        let policy = sandbox.spec.as_ref().map(|spec| spec.policy.clone()).unwrap_or_default();
-        let project = sandbox.project.clone();
-        self.check_memory(state, &project, &policy, memory_mib)
+        let policy = sandbox.spec.as_ref().map_or("", |spec| &spec.policy);
+        self.check_memory(state, &sandbox.project, policy, memory_mib)
     }
 
     fn check_memory(
@@ -177,6 +181,7 @@ impl PolicyChecks {
         let exceeded =
             self.memory_limit(state, project, policy).filter(|(limit, _)| wanted > *limit);
         let Some((limit, (project, name))) = exceeded else { return Ok(()) };
+
         let origin = match (project.as_str(), name.as_str()) {
             ("", _) => "the cluster's ceiling".to_owned(),
             (project, "") => format!("the ceiling of project `{project}`"),
@@ -195,10 +200,12 @@ impl PolicyChecks {
         if policies.documents.is_empty() {
             return None;
         }
+
         let stored = layers(project, policy).into_iter();
         let limits = stored.filter(|key| policies.documents.contains_key(key)).filter_map(|key| {
-            let parse = || Document::parse(policies.document(&key)).ok()?.limits.memory_mib;
-            let limit = *self.memory_limits.entry(key.clone()).or_insert_with(parse);
+            let limit = *self.memory_limits.entry(key.clone()).or_insert_with(|| {
+                Document::parse(policies.document(&key)).ok()?.limits.memory_mib
+            });
             Some((limit?, key))
         });
         limits.min()
@@ -214,5 +221,5 @@ fn owned<'a>(state: &'a State, id: &[u8], owner: &str) -> Option<&'a v1::Sandbox
 pub(crate) fn old_node<'a>(state: &'a State, sandbox: &v1::Sandbox) -> Option<&'a str> {
     let record = state.nodes.get(node_id(&sandbox.node_id).ok()?)?;
     let node = record.node.as_ref()?;
-    (!node.enforces_policies && !is_declared_lost(record)).then_some(node.name.as_str())
+    if node.enforces_policies || is_declared_lost(record) { None } else { Some(&node.name) }
 }

@@ -111,7 +111,7 @@ impl Proposals {
         self.keys.contains(&key_of(key))
     }
 
-    /// Registers a creation that holds reservations.
+    /// Registers a creation that has reservations.
     pub(crate) fn begin(&mut self, creation: &Creation) {
         if !creation.placed.is_empty() {
             self.keys.insert(key_of(&creation.key));
@@ -150,9 +150,11 @@ impl Proposals {
     /// Removes the waiters of an applied entry. Returns them as `Err` if the entry is of another
     /// term, which means that their proposal was overwritten.
     pub(crate) fn take(&mut self, term: u64, index: u64) -> Result<Vec<Waiter>, Vec<Waiter>> {
-        let Some((proposed, waiters)) = self.by_index.remove(&index) else { return Ok(vec![]) };
+        let Some((proposed_term, waiters)) = self.by_index.remove(&index) else {
+            return Ok(vec![]);
+        };
         self.count -= waiters.len();
-        if proposed == term { Ok(waiters) } else { Err(waiters) }
+        if proposed_term == term { Ok(waiters) } else { Err(waiters) }
     }
 
     /// Removes all waiters when this member loses leadership.

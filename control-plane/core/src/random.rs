@@ -26,16 +26,16 @@ pub(crate) struct IdSource {
 }
 
 impl IdSource {
+    pub(crate) fn new(seed: [u64; 2]) -> Self {
+        Self { seed, counter: 0 }
+    }
+
     /// Returns a new id that sorts by the time of its creation.
     pub(crate) fn new_id(&mut self, time_ms: u64) -> [u8; 16] {
         *towline_proto::ids::SandboxId::from_parts(time_ms, self.next()).as_bytes()
     }
 
-    pub(crate) fn new(seed: [u64; 2]) -> Self {
-        Self { seed, counter: 0 }
-    }
-
-    pub(crate) fn next(&mut self) -> [u8; 10] {
+    fn next(&mut self) -> [u8; 10] {
         self.counter += 1;
         let high = mix(self.seed[0] ^ mix(self.counter));
         let low = mix(self.seed[1] ^ mix(self.counter ^ high));

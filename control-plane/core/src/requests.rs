@@ -65,12 +65,15 @@ impl ControlPlane {
     ) -> Result<(), Refusal> {
         let caller = self.with_assigned_role(caller, &request)?;
         authorize(&caller, &request)?;
+
         if let Some(consistency) = self.read_consistency(&request) {
             return self.queue_follower_read(id, caller, request, consistency);
         }
-        // During an early election, waiting for its result is faster than the caller's backoff.
-        let waits = !self.ready && self.replica.expects_leader();
-        if !waits && let Some(refusal) = self.redirect_to_leader() {
+
+        // Everything else needs a leader that is ready. During an early election, waiting here for its
+        // result is faster than the caller's backoff.
+        let awaits_election = !self.ready && self.replica.expects_leader();
+        if !awaits_election && let Some(refusal) = self.redirect_to_leader() {
             return Err(refusal);
         }
         if self.proposals.is_full() || self.early.len() >= IN_FLIGHT_MAX {
@@ -80,12 +83,16 @@ impl ControlPlane {
             self.early.push((id, caller, request));
             return Ok(());
         }
+
+        // These checks read the state, so they follow the wait. `narrow` replaces the holder of a scoped
+        // token with the token's user, to whom the later checks apply.
         self.check_rights_are_known(&caller, Some(&request))?;
         self.check_signed_on(&caller)?;
         let Some((caller, request)) = self.narrow(id, caller, request)? else { return Ok(()) };
         self.check_enrollment(&caller)?;
         self.check_membership(&caller, &request)?;
         self.check_lifecycle(&caller, &request)?;
+
         match request {
             Request::CreateSandbox(request) => {
                 self.scheduler().create_one(id, &caller, request, effects)

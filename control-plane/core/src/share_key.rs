@@ -38,10 +38,17 @@ impl ShareKey {
         token: Option<&str>,
         allows_public: bool,
     ) -> Option<&'a Share> {
-        let covers = |share: &&Share| [0, u32::from(port)].contains(&share.port);
-        let covering = || sandbox.shares.iter().filter(covers);
-        let of_token = |token| covering().find(|share| self.matches(PORT, sandbox, share, token));
-        token.and_then(of_token).or_else(|| covering().find(|share| allows_public && share.public))
+        // A share of port 0 covers all ports.
+        let mut covering =
+            sandbox.shares.iter().filter(|share| [0, u32::from(port)].contains(&share.port));
+        if let Some(token) = token
+            && let Some(share) =
+                covering.clone().find(|share| self.matches(PORT, sandbox, share, token))
+        {
+            return Some(share);
+        }
+
+        if allows_public { covering.find(|share| share.public) } else { None }
     }
 
     /// Returns the share whose access token this is.

@@ -194,6 +194,7 @@ fn of_spec(spec: &v1::SandboxSpec) -> Feature {
         project,
         restriction,
     } = spec;
+
     newest([
         newest(restriction.iter().map(|v1::NetworkRestriction { allow: _ }| Feature::Evaluations)),
         newest(storage.as_deref().map(storage::of_storage_spec)),
@@ -286,8 +287,8 @@ fn of_desired(desired: Desired) -> Feature {
 /// Returns the feature that has introduced a phase or a desired state with this command version.
 fn of_version(command: u32) -> Feature {
     let features = [Feature::Base, Feature::Forks, Feature::Drains];
-    let found = features.into_iter().find(|feature| feature.versions().command >= command);
-    found.unwrap_or(Feature::LATEST)
+    let feature = features.into_iter().find(|feature| feature.versions().command >= command);
+    feature.unwrap_or(Feature::LATEST)
 }
 
 fn of_observed(observed: &v1::Observed) -> Feature {
@@ -312,6 +313,7 @@ fn of_observed(observed: &v1::Observed) -> Feature {
         // Only the leader reads it, and nodes report it again in each session.
         guest_outdated: _,
     } = observed;
+
     if *usage != 0 || *hibernated {
         return Feature::Sleep;
     }
@@ -366,11 +368,15 @@ fn of_image(image: &v1::Image) -> Feature {
         source: _,
         creator: _,
     } = image;
-    let of_build =
-        |v1::TemplateBuild { ids: _, cpus: _, memory_mib: _, key: _ }: &_| Feature::Evaluations;
+
     Feature::ProjectImages
         .when(!project.is_empty() || !holders.is_empty())
         .max(newest(build.iter().map(of_build)))
+}
+
+fn of_build(build: &v1::TemplateBuild) -> Feature {
+    let v1::TemplateBuild { ids: _, cpus: _, memory_mib: _, key: _ } = build;
+    Feature::Evaluations
 }
 
 fn of_image_upload(upload: &v1::ImageUpload) -> Feature {

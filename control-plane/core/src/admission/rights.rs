@@ -17,6 +17,7 @@ pub(crate) fn check_rights(spec: &mut v1::SandboxSpec) -> Result<(), Refusal> {
         BUILT_IN[0].clone_into(&mut spec.policy);
     }
     towline_policy::check_policy_name(&spec.policy).map_err(invalid)?;
+
     if spec.allow.len() > ALLOWANCES_MAX || spec.secrets.len() > SECRETS_MAX {
         return Err(Refusal::invalid(format!(
             "a sandbox has at most {SECRETS_MAX} secrets, and {ALLOWANCES_MAX} destinations outside \
@@ -26,6 +27,7 @@ pub(crate) fn check_rights(spec: &mut v1::SandboxSpec) -> Result<(), Refusal> {
     if spec.policy == "none" && !spec.allow.is_empty() {
         return Err(no_network());
     }
+
     for pattern in &mut spec.allow {
         *pattern = canonical(pattern)?;
     }
@@ -33,9 +35,11 @@ pub(crate) fn check_rights(spec: &mut v1::SandboxSpec) -> Result<(), Refusal> {
     for name in &spec.secrets {
         towline_policy::check_secret_name(name).map_err(invalid)?;
     }
+
+    // Remove duplicates, but keep the order.
     for list in [&mut spec.allow, &mut spec.secrets] {
-        let mut seen = BTreeSet::new();
-        list.retain(|item| seen.insert(item.clone()));
+        let mut distinct = BTreeSet::new();
+        list.retain(|item| distinct.insert(item.clone()));
     }
     Ok(())
 }

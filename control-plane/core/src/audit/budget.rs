@@ -32,12 +32,14 @@ impl Budgets {
         if self.spent.is_empty() {
             self.ends_at = ticks + PERIOD_TICKS;
         }
+
         // All tokens of a user share a budget, because the user can create more.
         let (name, max) = match (event.role.as_str(), event.on_behalf_of.as_str()) {
             (ANONYMOUS, _) => ("", ANONYMOUS_ENTRIES_MAX),
             (_, "") => (event.actor.as_str(), USER_ENTRIES_MAX),
             (_, user) => (user, USER_ENTRIES_MAX),
         };
+
         let spent = self.spent.entry((name.to_owned(), event.role.clone())).or_default();
         if spent.entries < max {
             spent.entries += 1;
@@ -52,6 +54,7 @@ impl Budgets {
         if ticks < self.ends_at {
             return Vec::new();
         }
+
         let all = std::mem::take(&mut self.spent).into_iter();
         all.filter(|(_, spent)| spent.omitted > 0)
             .map(|((actor, role), spent)| AuditEvent {

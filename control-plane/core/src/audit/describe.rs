@@ -42,172 +42,238 @@ pub(super) enum Recorded {
     IfDenied,
 }
 
+/// Builds the events of one caller's request.
+#[derive(Clone, Copy)]
+struct Events<'a> {
+    state: &'a State,
+    caller: &'a Caller,
+}
+
+impl Events<'_> {
+    fn event(self, action: &str, target: &str, detail: String) -> AuditEvent {
+        AuditEvent {
+            action: action.to_owned(),
+            target: target.to_owned(),
+            detail,
+            ..by(self.state, self.caller)
+        }
+    }
+
+    /// Returns an event without details.
+    fn change(self, action: &str, target: &str) -> AuditEvent {
+        self.event(action, target, String::new())
+    }
+
+    /// Returns an event about the sandbox with this id.
+    fn sandbox(self, action: &str, id: &[u8], detail: String) -> AuditEvent {
+        on_id(self.state, self.event(action, "", detail), id)
+    }
+
+    /// Returns an event whose target is known only by its id.
+    fn with_id(self, action: &str, target_id: String) -> AuditEvent {
+        AuditEvent { target_id, ..self.change(action, "") }
+    }
+
+    /// Describes a routine request, which is recorded only if permission is denied.
+    fn if_denied(self, action: &str) -> Described {
+        Described { event: self.change(action, ""), recorded: Recorded::IfDenied }
+    }
+
+    /// Describes a read of one kind of object, such as `sandbox`.
+    fn read(self, kind: &str) -> Described {
+        self.if_denied(&format!("{kind}.read"))
+    }
+}
+
 /// Describes a request, or returns `None` if no answer to it is recorded.
 pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> Option<Described> {
-    let event = |action: &str, target: &str, detail: String| AuditEvent {
-        action: action.to_owned(),
-        target: target.to_owned(),
-        detail,
-        ..by(state, caller)
-    };
-    let change = |action: &str, target: &str| event(action, target, String::new());
-    let sandbox = |action, id: &[u8], detail| on_id(state, event(action, "", detail), id);
-    let with_id = |action, target_id| AuditEvent { target_id, ..change(action, "") };
-    let only = |recorded, event| Some(Described { event, recorded });
-    let read = |subject: &str| only(Recorded::IfDenied, change(&format!("{subject}.read"), ""));
+    let events = Events { state, caller };
     let event = match request {
         Request::CreateSandbox(it) => {
             let name = it.spec.as_ref().map_or("", |spec| &spec.name);
             let detail = it.spec.as_ref().map(details::spec).unwrap_or_default();
             let project = it.spec.as_ref().map_or("", |spec| &spec.project);
-            in_project(event("sandbox.create", name, detail), project)
+            in_project(events.event("sandbox.create", name, detail), project)
         }
         Request::CreateGang(gang) => {
             let project = gang.specs.first().map_or("", |spec| &spec.project);
-            in_project(event("sandbox.create", "", details::gang(&gang.specs)), project)
+            in_project(events.event("sandbox.create", "", details::gang(&gang.specs)), project)
         }
         Request::SelectProject(name) => {
-            return only(Recorded::IfDenied, in_project(change("project.read", name), name));
+            let event = in_project(events.change("project.read", name), name);
+            return Some(Described { event, recorded: Recorded::IfDenied });
         }
-        Request::SetDesired(it) => sandbox(desired_action(it.desired()), &it.id, String::new()),
+        Request::SetDesired(it) => {
+            events.sandbox(desired_action(it.desired()), &it.id, String::new())
+        }
         Request::ForkSandbox(it) => {
-            let source = sandbox("sandbox.fork", &it.id, String::new());
+            let source = events.sandbox("sandbox.fork", &it.id, String::new());
             AuditEvent { detail: format!("of {}", source.target), ..source }
         }
-        Request::SetExpiry(it) if renews_timeout(state, it) => return read("sandbox"),
-        Request::SetExpiry(it) => sandbox("sandbox.timeout", &it.id, details::duration(it.ttl_s)),
-        Request::RenameFolder(_) => change("folder.rename", ""),
+        Request::SetExpiry(it) if renews_timeout(state, it) => return Some(events.read("sandbox")),
+        Request::SetExpiry(it) => {
+            events.sandbox("sandbox.timeout", &it.id, details::duration(it.ttl_s))
+        }
+        Request::RenameFolder(_) => events.change("folder.rename", ""),
         Request::SetAllowance(v1::SetAllowanceRequest {
             id, restriction: Some(change), ..
-        }) => sandbox("sandbox.restrict", id, details::restriction(change)),
+        }) => events.sandbox("sandbox.restrict", id, details::restriction(change)),
         Request::SetAllowance(it) if it.remove => {
-            sandbox("sandbox.disallow", &it.id, it.pattern.clone())
+            events.sandbox("sandbox.disallow", &it.id, it.pattern.clone())
         }
-        Request::SetAllowance(it) => sandbox("sandbox.allow", &it.id, details::allowance(it)),
-        Request::ResizeSandbox(it) => sandbox("sandbox.resize", &it.id, details::resize(it)),
-        Request::StopForRestart(stop) => sandbox("sandbox.stop", &stop.id, String::new()),
+        Request::SetAllowance(it) => {
+            events.sandbox("sandbox.allow", &it.id, details::allowance(it))
+        }
+        Request::ResizeSandbox(it) => events.sandbox("sandbox.resize", &it.id, details::resize(it)),
+        Request::StopForRestart(stop) => events.sandbox("sandbox.stop", &stop.id, String::new()),
         Request::BootSandbox(boot) => {
             let v1::BootSize { cpus, memory_mib } = boot.size.unwrap_or_default();
             let resize = v1::ResizeSandboxRequest { cpus, memory_mib, ..Default::default() };
-            sandbox("sandbox.start", &boot.id, details::resize(&resize))
+            events.sandbox("sandbox.start", &boot.id, details::resize(&resize))
         }
-        Request::SleepSandbox(sleep) => sandbox("sandbox.sleep", &sleep.id, String::new()),
+        Request::SleepSandbox(sleep) => events.sandbox("sandbox.sleep", &sleep.id, String::new()),
         Request::WakeSandbox(wake) => {
-            // Callers that arrive together all ask, and most find it awake.
-            let is_asleep = sandbox_of(state, &wake.id).is_some_and(|found| found.sleep.is_some());
+            // Callers that arrive together all ask for the wake, and most find the sandbox awake. Only
+            // those that find it asleep are recorded.
+            let is_asleep =
+                sandbox_of(state, &wake.id).is_some_and(|sandbox| sandbox.sleep.is_some());
             let recorded = if is_asleep { Recorded::Always } else { Recorded::IfDenied };
-            return only(recorded, sandbox("sandbox.wake", &wake.id, String::new()));
+            return Some(Described {
+                event: events.sandbox("sandbox.wake", &wake.id, String::new()),
+                recorded,
+            });
         }
         Request::SetIdleTimeout(set) => {
-            sandbox("sandbox.idle", &set.id, details::duration(set.idle_s))
+            events.sandbox("sandbox.idle", &set.id, details::duration(set.idle_s))
         }
         Request::CreateShare { request, .. } => {
-            sandbox("sandbox.share", &request.sandbox_id, details::share(request))
+            events.sandbox("sandbox.share", &request.sandbox_id, details::share(request))
         }
         Request::DeleteShare(delete) => {
-            sandbox("sandbox.unshare", &delete.sandbox_id, id_text::<ShareId>(&delete.id))
+            events.sandbox("sandbox.unshare", &delete.sandbox_id, id_text::<ShareId>(&delete.id))
         }
         // Nodes copy images among themselves.
-        Request::IssueTicket(it) if !it.image_digest.is_empty() => return read("image"),
+        Request::IssueTicket(it) if !it.image_digest.is_empty() => {
+            return Some(events.read("image"));
+        }
         Request::IssueTicket(it) if it.sandbox_id.is_empty() => {
             let purpose = if it.collect { "prune" } else { details::purpose(it) };
-            event("image-store.enter", &node_name(state, &it.node_id), purpose.to_owned())
+            events.event("image-store.enter", &node_name(state, &it.node_id), purpose.to_owned())
         }
         Request::IssueTicket(it) => {
-            let event = sandbox("sandbox.enter", &it.sandbox_id, details::purpose(it).to_owned());
+            let event =
+                events.sandbox("sandbox.enter", &it.sandbox_id, details::purpose(it).to_owned());
             // Clients routinely reconnect to their own sandbox while it is being deleted.
             let is_routine = event.owner.is_empty() || is_by_owner(&event);
-            return only(if is_routine { Recorded::IfDenied } else { Recorded::Always }, event);
+            let recorded = if is_routine { Recorded::IfDenied } else { Recorded::Always };
+            return Some(Described { event, recorded });
         }
         Request::GetSandbox(which) => {
-            let Some(hidden) = hidden_sandbox(state, caller, which) else { return read("sandbox") };
-            return only(Recorded::IfRefused, on_sandbox(change("sandbox.read", ""), hidden));
+            let Some(hidden) = hidden_sandbox(state, caller, which) else {
+                return Some(events.read("sandbox"));
+            };
+            let event = on_sandbox(events.change("sandbox.read", ""), hidden);
+            return Some(Described { event, recorded: Recorded::IfRefused });
         }
         Request::CreateRunSet(it) => {
             let spec = it.spec.as_ref()?;
             let source = on_id(state, AuditEvent::default(), &spec.source_id).target;
-            event("run-set.create", &spec.name, format!("of {source}"))
+            events.event("run-set.create", &spec.name, format!("of {source}"))
         }
-        Request::CancelRunSet(it) => with_id("run-set.cancel", id_text::<RunSetId>(&it.id)),
-        Request::DeleteRunSet(it) => with_id("run-set.delete", id_text::<RunSetId>(&it.id)),
+        Request::CancelRunSet(it) => events.with_id("run-set.cancel", id_text::<RunSetId>(&it.id)),
+        Request::DeleteRunSet(it) => events.with_id("run-set.delete", id_text::<RunSetId>(&it.id)),
         Request::PutImage(it) => {
             let image = it.image.clone().unwrap_or_default();
-            event(if it.shared { "image.share" } else { "image.put" }, &image.name, image.digest)
+            events.event(
+                if it.shared { "image.share" } else { "image.put" },
+                &image.name,
+                image.digest,
+            )
         }
-        Request::DeleteImage(it) => {
-            in_project(change("image.delete", &it.name), it.project.as_deref().unwrap_or_default())
-        }
+        Request::DeleteImage(it) => in_project(
+            events.change("image.delete", &it.name),
+            it.project.as_deref().unwrap_or_default(),
+        ),
         // An operator's upload grants nothing, and its ticket has an entry.
-        Request::RecordImageUpload(upload) if upload.operator => return read("image"),
+        Request::RecordImageUpload(upload) if upload.operator => return Some(events.read("image")),
         Request::RecordImageUpload(it) => {
-            for_user(state, change("image.upload", &it.digest), &it.user)
+            for_user(state, events.change("image.upload", &it.digest), &it.user)
         }
         Request::AuthorizeImageRead(it) => {
-            for_user(state, change("image.export", &it.digest), &it.user)
+            for_user(state, events.change("image.export", &it.digest), &it.user)
         }
-        Request::CordonNode(it) if it.cordoned => change("node.cordon", &it.name),
-        Request::CordonNode(it) => change("node.uncordon", &it.name),
-        Request::LabelNode(it) => event("node.label", &it.name, details::labels(it)),
-        Request::DeclareNodeLost(it) => change("node.lost", &it.name),
-        Request::RemoveNode(it) => change("node.remove", &it.name),
+        Request::CordonNode(it) if it.cordoned => events.change("node.cordon", &it.name),
+        Request::CordonNode(it) => events.change("node.uncordon", &it.name),
+        Request::LabelNode(it) => events.event("node.label", &it.name, details::labels(it)),
+        Request::DeclareNodeLost(it) => events.change("node.lost", &it.name),
+        Request::RemoveNode(it) => events.change("node.remove", &it.name),
         Request::DrainNodes(it) => match it.names.as_slice() {
-            [] => change("pool.drain", &it.pool),
-            [name] => change("node.drain", name),
-            names => event("node.drain", "", names.join(" ")),
+            [] => events.change("pool.drain", &it.pool),
+            [name] => events.change("node.drain", name),
+            names => events.event("node.drain", "", names.join(" ")),
         },
         Request::DrainSelf(it) => {
-            event("node.drain", &caller.name, word(it.action().as_str_name()))
+            events.event("node.drain", &caller.name, word(it.action().as_str_name()))
         }
-        Request::SetKeyRing(it) => event("keys.rotate", "", word(it.phase().as_str_name())),
+        Request::SetKeyRing(it) => events.event("keys.rotate", "", word(it.phase().as_str_name())),
         Request::SetQuota(it) => {
             let quota = details::amounts(&it.quota.unwrap_or_default());
-            in_project(event("quota.put", &it.project, quota), &it.project)
+            in_project(events.event("quota.put", &it.project, quota), &it.project)
         }
         Request::PutResource(it) => {
             let spec = it.spec.as_ref().and_then(|spec| spec.kind.as_ref());
             let detail = spec.map(details::resource).unwrap_or_default();
-            let event = on_resource(state, caller, event("put", "", detail), it.id.as_ref()?);
+            let event =
+                on_resource(state, caller, events.event("put", "", detail), it.id.as_ref()?);
             match spec {
                 Some(v1::resource_spec::Kind::User(user)) => in_project(event, &user.project),
                 _ => event,
             }
         }
         Request::DeleteResource(it) => {
-            on_resource(state, caller, change("delete", ""), it.id.as_ref()?)
+            on_resource(state, caller, events.change("delete", ""), it.id.as_ref()?)
         }
         Request::ChangeMember(it) => {
-            event("member.change", &it.name, word(it.change().as_str_name()))
+            events.event("member.change", &it.name, word(it.change().as_str_name()))
         }
-        Request::AddMember { name, request } => event("member.join", name, request.address.clone()),
+        Request::AddMember { name, request } => {
+            events.event("member.join", name, request.address.clone())
+        }
         Request::CreateToken { request: it, .. } => {
             // Its holder can log in under that name, so the user must see it.
             let is_for_user = matches!(it.role(), TokenRole::User | TokenRole::Operator);
             let owner = if is_for_user { it.name.clone() } else { String::new() };
-            let event = AuditEvent { owner, ..event("token.create", &it.name, details::token(it)) };
+            let event =
+                AuditEvent { owner, ..events.event("token.create", &it.name, details::token(it)) };
             in_project(event, &it.project)
         }
-        Request::RevokeToken(it) => with_id("token.revoke", id_text::<TokenId>(&it.token_id)),
+        Request::RevokeToken(it) => {
+            events.with_id("token.revoke", id_text::<TokenId>(&it.token_id))
+        }
         Request::CreateScopedToken { request: it, .. } => AuditEvent {
             owner: it.user.clone(),
             project: state
                 .project_of(if it.user.is_empty() { &caller.name } else { &it.user })
                 .to_owned(),
-            ..event("scoped-token.create", &it.description, details::scoped_token(it))
+            ..events.event("scoped-token.create", &it.description, details::scoped_token(it))
         },
         Request::RevokeScopedToken(it) => {
-            with_id("scoped-token.revoke", id_text::<TokenId>(&it.token_id))
+            events.with_id("scoped-token.revoke", id_text::<TokenId>(&it.token_id))
         }
         Request::RevokeAccess(it) => {
-            event("access.revoke", &it.name, word(it.role().as_str_name()))
+            events.event("access.revoke", &it.name, word(it.role().as_str_name()))
         }
         Request::TransferOwnership(request) => {
             let v1::Transfer { object, from, to } = request.transfer.as_ref()?;
             let detail = format!("from {from} to {to}");
             match object.as_ref()? {
-                v1::transfer::Object::SandboxId(id) => sandbox("sandbox.transfer", id, detail),
-                v1::transfer::Object::RunSetId(id) => {
-                    AuditEvent { detail, ..with_id("run-set.transfer", id_text::<RunSetId>(id)) }
+                v1::transfer::Object::SandboxId(id) => {
+                    events.sandbox("sandbox.transfer", id, detail)
                 }
+                v1::transfer::Object::RunSetId(id) => AuditEvent {
+                    detail,
+                    ..events.with_id("run-set.transfer", id_text::<RunSetId>(id))
+                },
             }
         }
         Request::UseToken { used, .. } => enrollment(state, used),
@@ -215,65 +281,67 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
             actor: it.user.clone(),
             role: if it.is_operator { "operator" } else { "user" }.to_owned(),
             project: it.project.clone(),
-            ..event("login", &it.user, format!("single sign-on as {} at {}", it.subject, it.issuer))
+            ..events.event(
+                "login",
+                &it.user,
+                format!("single sign-on as {} at {}", it.subject, it.issuer),
+            )
         },
         Request::Storage(request) => {
-            return Some(storage::of_request(state, &by(state, caller), request));
+            return Some(storage::of_request(events, request));
         }
         Request::SupplyChain(it) => {
-            return Some(supply_chain::of_request(state, by(state, caller), it));
+            return Some(supply_chain::of_request(events, it));
         }
         Request::ConfigureAudit(it) => {
-            event("audit.configure", "", details::settings(it.settings.unwrap_or_default()))
+            events.event("audit.configure", "", details::settings(it.settings.unwrap_or_default()))
         }
-        Request::ListAudit(it) if it.checkpoint => change("audit.checkpoint", ""),
-        Request::ListAudit(_) | Request::RecordAudit(_) => return read("audit"),
+        Request::ListAudit(it) if it.checkpoint => events.change("audit.checkpoint", ""),
+        Request::ListAudit(_) | Request::RecordAudit(_) => return Some(events.read("audit")),
         Request::ListSandboxes(_) | Request::ExplainPlacement(_) | Request::ListOffers(_) => {
-            return read("sandbox");
+            return Some(events.read("sandbox"));
         }
-        Request::GetRunSet(_) | Request::ListRunSets(_) => return read("run-set"),
+        Request::GetRunSet(_) | Request::ListRunSets(_) => return Some(events.read("run-set")),
         Request::ListImages | Request::ListAllImages | Request::ReviewImages(_) => {
-            return read("image");
+            return Some(events.read("image"));
         }
-        Request::ListNodes | Request::GetNode(_) => return read("node"),
-        Request::ListProjects | Request::GetOwnProject => return read("project"),
-        Request::GetResource(id) => return read(&word(id.kind().as_str_name())),
+        Request::ListNodes | Request::GetNode(_) => return Some(events.read("node")),
+        Request::ListProjects | Request::GetOwnProject => return Some(events.read("project")),
+        Request::GetResource(id) => return Some(events.read(&word(id.kind().as_str_name()))),
         Request::ListResources(kind) | Request::ListResourcesIn(kind, _) => {
-            return read(&word(kind.as_str_name()));
+            return Some(events.read(&word(kind.as_str_name())));
         }
-        Request::ClusterStatus | Request::ListMembers => return read("member"),
-        Request::ListTokens | Request::ListScopedTokens => return read("token"),
-        Request::ListAccess => return read("access"),
+        Request::ClusterStatus | Request::ListMembers => return Some(events.read("member")),
+        Request::ListTokens | Request::ListScopedTokens => return Some(events.read("token")),
+        Request::ListAccess => return Some(events.read("access")),
         Request::CreateSession { request: it, .. } if it.link => {
-            change("session.link", &caller.name)
+            events.change("session.link", &caller.name)
         }
         Request::CreateSession { request: it, .. } => {
             let detail = if it.link_sha256.is_empty() { "bearer token" } else { "console link" };
-            event("login", &caller.name, detail.to_owned())
+            events.event("login", &caller.name, detail.to_owned())
         }
-        Request::DeleteSession(_) => change("logout", &caller.name),
-        Request::GetInventory | Request::GetShared { .. } => return read("sandbox"),
+        Request::DeleteSession(_) => events.change("logout", &caller.name),
+        Request::GetInventory | Request::GetShared { .. } => return Some(events.read("sandbox")),
         // The HTTP API records refused logins itself.
         Request::GetSession(_) | Request::GetStoredSession(_) => return None,
     };
-    only(Recorded::Always, event)
+
+    Some(Described { event, recorded: Recorded::Always })
 }
 
 /// Describes a command that the leader has decided on by itself, if it is recorded.
 pub(super) fn of_command(state: &State, command: &v1::Command) -> Option<AuditEvent> {
-    let sandbox = |action, id: &[u8]| on_id(state, system_event(action, ""), id);
-    let moved =
-        |action, id, node| AuditEvent { detail: node_name(state, node), ..sandbox(action, id) };
     Some(match command.what.as_ref()? {
         What::InitCluster(id) => system_event("cluster.create", id),
         What::Storage(command) => storage::of_command(state, command)?,
-        What::ReplaceSandbox(it) => moved("sandbox.reschedule", &it.id, &it.node_id),
-        What::LeaveNode(it) => moved("sandbox.evict", &it.id, &it.node_id),
-        What::PreemptSandbox(it) => sandbox("sandbox.preempt", &it.id),
-        What::AdoptSandbox(it) => {
-            sandbox("sandbox.adopt", &it.sandbox.as_ref()?.desired.as_ref()?.sandbox_id)
-        }
-        What::SetDesired(it) => sandbox(desired_action(it.desired()), &it.id),
+What::ReplaceSandbox(it) => system_move(state, "sandbox.reschedule", &it.id, &it.node_id),
+What::LeaveNode(it) => system_move(state, "sandbox.evict", &it.id, &it.node_id),
+What::PreemptSandbox(it) => system_change(state, "sandbox.preempt", &it.id),
+What::AdoptSandbox(it) => {
+system_change(state, "sandbox.adopt", &it.sandbox.as_ref()?.desired.as_ref()?.sandbox_id)
+}
+What::SetDesired(it) => system_change(state, desired_action(it.desired()), &it.id),
         What::ScalePool(it) => AuditEvent {
             detail: format!("to {} nodes", it.desired_size),
             ..system_event("pool.scale", &it.name)
@@ -338,12 +406,26 @@ pub(super) fn of_command(state: &State, command: &v1::Command) -> Option<AuditEv
     })
 }
 
+/// Returns the event of the leader's own change of a sandbox.
+fn system_change(state: &State, action: &str, sandbox_id: &[u8]) -> AuditEvent {
+    on_id(state, system_event(action, ""), sandbox_id)
+}
+
+/// Like [`system_change`], with the name of the sandbox's new node as the detail.
+fn system_move(state: &State, action: &str, sandbox_id: &[u8], node_id: &[u8]) -> AuditEvent {
+    AuditEvent { detail: node_name(state, node_id), ..system_change(state, action, sandbox_id) }
+}
+
 /// Marks an event as refused. Only a denial's message is kept: others may quote a caller's input.
 pub(super) fn refused(mut event: AuditEvent, refusal: &Refusal) -> AuditEvent {
     refusal.reason.as_str().clone_into(&mut event.refusal);
+
+    // A refused login has not proved the name that it claims.
     if event.action == "login" {
-        (event.actor, event.role) = (String::new(), ANONYMOUS.to_owned());
+        event.actor = String::new();
+        ANONYMOUS.clone_into(&mut event.role);
     }
+
     if refusal.kind == RefusalKind::Denied {
         let separator = if event.detail.is_empty() { "" } else { "; " };
         event.detail = format!("{}{separator}{}", event.detail, refusal.message);
@@ -371,6 +453,7 @@ fn by(state: &State, caller: &Caller) -> AuditEvent {
         Role::Node => "node",
         Role::Member => "member",
     };
+
     let is_person = matches!(role, "user" | "operator");
     let project = if is_person { state.project_of(&caller.name) } else { "" };
     AuditEvent { role: role.to_owned(), project: project.to_owned(), ..event }
@@ -401,6 +484,7 @@ fn enrollment(state: &State, used: &v1::UseTokenCommand) -> AuditEvent {
             AuditEvent { actor, role, project: token.project, ..AuditEvent::default() }
         }
     };
+
     let detail = format!("with {}", id_text::<TokenId>(&used.id));
     AuditEvent { action: "login".to_owned(), target, detail, ..event }
 }
@@ -448,7 +532,7 @@ fn hidden_sandbox<'a>(
 ) -> Option<&'a v1::Sandbox> {
     let user = user_of(state, caller);
     let (_, record) = find(state, &Caller { role: Role::Operator, ..user.clone() }, which).ok()?;
-    record.sandbox.as_ref().filter(|_| !can_see(&user, record))
+    if can_see(&user, record) { None } else { record.sandbox.as_ref() }
 }
 
 /// Returns whether a request only puts off the removal of a sandbox at its timeout, which its

@@ -30,23 +30,27 @@ pub(crate) fn list_audit(
         0 => PAGE_MAX,
         limit => limit.min(PAGE_MAX),
     };
+
+    // The scan is bounded, so a page can be short or empty although later entries match.
     let reader = Reader::new(state, caller);
-    let mut left = start..end;
+    let mut remaining = start..end;
     let mut entries = Vec::new();
     let mut last = 0;
     for _ in 0..SCAN_MAX {
-        let next = if request.newest_first { left.next_back() } else { left.next() };
+        let next = if request.newest_first { remaining.next_back() } else { remaining.next() };
         let Some(entry) = next.and_then(|sequence| log.get(sequence)) else { break };
         last = entry.sequence;
-        let is_wanted =
-            |event| reader.may_see(entry.sequence, event) && passes(request, entry, event);
-        if entry.event.as_ref().is_some_and(is_wanted) {
+        if let Some(event) = &entry.event
+            && reader.may_see(entry.sequence, event)
+            && passes(request, entry, event)
+        {
             entries.push(entry.clone());
         }
         if entries.len() == limit {
             break;
         }
     }
+
     let enabled = log.settings().is_some();
     let checkpoint = (request.checkpoint && enabled).then(|| v1::AuditCheckpoint {
         cluster_id: state.cluster_id.clone(),
@@ -64,15 +68,17 @@ pub(crate) fn list_audit(
         last_sequence: retained.end - 1,
         public_key: Vec::new(),
     };
+
     Answer::Audit(Box::new(v1::ListAuditResponse {
         entries,
-        next_sequence: if left.is_empty() { 0 } else { last },
+        next_sequence: if remaining.is_empty() { 0 } else { last },
         status: Some(status),
         checkpoint,
     }))
 }
 
-/// A caller, and the entries since which the names of the caller and of their project mean them.
+/// A caller who reads the log. The name of a deleted user or project can be given to a new one, so
+/// only entries after the last such deletion are about the caller or their project.
 struct Reader<'a> {
     caller: &'a Caller,
     project: &'a str,
@@ -94,17 +100,20 @@ impl<'a> Reader<'a> {
         let name = &self.caller.name;
         let is_actor = event.actor == *name && matches!(&*event.role, "user" | "operator");
         let names_user = is_actor || event.on_behalf_of == *name || event.owner == *name;
-        let is_news =
+        let is_project_event =
             event.role == SYSTEM && event.owner.is_empty() && event.project == self.project;
         let is_theirs = (names_user && sequence > self.user_since)
-            || (is_news && sequence > self.project_since);
+            || (is_project_event && sequence > self.project_since);
         self.caller.role == Role::Operator || (event.refusal.is_empty() && is_theirs)
     }
 }
 
+/// Returns whether a filter is empty, or equals one of the values.
+fn is_one_of(wanted: &String, values: [&String; 2]) -> bool {
+    wanted.is_empty() || values.contains(&wanted)
+}
+
 fn passes(filter: &ListAuditRequest, entry: &AuditEntry, event: &AuditEvent) -> bool {
-    let is_one_of =
-        |wanted: &String, values: [&String; 2]| wanted.is_empty() || values.contains(&wanted);
     let rest = event.action.strip_prefix(&filter.action);
     entry.time_ms >= filter.since_ms
         && (!filter.refused_only || !event.refusal.is_empty())

@@ -17,7 +17,7 @@ pub(crate) fn needed_features(spec: &v1::SandboxSpec) -> Vec<NodeFeature> {
             NodeFeature::ForeignCheckpoints,
         ),
     ];
-    needs.into_iter().filter_map(|(is_needed, feature)| is_needed.then_some(feature)).collect()
+    needs.into_iter().filter(|(is_needed, _)| *is_needed).map(|(_, feature)| feature).collect()
 }
 
 /// Returns the first of the wanted features that the node lacks.

@@ -109,6 +109,7 @@ pub(crate) fn choose(gpus: &[Gpu], free: Gpus, request: &GpuRequest) -> Option<G
     let mut wanted =
         gpus.iter().zip(free).filter(|(gpu, _)| is_wanted(gpu, request)).map(|(_, free)| free);
     let mut chosen = Gpus::default();
+
     if request.share_milli != 0 {
         let share = u16::try_from(request.share_milli).ok()?;
         let (number, _) =
@@ -116,12 +117,17 @@ pub(crate) fn choose(gpus: &[Gpu], free: Gpus, request: &GpuRequest) -> Option<G
         chosen.0[number] = share;
         return Some(chosen);
     }
+
     if request.all {
         for (number, free) in wanted {
-            chosen.0[number] = (free == WHOLE).then_some(WHOLE)?;
+            if free != WHOLE {
+                return None;
+            }
+            chosen.0[number] = WHOLE;
         }
-        return (chosen != Gpus::default()).then_some(chosen);
+        return if chosen == Gpus::default() { None } else { Some(chosen) };
     }
+
     for _ in 0..request.count {
         let (number, _) = wanted.find(|(_, free)| *free == WHOLE)?;
         chosen.0[number] = WHOLE;
@@ -132,12 +138,13 @@ pub(crate) fn choose(gpus: &[Gpu], free: Gpus, request: &GpuRequest) -> Option<G
 /// Converts amounts to assignments that carry the node's GPU ids.
 pub(crate) fn parts(gpus: &[Gpu], taken: Gpus) -> Vec<GpuPart> {
     let taken = taken.each().zip(0..).filter(|(milli, _)| *milli != 0);
-    let part = |(milli, number): (u16, u32)| {
-        let gpu = usize::try_from(number).ok().and_then(|number| gpus.get(number));
-        let id = gpu.map_or_else(String::new, |gpu| gpu.id.clone());
-        GpuPart { number, id, milli: milli.into() }
-    };
-    taken.map(part).collect()
+    taken
+        .map(|(milli, number): (u16, u32)| {
+            let gpu = usize::try_from(number).ok().and_then(|number| gpus.get(number));
+            let id = gpu.map_or_else(String::new, |gpu| gpu.id.clone());
+            GpuPart { number, id, milli: milli.into() }
+        })
+        .collect()
 }
 
 /// Counts how many identical requests fit into `free`.
@@ -162,18 +169,24 @@ pub(crate) fn renumber(known: &[Gpu], reported: &[Gpu]) -> Vec<Gpu> {
     for gpu in &mut gpus {
         gpu.gone = true;
     }
+
     for new in reported {
-        let new = |reserved_milli| Gpu { reserved_milli, gone: false, ..new.clone() };
-        let same = gpus.iter().position(|gpu| gpu.id == new(0).id);
-        let free = || gpus.iter().position(|gpu| gpu.gone && gpu.reserved_milli == 0);
-        // Do not reuse the slot of a GPU that appears later in the registration.
-        match same.or_else(|| free().filter(|at| !reported.iter().any(|it| it.id == gpus[*at].id)))
-        {
-            Some(at) => gpus[at] = new(gpus[at].reserved_milli),
-            None if gpus.len() < GPUS_MAX => gpus.push(new(0)),
+        // A known GPU keeps its slot. A new one takes the first slot that is gone and unreserved,
+        // unless that slot's GPU appears later in the registration.
+        let slot = gpus.iter().position(|gpu| gpu.id == new.id).or_else(|| {
+            let free = gpus.iter().position(|gpu| gpu.gone && gpu.reserved_milli == 0);
+            free.filter(|at| !reported.iter().any(|it| it.id == gpus[*at].id))
+        });
+
+        let present = Gpu { reserved_milli: 0, gone: false, ..new.clone() };
+        match slot {
+            Some(at) => gpus[at] = Gpu { reserved_milli: gpus[at].reserved_milli, ..present },
+            None if gpus.len() < GPUS_MAX => gpus.push(present),
             None => {}
         }
     }
+
+    // Only slots at the end can be dropped without changing an index.
     while gpus.last().is_some_and(|gpu| gpu.gone && gpu.reserved_milli == 0) {
         gpus.pop();
     }

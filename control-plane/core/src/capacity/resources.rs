@@ -122,6 +122,9 @@ pub fn fits(limits: Resources, reserved: Resources, want: Resources) -> Result<(
     if is_planted(Planted::FitsSkipped) {
         return Ok(());
     }
+
+    // A resource that is not requested is not checked, so a node that is already over one limit can
+    // still grant the others.
     let after = reserved.plus(want);
     if want.memory_mib > 0 && after.memory_mib > limits.memory_mib {
         Err(Shortage::Memory)

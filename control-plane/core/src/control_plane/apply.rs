@@ -17,6 +17,7 @@ use crate::raft::replica::Committed;
 use crate::refusal::Refusal;
 use crate::scheduler::ranking::Ranking;
 use crate::state::ApplyResult;
+use crate::state::tenants::visibility;
 use crate::watch::node_sessions::{Session, directive, must_reset};
 use crate::watch::rights_feed::affects_rights;
 
@@ -25,6 +26,7 @@ impl ControlPlane {
         while let Some(round) = self.replica.round()? {
             effects.extend(round.effects);
             self.handle_role_change(effects);
+
             if let Some(record) = round.snapshot {
                 self.install(&record)?;
             }
@@ -32,6 +34,8 @@ impl ControlPlane {
                 self.apply(entry, effects)?;
             }
             self.replica.applied(self.applied);
+
+            // A confirmed read is answered once the state has caught up with its index.
             for (context, index) in round.reads {
                 self.follower_reads.answered(context, index);
                 let asked = self.reads.asked.iter_mut().find(|round| round.context == context);
@@ -39,9 +43,11 @@ impl ControlPlane {
                     asked.index = Some(index);
                 }
             }
+
             self.answer_reads(effects);
             self.offer_snapshot(effects);
         }
+
         self.handle_role_change(effects);
         self.scheduling.note_changed_nodes(self.state.nodes.take_changed());
         self.scheduling.note_changed_nodes(self.proposals.take_changed());
@@ -68,6 +74,7 @@ impl ControlPlane {
             index: record.index,
             reason: violation.to_string(),
         })?;
+
         self.watch_cache.restart(state.revision);
         self.state = state;
         self.revocations_changed = true;
@@ -81,12 +88,16 @@ impl ControlPlane {
 
     fn apply(&mut self, entry: Committed, effects: &mut Vec<Effect>) -> Result<(), Halt> {
         let waiters = self.proposals.take(entry.term, entry.index);
+        // An entry of this leader's own term follows everything that earlier leaders have committed.
         self.ready = self.ready || (self.led && entry.term == self.replica.term());
+
+        // Raft's own entries, such as a new leader's first one, carry no commands.
         if entry.data.is_empty() {
             self.applied = entry.index;
             self.fail_all(waiters.unwrap_or_else(|stale| stale), effects);
             return Ok(());
         }
+
         self.unsaved_bytes += entry.data.len();
         let batch = command::decode(entry.index, &entry.data)?;
         let steps = Operations::steps(&self.state, &batch);
@@ -95,19 +106,24 @@ impl ControlPlane {
         if self.ready {
             self.wakes += changes.wakes;
         }
+
+        // Invalidate the soft state that derives from what has changed. This comes first, because
+        // settling a waiter can schedule again.
         self.image_review_stale |= batch.commands.iter().any(affects_image_review);
         if !batch.commands.iter().all(affects_only_sandboxes) {
             self.scheduling.liveness.invalidate();
             self.scheduling.may_drain = true;
         }
         self.revocations_changed |= changes.revoked;
-        let mut applied = batch.commands.iter().zip(&results).filter(|(_, result)| result.is_ok());
-        if changes.revoked || applied.any(|(command, _)| affects_rights(command)) {
+        let mut succeeded =
+            batch.commands.iter().zip(&results).filter(|(_, result)| result.is_ok());
+        if changes.revoked || succeeded.any(|(command, _)| affects_rights(command)) {
             self.rights_feed.note_change(&self.sessions);
         }
         for key in &changes.policies {
             self.policy_checks.note_change(&self.state, key);
         }
+
         self.applied = entry.index;
         match waiters {
             Ok(waiters) => {
@@ -117,14 +133,22 @@ impl ControlPlane {
             }
             Err(stale) => self.fail_all(stale, effects),
         }
-        for node in changes.fenced.iter().filter(|_| !is_planted(Planted::StaleNodeHeard)) {
+
+        // End the sessions and watches that the batch has outdated, so that they get none of the updates
+        // below.
+        for node in &changes.fenced {
+            if is_planted(Planted::StaleNodeHeard) {
+                continue;
+            }
             self.scheduling.liveness.forget(*node);
             let why = "sandboxes of this node were rescheduled: it must register again";
             effects.extend(self.sessions.end_of(*node, why));
         }
+
         if changes.revoked {
             self.seen_roles.retain(|user, _| self.state.has_user(user));
         }
+
         if changes.transferred {
             // Only a full list tells the previous owner that the sandbox is gone.
             self.watch_cache.restart(self.state.revision);
@@ -134,6 +158,8 @@ impl ControlPlane {
             effects.extend(self.watches.end_all(&why));
             effects.extend(self.watch_cache.end_all(&why));
         }
+
+        // Tell the nodes and the watchers. A node gets a sandbox's rules before its desired state.
         for node in &changes.inventoried {
             self.inventory_received(*node, effects);
         }
@@ -260,9 +286,10 @@ impl ControlPlane {
             }
             Read::Watch(id, caller, which) => {
                 let caller = self.state.with_assigned_role(caller);
-                let find =
-                    |()| crate::state::tenants::visibility::find(&self.state, &caller, &which);
-                match self.check_holder(&caller).and_then(find) {
+                let sandbox = self
+                    .check_holder(&caller)
+                    .and_then(|()| visibility::find(&self.state, &caller, &which));
+                match sandbox {
                     Ok((sandbox, record)) => {
                         let view = self.state.view(record);
                         self.watches.add(id, sandbox);
@@ -276,6 +303,7 @@ impl ControlPlane {
                 if let Err(refusal) = self.check_holder(&caller) {
                     return effects.push(Effect::WatchEnd(id, Some(refusal)));
                 }
+
                 let events = self.watch_cache.add(id, caller, after, &self.state);
                 effects.push(Effect::WatchEvents(id, events));
             }
@@ -325,8 +353,8 @@ fn affects_image_review(command: &v1::Command) -> bool {
     )
 }
 
-fn to_answer(done: ApplyResult) -> Answer {
-    match done {
+fn to_answer(result: ApplyResult) -> Answer {
+    match result {
         ApplyResult::Sandbox(sandbox) => Answer::Sandbox(sandbox),
         ApplyResult::Several(sandboxes) => Answer::Several(sandboxes),
         ApplyResult::RunSet(set) => Answer::RunSet(set),

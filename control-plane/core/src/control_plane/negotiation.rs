@@ -28,9 +28,10 @@ impl ControlPlane {
     }
 
     /// Strips from a registration the fields that some member does not support.
-    pub(crate) fn without_unsupported(&mut self, reported: v1::RegisterNode) -> v1::RegisterNode {
+    pub(super) fn without_unsupported(&mut self, reported: v1::RegisterNode) -> v1::RegisterNode {
         let version = self.cluster_version();
         let mut node = reported.clone();
+
         if version < LABELS {
             node.labels.clear();
         }
@@ -44,8 +45,12 @@ impl ControlPlane {
         if version < CHECKPOINTS {
             node.features.retain(|feature| *feature != i32::from(v1::NodeFeature::Checkpoints));
         }
-        // A member that is still joining has no version yet. That must not withdraw secrets.
+
+        // A member that is still joining has no version yet, which lowers the cluster's. If secrets
+        // exist, policies are in use regardless, and stripping this flag would take the secrets from
+        // the node.
         node.enforces_policies &= version >= POLICIES || !self.state.policies.secrets.is_empty();
+
         if node == reported {
             self.stripped.remove(&node.name);
         } else {
@@ -56,9 +61,10 @@ impl ControlPlane {
 
     /// Strips from a node's report the fields that some member does not support. The node reports
     /// them again in a later session.
-    pub(crate) fn strip_report(&mut self, node: NodeId, report: &mut [v1::Observed]) {
+    pub(super) fn strip_report(&mut self, node: NodeId, report: &mut [v1::Observed]) {
         let version = self.cluster_version();
         let mut is_stripped = false;
+
         for observed in report {
             if version < AGENTS {
                 is_stripped |= observed.job.take().is_some();
@@ -68,6 +74,7 @@ impl ControlPlane {
                 is_stripped |= take(&mut observed.hibernated);
             }
         }
+
         if !is_stripped {
             return;
         }
@@ -77,10 +84,11 @@ impl ControlPlane {
     }
 
     /// Forces nodes with a stripped registration to register again, once the members support more.
-    pub(crate) fn reregister_stripped(&mut self, effects: &mut Vec<Effect>) {
+    pub(super) fn reregister_stripped(&mut self, effects: &mut Vec<Effect>) {
         if self.stripped.is_empty() {
             return;
         }
+
         let version = self.cluster_version();
         // A node keeps its entry until it registers again, because a stripped registration may
         // still be in flight.
@@ -93,22 +101,20 @@ impl ControlPlane {
 
     /// Replicates the versions that members advertise, so that they are known after a leader change
     /// or while a member is down.
-    pub(crate) fn record_peer_versions(&mut self) {
+    pub(super) fn record_peer_versions(&mut self) {
         if !self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS) {
             return;
         }
+
         let own = self.config.member;
         for member in self.state.members.present() {
-            let max_version =
+            let advertised =
                 if member.id == own { Some(VERSION) } else { self.replica.version_of(member.id) };
-            let Some(max_version) =
-                max_version.map(|max_version| max_version.max(DEFAULT_PEER_VERSION))
-            else {
-                continue;
-            };
-            if max_version != member.understands.max(DEFAULT_PEER_VERSION) {
+            let Some(advertised) = advertised else { continue };
+
+            let understands = advertised.max(DEFAULT_PEER_VERSION);
+            if understands != member.understands.max(DEFAULT_PEER_VERSION) {
                 let name = member.name.clone();
-                let understands = max_version;
                 let set = v1::SetMemberCommand { name, understands, ..Default::default() };
                 self.pending.push((Waiter::Internal, internal(What::SetMember(set))));
             }

@@ -28,6 +28,7 @@ impl ControlPlane {
             effects.push(Effect::EndSession(id, refusal));
             return;
         }
+
         let new_id = self.new_id();
         let node = self.without_unsupported(node);
         let command = v1::RegisterNodeCommand { id: new_id.to_vec(), node: Some(node) };
@@ -42,6 +43,7 @@ impl ControlPlane {
     ) {
         let Some(session) = self.sessions.get(id) else { return };
         self.scheduling.liveness.record_heartbeat(session.node, self.now.mono_ms);
+
         let recorded = self.state.nodes.get(session.node).is_some_and(has_disk_pressure);
         if beat.disk_pressure != recorded {
             let set = v1::SetNodeStateCommand {
@@ -52,6 +54,9 @@ impl ControlPlane {
             };
             self.pending.push((Waiter::Internal, internal(What::SetNodeState(set))));
         }
+
+        // A lease is granted only after Raft has confirmed that this member still leads. Otherwise a
+        // deposed leader could extend the lease of a node whose sandboxes its successor reschedules.
         if is_planted(Planted::LeaseUnconfirmed) {
             return self.renew_lease(id, beat, effects);
         }
@@ -80,6 +85,7 @@ impl ControlPlane {
         if session.is_none_or(|session| self.scheduling.replacing.contains_key(&session.node)) {
             return;
         }
+
         let answer =
             v1::HeartbeatAnswer { sent_boottime_ms: beat.sent_boottime_ms, lease_ms: LEASE_MS };
         effects.push(Effect::Directives(id, vec![directive(Directive::Heartbeat(answer))]));
@@ -95,6 +101,7 @@ impl ControlPlane {
             effects.push(must_reset(id, "this session is not registered"));
             return;
         };
+
         let mut observed = batch.observed;
         if self.cluster_version() < UNRESPONSIVE_GUESTS {
             // Some members do not support this phase. If it persists, the next session reports it
@@ -102,6 +109,7 @@ impl ControlPlane {
             observed.retain(|observed| !observed.is_unresponsive());
         }
         self.strip_report(session.node, &mut observed);
+
         let node_id = session.node.to_vec();
         let node_epoch = session.epoch;
         let command = v1::ReportObservedCommand { node_id, node_epoch, observed };
@@ -109,7 +117,8 @@ impl ControlPlane {
         self.pending.push((waiter, internal(What::ReportObserved(command))));
     }
 
-    /// Sends a node the lists that would have replaced its catalog.
+    /// Sends a node its checkpoint duties and its list of images. Both were withheld until it had
+    /// reported its inventory, because they replace its own catalog.
     pub(crate) fn inventory_received(&mut self, node: NodeId, effects: &mut Vec<Effect>) {
         effects.extend(self.sessions.inventory_received(&self.state, node));
         self.scheduling.image_placement.note_session(node);
@@ -122,13 +131,16 @@ impl ControlPlane {
         if spec.is_none_or(|spec| check_spec(spec).is_err()) {
             return;
         }
+
         let node_id = session.node.to_vec();
         let node_epoch = session.epoch;
         if self.cluster_version() < ADOPTED_RIGHTS {
             sandbox.access = None;
         }
 
-        // A node that keeps rights has already reported the owner's enrollment, if it still holds.
+        // After a recovery the owner may be missing from the state. A node that stores the record of
+        // rights has already reported the owner, unless they were removed. For an older node, the
+        // sandbox is the only evidence of its owner.
         if let Some(desired) = &sandbox.desired
             && !self.state.node_has(&node_id, v1::NodeFeature::Rights)
         {

@@ -47,13 +47,14 @@ impl ControlPlane {
     /// of a term.
     pub(super) fn retry_reads(&mut self, effects: &mut Vec<Effect>) {
         for mut round in std::mem::take(&mut self.reads.asked) {
-            let waits = round.index.is_none();
-            if waits && self.ticks - round.first_asked_at > READ_TIMEOUT_TICKS {
+            let is_unconfirmed = round.index.is_none();
+            if is_unconfirmed && self.ticks - round.first_asked_at > READ_TIMEOUT_TICKS {
                 let why = Refusal::unavailable("a majority of members is unreachable: try again");
                 effects.extend(round.reads.into_iter().filter_map(|read| refuse_read(read, &why)));
                 continue;
             }
-            if waits && self.ticks - round.asked_at >= READ_RETRY_TICKS {
+
+            if is_unconfirmed && self.ticks - round.asked_at >= READ_RETRY_TICKS {
                 self.reads.context += 1;
                 round.context = self.reads.context;
                 round.asked_at = self.ticks;

@@ -16,14 +16,18 @@ impl ControlPlane {
     pub(super) fn snapshot_saved(&mut self, index: u64, effects: &mut Vec<Effect>) {
         self.saving = None;
         self.saved = self.saved.max(index);
+
+        // Retain the entries that the slowest member lacks, up to a limit.
         let keep = if self.replica.is_alone() { 0 } else { TAIL_ENTRIES };
         let slowest = self.replica.slowest().unwrap_or(index);
         let through = index.min(slowest.max(index.saturating_sub(keep)));
+
         // Retain the entries after a snapshot in transit, or its receiver would need another
         // snapshot.
         let through = through.min(self.replica.pending_snapshot().unwrap_or(through));
         // Raft still reads entries that it does not know to be applied, which lags on a slow disk.
         let through = through.min(self.replica.applied_in_raft());
+
         self.replica.compact(through);
         effects.push(Effect::Compact(through));
     }
@@ -47,12 +51,15 @@ impl ControlPlane {
         let bytes_due =
             self.unsaved_bytes >= SNAPSHOT_BYTES && entries >= self.config.snapshot_entries / 10;
         let due = entries >= self.config.snapshot_entries || bytes_due;
+
         let records =
             self.state.sandboxes.len() + self.state.dedup.by_key.len() + self.state.audit.count();
-        let worth = snapshot_threshold_bytes(records, mix(self.config.member) ^ self.saved);
-        if !due || self.saving.is_some() || self.unsaved_bytes < worth {
+        let threshold_bytes =
+            snapshot_threshold_bytes(records, mix(self.config.member) ^ self.saved);
+        if !due || self.saving.is_some() || self.unsaved_bytes < threshold_bytes {
             return;
         }
+
         self.unsaved_bytes = 0;
         self.saving = Some(self.applied);
         effects.push(Effect::SaveSnapshot(self.freeze()));

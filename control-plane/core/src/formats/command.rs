@@ -41,7 +41,7 @@ pub(crate) const FLEET: u32 = Feature::Fleet.versions().command;
 pub(crate) const RESTARTS: u32 = Feature::Restarts.versions().command;
 /// The version that added `StorageCommand.charges_disks`.
 pub(crate) const CHECKPOINT_CONTENTS: u32 = Feature::CheckpointContents.versions().command;
-/// The first version in which a recovery adopts what the nodes hold.
+/// The first version in which a recovery adopts what the nodes have stored.
 pub(crate) const ADOPTION: u32 = Feature::Adoption.versions().command;
 /// The first version with the revised rules for lost copies and recoveries.
 pub(crate) const REVISED_RULES: u32 = Feature::RevisedRules.versions().command;
@@ -122,9 +122,10 @@ pub fn decode(index: u64, data: &[u8]) -> Result<CommandBatch, Halt> {
     if batch.commands.iter().any(|command| command.what.is_none()) {
         return Err(Halt::Command { index });
     }
+
     if batch.version < UNRESPONSIVE_GUESTS {
-        // An older leader passed on a newer node's report without supporting this phase. Members of
-        // its build ignore the report, and all members must reach the same state.
+        // A leader that did not know this phase may have passed on a newer node's report of it. Members
+        // of that build ignore such a report, so this one must too, or their states would diverge.
         for command in &mut batch.commands {
             if let Some(What::ReportObserved(report)) = &mut command.what {
                 report.observed.retain(|observed| !observed.is_unresponsive());

@@ -12,8 +12,9 @@ pub(crate) fn cluster_version(state: &State) -> u32 {
         return agreed;
     }
 
-    // No older member can read a recovered state. One that is joining has no version yet, and the
-    // recovered one has that of the backup. Neither must keep the nodes' reports from being adopted.
+    // After a recovery the recorded versions are too low: a joining member has none yet, and the
+    // recovered member has the one from its backup. That must not prevent adopting the nodes' reports.
+    // Raising the version is safe, because no older member can read a recovered state anyway.
     agreed.max(if state.has_revised_rules() { REVISED_RULES } else { ADOPTION })
 }
 

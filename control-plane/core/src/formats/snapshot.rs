@@ -107,6 +107,7 @@ impl SmallTables {
             audit: state.audit.to_empty_record(),
             ..StateSnapshot::default()
         };
+
         Self {
             copied,
             projects: state.projects.clone(),
@@ -134,6 +135,7 @@ impl SmallTables {
             disks: self.disks.values().cloned().collect(),
             has_revised_rules: self.has_revised_rules,
         };
+
         StateSnapshot {
             projects: self.projects.by_name.values().cloned().collect(),
             users: users.collect(),
@@ -158,9 +160,10 @@ impl SmallTables {
 impl Frozen {
     /// Takes a copy of the current state.
     pub fn of(state: &State) -> Self {
-        let dedup = match is_planted(Planted::SnapshotPartial) {
-            true => Table::default(),
-            false => state.dedup.by_key.clone(),
+        let dedup = if is_planted(Planted::SnapshotPartial) {
+            Table::default()
+        } else {
+            state.dedup.by_key.clone()
         };
         Self {
             small: SmallTables::of(state),
@@ -178,11 +181,14 @@ impl Frozen {
         if let Some(record) = &mut whole.audit {
             record.entries = audit.entries().cloned().collect();
         }
+
+        // Use the oldest version that can represent everything, so that older builds can still read it.
         let features = std::iter::once(versions::of_snapshot(&whole))
             .chain(sandboxes.values().map(versions::of_sandbox_record))
             .chain(nodes.values().map(versions::of_node_record))
             .chain(dedup.values().map(versions::of_dedup_record));
         whole.version = versions::newest(features).versions().snapshot;
+
         let mut bytes = whole.encode_to_vec();
         sandboxes.values().for_each(|record| message::encode(SANDBOXES, record, &mut bytes));
         nodes.values().for_each(|record| message::encode(NODES, record, &mut bytes));
@@ -199,6 +205,7 @@ impl Frozen {
         stream.table(SANDBOXES, sandboxes.values(), versions::of_sandbox_record)?;
         stream.table(NODES, nodes.values(), versions::of_node_record)?;
         stream.table(DEDUP, dedup.values(), versions::of_dedup_record)?;
+
         // A reader merges the occurrences of an embedded message.
         let mut entries = audit.entries().cloned().peekable();
         while entries.peek().is_some() {
@@ -206,6 +213,7 @@ impl Frozen {
             let audit = Some(AuditRecord { entries, ..AuditRecord::default() });
             stream.message(&StateSnapshot { audit, ..StateSnapshot::default() })?;
         }
+
         let version = stream.newest.versions().snapshot;
         stream.message(&StateSnapshot { version, ..StateSnapshot::default() })?;
         (stream.write)(&stream.buffer)
@@ -250,15 +258,18 @@ impl<E, W: FnMut(&[u8]) -> Result<(), E>> Stream<W> {
 
 /// Decodes a state. `index` is used only in errors.
 pub fn decode(index: u64, bytes: &[u8]) -> Result<State, Halt> {
-    let refuse = |reason: String| Halt::Snapshot { index, reason };
-    let (snapshot, records) = split(bytes).map_err(|error| refuse(error.to_string()))?;
+    let (snapshot, records) =
+        split(bytes).map_err(|error| Halt::Snapshot { index, reason: error.to_string() })?;
     if snapshot.version == 0 || snapshot.version > VERSION {
-        return Err(refuse(format!(
+        let reason = format!(
             "its version is {}, and this build reads up to {VERSION}: upgrade this member",
             snapshot.version
-        )));
+        );
+        return Err(Halt::Snapshot { index, reason });
     }
-    from_message(snapshot, &records).map_err(|refusal| refuse(refusal.message))
+
+    from_message(snapshot, &records)
+        .map_err(|refusal| Halt::Snapshot { index, reason: refusal.message })
 }
 
 /// An undecoded record of a large table: its field number and its length-delimited bytes.
@@ -299,6 +310,8 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
         sign_ons: snapshot.sign_ons.into_iter().map(|it| (it.user.clone(), it)).collect(),
         ..State::default()
     };
+
+    // Indexes are not stored. Inserting each record rebuilds them.
     for (field, bytes) in records {
         match *field {
             SANDBOXES => drop(state.sandboxes.insert(record(bytes)?)?),
@@ -306,6 +319,7 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
             _ => state.dedup.insert(record(bytes)?),
         }
     }
+
     for set in snapshot.run_sets {
         state.run_sets.insert(set)?;
     }
@@ -317,6 +331,7 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
     for disk in storage.disks {
         state.disks.insert(disk)?;
     }
+
     for policy in snapshot.policies {
         state.policies.documents.insert(key(&policy.project, &policy.name), policy);
     }
@@ -329,6 +344,7 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
     for token in snapshot.tokens {
         state.tokens.by_id.insert(token_id(&token.id)?, token);
     }
+
     let projects = snapshot.projects.into_iter().map(|project| (project.name.clone(), project));
     *state.projects.by_name = projects.collect();
     let users = snapshot.users.into_iter().map(|member| (member.user, member.project));
@@ -338,6 +354,7 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
     }
     *state.projects.roles =
         snapshot.roles.into_iter().map(|role| (role.user.clone(), role)).collect();
+
     state.pools.by_name =
         snapshot.pools.into_iter().map(|pool| (pool.name.clone(), pool)).collect();
     snapshot.sessions.into_iter().for_each(|session| state.sessions.insert(session));

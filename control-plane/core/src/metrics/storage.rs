@@ -74,6 +74,7 @@ impl StorageMetrics {
             metrics.protected.extend(protection(state, sandbox, now_ms));
         }
         metrics.recovery_problems = state.recovery_problems(now_ms).len() as u64;
+
         let protected = &mut metrics.protected;
         metrics.overdue = protected.iter().filter(|sandbox| sandbox.overdue_s() > 0).count() as u64;
         protected.sort_by_key(|sandbox| Reverse(sandbox.overdue_s()));
@@ -92,9 +93,10 @@ impl ProtectedSandbox {
 fn protection(state: &State, sandbox: &v1::Sandbox, now_ms: u64) -> Option<ProtectedSandbox> {
     let spec = sandbox.spec.as_ref().filter(|spec| spec.checkpoint_every_s() != 0)?;
     let protected_ms = sandbox.storage.as_ref().map_or(0, |status| status.protected_ms);
-    let is_current = |checkpoint| is_of_paused_sleep(checkpoint, sandbox);
-    let is_protected =
-        state.is_protected(sandbox) || state.newest_off_node(sandbox).is_some_and(is_current);
+    let is_protected = state.is_protected(sandbox)
+        || state
+            .newest_off_node(sandbox)
+            .is_some_and(|checkpoint| is_of_paused_sleep(checkpoint, sandbox));
     let since_ms = if is_protected { now_ms } else { protected_ms.max(sandbox.created_ms) };
     Some(ProtectedSandbox {
         project: sandbox.project.clone(),
@@ -114,7 +116,7 @@ pub(crate) struct Operations {
 
 /// The effect that a command has on the counts if it succeeds.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Step {
+pub(crate) enum OperationStep {
     Ends(StorageOperation, bool),
     Begins(SandboxId, StorageOperation, u64),
     Recovers(SandboxId),
@@ -122,19 +124,24 @@ pub(crate) enum Step {
 
 impl Operations {
     /// Returns the steps of a batch that is about to be applied, by the position of their command.
-    pub(crate) fn steps(state: &State, batch: &v1::CommandBatch) -> Vec<(usize, Step)> {
-        let step = |(position, command): (usize, &v1::Command)| match command.what.as_ref()? {
-            What::Storage(storage) => Some((position, step(state, storage.what.as_ref()?)?)),
-            _ => None,
-        };
-        batch.commands.iter().enumerate().filter_map(step).collect()
+    pub(crate) fn steps(state: &State, batch: &v1::CommandBatch) -> Vec<(usize, OperationStep)> {
+        let mut steps = Vec::new();
+        for (position, command) in batch.commands.iter().enumerate() {
+            if let Some(What::Storage(storage)) = &command.what
+                && let Some(change) = &storage.what
+                && let Some(step) = step(state, change)
+            {
+                steps.push((position, step));
+            }
+        }
+        steps
     }
 
     /// Follows an applied batch. Only the leader counts, so that a replay of the log adds nothing.
     pub(crate) fn follow(
         &mut self,
         state: &State,
-        steps: Vec<(usize, Step)>,
+        steps: Vec<(usize, OperationStep)>,
         results: &[Result<ApplyResult, Refusal>],
         leads: bool,
     ) {
@@ -142,11 +149,11 @@ impl Operations {
         for (position, step) in steps {
             match step {
                 _ if !results.get(position).is_some_and(Result::is_ok) => {}
-                Step::Ends(operation, succeeded) => ended.push((operation, succeeded)),
-                Step::Begins(id, operation, epoch) => {
+                OperationStep::Ends(operation, succeeded) => ended.push((operation, succeeded)),
+                OperationStep::Begins(id, operation, epoch) => {
                     self.relocating.insert(id, (operation, epoch));
                 }
-                Step::Recovers(id) => {
+                OperationStep::Recovers(id) => {
                     ended.push((StorageOperation::Recovery, true));
                     ended.extend(
                         self.relocating.remove(&id).map(|(operation, _)| (operation, false)),
@@ -154,6 +161,8 @@ impl Operations {
                 }
             }
         }
+
+        // A move or restore has ended when its relocation is gone. It succeeded if the epoch has grown.
         self.relocating.retain(|id, (operation, epoch)| {
             let Some(sandbox) = state.sandboxes.get(*id).and_then(|record| record.sandbox.as_ref())
             else {
@@ -164,13 +173,16 @@ impl Operations {
             }
             sandbox.relocation().is_some()
         });
-        for key in ended.into_iter().filter(|_| leads) {
-            *self.ended.entry(key).or_default() += 1;
+
+        if leads {
+            for key in ended {
+                *self.ended.entry(key).or_default() += 1;
+            }
         }
     }
 }
 
-fn step(state: &State, change: &Change) -> Option<Step> {
+fn step(state: &State, change: &Change) -> Option<OperationStep> {
     match change {
         Change::Report(command) => {
             let report = command.report.as_ref()?;
@@ -178,28 +190,31 @@ fn step(state: &State, change: &Change) -> Option<Step> {
             let checkpoint = state.checkpoints.get(id)?;
             let node = state.nodes.id_of(&command.node)?.to_vec();
             let succeeded = !matches!(report.outcome, Some(Outcome::Failed(_)));
-            // A repeated report finds its duty gone.
+
+            // A repeated report is not counted: the checkpoint is no longer pending, or the node is no
+            // longer among its fetchers.
             match checkpoint.state() {
                 CheckpointState::Pending => {
-                    Some(Step::Ends(StorageOperation::Checkpoint, succeeded))
+                    Some(OperationStep::Ends(StorageOperation::Checkpoint, succeeded))
                 }
                 _ if matches!(report.outcome, Some(Outcome::Taken(_) | Outcome::NoDisk(_))) => None,
-                _ => checkpoint
-                    .fetchers
-                    .contains(&node)
-                    .then_some(Step::Ends(StorageOperation::Copy, succeeded)),
+                _ if checkpoint.fetchers.contains(&node) => {
+                    Some(OperationStep::Ends(StorageOperation::Copy, succeeded))
+                }
+                _ => None,
             }
         }
         Change::Relocate(relocate) => {
             let id = SandboxId::try_from(relocate.id.as_slice()).ok()?;
-            let operation = match relocate.restore_id.is_empty() {
-                true => StorageOperation::Move,
-                false => StorageOperation::Restore,
+            let operation = if relocate.restore_id.is_empty() {
+                StorageOperation::Move
+            } else {
+                StorageOperation::Restore
             };
-            Some(Step::Begins(id, operation, relocate.expect_epoch))
+            Some(OperationStep::Begins(id, operation, relocate.expect_epoch))
         }
         Change::Recover(recover) => {
-            SandboxId::try_from(recover.id.as_slice()).ok().map(Step::Recovers)
+            SandboxId::try_from(recover.id.as_slice()).ok().map(OperationStep::Recovers)
         }
         _ => None,
     }

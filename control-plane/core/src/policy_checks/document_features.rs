@@ -62,6 +62,7 @@ pub(crate) fn check_node_of(
     let record = record.filter(|record| !is_declared_lost(record));
     let Some(node) = record.and_then(|record| record.node.as_ref()) else { return Ok(()) };
     let Some(feature) = features::missing(node, needed) else { return Ok(()) };
+
     Err(Refusal::precondition(format!(
         "node `{}`, which has the sandbox `{}`, does not support {}: upgrade its node agent, or \
              remove the sandbox",

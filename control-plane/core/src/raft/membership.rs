@@ -32,7 +32,7 @@ pub(crate) struct Progress {
 
 /// The leader's next action.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Action {
+pub(crate) enum MembershipAction {
     /// Propose this configuration change.
     Change(MembershipChange),
     /// Transfer leadership to this member, because the current leader is being removed.
@@ -56,57 +56,79 @@ pub(crate) fn next_step(
     group: &ConfState,
     progress: &BTreeMap<u64, Progress>,
     leader: u64,
-) -> Option<Action> {
+) -> Option<MembershipAction> {
     // Raft leaves a joint configuration automatically.
     if !group.voters_outgoing.is_empty() {
         return None;
     }
-    let role = |id| role_in(group, id);
-    let step = |kind, member| MembershipStep { kind, member };
-    let change = |transition, changes| {
-        Some(Action::Change(MembershipChange { transition, changes, context: Vec::new() }))
-    };
-    let single = |kind, member| change(SIMPLE, vec![step(kind, member)]);
+
+    // Adding or removing a learner does not change the majority, so it is always safe.
     for member in wanted.iter() {
-        match (role(member.id), member.wanted()) {
+        match (role_in(group, member.id), member.wanted()) {
             (MemberRole::Removed, MemberRole::Learner | MemberRole::Voter) => {
-                return single(ADD_LEARNER, member.id);
+                return Some(change(SIMPLE, vec![step(ADD_LEARNER, member.id)]));
             }
-            (MemberRole::Learner, MemberRole::Removed) => return single(REMOVE, member.id),
+            (MemberRole::Learner, MemberRole::Removed) => {
+                return Some(change(SIMPLE, vec![step(REMOVE, member.id)]));
+            }
             _ => {}
         }
     }
-    let caught_up = |id: u64| {
-        progress.get(&id).is_some_and(|member| member.answers && member.behind <= BEHIND_MAX)
-    };
-    let is_desired = |id: u64, role| wanted.get(id).is_some_and(|member| member.wanted() == role);
+
     let promoted: Vec<u64> = group
         .learners
         .iter()
         .copied()
-        .filter(|id| is_desired(*id, MemberRole::Voter) && caught_up(*id))
+        .filter(|id| is_desired(wanted, *id, MemberRole::Voter) && is_caught_up(progress, *id))
         .collect();
-    let demoted: Vec<u64> =
-        group.voters.iter().copied().filter(|id| is_desired(*id, MemberRole::Removed)).collect();
-    let stays = |id: &u64| !demoted.contains(id);
-    let after: Vec<u64> =
-        group.voters.iter().filter(|id| stays(id)).chain(&promoted).copied().collect();
-    let up = after.iter().filter(|id| caught_up(**id)).count();
-    if (promoted.is_empty() && demoted.is_empty()) || up * 2 <= after.len() {
+    let demoted: Vec<u64> = group
+        .voters
+        .iter()
+        .copied()
+        .filter(|id| is_desired(wanted, *id, MemberRole::Removed))
+        .collect();
+    if promoted.is_empty() && demoted.is_empty() {
         return None;
     }
+
+    // The new group needs a majority that is up to date, or it could commit nothing.
+    let staying: Vec<u64> =
+        group.voters.iter().copied().filter(|id| !demoted.contains(id)).collect();
+    let caught_up =
+        staying.iter().chain(&promoted).filter(|id| is_caught_up(progress, **id)).count();
+    if caught_up * 2 <= staying.len() + promoted.len() {
+        return None;
+    }
+
+    // The leader never demotes itself. It hands over, and leaves that to its successor.
+    let mut steps: Vec<_> = promoted.iter().map(|id| step(ADD_VOTER, *id)).collect();
     if demoted.contains(&leader) {
-        let successor = group.voters.iter().copied().find(|id| stays(id) && caught_up(*id));
-        if let Some(successor) = successor {
-            return Some(Action::TransferLeadership(successor));
+        if let Some(successor) = staying.into_iter().find(|id| is_caught_up(progress, *id)) {
+            return Some(MembershipAction::TransferLeadership(successor));
         }
         // Promote the learners first, so that one of them can take over.
-        let promotions: Vec<_> = promoted.iter().map(|id| step(ADD_VOTER, *id)).collect();
-        return if promotions.is_empty() { None } else { change(JOINT, promotions) };
+        return if steps.is_empty() { None } else { Some(change(JOINT, steps)) };
     }
-    let promotions = promoted.iter().map(|id| step(ADD_VOTER, *id));
-    let demotions = demoted.iter().map(|id| step(ADD_LEARNER, *id));
-    change(JOINT, promotions.chain(demotions).collect())
+
+    steps.extend(demoted.iter().map(|id| step(ADD_LEARNER, *id)));
+    Some(change(JOINT, steps))
+}
+
+fn step(kind: u32, member: u64) -> MembershipStep {
+    MembershipStep { kind, member }
+}
+
+fn change(transition: u32, changes: Vec<MembershipStep>) -> MembershipAction {
+    MembershipAction::Change(MembershipChange { transition, changes, context: Vec::new() })
+}
+
+fn is_desired(wanted: &Members, id: u64, role: MemberRole) -> bool {
+    wanted.get(id).is_some_and(|member| member.wanted() == role)
+}
+
+/// Returns whether a member responds, and has nearly the whole log.
+fn is_caught_up(progress: &BTreeMap<u64, Progress>, id: u64) -> bool {
+    progress.get(&id).is_some_and(|member| member.answers && member.behind <= BEHIND_MAX)
 }
 
 #[cfg(test)]
@@ -139,12 +161,12 @@ mod tests {
                 return (steps, group);
             };
             match step {
-                Action::TransferLeadership(to) => {
+                MembershipAction::TransferLeadership(to) => {
                     assert!(group.voters.contains(&to));
                     steps.push(format!("lead {to}"));
                     leader = to;
                 }
-                Action::Change(change) => {
+                MembershipAction::Change(change) => {
                     let sign = |step: &MembershipStep| ["+", "-", "~"][step.kind as usize];
                     let text = change.changes.iter().map(|s| format!("{}{}", sign(s), s.member));
                     steps.push(text.collect::<Vec<_>>().join(" "));

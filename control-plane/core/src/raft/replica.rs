@@ -1,7 +1,7 @@
 //! A wrapper around raft-rs's `RawNode` that yields committed entries in order and turns writes and
 //! messages into effects.
 //!
-//! It adds three behaviours. Messages that promise durability are held until the driver reports
+//! It adds three behaviours. Messages that promise durability are delayed until the driver reports
 //! `Persisted`. A leader whose disk has stalled transfers leadership. After every call, the
 //! election timeout is replaced by a pure function of (seed, member, term, role changes), because
 //! raft-rs draws it from a thread-local generator, which would make runs irreproducible.
@@ -70,7 +70,7 @@ pub(crate) struct Replica {
     ticks: u64,
     applied: u64,
     /// Messages to send once the write with this number is durable.
-    held: BTreeMap<u64, Vec<v1::RaftMessage>>,
+    delayed: BTreeMap<u64, Vec<v1::RaftMessage>>,
     /// The start tick of each pending synchronous write, by write number.
     writing: BTreeMap<u64, u64>,
     /// The tick of the last leadership transfer due to a stalled disk.
@@ -133,10 +133,12 @@ impl Replica {
             pre_vote: true,
             ..Config::default()
         };
+
         let storage = storage_from(&start)?;
-        let alone = start.conf_state.voters == [start.member];
+        let is_sole_voter = start.conf_state.voters == [start.member];
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&config, storage, &logger)?;
+
         let mut replica = Self {
             raw,
             seed: start.seed,
@@ -144,7 +146,7 @@ impl Replica {
             role_changes: 0,
             ticks: 0,
             applied: start.base.0,
-            held: BTreeMap::new(),
+            delayed: BTreeMap::new(),
             writing: BTreeMap::new(),
             transferred_at: 0,
             sending: BTreeMap::new(),
@@ -152,7 +154,8 @@ impl Replica {
             early_election: None,
         };
         replica.pin_timeout();
-        if alone {
+
+        if is_sole_voter {
             // A sole voter need not wait for an election timeout.
             let _ = replica.raw.campaign();
             replica.pin_timeout();
@@ -162,12 +165,15 @@ impl Replica {
 
     pub(crate) fn tick(&mut self) {
         self.ticks += 1;
+
+        // Raft must not start an election while a snapshot is being installed: see `is_installing`.
         let raft = &self.raw.raft;
         let would_campaign = raft.election_elapsed + 1 >= raft.randomized_election_timeout();
         if !would_campaign || !self.is_installing() {
             self.raw.tick();
         }
         self.pin_timeout();
+
         self.tick_early_election();
         self.raw.mut_store().free_compacted();
         self.expire_snapshots();
@@ -210,12 +216,14 @@ impl Replica {
         if !self.is_plausible(&message) || starts_campaign && self.is_installing() {
             return;
         }
+
         let rejected = message.get_msg_type() == MessageType::MsgAppendResponse && message.reject;
         let from = message.from;
         self.last_message.insert(from, (self.ticks, version));
         if self.screen_pre_vote(&message) {
             let _ = self.raw.step(message);
         }
+
         if rejected && self.leads() {
             self.repair_progress(from);
         }
@@ -230,21 +238,25 @@ impl Replica {
     }
 
     fn is_plausible(&self, message: &eraftpb::Message) -> bool {
-        let contiguous = message.entries.windows(2).all(|pair| pair[0].index + 1 == pair[1].index);
-        let follows = match message.get_msg_type() {
+        let is_contiguous =
+            message.entries.windows(2).all(|pair| pair[0].index + 1 == pair[1].index);
+        let is_well_formed = match message.get_msg_type() {
             // A follower would forward the request under the sender's id.
             MessageType::MsgReadIndex => self.leads() && message.entries.len() == 1,
             // The entry holds the read context, not a log entry.
             MessageType::MsgReadIndexResp => message.term != 0,
             _ => message.entries.first().is_none_or(|entry| entry.index == message.index + 1),
         };
-        let known = message.commit <= self.raw.raft.raft_log.last_index()
+
+        // A heartbeat carries no entries, so it cannot commit any that this member lacks.
+        let is_commit_known = message.commit <= self.raw.raft.raft_log.last_index()
             || message.get_msg_type() != MessageType::MsgHeartbeat;
+
         message.to == self.member()
             && message.from != self.member()
-            && contiguous
-            && follows
-            && known
+            && is_contiguous
+            && is_well_formed
+            && is_commit_known
     }
 
     /// raft-rs 0.7.0 lets a late rejection pull `next_idx` below what is matched (raft-rs #557).
@@ -258,11 +270,13 @@ impl Replica {
         self.raw.on_persist_ready(number);
         self.pin_timeout();
         self.applied(self.applied);
+
+        // Writes complete in order, so all up to `number` are durable, and their messages can go.
         self.writing = self.writing.split_off(&(number + 1));
-        let later = self.held.split_off(&(number + 1));
-        let free: Vec<_> =
-            std::mem::replace(&mut self.held, later).into_values().flatten().collect();
-        if free.is_empty() { vec![] } else { vec![Effect::Send(free)] }
+        let later = self.delayed.split_off(&(number + 1));
+        let messages: Vec<_> =
+            std::mem::replace(&mut self.delayed, later).into_values().flatten().collect();
+        if messages.is_empty() { vec![] } else { vec![Effect::Send(messages)] }
     }
 
     pub(crate) fn read_index(&mut self, context: u64) {
@@ -279,6 +293,7 @@ impl Replica {
         if self.leads() || leader == raft::INVALID_ID {
             return None;
         }
+
         let mut message = eraftpb::Message::default();
         message.set_msg_type(MessageType::MsgReadIndex);
         message.to = leader;
@@ -304,13 +319,13 @@ impl Replica {
     /// Fails snapshot transfers that have timed out. raft-rs sends a member nothing until the
     /// outcome is reported.
     fn expire_snapshots(&mut self) {
-        let lost: Vec<u64> = self
+        let overdue: Vec<u64> = self
             .sending
             .iter()
             .filter(|(_, sent)| self.ticks - **sent > SNAPSHOT_TIMEOUT_TICKS)
             .map(|(to, _)| *to)
             .collect();
-        for to in lost {
+        for to in overdue {
             self.report_snapshot(to, SnapshotStatus::Failure);
         }
     }
@@ -321,8 +336,8 @@ impl Replica {
     fn transfer_if_stalled(&mut self) {
         let Some(started) = self.writing.values().next() else { return };
         let log = &self.raw.raft.raft_log;
-        let waits = self.ticks - self.transferred_at.max(*started) > WRITE_TIMEOUT_TICKS;
-        let is_stuck = self.leads() && waits && log.committed > log.persisted;
+        let is_overdue = self.ticks - self.transferred_at.max(*started) > WRITE_TIMEOUT_TICKS;
+        let is_stuck = self.leads() && is_overdue && log.committed > log.persisted;
         if !is_stuck || is_planted(Planted::SlowLeaderKept) {
             return;
         }
@@ -340,11 +355,15 @@ impl Replica {
         }
         let mut ready = self.raw.ready();
         let mut round = Round::default();
-        let now = ready.take_messages();
-        self.send(now, &mut round);
+
+        // These messages promise nothing about this member's disk, so they need not wait for the write.
+        let immediate = ready.take_messages();
+        self.send(immediate, &mut round);
         let read_states = ready.take_read_states();
         round.reads = read_states.iter().filter_map(read_state).collect();
+
         self.persist(&mut ready, &mut round)?;
+
         let committed = ready.take_committed_entries();
         self.raw.advance_append_async(ready);
         self.pin_timeout();
@@ -362,16 +381,21 @@ impl Replica {
         if sync {
             self.writing.insert(number, self.ticks);
         }
-        let held = ready.take_persisted_messages();
-        if !held.is_empty() {
-            self.note_snapshots(&held);
-            self.held.insert(number, held.iter().map(convert::message_from_raft).collect());
+
+        // These messages, such as votes and acknowledgements, must wait until the write is durable.
+        let messages = ready.take_persisted_messages();
+        if !messages.is_empty() {
+            self.note_snapshots(&messages);
+            self.delayed.insert(number, messages.iter().map(convert::message_from_raft).collect());
         }
+
         let entries = ready.take_entries();
         let storage = self.raw.mut_store();
         if let Some(hard) = ready.hs() {
             storage.hard_state = hard.clone();
         }
+
+        // A received snapshot replaces the log. Raft signals that there is none with an empty one.
         if !ready.snapshot().get_metadata().get_conf_state().voters.is_empty() {
             let snapshot = convert::snapshot_from_raft(ready.snapshot());
             let conf = convert::conf_to_raft(&snapshot.conf_state.clone().unwrap_or_default());
@@ -383,6 +407,7 @@ impl Replica {
             round.effects.push(Effect::InstallSnapshot { number, snapshot, hard_state, entries });
             return Ok(());
         }
+
         storage.append(&entries);
         round.effects.push(Effect::Persist {
             number,
@@ -412,18 +437,21 @@ impl Replica {
     }
 
     fn change_members(&mut self, entry: &eraftpb::Entry) -> Result<(), Halt> {
-        let halt = |reason: String| Halt::Decode { index: entry.index, reason };
+        let index = entry.index;
         let change = v1::MembershipChange::decode(entry.data.as_ref())
-            .map_err(|error| halt(error.to_string()))?;
-        let change = convert::change_to_raft(&change).map_err(|error| halt(error.to_string()))?;
+            .map_err(|error| undecodable(index, &error))?;
+        let change =
+            convert::change_to_raft(&change).map_err(|error| undecodable(index, &error))?;
         let conf: ConfState =
-            self.raw.apply_conf_change(&change).map_err(|error| halt(error.to_string()))?;
+            self.raw.apply_conf_change(&change).map_err(|error| undecodable(index, &error))?;
+
         // A leader can lose its vote when its predecessor's change is applied. raft-rs lets it
         // continue, and panics once it is removed entirely.
         let own = self.member();
         if self.leads() && !conf.voters.contains(&own) && !conf.voters_outgoing.contains(&own) {
             self.raw.raft.become_follower(self.raw.raft.term, raft::INVALID_ID);
         }
+
         self.raw.mut_store().change_group(conf);
         self.pin_timeout();
         Ok(())
@@ -507,10 +535,13 @@ impl Replica {
     /// Returns the index of the oldest snapshot in transit, if the entries after it should be
     /// retained.
     pub(crate) fn pending_snapshot(&self) -> Option<u64> {
-        let keeps = self.leads() && self.log_bytes() <= FOLLOWING_BYTES_MAX;
-        let progress = self.raw.raft.prs().iter().filter(|_| keeps);
-        let sent = progress.filter(|(_, p)| p.state == ProgressState::Snapshot);
-        sent.map(|(_, p)| p.pending_snapshot).filter(|index| *index > 0).min()
+        if !self.leads() || self.log_bytes() > FOLLOWING_BYTES_MAX {
+            return None;
+        }
+
+        let progress = self.raw.raft.prs().iter();
+        let receivers = progress.filter(|(_, p)| p.state == ProgressState::Snapshot);
+        receivers.map(|(_, p)| p.pending_snapshot).filter(|index| *index > 0).min()
     }
 
     /// Returns whether the group has no other member, not even a learner.
@@ -522,11 +553,11 @@ impl Replica {
     pub(crate) fn progress(&self) -> BTreeMap<u64, Progress> {
         let committed = self.commit_index();
         let own = self.member();
-        let known = self.raw.raft.prs().iter().map(|(id, progress)| {
+        let members = self.raw.raft.prs().iter().map(|(id, progress)| {
             let behind = committed.saturating_sub(progress.matched);
             (*id, Progress { answers: *id == own || self.answers(*id), behind })
         });
-        known.collect()
+        members.collect()
     }
 
     /// Returns whether another member has sent a message recently.
@@ -564,11 +595,13 @@ impl Replica {
         &self.raw.store().conf_state.voters
     }
 
+    /// Replaces the election timeout that raft-rs may just have drawn with a reproducible one.
     fn pin_timeout(&mut self) {
         if self.raw.raft.state != self.role {
             self.role = self.raw.raft.state;
             self.role_changes += 1;
         }
+
         let mixed = mix(self.seed ^ mix(self.raw.raft.id))
             ^ mix(self.raw.raft.term)
             ^ mix(self.role_changes.rotate_left(32));
@@ -578,16 +611,23 @@ impl Replica {
     }
 }
 
+fn undecodable(index: u64, error: &dyn std::fmt::Display) -> Halt {
+    Halt::Decode { index, reason: error.to_string() }
+}
+
 fn storage_from(start: &InitialState) -> Result<LogStorage, ReplicaError> {
     let mut hard = convert::hard_state_to_raft(&start.hard_state);
     let conf = convert::conf_to_raft(&start.conf_state);
     let entries: Result<Vec<_>, _> =
         start.entries.iter().cloned().map(convert::entry_to_raft).collect();
     let entries = entries?;
+
     let last = entries.last().map_or(start.base.0, |entry| entry.index);
     if hard.commit > last {
         return Err(ReplicaError::Truncated { last, commit: hard.commit });
     }
+
+    // Everything in the snapshot is committed, even if the stored hard state is older.
     hard.commit = hard.commit.max(start.base.0);
     hard.term = hard.term.max(start.base.1);
     let mut storage = LogStorage::new(start.base, hard, conf);

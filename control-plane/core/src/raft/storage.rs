@@ -63,12 +63,15 @@ impl LogStorage {
             first.index > self.base.0 && first.index <= self.last() + 1,
             "raft appends within or right after the log"
         );
+
         let keep = self.position(first.index).unwrap_or(usize::MAX);
         while self.entries.len() > keep {
             self.bytes -= self.entries.pop_back().map_or(0, |entry| entry.data.len());
         }
+
         for entry in new {
-            // Freeing keeps up with any rate of writes.
+            // Free one compacted entry for each new one, so that freeing keeps up with any rate of
+            // writes.
             if self.compacted > 0 {
                 self.entries.pop_front();
                 self.compacted -= 1;
@@ -87,6 +90,8 @@ impl LogStorage {
             self.compacted += 1;
         }
         self.base = (index, term);
+
+        // A member that received the cached snapshot could no longer get the entries that follow it.
         let outdated =
             self.snapshot.borrow().as_ref().is_some_and(|s| s.get_metadata().index < index);
         if outdated {
@@ -155,21 +160,25 @@ impl Storage for LogStorage {
         if high > self.last() + 1 {
             return Err(Error::Store(StorageError::Unavailable));
         }
+
         let start = self.position(low).unwrap_or(usize::MAX);
         let count = usize::try_from(high - low).unwrap_or(usize::MAX);
+
         // Raft requests all remaining entries for a lagging member each time, so stop cloning at
         // the size limit.
         let max_size = max_size.into();
         let mut bytes = 0;
-        let may_fit = |entry: &&Entry| {
-            let before = bytes;
+        let mut entries = Vec::new();
+        for entry in self.entries.iter().skip(start).take(count) {
+            if max_size.is_some_and(|max_size| bytes > max_size) {
+                break;
+            }
             bytes += entry.data.len() as u64;
-            max_size.is_none_or(|most| before <= most)
-        };
-        let requested = self.entries.iter().skip(start).take(count);
-        let mut found: Vec<Entry> = requested.take_while(may_fit).cloned().collect();
-        util::limit_size(&mut found, max_size);
-        Ok(found)
+            entries.push(entry.clone());
+        }
+
+        util::limit_size(&mut entries, max_size);
+        Ok(entries)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {

@@ -165,7 +165,7 @@ impl<D: Disk> Wal<D> {
     /// Registers a snapshot that [`write_snapshot`] wrote through another handle to the same
     /// directory, and deletes the previous one.
     pub fn snapshot_written(&mut self, index: u64) -> Result<(), WalError> {
-        self.guarded(|wal| wal.take_snapshot(index))
+        self.guarded(|wal| wal.keep_newer_snapshot(index))
     }
 
     /// Replaces the log by a received snapshot and the entries after it. Durable on return.
@@ -220,13 +220,16 @@ impl<D: Disk> Wal<D> {
     fn append_record(&mut self, record: &WalRecord) -> Result<(), WalError> {
         let payload = record.encode_to_vec();
         let size = format::record_size(payload.len());
+        // A record that is larger than a segment stays in the current one if that is still empty.
         if self.end + size > self.segment_bytes && self.end > format::HEADER_BYTES {
             self.roll(size)?;
         }
+
         let (bytes, crc) = encode_record(self.chain, self.synced, &payload);
         self.disk.write_at(&segment_name(self.active()), self.end, &bytes)?;
         self.end += size;
         self.chain = crc;
+
         if let Some(segment) = self.segments.last_mut() {
             let last = record.entries.last().map_or(0, |entry: &LogEntry| entry.index);
             segment.last_index = segment.last_index.max(last);
@@ -252,6 +255,7 @@ impl<D: Disk> Wal<D> {
         let header = SegmentHeader { member: self.member, number, chain: self.chain };
         let size = self.segment_bytes.max(format::HEADER_BYTES + needed);
         self.disk.create(&segment_name(number), &header.encode(), size)?;
+
         self.segments.push(Segment { number, last_index: 0 });
         self.end = format::HEADER_BYTES;
         self.synced = Position { segment: number, offset: self.end };
@@ -260,11 +264,11 @@ impl<D: Disk> Wal<D> {
 
     fn write_snapshot(&mut self, snapshot: &SnapshotRecord) -> Result<(), WalError> {
         write_snapshot(&mut self.disk, snapshot)?;
-        self.take_snapshot(snapshot.index)
+        self.keep_newer_snapshot(snapshot.index)
     }
 
     /// Retains only the newer of the current snapshot and the one at `index`.
-    fn take_snapshot(&mut self, index: u64) -> Result<(), WalError> {
+    fn keep_newer_snapshot(&mut self, index: u64) -> Result<(), WalError> {
         let older = self.snapshot.min(index);
         self.snapshot = self.snapshot.max(index);
         if older != 0 && older != self.snapshot {
@@ -286,15 +290,19 @@ pub fn write_snapshot(disk: &mut impl Disk, snapshot: &SnapshotRecord) -> Result
 pub fn stream_snapshot(disk: &mut impl Disk, snapshot: Unencoded) -> Result<u64, DiskError> {
     let Unencoded { label, state } = snapshot;
     disk.create_in_parts(&snapshot_name(label.index), |write| {
+        // The prefix contains the state's length and CRC, so it is written last, into the space that
+        // is left for it here.
         let start = format::snapshot_prefix(&label, 0, 0).len();
         let mut length = 0;
         let mut crc = 0;
+
         state.stream(|part| {
             let offset = start + length;
             length += part.len();
             crc = crc32c::crc32c_append(crc, part);
             write(offset, part)
         })?;
+
         write(0, &format::snapshot_prefix(&label, length, crc))
     })?;
     Ok(label.index)

@@ -16,36 +16,39 @@ impl ControlPlane {
     /// A caller that lost the response retries with the same public key, when its name already
     /// exists. To recognize that retry, the name and key are stored as the idempotency record of a
     /// no-op command.
-    pub(crate) fn use_token(
+    pub(super) fn use_token(
         &mut self,
         id: RequestId,
         used: v1::UseTokenCommand,
         key_sha256: &[u8],
         is_back: bool,
     ) -> Result<(), Refusal> {
-        let mut noted = None;
+        let mut retry_record = None;
         if let Some(role) = self.state.role_of_unnamed_token(&used) {
             // Real caller names contain no spaces, so this one cannot collide.
             let newcomer = Caller { role: Role::Stranger, name: format!("join {}", used.name) };
             let key = idempotency_for(&newcomer, key_sha256, &used)?;
-            let came_before = matches!(self.state.dedup.stored_response(&key), Some(Ok(_)));
+            let is_retry = matches!(self.state.dedup.stored_response(&key), Some(Ok(_)));
             // A returning node has proved that the name is its own.
             let is_back = is_back && role == TokenRole::Node;
-            self.state.check_name_available(role, &used.name, is_back || came_before)?;
-            noted = Some(Command { idempotency: Some(key), what: Some(What::AdvanceTime(true)) });
+            self.state.check_name_available(role, &used.name, is_back || is_retry)?;
+            retry_record =
+                Some(Command { idempotency: Some(key), what: Some(What::AdvanceTime(true)) });
         }
+
         let token = self.state.tokens.valid_for(&used, self.time_ms());
         if token.is_some_and(|token| super::enrollment::is_person(token.role())) {
             self.separate_from_earlier_user(&used.name)?;
         }
+
         self.queue_proposal(id, None, What::UseToken(used.clone()));
         self.preserve_project(&used);
         self.record_role(&used);
-        self.pending.extend(noted.map(|noted| (Waiter::Internal, noted)));
+        self.pending.extend(retry_record.map(|command| (Waiter::Internal, command)));
         Ok(())
     }
 
-    pub(crate) fn revoke_access(
+    pub(super) fn revoke_access(
         &mut self,
         id: RequestId,
         caller: &Caller,
@@ -58,9 +61,11 @@ impl ControlPlane {
             )
             .with_remedy(Remedy::RemoveMember { member: revoke.name }));
         }
+
         if !revoke.force {
             self.check_revoked(caller, &revoke)?;
         }
+
         let command = v1::RevokeIdentityCommand { role: revoke.role, name: revoke.name };
         self.queue_proposal(id, Some(key), What::RevokeIdentity(command));
         Ok(())
@@ -77,13 +82,16 @@ impl ControlPlane {
             )
             .with_remedy(Remedy::ForceSelfRevocation));
         }
-        let is_known = match is_node {
-            true => self.state.nodes.id_of(name).is_some(),
-            false => self.state.projects.users.contains_key(name),
+
+        let is_known = if is_node {
+            self.state.nodes.id_of(name).is_some()
+        } else {
+            self.state.projects.users.contains_key(name)
         };
         if is_known {
             return Ok(());
         }
+
         let kind = if is_node { "node" } else { "user" };
         Err(Refusal::not_found(format!(
             "no {kind} `{name}`: check the name, or force the revocation"
@@ -97,30 +105,32 @@ impl ControlPlane {
         if !std::mem::take(&mut self.revocations_changed) {
             return;
         }
+
         let revocations = self.state.revocations();
         effects.extend(self.sessions.publish_revocations(&self.state));
         effects.insert(0, Effect::Revoked(revocations));
     }
 
     /// Lists users, nodes and members.
-    pub(crate) fn access(&self) -> Vec<Access> {
+    pub(super) fn access(&self) -> Vec<Access> {
         let members = self.members().into_iter().filter_map(|member| member.record);
         let members = members.map(|member| Access {
             role: TokenRole::Member.into(),
             name: member.name,
             ..Access::default()
         });
-        let with_role = |access: Access| match access.role() {
+
+        let others = self.state.access().into_iter().map(|access| match access.role() {
             TokenRole::User => Access { user_role: self.known_role(&access.name).into(), ..access },
             _ => access,
-        };
-        self.state.access().into_iter().map(with_role).chain(members).collect()
+        });
+        others.chain(members).collect()
     }
 
     /// Lists the join tokens that are still valid.
-    pub(crate) fn tokens(&self) -> Vec<v1::Token> {
+    pub(super) fn tokens(&self) -> Vec<v1::Token> {
         let now_ms = self.time_ms();
-        let good = self.state.tokens.by_id.values().filter(|token| token.expires_ms > now_ms);
-        good.map(tokens::view).collect()
+        let valid = self.state.tokens.by_id.values().filter(|token| token.expires_ms > now_ms);
+        valid.map(tokens::view).collect()
     }
 }

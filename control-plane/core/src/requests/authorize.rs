@@ -27,7 +27,7 @@ enum Allowed {
 }
 
 /// Refuses a request that the caller's role does not permit.
-pub(crate) fn authorize(caller: &Caller, request: &Request) -> Result<(), Refusal> {
+pub(super) fn authorize(caller: &Caller, request: &Request) -> Result<(), Refusal> {
     let permitted = match allowed(request) {
         Allowed::Anyone => true,
         Allowed::People => matches!(caller.role, Role::User | Role::Operator),
@@ -39,7 +39,8 @@ pub(crate) fn authorize(caller: &Caller, request: &Request) -> Result<(), Refusa
     if permitted {
         return Ok(());
     }
-    Err(Refusal::forbidden(match (caller.role, allowed(request)) {
+
+    let message = match (caller.role, allowed(request)) {
         (Role::Stranger, _) => {
             let refusal = Refusal::unauthenticated("enroll first: this call needs a certificate");
             return Err(refusal.with_remedy(Remedy::LogIn));
@@ -49,7 +50,8 @@ pub(crate) fn authorize(caller: &Caller, request: &Request) -> Result<(), Refusa
         (Role::User | Role::Operator, Allowed::Nodes) => "only a node may do this",
         (Role::User | Role::Operator, Allowed::Members) => "only a member may do this",
         (Role::User | Role::Operator, _) => "only an operator may do this",
-    }))
+    };
+    Err(Refusal::forbidden(message))
 }
 
 fn allowed(request: &Request) -> Allowed {

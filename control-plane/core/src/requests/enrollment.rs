@@ -20,31 +20,35 @@ const INTERNAL_TOKEN_LIFETIME_MS: u64 = 60_000;
 impl ControlPlane {
     /// Returns the project of a new token: the requested one, else that of the named user, else
     /// that of the newest unused token for the same name, else the default project.
-    pub(crate) fn project_for_token<'a>(&'a self, request: &'a v1::CreateTokenRequest) -> &'a str {
+    pub(super) fn project_for_token<'a>(&'a self, request: &'a v1::CreateTokenRequest) -> &'a str {
         if !request.project.is_empty() {
             return &request.project;
         }
         if !is_person(request.role()) || request.name.is_empty() {
             return DEFAULT_PROJECT;
         }
+
         let current = self.state.projects.users.get(&request.name);
-        let invited = || self.tokens_for(&request.name).last().map(|token| &token.project);
-        current.or_else(invited).map_or(DEFAULT_PROJECT, String::as_str)
+        let project =
+            current.or_else(|| self.tokens_for(&request.name).last().map(|token| &token.project));
+        project.map_or(DEFAULT_PROJECT, String::as_str)
     }
 
     /// Queues the commands that follow the use of a token, so that no token moves a user by
     /// accident.
-    pub(crate) fn preserve_project(&mut self, used: &v1::UseTokenCommand) {
+    pub(super) fn preserve_project(&mut self, used: &v1::UseTokenCommand) {
         let token = self.state.tokens.valid_for(used, self.time_ms());
         let Some(token) = token.filter(|token| is_person(token.role())) else { return };
         let current = self.state.projects.of_user(&used.name).to_owned();
         if token.project == current {
             return;
         }
+
         if token.name.is_empty() && token.project == DEFAULT_PROJECT {
             // The token names neither a user nor a project, so it must not move this user.
             return self.record_membership(&used.name, &current);
         }
+
         // The user moves. Revoke tokens for the previous project, which would undo that.
         let outdated = self.tokens_for(&used.name).filter(|token| token.project == current);
         let revocations: Vec<What> =
@@ -53,25 +57,29 @@ impl ControlPlane {
     }
 
     /// Returns whether the caller has a valid certificate whose enrollment was lost in a recovery.
-    pub(crate) fn lost_enrollment(&self, caller: &Caller) -> bool {
+    pub(super) fn lost_enrollment(&self, caller: &Caller) -> bool {
         matches!(caller.role, Role::User | Role::Operator) && self.is_unrecorded(&caller.name)
     }
 
     /// Restores a lost enrollment where the project is known, and refuses the user where it is not:
     /// in the default project the user would escape the quota.
-    pub(crate) fn check_enrollment(&mut self, caller: &Caller) -> Result<(), Refusal> {
+    pub(super) fn check_enrollment(&mut self, caller: &Caller) -> Result<(), Refusal> {
         if !self.lost_enrollment(caller) {
             return Ok(());
         }
+
+        // The user's newest sandbox is the only evidence of their project.
         let name = &caller.name;
         let sandboxes = self.state.sandboxes.after(None);
         let own = sandboxes.filter_map(|(_, record)| record.sandbox.as_ref());
         let project = own.filter(|it| it.owner == *name).last().map(|it| it.project.clone());
+
         if caller.role == Role::Operator {
             // Operators repair the cluster after a recovery, so they are never refused.
             self.record_membership(name, project.as_deref().unwrap_or(DEFAULT_PROJECT));
             return Ok(());
         }
+
         let Some(project) = project else {
             return Err(Refusal::precondition(format!(
                 "the control plane was recovered from a state in which `{name}` was not enrolled \
@@ -80,6 +88,7 @@ impl ControlPlane {
             ))
             .with_remedy(Remedy::EnrollAgain { user: name.clone() }));
         };
+
         self.record_membership(name, &project);
         Err(Refusal::unavailable(format!(
             "the enrollment of `{name}` is being restored: try again"
@@ -124,6 +133,7 @@ impl ControlPlane {
             uses_left: 1,
             name: user.to_owned(),
         };
+
         let used = v1::UseTokenCommand { id, secret_sha256: Vec::new(), name: user.to_owned() };
         let commands = [What::CreateToken(token), What::UseToken(used)];
         self.pending.extend(commands.map(|what| (Waiter::Internal, internal(what))));

@@ -63,17 +63,17 @@ impl FollowerReads {
     /// Removes the linearizable reads, which take the leader's path now that this member leads.
     pub(crate) fn take_for_leader(&mut self) -> Vec<(RequestId, Caller, Request)> {
         self.in_flight = None;
-        let is_for_leader =
-            |read: &mut FollowerRead| !matches!(read.consistency, ReadConsistency::Revision(_));
-        let taken = self.waiting.extract_if(.., is_for_leader);
-        taken.map(|read| (read.id, read.caller, read.request)).collect()
+        let linearizable = self
+            .waiting
+            .extract_if(.., |read| !matches!(read.consistency, ReadConsistency::Revision(_)));
+        linearizable.map(|read| (read.id, read.caller, read.request)).collect()
     }
 }
 
 impl ControlPlane {
     /// Returns the consistency for serving a request locally, or `None` if it must take the
     /// leader's path.
-    pub(crate) fn read_consistency(&self, request: &Request) -> Option<ReadConsistency> {
+    pub(super) fn read_consistency(&self, request: &Request) -> Option<ReadConsistency> {
         if let Request::ListSandboxes(list) = request
             && let Some(revision) = list.minimum_revision
         {
@@ -82,23 +82,27 @@ impl ControlPlane {
         if matches!(request, Request::GetStoredSession(_)) {
             return Some(ReadConsistency::Revision(0));
         }
-        // A member that is cut off forgets its leader within an election timeout.
+
+        // An unconfirmed read of shares may be slightly stale. The staleness is bounded, because a
+        // member that is cut off forgets its leader within an election timeout, and is then no longer
+        // ready.
         let is_current = self.ready || (!self.replica.leads() && self.unready().is_none());
         if matches!(request, Request::GetShared { confirmed: false, .. }) && is_current {
             return Some(ReadConsistency::Revision(0));
         }
+
         let follows = !self.replica.leads() && self.replica.leader() != 0;
         if !follows || !is_follower_readable(request) {
             return None;
         }
-        Some(match is_planted(Planted::LeaderUnasked) {
-            true => ReadConsistency::Revision(0),
-            false => ReadConsistency::Committed,
-        })
+        if is_planted(Planted::LeaderUnasked) {
+            return Some(ReadConsistency::Revision(0));
+        }
+        Some(ReadConsistency::Committed)
     }
 
     /// Queues a read, to be served at the end of a step.
-    pub(crate) fn queue_follower_read(
+    pub(super) fn queue_follower_read(
         &mut self,
         id: RequestId,
         caller: Caller,
@@ -106,9 +110,12 @@ impl ControlPlane {
         consistency: ReadConsistency,
     ) -> Result<(), Refusal> {
         if self.follower_reads.waiting.len() >= WAITING_MAX {
-            let busy = || Refusal::unavailable("this member is busy: try again shortly");
-            return Err(self.redirect_to_leader().unwrap_or_else(busy));
+            let redirect = self.redirect_to_leader();
+            return Err(redirect.unwrap_or_else(|| {
+                Refusal::unavailable("this member is busy: try again shortly")
+            }));
         }
+
         let read = FollowerRead { id, caller, request, consistency, queued_at: self.ticks };
         self.follower_reads.waiting.push(read);
         Ok(())
@@ -118,30 +125,36 @@ impl ControlPlane {
     pub(crate) fn serve_follower_reads(&mut self, effects: &mut Vec<Effect>) {
         let revision = self.state.revision;
         let applied = self.applied;
-        let is_known = |read: &mut FollowerRead| match read.consistency {
+        let ready = self.follower_reads.waiting.extract_if(.., |read| match read.consistency {
             ReadConsistency::Revision(least) => least <= revision,
             ReadConsistency::Index(index) => index <= applied,
             ReadConsistency::Committed | ReadConsistency::Requested => false,
-        };
-        let known: Vec<FollowerRead> =
-            self.follower_reads.waiting.extract_if(.., is_known).collect();
-        for read in known {
-            // Only the leader restores or refuses a lost enrollment. A stale read cannot detect
-            // one.
+        });
+        let ready: Vec<FollowerRead> = ready.collect();
+
+        for read in ready {
+            // Only the leader can restore an enrollment that a recovery has lost, so such a caller is
+            // redirected. A stale read is not, because there the user may just be missing for now.
             let is_current = matches!(read.consistency, ReadConsistency::Index(_));
-            let for_leader = is_current && self.lost_enrollment(&read.caller);
-            let answer = match for_leader.then(|| self.redirect_to_leader()).flatten() {
-                Some(redirect) => Err(redirect),
-                None => self.answer(&read.caller, &read.request),
+            let answer = if is_current
+                && self.lost_enrollment(&read.caller)
+                && let Some(redirect) = self.redirect_to_leader()
+            {
+                Err(redirect)
+            } else {
+                self.answer(&read.caller, &read.request)
             };
             effects.push(Effect::Answer(read.id, answer));
         }
+
+        // A read cannot join the request in flight, whose index may be older than the read.
         let waiting = self.follower_reads.waiting.iter_mut();
         let mut fresh =
             waiting.filter(|read| read.consistency == ReadConsistency::Committed).peekable();
         if self.follower_reads.in_flight.is_some() || fresh.peek().is_none() {
             return;
         }
+
         fresh.for_each(|read| read.consistency = ReadConsistency::Requested);
         self.reads.context += 1;
         self.follower_reads.in_flight = Some((self.reads.context, self.ticks));
@@ -152,8 +165,11 @@ impl ControlPlane {
     /// lost or sent to a former leader.
     pub(crate) fn retry_follower_reads(&mut self, effects: &mut Vec<Effect>) {
         let ticks = self.ticks;
-        let is_late = |read: &mut FollowerRead| ticks - read.queued_at > WAIT_TIMEOUT_TICKS;
-        let late: Vec<FollowerRead> = self.follower_reads.waiting.extract_if(.., is_late).collect();
+        let late = self
+            .follower_reads
+            .waiting
+            .extract_if(.., |read| ticks - read.queued_at > WAIT_TIMEOUT_TICKS);
+        let late: Vec<FollowerRead> = late.collect();
         for read in late {
             let refusal = self.redirect_to_leader().unwrap_or_else(|| {
                 let revision = self.state.revision;
@@ -163,13 +179,10 @@ impl ControlPlane {
             });
             effects.push(Effect::Answer(read.id, Err(refusal)));
         }
+
         let Some((context, sent_at)) = self.follower_reads.in_flight else { return };
-        if !self
-            .follower_reads
-            .waiting
-            .iter()
-            .any(|read| read.consistency == ReadConsistency::Requested)
-        {
+        let waiting = &self.follower_reads.waiting;
+        if !waiting.iter().any(|read| read.consistency == ReadConsistency::Requested) {
             self.follower_reads.in_flight = None;
         } else if ticks - sent_at >= READ_RETRY_TICKS {
             self.follower_reads.in_flight = Some((context, ticks));

@@ -62,15 +62,18 @@ impl ControlPlane {
             return Err(Refusal::invalid(format!("a review has at most {REVIEW_MAX} digests")));
         }
         digests.iter().try_for_each(|digest| check_digest(digest))?;
+
         let state = &self.state;
         let own = state.nodes.id_of(&caller.name).ok_or_else(|| no_node(&caller.name))?;
         let node = state.nodes.get(own).and_then(|record| record.node.as_ref());
         let is_embedded = node.is_some_and(|node| node.embedded);
+
         let mut candidates: BTreeSet<&str> = digests.iter().map(String::as_str).collect();
         // Uploads, attestations and the vulnerability database stay wherever they are.
         for digest in state.images.awaiting_name().chain(state.supply_chain.artifacts()) {
             candidates.remove(digest);
         }
+
         let assignment = Holders::new(state);
         let mut review = v1::ReviewImagesResponse::default();
         for digest in candidates {
@@ -79,6 +82,8 @@ impl ControlPlane {
                 continue;
             }
             self.sightings.note(digest, own);
+
+            // A needed image is spare on this node only if enough holders with disk space can keep it.
             let mut holders = assignment.of(digest);
             let is_needed_here = is_embedded
                 || holders.contains(&own)
@@ -118,6 +123,7 @@ impl ControlPlane {
     ) -> Result<v1::Node, Refusal> {
         let state = &self.state;
         let digest = request.image_digest.as_str();
+        // No table says which nodes have an image, so collect the nodes with some reason to have it.
         let sets = state.run_sets.active_by_image.keys(digest);
         let sources =
             sets.filter_map(|id| state.sandbox(&state.run_sets.get(*id)?.spec.as_ref()?.source_id));
@@ -126,6 +132,7 @@ impl ControlPlane {
         let started = users.filter(|node| has_started(state, *node, digest));
         let captured =
             state.checkpoints.nodes_by_image.keys(digest).filter_map(|id| node_id(id).ok());
+
         let likeliest_first = started
             .take(SOURCES_PER_KIND)
             .chain(self.sightings.nodes.get(digest).copied())
@@ -136,12 +143,13 @@ impl ControlPlane {
             .chain(state.nodes.iter().map(|(id, _)| id).take(SOURCES_PER_KIND))
             .chain(state.nodes.ring.following(digest).take(EXAMINED_NODES_MAX))
             .chain(state.nodes.iter().map(|(id, _)| id));
+
         let mut nodes = likeliest_first.filter_map(|id| state.nodes.get(id)?.node.as_ref());
-        let found = nodes.find(|node| {
+        let source = nodes.find(|node| {
             let is_excluded = node.name == caller.name || request.not_nodes.contains(&node.id);
             node.state() == v1::NodeState::Ready && !is_excluded
         });
-        found.cloned().ok_or_else(|| {
+        source.cloned().ok_or_else(|| {
             let digest: String = digest.chars().take(80).collect();
             Refusal::not_found(format!(
                 "no other ready node has the image {}",

@@ -40,7 +40,7 @@ pub(super) fn deletion_of(image: &v1::Image) -> (Waiter, v1::Command) {
 }
 
 impl ControlPlane {
-    pub(crate) fn put_image(
+    pub(super) fn put_image(
         &mut self,
         id: RequestId,
         caller: &Caller,
@@ -51,9 +51,11 @@ impl ControlPlane {
             put.image.clone().unwrap_or_default();
         check_digest(&digest)?;
         check_name("an image", &name)?;
-        let project = self.owner_of(caller, &name, put.shared.then_some(SHARED))?;
+
+        let project = self.owner_of(caller, &name, if put.shared { Some(SHARED) } else { None })?;
         build.iter().try_for_each(check_build)?;
-        let build = build.filter(|_| project != SHARED);
+        let build = if project == SHARED { None } else { build };
+
         let creator = caller.name.clone();
         let image = v1::Image {
             name,
@@ -76,7 +78,7 @@ impl ControlPlane {
         Ok(())
     }
 
-    pub(crate) fn delete_image(
+    pub(super) fn delete_image(
         &mut self,
         id: RequestId,
         caller: &Caller,
@@ -97,7 +99,7 @@ impl ControlPlane {
     }
 
     /// Queues the deletion of a template's cached steps, if `name` is the last name of that template.
-    /// They have files that the template itself may lack.
+    /// The steps must go with it, because they can contain files that a later step has removed.
     pub(super) fn delete_cached_steps(&mut self, project: &str, name: &str) {
         let images = &self.state.images;
         let template = repository(name);
@@ -126,18 +128,24 @@ impl ControlPlane {
         requested: Option<&str>,
     ) -> Result<String, Refusal> {
         let own = self.state.projects.of_user(&caller.name);
-        let has = |project| self.state.images.get(project, name).is_some();
+        let images = &self.state.images;
         let is_mixed = self.cluster_version() < Feature::ProjectImages.versions().command;
         let owner = match (caller.role == Role::Operator, requested) {
             (false, Some(requested)) if requested != own => return Err(operators_only()),
             (true, Some(requested)) => requested,
-            (true, None) if is_mixed || (has(SHARED) && !has(own)) => SHARED,
+            // An operator's unqualified name means the shared image, if only that one exists.
+            (true, None)
+                if is_mixed
+                    || (images.get(SHARED, name).is_some() && images.get(own, name).is_none()) =>
+            {
+                SHARED
+            }
             (true, None) | (false, _) => own,
         };
         Ok(owner.to_owned())
     }
 
-    pub(crate) fn record_image_upload(
+    pub(super) fn record_image_upload(
         &mut self,
         id: RequestId,
         caller: &Caller,
@@ -148,10 +156,13 @@ impl ControlPlane {
         if let Some(node) = self.state.nodes.id_of(&caller.name) {
             self.sightings.note(&digest, node);
         }
+
         let mut upload = v1::ImageUpload { digest, bytes, ..Default::default() };
         if operator {
-            // Nodes report these unasked, so the record must not be what rules out a downgrade to
-            // the first release. After a refusal, the node protects the image by itself.
+            // Nodes report these uploads on their own, so the record must not be the first thing that
+            // rules out a downgrade to the first release. It is stored only if the audit log or a
+            // project's image has already done that. After a refusal, the node protects the image
+            // itself.
             if !self.auditor.is_enabled(&self.state)
                 && self.state.images.iter().all(|image| image.project == SHARED)
             {
@@ -169,7 +180,7 @@ impl ControlPlane {
         Ok(())
     }
 
-    pub(crate) fn authorize_image_read(
+    pub(super) fn authorize_image_read(
         &self,
         read: &v1::AuthorizeImageReadRequest,
     ) -> Result<Answer, Refusal> {
@@ -178,15 +189,18 @@ impl ControlPlane {
     }
 
     /// Lists images with their sandbox counts and holders.
-    pub(crate) fn list_images(&self, caller: &Caller, scope: ImageScope) -> Answer {
+    pub(super) fn list_images(&self, caller: &Caller, scope: ImageScope) -> Answer {
         let state = &self.state;
         let own = state.projects.of_user(&caller.name);
         let images = match scope {
             ImageScope::AllProjects => state.images.iter().collect(),
             ImageScope::OwnProject => state.images.visible_to(own),
         };
+
         let holders = Holders::new(state);
-        let view = |image: &v1::Image| {
+        let views = images.into_iter().map(|image: &v1::Image| {
+            // Users count their own project's sandboxes. An operator counts those of the image's
+            // project, or all of them for a shared image.
             let counted = if caller.role == Role::Operator { image.project.as_str() } else { own };
             let projects = state.sandboxes.by_image.of(&image.digest);
             let projects = projects.filter(|(project, _)| counted == SHARED || *project == counted);
@@ -194,8 +208,8 @@ impl ControlPlane {
             let holders = holders.of(&image.digest).iter().map(|node| node.to_vec()).collect();
             let lost = self.queries().is_image_lost(&image.digest);
             v1::Image { sandboxes, holders, lost, ..image.clone() }
-        };
-        Answer::Images(images.into_iter().map(view).collect())
+        });
+        Answer::Images(views.collect())
     }
 }
 

@@ -15,8 +15,8 @@ use crate::state::workloads::expiry::is_spared_by_sleep;
 use crate::state::workloads::sandboxes::{check_logged, refusal, tolerated_obstacle};
 
 impl ControlPlane {
-    /// Refuses an action that the lifecycle's table refuses and the state machine does not, or that
-    /// must wait for a recovery.
+    /// Refuses an action that must wait for a recovery, or that the lifecycle's table forbids although
+    /// the state machine would apply it.
     pub(super) fn check_lifecycle(
         &self,
         caller: &Caller,
@@ -46,6 +46,7 @@ impl ControlPlane {
                 "no desired state specified: use running, paused, stopped or deleted",
             ));
         }
+
         let key = idempotency_for(caller, &set.idempotency_key, set)?;
         let command = v1::SetDesiredCommand {
             id: set.id.clone(),
@@ -57,11 +58,13 @@ impl ControlPlane {
                 && self.cluster_version() >= REMOVED_DISKS
                 && self.can_keep_disk(set),
         };
+
         // A retried request gets its stored response, even if a drain has started since.
         if self.state.dedup.stored_response(&key).is_none() {
             self.policy_checks.check_start(&self.state, &command)?;
             self.check_is_no_blind_prune(set, &command.owner)?;
         }
+
         self.queue_proposal(id, Some(key), self.without_countdown(command));
         Ok(())
     }
@@ -72,8 +75,10 @@ impl ControlPlane {
             && self.state.sandbox(&set.id).is_some_and(|sandbox| self.state.can_keep_disk(sandbox))
     }
 
-    /// Refuses the deletion that `tow prune` of a release without sleep sends for a sleeping sandbox,
-    /// which it takes for a stopped one. That release's sandboxes sleep by their project's default.
+    /// Refuses to delete a sleeping sandbox for a client that does not know about sleep.
+    ///
+    /// Such a client sees the sandbox as stopped, so its `tow prune` would delete it. It cannot have
+    /// chosen an idle timeout, so only a sandbox that sleeps by its project's default is protected.
     fn check_is_no_blind_prune(
         &self,
         set: &v1::SetDesiredRequest,
@@ -83,36 +88,42 @@ impl ControlPlane {
         if set.knows_sleep || set.expect_generation != 0 || !is_deletion {
             return Ok(());
         }
-        let sleeps_by_default = |sandbox: &&v1::Sandbox| {
-            let project = self.state.projects.by_name.get(&sandbox.project);
-            let idle_s = sandbox.spec.as_ref().map(v1::SandboxSpec::idle_s);
+
+        let Some(sandbox) = self.owned_sandbox(&set.id, owner) else { return Ok(()) };
+        let project = self.state.projects.by_name.get(&sandbox.project);
+        let idle_s = sandbox.spec.as_ref().map(v1::SandboxSpec::idle_s);
+        let sleeps_by_default =
             sandbox.sleep.iter().any(|sleep| sleep.trigger() == v1::SleepTrigger::Idle)
-                && idle_s == project.map(|project| project.default_idle_s)
-        };
-        let record = self.state.sandboxes.owned(&set.id, owner).ok();
-        match record.and_then(|(_, record)| record.sandbox.as_ref()).filter(sleeps_by_default) {
-            Some(sandbox) => Err(Refusal::precondition(format!(
-                "`{}` is asleep, which an older client may take for stopped: start it and remove it \
-                 then, or upgrade the client",
-                name_of(sandbox)
-            ))),
-            None => Ok(()),
+                && idle_s == project.map(|project| project.default_idle_s);
+        if !sleeps_by_default {
+            return Ok(());
         }
+
+        Err(Refusal::precondition(format!(
+            "`{}` is asleep, which an older client may take for stopped: start it and remove it \
+             then, or upgrade the client",
+            name_of(sandbox)
+        )))
     }
 
-    /// Refuses what needs a flush of the disk, if the sandbox's guest agent is too old for that.
+    /// Looks up a sandbox for a check. The state machine refuses a request for a missing one.
+    pub(super) fn owned_sandbox(&self, id: &[u8], owner: &str) -> Option<&v1::Sandbox> {
+        self.state.sandboxes.owned(id, owner).ok()?.1.sandbox.as_ref()
+    }
+
+    /// Refuses a request that needs a flush of the disk, if the sandbox's guest agent is too old for
+    /// that.
     pub(super) fn check_guest_is_current(&self, id: &[u8], owner: &str) -> Result<(), Refusal> {
-        let record = self.state.sandboxes.owned(id, owner).ok();
-        let is_outdated = |sandbox: &&v1::Sandbox| {
-            sandbox.has_guest() && sandbox.observed.iter().any(|observed| observed.guest_outdated)
-        };
-        match record.and_then(|(_, record)| record.sandbox.as_ref()).filter(is_outdated) {
-            Some(sandbox) => Err(Refusal::precondition(format!(
-                "`{}` has run since a release that had neither checkpoints nor sleep: restart it first",
-                name_of(sandbox)
-            ))),
-            None => Ok(()),
+        let Some(sandbox) = self.owned_sandbox(id, owner) else { return Ok(()) };
+        if !sandbox.has_guest() || !sandbox.observed.iter().any(|observed| observed.guest_outdated)
+        {
+            return Ok(());
         }
+
+        Err(Refusal::precondition(format!(
+            "`{}` has run since a release that had neither checkpoints nor sleep: restart it first",
+            name_of(sandbox)
+        )))
     }
 
     /// Turns the stop of a sleeping sandbox into a sleep without memory, if the end of its sleep would
@@ -125,6 +136,7 @@ impl ControlPlane {
         if command.desired().action() != Some(Action::Stop) || !is_spared {
             return What::SetDesired(command);
         }
+
         let options = v1::SleepOptions { until_started: true, discard_memory: true };
         let action = Some(sleep_command::Action::Sleep(options));
         What::Sleep(v1::SleepCommand { id: command.id, owner: command.owner, action })
@@ -138,6 +150,8 @@ impl ControlPlane {
     ) -> Result<(), Refusal> {
         let key = idempotency_for(caller, &request.idempotency_key, request)?;
         let owner = required_owner(caller);
+
+        // Check first that the sandbox could start again, so that a restart does not leave it stopped.
         if self.state.dedup.stored_response(&key).is_none() {
             self.check_boot(request, &owner)?;
             let (_, record) = self.state.sandboxes.owned(&request.id, &owner)?;
@@ -147,6 +161,7 @@ impl ControlPlane {
             }
             self.state.check_room_to_restart(record, request.size.unwrap_or_default())?;
         }
+
         let desired = Desired::Stopped.into();
         let stop = v1::SetDesiredCommand {
             id: request.id.clone(),
@@ -170,6 +185,7 @@ impl ControlPlane {
         if self.state.dedup.stored_response(&key).is_none() {
             self.check_boot(request, &owner)?;
         }
+
         let v1::BootSize { cpus, memory_mib } = request.size.unwrap_or_default();
         let command = v1::ResizeSandboxCommand {
             id: request.id.clone(),
@@ -187,6 +203,7 @@ impl ControlPlane {
         let size = request.size.unwrap_or_default();
         let v1::BootSize { cpus, memory_mib } = size;
         check_shape(&v1::Shape { cpus, memory_mib, ..Default::default() })?;
+
         let (_, record) = self.state.sandboxes.owned(&request.id, owner)?;
         if let Some(sandbox) = &record.sandbox {
             self.state.check_node_not_drained(sandbox)?;

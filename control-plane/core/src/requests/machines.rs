@@ -61,12 +61,15 @@ impl ControlPlane {
             }
             DrainAction::Cancel => {
                 let node = self.state.nodes.id_of(&name).and_then(|id| self.state.nodes.get(id));
-                match node.and_then(drain_of).is_some_and(|drain| drain.by_node) {
-                    true => What::CordonNode(v1::CordonNodeCommand { name, cordoned: false }),
-                    false => What::AdvanceTime(true),
+                if node.and_then(drain_of).is_some_and(|drain| drain.by_node) {
+                    What::CordonNode(v1::CordonNodeCommand { name, cordoned: false })
+                } else {
+                    // There is nothing to cancel, so answer through a command that changes nothing.
+                    What::AdvanceTime(true)
                 }
             }
         };
+
         self.queue_proposal(id, Some(key), what);
         Ok(())
     }
@@ -75,13 +78,16 @@ impl ControlPlane {
     /// lost its disk can join under that name with a new Raft id. `key` is that of the join.
     pub(super) fn remove_predecessor(&mut self, name: &str, key: &Idempotency) {
         let progress = self.replica.progress();
-        let is_silent = |id: u64| progress.get(&id).is_some_and(|member| !member.answers);
-        let has_predecessor =
-            self.state.members.present().any(|it| it.name == name && is_silent(it.id));
+        let has_predecessor = self.state.members.present().any(|member| {
+            member.name == name
+                && progress.get(&member.id).is_some_and(|progress| !progress.answers)
+        });
+
         // After a repeated join, the member of that name is the caller itself.
         if !has_predecessor || self.state.dedup.stored_response(key).is_some() {
             return;
         }
+
         let name = name.to_owned();
         let wanted = MemberRole::Removed.into();
         // Real caller names contain no spaces, so this one cannot collide.

@@ -6,7 +6,7 @@ use crate::caller::{Caller, idempotency_for};
 use crate::control_plane::ControlPlane;
 use crate::formats::command::VERSION;
 use crate::input::{Answer, Effect, RequestId};
-use crate::raft::membership::{Action, next_step, role_in};
+use crate::raft::membership::{MembershipAction, next_step, role_in};
 use crate::refusal::Refusal;
 
 /// Maximum length of a `host:port`.
@@ -22,10 +22,10 @@ impl ControlPlane {
         let group = self.replica.group();
         match next_step(members, &group, &self.replica.progress(), self.config.member) {
             // If Raft rejects the change, the next tick proposes it again.
-            Some(Action::Change(change)) => {
+            Some(MembershipAction::Change(change)) => {
                 self.changing = self.replica.change_group(&change).unwrap_or(self.changing);
             }
-            Some(Action::TransferLeadership(to)) => self.replica.transfer_leadership(to),
+            Some(MembershipAction::TransferLeadership(to)) => self.replica.transfer_leadership(to),
             None => {}
         }
     }
@@ -37,20 +37,20 @@ impl ControlPlane {
     /// that vote for a majority.
     pub(crate) fn publish_members(&mut self, effects: &mut Vec<Effect>) {
         let group = self.replica.group();
-        let is_one = |member: &&MemberRecord| {
+        let members = self.state.members.iter().filter(|member| {
             member.wanted() != MemberRole::Removed
                 || role_in(&group, member.id) != MemberRole::Removed
                 || group.voters_outgoing.contains(&member.id)
-        };
-        let members: Vec<MemberRecord> =
-            self.state.members.iter().filter(is_one).cloned().collect();
+        });
+        let members: Vec<MemberRecord> = members.cloned().collect();
+
         if self.published_members != members {
             self.published_members.clone_from(&members);
             effects.insert(0, Effect::Members(members));
         }
     }
 
-    pub(crate) fn add_member(
+    pub(super) fn add_member(
         &mut self,
         id: RequestId,
         caller: &Caller,
@@ -58,47 +58,57 @@ impl ControlPlane {
         join: &v1::JoinRequest,
     ) -> Result<(), Refusal> {
         check_address(&join.address)?;
+
+        // A member that already has an id only announces its address.
         if join.member != 0 {
             // A renamed member is still recorded under the name that it joined with.
             let members = &self.state.members;
-            let is_anothers =
+            let is_name_taken =
                 members.present().any(|member| member.name == name && member.id != join.member);
-            let known = members.present().find(|member| member.id == join.member && !is_anothers);
-            let Some(known) = known else {
+            let record =
+                members.present().find(|member| member.id == join.member && !is_name_taken);
+            let Some(record) = record else {
                 return Err(Refusal::precondition(format!(
                     "member {} (`{name}`) is no longer in the cluster: empty its data_dir and join \
                      again with a new token",
                     join.member
                 )));
             };
-            let name = known.name.clone();
+
+            let name = record.name.clone();
             let address = join.address.clone();
             let set = v1::SetMemberCommand { name, address, ..Default::default() };
             self.queue_proposal(id, None, What::SetMember(set));
             return Ok(());
         }
+
         let key = idempotency_for(caller, &join.idempotency_key, join)?;
         if join.replaces {
             self.remove_predecessor(&name, &key);
         }
+
         let wanted = if join.stays_learner { MemberRole::Learner } else { MemberRole::Voter };
         let add = v1::AddMemberCommand {
             name,
             address: join.address.clone(),
             wanted: wanted.into(),
-            proposer: Some(MemberRecord {
-                id: self.config.member,
-                name: self.config.name.clone(),
-                address: self.config.address.clone(),
-                wanted: MemberRole::Voter.into(),
-                understands: VERSION,
-            }),
+            proposer: Some(self.own_record()),
         };
         self.queue_proposal(id, Some(key), What::AddMember(add));
         Ok(())
     }
 
-    pub(crate) fn change_member(
+    fn own_record(&self) -> MemberRecord {
+        MemberRecord {
+            id: self.config.member,
+            name: self.config.name.clone(),
+            address: self.config.address.clone(),
+            wanted: MemberRole::Voter.into(),
+            understands: VERSION,
+        }
+    }
+
+    pub(super) fn change_member(
         &mut self,
         id: RequestId,
         caller: &Caller,
@@ -118,6 +128,7 @@ impl ControlPlane {
                 return Err(Refusal::invalid("no member change specified"));
             }
         };
+
         let name = request.name.clone();
         let set = v1::SetMemberCommand { name, wanted: wanted.into(), ..Default::default() };
         self.queue_proposal(id, Some(key), What::SetMember(set));
@@ -125,8 +136,9 @@ impl ControlPlane {
     }
 
     fn transfer_leadership(&mut self, name: &str) -> Result<MemberRecord, Refusal> {
-        let found = self.state.members.present().find(|member| member.name == name).cloned();
-        let member = found.ok_or_else(|| Refusal::not_found(format!("no member `{name}`")))?;
+        let member = self.state.members.present().find(|member| member.name == name).cloned();
+        let member = member.ok_or_else(|| Refusal::not_found(format!("no member `{name}`")))?;
+
         let progress = self.replica.progress().get(&member.id).copied().unwrap_or_default();
         if role_in(&self.replica.group(), member.id) != MemberRole::Voter {
             return Err(Refusal::precondition(format!(
@@ -138,6 +150,7 @@ impl ControlPlane {
                 "`{name}` cannot become leader: it is not responding"
             )));
         }
+
         self.replica.transfer_leadership(member.id);
         Ok(member)
     }
@@ -147,26 +160,22 @@ impl ControlPlane {
     pub fn members(&self) -> Vec<v1::Member> {
         let group = self.replica.group();
         let progress = self.replica.progress();
-        let own = MemberRecord {
-            id: self.config.member,
-            name: self.config.name.clone(),
-            address: self.config.address.clone(),
-            wanted: MemberRole::Voter.into(),
-            understands: VERSION,
-        };
-        let alone = self.state.members.iter().next().is_none().then_some(own);
-        let records = self.state.members.iter().cloned().chain(alone);
-        let members = records.filter_map(|record| {
+        let mut records: Vec<_> = self.state.members.iter().cloned().collect();
+        if records.is_empty() {
+            records.push(self.own_record());
+        }
+
+        let members = records.into_iter().filter_map(|record| {
             let role = role_in(&group, record.id);
             if role == MemberRole::Removed && record.wanted() == MemberRole::Removed {
                 return None;
             }
-            let known = progress.get(&record.id).copied().unwrap_or_default();
+            let progress = progress.get(&record.id).copied().unwrap_or_default();
             Some(v1::Member {
                 role: role.into(),
                 leads: record.id == self.replica.leader(),
-                answers: known.answers,
-                behind: known.behind,
+                answers: progress.answers,
+                behind: progress.behind,
                 record: Some(record),
             })
         });
@@ -176,11 +185,11 @@ impl ControlPlane {
 
 fn check_address(address: &str) -> Result<(), Refusal> {
     let (host, port) = address.rsplit_once(':').unwrap_or_default();
-    let good = !host.is_empty()
+    let is_valid = !host.is_empty()
         && address.len() <= ADDRESS_MAX
         && address.bytes().all(|byte| byte.is_ascii_graphic())
         && port.parse::<u16>().is_ok_and(|port| port != 0);
-    if good {
+    if is_valid {
         return Ok(());
     }
     Err(Refusal::invalid("invalid member address: expected `host:port`"))

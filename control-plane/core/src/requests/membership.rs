@@ -11,7 +11,7 @@ use towline_proto::v1::resource_spec::Kind;
 use towline_proto::v1::{self, ResourceId, ResourceKind, TokenRole, command::What};
 
 use super::enrollment::is_local;
-use super::subjects::{Effect, Subject, subjects};
+use super::subjects::{Impact, subjects};
 use super::writes::check_name;
 use crate::caller::{Caller, Role, idempotency_for};
 use crate::control_plane::ControlPlane;
@@ -48,12 +48,11 @@ impl ControlPlane {
         if caller.role != Role::User {
             return Ok(());
         }
+
         let changed = self.changed_by_settings(caller, request);
-        let owned = |subject: Subject<'_>| {
-            self.state.sandboxes.owned(subject.id, &caller.name).ok()?.1.sandbox.as_ref()
-        };
-        let used = subjects(request).into_iter().filter(|subject| subject.effect == Effect::Uses);
-        let mut used = used.filter_map(owned).chain(&changed);
+        let used = subjects(request).into_iter().filter(|subject| subject.impact == Impact::Uses);
+        let mut used =
+            used.filter_map(|subject| self.owned_sandbox(subject.id, &caller.name)).chain(&changed);
         match used.find(|sandbox| !self.state.is_member(&caller.name, &sandbox.project)) {
             Some(sandbox) => Err(left_project(sandbox)),
             None => Ok(()),
@@ -68,23 +67,25 @@ impl ControlPlane {
         let Status::Sandbox(sandbox) = current.status? else { return None };
         let spec = sandbox.spec.as_ref()?;
         let shape = spec.shape?;
+
         let is_resized = (wanted.cpus, wanted.memory_mib) != (shape.cpus, shape.memory_mib);
-        (wanted.desired().is_up() || is_resized || wanted.timeout_s != spec.timeout_s)
-            .then_some(sandbox)
+        let is_used = wanted.desired().is_up() || is_resized || wanted.timeout_s != spec.timeout_s;
+        if is_used { Some(sandbox) } else { None }
     }
 
     /// Refuses a user who is revoked. The driver checks each certificate when a call arrives, but
     /// the revocation may have been applied while the request waited.
     pub(super) fn check_not_revoked(&self, caller: &Caller) -> Result<(), Refusal> {
         let user = &caller.name;
-        // This also refuses the newer certificate of a user whose return was lost in a recovery,
-        // because their project is not known.
+        // A revoked user may have enrolled again after the backup that a recovery started from. Their
+        // newer certificate is refused too, because the state does not know their project.
         let is_revoked = matches!(caller.role, Role::User | Role::Operator)
             && !is_local(user)
             && self.state.revoked.has(TokenRole::User, user);
         if !is_revoked {
             return Ok(());
         }
+
         let message = format!(
             "`{user}` was revoked: ask an operator for a new join token and log in with it"
         );
@@ -102,20 +103,20 @@ impl ControlPlane {
         let (Role::User, Some(Which::Name(name))) = (caller.role, &request.which) else {
             return None;
         };
+
         let state = &self.state;
-        let named = |project: &String| state.sandboxes.by_name(project, name)?.1.sandbox.as_ref();
-        let found = state
-            .projects
-            .by_name
-            .keys()
-            .filter_map(named)
-            .find(|sandbox| sandbox.owner == caller.name)?;
-        let sandbox = format!("{}/{name}", found.project);
+        let projects = state.projects.by_name.keys();
+        let mut named = projects
+            .filter_map(|project| state.sandboxes.by_name(project, name)?.1.sandbox.as_ref());
+        let project = &named.find(|sandbox| sandbox.owner == caller.name)?.project;
+
+        let sandbox = format!("{project}/{name}");
+
         let message = format!(
             "no sandbox named `{name}` in project `{}`: the one in project `{}`, which you have left, \
              is named `{sandbox}`",
             state.projects.of_user(&caller.name),
-            found.project
+            project
         );
         Some(Refusal::not_found(message).with_remedy(Remedy::LeaveSandbox { sandbox }))
     }
@@ -130,11 +131,14 @@ impl ControlPlane {
         if !matches!(id.kind(), ResourceKind::Policy | ResourceKind::Ceiling) {
             return None;
         }
+
         let sandboxes = &self.state.sandboxes;
         let key = key_of(id);
         let mut bound =
             sandboxes.references.under(&key).filter_map(|id| sandboxes.get(id)?.sandbox.as_ref());
         bound.find(|sandbox| sandbox.owner == caller.name)?;
+
+        // The caller can no longer see the project, so read the document with an operator's role.
         self.state.resource(&Caller { role: Role::Operator, name: caller.name.clone() }, id).ok()
     }
 

@@ -56,6 +56,7 @@ impl ControlPlane {
         let key = idempotency_for(caller, &set.idempotency_key, set)?;
         check_timeout(set.ttl_s)?;
         self.state.check_access_is_settled(&set.id, &required_owner(caller))?;
+
         let mut restriction = set.restriction.clone();
         restriction.iter_mut().flat_map(|change| &mut change.to).try_for_each(check_restriction)?;
         let pattern = match restriction {
@@ -63,6 +64,7 @@ impl ControlPlane {
             Some(_) if set.pattern.is_empty() => String::new(),
             Some(_) => return Err(Refusal::invalid("give either a pattern or a restriction")),
         };
+
         let command = v1::SetAllowanceCommand {
             id: set.id.clone(),
             pattern,
@@ -104,6 +106,7 @@ impl ControlPlane {
         if self.cluster_version() < Feature::SupplyChain.versions().command {
             return Err(self.version_skew());
         }
+
         let sandboxes = &self.state.sandboxes;
         let key = key_of(id);
         let records = sandboxes.references.under(&key).filter_map(|id| sandboxes.get(id));
@@ -116,6 +119,7 @@ impl ControlPlane {
         if self.cluster_version() < POLICIES {
             return Err(self.version_skew());
         }
+
         let records = self.state.sandboxes.after(None).map(|(_, record)| record);
         let running = records.filter(|it| it.computing).filter_map(|it| it.sandbox.as_ref());
         let mut bound = running.filter(|it| ceiling.name == CLUSTER || ceiling.name == it.project);

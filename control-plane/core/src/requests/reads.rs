@@ -54,8 +54,8 @@ impl ControlPlane {
             Request::ListResourcesIn(kind, project) => self.list_resources(caller, *kind, project),
             Request::SelectProject(name) => self.select_project(caller, name),
             Request::GetSandbox(which) => {
-                let explain = |refusal| self.name_left_behind(caller, which).unwrap_or(refusal);
-                let (_, record) = find(&self.state, caller, which).map_err(explain)?;
+                let (_, record) = find(&self.state, caller, which)
+                    .map_err(|refusal| self.name_left_behind(caller, which).unwrap_or(refusal))?;
                 Ok(Answer::Sandbox(Box::new(self.state.view(record))))
             }
             Request::GetShared { sandbox, .. } => self.get_shared(*sandbox),
@@ -80,10 +80,10 @@ impl ControlPlane {
             }
             Request::GetNode(name) => {
                 let nodes = &self.state.nodes;
-                let found =
+                let entry =
                     nodes.id_of(name).and_then(|id| Some((id, nodes.get(id)?.node.clone()?)));
                 let (id, mut node) =
-                    found.ok_or_else(|| Refusal::not_found(format!("no node `{name}`")))?;
+                    entry.ok_or_else(|| Refusal::not_found(format!("no node `{name}`")))?;
                 if let Some(drain) = &mut node.drain {
                     drain.unfinished = self.queries().unfinished_on(id);
                 }
@@ -96,6 +96,7 @@ impl ControlPlane {
                 let project = self.state.project_of_new(&caller.name, &spec);
                 let digest = self.state.images.resolve(project, spec.image.as_ref());
                 want.near = self.queries().near(&digest.unwrap_or_default());
+
                 let mut explained = explain(self.queries().view(), &want);
                 if !explained.refusal.is_empty() {
                     let refusal = Refusal::no_capacity(explained.refusal);
@@ -228,6 +229,7 @@ fn list(
     let mut wanted = state.sandboxes.after(from).filter(|(_, record)| {
         is_visible(state, caller, record) && in_folder(record, request.folder.as_ref())
     });
+
     let mut page = Vec::new();
     let mut bytes = 0;
     for (id, record) in wanted.by_ref().take(page_limit(request.limit)) {
@@ -237,9 +239,10 @@ fn list(
             break;
         }
     }
-    let more = wanted.next().is_some();
+
+    let has_more = wanted.next().is_some();
     let next_page = match page.last() {
-        Some((id, _)) if more => id.to_vec(),
+        Some((id, _)) if has_more => id.to_vec(),
         _ => Vec::new(),
     };
     Ok(Answer::Sandboxes(v1::ListSandboxesResponse {
@@ -264,26 +267,23 @@ fn ticket(
 ) -> Result<Answer, Refusal> {
     let state = &member.state;
     let identity_revision = state.identity_revision(&caller.name);
-    let for_store = |node, keep| Answer::Ticket {
-        sandbox: None,
-        node: Box::new(node),
-        keep,
-        owner: String::new(),
-        owner_left: false,
-        identity_revision,
-    };
+
+    // A node that fetches an image names its source, or lets the leader choose one.
     if !request.image_digest.is_empty() {
         let source = match request.node_id.as_slice() {
             [] => member.node_with_image(caller, request)?,
             id => node(state, node_id(id)?)?,
         };
-        return Ok(for_store(source, None));
+        return Ok(store_ticket(source, None, identity_revision));
     }
+
+    // Without a sandbox, the ticket opens a node's image store.
     if request.sandbox_id.is_empty() {
         let id = node_id(&request.node_id)?;
-        let keep = request.collect.then(|| used_images(state)).transpose()?;
-        return Ok(for_store(node(state, id)?, keep));
+        let keep = if request.collect { Some(used_images(state)?) } else { None };
+        return Ok(store_ticket(node(state, id)?, keep, identity_revision));
     }
+
     let which = v1::GetSandboxRequest { which: Some(Which::Id(request.sandbox_id.clone())) };
     let (_, record) = find(state, caller, &which)?;
     let sandbox = record.sandbox.clone().unwrap_or_default();
@@ -291,22 +291,35 @@ fn ticket(
     if sandbox.is_deleted() {
         return Err(refusal(&sandbox, Action::Use, Obstacle::Deleting));
     }
+
     let owner = required_owner(&user_of(state, caller));
     let owner_left = !owner.is_empty() && !state.is_member(&owner, &sandbox.project);
     if owner_left && !is_open_to_former_member(&request.purpose) {
         return Err(left_project(&sandbox));
     }
+
     let node = Box::new(node(state, node_id(&sandbox.node_id)?)?);
     let sandbox = Some(Box::new(sandbox));
     Ok(Answer::Ticket { sandbox, node, keep: None, owner, owner_left, identity_revision })
+}
+
+fn store_ticket(node: v1::Node, keep: Option<Vec<String>>, identity_revision: u64) -> Answer {
+    Answer::Ticket {
+        sandbox: None,
+        node: Box::new(node),
+        keep,
+        owner: String::new(),
+        owner_left: false,
+        identity_revision,
+    }
 }
 
 /// Returns the caller's project, or all projects for an operator.
 fn projects(state: &State, caller: &Caller) -> Vec<v1::Project> {
     let own = state.projects.of_user(&caller.name);
     let names = state.projects.by_name.keys().map(String::as_str);
-    let seen = names.filter(|name| caller.role == Role::Operator || *name == own);
-    seen.map(|name| state.project(name)).collect()
+    let visible = names.filter(|name| caller.role == Role::Operator || *name == own);
+    visible.map(|name| state.project(name)).collect()
 }
 
 fn node(state: &State, id: NodeId) -> Result<v1::Node, Refusal> {

@@ -32,13 +32,14 @@ impl ControlPlane {
     pub(super) fn get_resource(&self, caller: &Caller, id: &ResourceId) -> Result<Answer, Refusal> {
         check_id(id)?;
         let id = self.with_project(caller, id.clone());
-        let found = self.read_resource(caller, &id);
-        let mut found =
-            found.or_else(|refusal| self.rules_left_behind(caller, &id).ok_or(refusal))?;
-        if let Some(v1::resource::Status::Node(node)) = &mut found.status {
+        let resource = self.read_resource(caller, &id);
+        let mut resource =
+            resource.or_else(|refusal| self.rules_left_behind(caller, &id).ok_or(refusal))?;
+
+        if let Some(v1::resource::Status::Node(node)) = &mut resource.status {
             self.queries().count_unfinished(node);
         }
-        Ok(Answer::Resource(Box::new(found)))
+        Ok(Answer::Resource(Box::new(resource)))
     }
 
     /// Fills in the caller's project for a policy or a secret.
@@ -58,6 +59,7 @@ impl ControlPlane {
     ) -> Result<Answer, Refusal> {
         let state = &self.state;
         let project = state.selected_project(caller, project)?;
+
         let names: BTreeSet<&str> = match kind {
             ResourceKind::Project | ResourceKind::Quota => {
                 state.projects.by_name.keys().map(String::as_str).collect()
@@ -78,13 +80,14 @@ impl ControlPlane {
                 ));
             }
         };
+
         let has_project = matches!(kind, ResourceKind::Policy | ResourceKind::Secret);
         let project = if has_project { project } else { "" };
-        let read = |name: &str| {
+        let resources = names.into_iter().filter_map(|name| {
             let id = ResourceId { kind: kind.into(), name: name.into(), project: project.into() };
             self.read_resource(caller, &id).ok()
-        };
-        Ok(Answer::Resources(names.into_iter().filter_map(read).collect()))
+        });
+        Ok(Answer::Resources(resources.collect()))
     }
 
     fn read_resource(&self, caller: &Caller, id: &ResourceId) -> Result<v1::Resource, Refusal> {
@@ -115,9 +118,12 @@ impl ControlPlane {
             Refusal::invalid("the spec is missing, or is of another kind than the id")
         })?;
         check_spec(&id.name, &mut spec)?;
+
         if let Kind::Policy(document) | Kind::Ceiling(document) = &spec {
             self.check_document_features(&id, document)?;
         }
+
+        // These checks depend on whether the resource exists. `Err` means that the request creates it.
         match (&spec, self.state.resource(caller, &id).map(|it| it.status)) {
             // Existing names are not checked, because implicit ones follow laxer rules.
             (Kind::Project(_) | Kind::Pool(_) | Kind::User(_), Err(_)) => check_new_name(&id)?,
@@ -129,6 +135,7 @@ impl ControlPlane {
             (Kind::Ceiling(_), Err(_)) => self.check_enforceable(&id)?,
             _ => {}
         }
+
         if id.kind() == ResourceKind::User && is_local(&id.name) {
             return Err(Refusal::invalid(
                 "names such as `uid-0` are reserved for callers on the admin socket: choose another",
@@ -137,6 +144,7 @@ impl ControlPlane {
         if id.kind() == ResourceKind::User {
             self.separate_from_earlier_user(&id.name)?;
         }
+
         command.spec = Some(v1::ResourceSpec { kind: Some(spec) });
         self.queue_proposal(request, Some(key), What::ChangeResource(command));
         Ok(())
@@ -155,6 +163,7 @@ impl ControlPlane {
         if wanted.memory_mib != shape.memory_mib {
             self.policy_checks.check_memory_of(&self.state, &id, &owner, wanted.memory_mib)?;
         }
+
         if desired == sandbox.desired {
             return Ok(());
         }
@@ -176,6 +185,7 @@ impl ControlPlane {
             // The state machine needs an operator's name only to prevent a lockout.
             command.caller.clear();
         }
+
         let what = match &command.id {
             Some(id) if self.records_removal(id) => What::RemoveUser(command),
             _ => What::ChangeResource(command),
@@ -196,6 +206,7 @@ impl ControlPlane {
         check_id(&id)?;
         let id = self.with_project(caller, id);
         let may_change = by_operator || id.project == self.state.projects.of_user(&caller.name);
+
         match id.kind() {
             ResourceKind::Image if !may_change => return Err(operators_only()),
             ResourceKind::Policy | ResourceKind::Secret if !may_change => {
@@ -206,6 +217,7 @@ impl ControlPlane {
             ResourceKind::Policy => check_own_policy(&id.name)?,
             _ => {}
         }
+
         let id = Some(id);
         let caller = caller.name.clone();
         Ok(v1::ChangeResourceCommand { id, spec: None, expect_version, caller, by_operator })
@@ -309,9 +321,12 @@ fn check_project(project: &v1::ProjectSpec) -> Result<(), Refusal> {
         "the local image cannot be a project's default, because only its user may export it: name \
          another image",
     )?;
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:@[]".contains(&byte);
+
+    let is_plain = default_image
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_./:@[]".contains(&byte));
     require(
-        default_image.len() <= TEXT_MAX && default_image.bytes().all(is_plain),
+        default_image.len() <= TEXT_MAX && is_plain,
         &format!("a default image is a name such as `debian:12`, of at most {TEXT_MAX} bytes"),
     )
 }
@@ -326,6 +341,7 @@ fn check_pool(pool: &mut v1::PoolSpec) -> Result<(), Refusal> {
             "a minimum size and an idle timeout apply only to an autoscaled pool: set a maximum size too",
         );
     };
+
     require(max <= POOL_SIZE_MAX, &format!("a pool has at most {POOL_SIZE_MAX} nodes"))?;
     require(min <= max, &format!("the minimum size {min} is above the maximum size {max}"))
 }

@@ -25,7 +25,9 @@ impl ControlPlane {
         if certified == caller.role {
             self.note_role(&caller);
         }
-        // A node lets the holder of an operator's certificate read every image in its store.
+
+        // A node trusts the certificate, and lets an operator read every image in its store. A demoted
+        // operator who still has that certificate must therefore get no ticket for a store.
         let is_for_store = matches!(request, Request::IssueTicket(it) if it.sandbox_id.is_empty());
         if is_for_store && (certified, caller.role) == (Role::Operator, Role::User) {
             return Err(Refusal::precondition(format!(
@@ -45,8 +47,9 @@ caller.name
             Role::Operator => TokenRole::Operator,
             Role::Node | Role::Member | Role::Stranger => return,
         };
-        let seen = self.seen_roles.get(&caller.name).copied();
-        let is_news = seen != Some(role) && seen != Some(TokenRole::Operator);
+
+        let known = self.seen_roles.get(&caller.name).copied();
+        let is_news = known != Some(role) && known != Some(TokenRole::Operator);
         if is_news
             && self.state.has_user(&caller.name)
             && self.state.projects.role_of(&caller.name).assigned == 0
@@ -55,12 +58,12 @@ caller.name
         }
     }
 
-    /// Returns the role that is assigned to a user, else the highest one that they are known to hold.
+    /// Returns the role that is assigned to a user, else the highest one that they are known to have.
     pub(super) fn known_role(&self, user: &str) -> TokenRole {
         let record = self.state.projects.role_of(user);
         match (record.assigned(), record.enrolled(), self.seen_roles.get(user).copied()) {
-            (TokenRole::Unspecified, TokenRole::Unspecified, Some(seen))
-            | (TokenRole::Unspecified, _, Some(seen @ TokenRole::Operator)) => seen,
+            (TokenRole::Unspecified, TokenRole::Unspecified, Some(presented))
+            | (TokenRole::Unspecified, _, Some(presented @ TokenRole::Operator)) => presented,
             (TokenRole::Unspecified, enrolled, _) => enrolled,
             (assigned, ..) => assigned,
         }
@@ -74,6 +77,7 @@ caller.name
         let Some(role) = token.map(v1::TokenRecord::role).filter(|role| is_person(*role)) else {
             return;
         };
+
         let projects = &self.state.projects;
         let is_first_operator = projects.users.is_empty() && role == TokenRole::Operator;
         let records_roles = is_first_operator || !projects.roles.is_empty();

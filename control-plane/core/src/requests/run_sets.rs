@@ -42,9 +42,11 @@ impl ControlPlane {
         if self.cluster_version() < AGENTS {
             return Err(self.version_skew());
         }
+
         let owner = required_owner(caller);
         let is_retry = self.state.dedup.stored_response(&key).is_some();
         let has_base = is_retry || self.check_source(&spec, &owner)?;
+
         let command = v1::CreateRunSetCommand {
             id: self.new_id().to_vec(),
             spec: Some(spec),
@@ -66,6 +68,7 @@ impl ControlPlane {
             return Err(Refusal::invalid("a service cannot be a run set's source: use its owner"));
         }
         self.policy_checks.check_template(&self.state, &source.project, &template)?;
+
         // The base is of use only if an attempt fits next to it.
         let Err(refusal) = self.queries().fork_room(&source, 2).and_then(|room| room.need(2))
         else {
@@ -78,9 +81,13 @@ impl ControlPlane {
             );
             return Err(Refusal { message, ..refusal });
         }
-        let nodes = || self.state.nodes.iter().filter_map(|(_, record)| record.node.as_ref());
-        let runs_jobs = nodes().any(|node| features::missing(node, &[NodeFeature::Jobs]).is_none());
-        match nodes().next() {
+
+        // Without a base the attempts start from the image, on any node that supports jobs.
+        let mut nodes =
+            self.state.nodes.iter().filter_map(|(_, record)| record.node.as_ref()).peekable();
+        let first = nodes.peek().copied();
+        let runs_jobs = nodes.any(|node| features::missing(node, &[NodeFeature::Jobs]).is_none());
+        match first {
             Some(node) if !runs_jobs => Err(features::unsupported(node, NodeFeature::Jobs)),
             _ => Ok(false),
         }
@@ -114,15 +121,16 @@ impl ControlPlane {
 
     pub(super) fn get_run_set(&self, caller: &Caller, path: &str) -> Result<Answer, Refusal> {
         let sets = &self.state.run_sets;
-        let found = match path.parse::<RunSetId>() {
+        let set = match path.parse::<RunSetId>() {
             Ok(id) => sets.get(id),
             Err(_) => {
-                let own = || (self.state.projects.of_user(&caller.name), path);
-                let (project, name) = path.rsplit_once('/').unwrap_or_else(own);
+                let (project, name) = path
+                    .rsplit_once('/')
+                    .unwrap_or_else(|| (self.state.projects.of_user(&caller.name), path));
                 sets.by_name(project, name)
             }
         };
-        match found.filter(|set| can_see(caller, set)) {
+        match set.filter(|set| can_see(caller, set)) {
             Some(set) => Ok(Answer::RunSet(Box::new(set.clone()))),
             None => Err(Refusal::not_found(format!("no run set `{}`", excerpt(path)))),
         }
@@ -135,6 +143,7 @@ impl ControlPlane {
         };
         let records = self.state.run_sets.by_id.range((from, Bound::Unbounded));
         let sets = records.filter_map(|(_, record)| record.run_set.as_ref());
+
         let mut response = v1::ListRunSetsResponse::default();
         let mut bytes = 0;
         for set in sets.filter(|set| can_see(caller, set)) {
@@ -166,6 +175,7 @@ fn check_spec(spec: &v1::RunSetSpec) -> Result<(), Refusal> {
             excerpt(name)
         )));
     }
+
     let count = spec.items.len();
     let size = spec.encoded_len();
     if !(1..=ATTEMPTS_MAX).contains(&count) {
@@ -178,6 +188,7 @@ fn check_spec(spec: &v1::RunSetSpec) -> Result<(), Refusal> {
              inputs in files"
         )));
     }
+
     if StopOn::try_from(spec.stop_on).is_err() {
         return Err(Refusal::invalid("unknown stop condition: upgrade the control plane"));
     }
@@ -186,6 +197,7 @@ fn check_spec(spec: &v1::RunSetSpec) -> Result<(), Refusal> {
     }
     check_timeout(spec.timeout_s)?;
     check_timeout(spec.wait_s)?;
+
     for (number, item) in (1..).zip(&spec.items) {
         check_item(item, &spec.check).map_err(|refusal| Refusal {
             message: format!("attempt {number}: {refusal}"),
@@ -214,6 +226,7 @@ fn check_command(what: &str, argv: &[Vec<u8>], env: &[Vec<u8>]) -> Result<(), Re
             "an argument of {what} has a NUL or more than {ENV_ENTRY_MAX} bytes: put it in a file"
         )));
     }
+
     let size: usize = argv.iter().chain(env).map(|it| it.len() + ARGUMENT_OVERHEAD).sum();
     if size > JOB_BYTES_MAX {
         return Err(Refusal::invalid(format!(

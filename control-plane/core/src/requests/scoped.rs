@@ -48,12 +48,14 @@ fn check_rights_within(scope: &TokenScope, spec: &mut v1::SandboxSpec) -> Result
         spec.policy.clone_from(&scope.policy);
     }
     check_rights(spec)?;
+
     if spec.policy != scope.policy && spec.policy != NO_NETWORK {
         return Err(Refusal::forbidden(format!(
             "the scoped token is limited to the policy `{}`: use that one",
             scope.policy
         )));
     }
+
     let lists =
         [("destination", &spec.allow, &scope.allow), ("secret", &spec.secrets, &scope.secrets)];
     for (kind, wanted, permitted) in lists {
@@ -83,13 +85,11 @@ fn is_read(request: &Request) -> bool {
 
 /// Returns whether a request reads what all users of a project can see.
 fn reads_project(request: &Request) -> bool {
-    use ResourceKind::{Ceiling, Image, Node, Policy, Pool, Project, Quota, Secret};
-    let is_shared =
-        |kind| matches!(kind, Project | Quota | Pool | Node | Image | Policy | Ceiling | Secret);
     match request {
         Request::GetResource(id) => is_shared(id.kind()),
         Request::ListResources(kind) | Request::ListResourcesIn(kind, _) => is_shared(*kind),
         Request::SupplyChain(request) => request.reads_project(),
+
         _ => matches!(
             request,
             Request::ListImages
@@ -104,6 +104,52 @@ fn reads_project(request: &Request) -> bool {
                 | Request::ListMembers
                 | Request::ClusterStatus
         ),
+    }
+}
+
+/// Returns whether all users of a project can see its resources of this kind.
+fn is_shared(kind: ResourceKind) -> bool {
+    use ResourceKind::{Ceiling, Image, Node, Policy, Pool, Project, Quota, Secret};
+    matches!(kind, Project | Quota | Pool | Node | Image | Policy | Ceiling | Secret)
+}
+
+/// Checks the writes of one token's holder against its scope.
+struct ScopeCheck<'a> {
+    member: &'a ControlPlane,
+    caller: &'a Caller,
+    token: TokenId,
+    scope: &'a TokenScope,
+}
+
+impl ScopeCheck<'_> {
+    /// A sandbox outside the scope is reported as missing, whichever verbs the token has.
+    fn on_sandbox(&self, verb: Verb, id: &[u8]) -> Result<(), Refusal> {
+        self.member.check_covered(self.token, id)?;
+        require(self.scope, verb)
+    }
+
+    fn on_checkpoint(&self, verb: Verb, id: &[u8]) -> Result<(), Refusal> {
+        find_checkpoint(&self.member.state, self.caller, Some(&Which::Id(id.to_vec())))?;
+        require(self.scope, verb)
+    }
+
+    /// Checks a new sandbox, and gives it the scope's policy unless it has one.
+    fn create(&self, spec: &mut v1::SandboxSpec) -> Result<(), Refusal> {
+        if let Some(storage) = &spec.storage {
+            // Named disks contain the data of the whole project.
+            if !storage.disks.is_empty() || !storage.arriving_move_id.is_empty() {
+                return Err(outside_scope());
+            }
+            if !storage.from_checkpoint.is_empty() {
+                self.on_checkpoint(Verb::Create, &storage.from_checkpoint)?;
+            }
+        }
+
+        match &spec.service {
+            Some(service) => self.on_sandbox(Verb::Create, &service.owner_id)?,
+            None => require(self.scope, Verb::Create)?,
+        }
+        check_rights_within(self.scope, spec)
     }
 }
 
@@ -126,24 +172,29 @@ impl ControlPlane {
     }
 
     /// Returns the caller and the request with which the leader continues, or `None` if the request
-    /// is queued. Those of other callers than holders pass unchanged.
+    /// is queued. The request of a caller without a scoped token passes unchanged.
     pub(super) fn narrow(
         &mut self,
         id: RequestId,
         caller: Caller,
         mut request: Request,
     ) -> Result<Option<(Caller, Request)>, Refusal> {
-        let held = held_by(&caller);
-        if enrolls(&request).is_some() || held.is_some() && is_read(&request) {
+        let token = held_by(&caller);
+        // A holder's enrollment changes no state, so it is served like a read.
+        if enrolls(&request).is_some() || token.is_some() && is_read(&request) {
             self.reads.fresh.push(Read::Request(id, caller, Box::new(request)));
             return Ok(None);
         }
-        let Some(token) = held else { return Ok(Some((caller, request))) };
+
+        let Some(token) = token else { return Ok(Some((caller, request))) };
         let scope = scope_of(self.valid_token(token)?);
         let user = user_of(&self.state, &caller);
+
+        // Mark the idempotency key with the token, because the write continues under the user's name.
         let key = self.check_write(&caller, token, &scope, &mut request)?;
         check_key(key)?;
         *key = marked_key(token, key);
+
         match request {
             Request::CreateScopedToken { request, id: new, secret_sha256 } => {
                 self.create_scoped_token(id, &user, Some(token), request, (new, secret_sha256))?;
@@ -169,86 +220,65 @@ impl ControlPlane {
         scope: &TokenScope,
         request: &'a mut Request,
     ) -> Result<&'a mut Vec<u8>, Refusal> {
-        let on_sandbox = |verb, id: &[u8]| {
-            self.check_covered(token, id)?;
-            require(scope, verb)
-        };
-        let on_checkpoint = |verb, id: &[u8]| {
-            find_checkpoint(&self.state, caller, Some(&Which::Id(id.to_vec())))?;
-            require(scope, verb)
-        };
-        let create = |spec: &mut v1::SandboxSpec| {
-            if let Some(storage) = &spec.storage {
-                // Named disks hold the data of the whole project.
-                if !storage.disks.is_empty() || !storage.arriving_move_id.is_empty() {
-                    return Err(outside_scope());
-                }
-                if !storage.from_checkpoint.is_empty() {
-                    on_checkpoint(Verb::Create, &storage.from_checkpoint)?;
-                }
-            }
-            match &spec.service {
-                Some(service) => on_sandbox(Verb::Create, &service.owner_id)?,
-                None => require(scope, Verb::Create)?,
-            }
-            check_rights_within(scope, spec)
-        };
+        let check = ScopeCheck { member: self, caller, token, scope };
         match request {
             Request::CreateSandbox(it) => {
-                create(it.spec.get_or_insert_default()).map(|()| &mut it.idempotency_key)
+                check.create(it.spec.get_or_insert_default()).map(|()| &mut it.idempotency_key)
             }
-            Request::CreateGang(it) => {
-                it.specs.iter_mut().try_for_each(create).map(|()| &mut it.idempotency_key)
-            }
+            Request::CreateGang(it) => it
+                .specs
+                .iter_mut()
+                .try_for_each(|spec| check.create(spec))
+                .map(|()| &mut it.idempotency_key),
             Request::ForkSandbox(it) => {
-                on_sandbox(Verb::Create, &it.id).map(|()| &mut it.idempotency_key)
+                check.on_sandbox(Verb::Create, &it.id).map(|()| &mut it.idempotency_key)
             }
             Request::SetDesired(it) => {
                 let deletes = it.desired().action() == Some(Action::Delete);
                 let verb = if deletes { Verb::Remove } else { Verb::Stop };
-                on_sandbox(verb, &it.id).map(|()| &mut it.idempotency_key)
+                check.on_sandbox(verb, &it.id).map(|()| &mut it.idempotency_key)
             }
             Request::SetExpiry(it) => {
-                on_sandbox(Verb::Stop, &it.id).map(|()| &mut it.idempotency_key)
+                check.on_sandbox(Verb::Stop, &it.id).map(|()| &mut it.idempotency_key)
             }
             Request::ResizeSandbox(it) => {
-                on_sandbox(Verb::Stop, &it.id).map(|()| &mut it.idempotency_key)
+                check.on_sandbox(Verb::Stop, &it.id).map(|()| &mut it.idempotency_key)
             }
             Request::StopForRestart(step) | Request::BootSandbox(step) => {
-                on_sandbox(Verb::Stop, &step.id).map(|()| &mut step.idempotency_key)
+                check.on_sandbox(Verb::Stop, &step.id).map(|()| &mut step.idempotency_key)
             }
             Request::SleepSandbox(sleep) => {
-                on_sandbox(Verb::Stop, &sleep.id).map(|()| &mut sleep.idempotency_key)
+                check.on_sandbox(Verb::Stop, &sleep.id).map(|()| &mut sleep.idempotency_key)
             }
             Request::SetIdleTimeout(set) => {
-                on_sandbox(Verb::Stop, &set.id).map(|()| &mut set.idempotency_key)
+                check.on_sandbox(Verb::Stop, &set.id).map(|()| &mut set.idempotency_key)
             }
             Request::WakeSandbox(wake) => {
-                on_sandbox(Verb::Exec, &wake.id).map(|()| &mut wake.idempotency_key)
+                check.on_sandbox(Verb::Exec, &wake.id).map(|()| &mut wake.idempotency_key)
             }
             // Lifting a restriction gives no more than a new sandbox of this token would have.
             Request::SetAllowance(set)
                 if set.restriction.is_some() && self.has_created(token, &set.id) =>
             {
-                on_sandbox(Verb::Create, &set.id).map(|()| &mut set.idempotency_key)
+                check.on_sandbox(Verb::Create, &set.id).map(|()| &mut set.idempotency_key)
             }
-            Request::CreateShare { request, .. } => {
-                on_sandbox(Verb::Exec, &request.sandbox_id).map(|()| &mut request.idempotency_key)
-            }
-            Request::DeleteShare(delete) => {
-                on_sandbox(Verb::Exec, &delete.sandbox_id).map(|()| &mut delete.idempotency_key)
-            }
-            Request::Storage(StorageRequest::CreateCheckpoint(create)) => {
-                on_sandbox(Verb::Create, &create.sandbox_id).map(|()| &mut create.idempotency_key)
-            }
+            Request::CreateShare { request, .. } => check
+                .on_sandbox(Verb::Exec, &request.sandbox_id)
+                .map(|()| &mut request.idempotency_key),
+            Request::DeleteShare(delete) => check
+                .on_sandbox(Verb::Exec, &delete.sandbox_id)
+                .map(|()| &mut delete.idempotency_key),
+            Request::Storage(StorageRequest::CreateCheckpoint(create)) => check
+                .on_sandbox(Verb::Create, &create.sandbox_id)
+                .map(|()| &mut create.idempotency_key),
             Request::Storage(StorageRequest::DeleteCheckpoint(delete)) => {
-                on_checkpoint(Verb::Remove, &delete.id).map(|()| &mut delete.idempotency_key)
+                check.on_checkpoint(Verb::Remove, &delete.id).map(|()| &mut delete.idempotency_key)
             }
             Request::Storage(StorageRequest::Restore(restore)) => {
-                on_sandbox(Verb::Stop, &restore.id).map(|()| &mut restore.idempotency_key)
+                check.on_sandbox(Verb::Stop, &restore.id).map(|()| &mut restore.idempotency_key)
             }
             Request::Storage(StorageRequest::Move(request)) => {
-                on_sandbox(Verb::Stop, &request.id).map(|()| &mut request.idempotency_key)
+                check.on_sandbox(Verb::Stop, &request.id).map(|()| &mut request.idempotency_key)
             }
             Request::PutImage(it) => require(scope, Verb::Images).map(|()| &mut it.idempotency_key),
             Request::DeleteImage(delete) => {
@@ -257,10 +287,10 @@ impl ControlPlane {
             Request::CreateScopedToken { request, .. } => Ok(&mut request.idempotency_key),
             Request::RevokeScopedToken(it) => {
                 let target = crate::state::tenants::tokens::token_id(&it.token_id)?;
-                match self.state.scoped_tokens.lineage(target).any(|id| id == token) {
-                    true => Ok(&mut it.idempotency_key),
-                    false => Err(manage::no_token(target)),
+                if !self.state.scoped_tokens.lineage(target).any(|id| id == token) {
+                    return Err(manage::no_token(target));
                 }
+                Ok(&mut it.idempotency_key)
             }
             Request::Storage(
                 StorageRequest::SetTransit(_)
@@ -355,6 +385,7 @@ impl ControlPlane {
         if let Some((id, used)) = enrolls(request) {
             return self.admit_holder(id, used).map(Some);
         }
+
         let Some(id) = held_by(caller) else { return Ok(None) };
         let scope = scope_of(self.valid_token(id)?);
         match request {
@@ -383,6 +414,7 @@ impl ControlPlane {
                 "this name is reserved for a scoped token: choose another",
             ));
         }
+
         let record = self.state.scoped_tokens.record(id);
         record.filter(|record| record.secret_sha256 == used.secret_sha256).ok_or_else(ended)?;
         Ok(Answer::Admitted {

@@ -25,8 +25,9 @@ impl ControlPlane {
         if !link_sha256.is_empty() {
             check_digest(&link_sha256)?;
         }
+
         let life = if link { LINK_LIFE } else { SESSION_LIFE };
-        let created = v1::SessionRecord {
+        let session = v1::SessionRecord {
             secret_sha256,
             user: caller.name.clone(),
             operator,
@@ -37,7 +38,7 @@ impl ControlPlane {
         let command = v1::ChangeSessionCommand {
             user: caller.name.clone(),
             ended_sha256: link_sha256,
-            created: Some(created),
+            created: Some(session),
         };
         self.queue_proposal(id, Some(key), What::ChangeSession(command));
         Ok(())

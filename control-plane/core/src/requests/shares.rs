@@ -34,6 +34,7 @@ impl ControlPlane {
                 SHARE_LIFE_MAX.as_secs() / (24 * 3600)
             )));
         }
+
         let share = Share {
             id: self.new_id().to_vec(),
             port,
@@ -44,6 +45,7 @@ impl ControlPlane {
             issued_ms,
             ..Share::default()
         };
+
         let command = v1::ShareCommand {
             sandbox_id,
             owner: required_owner(caller),
@@ -78,6 +80,7 @@ impl ControlPlane {
         if sandbox.is_deleted() {
             return Err(no_sandbox(id));
         }
+
         let now_ms = self.time_ms();
         sandbox.shares.retain(|share| end_ms(share) > now_ms && self.may_enter(share, record));
         Ok(Answer::Sandbox(Box::new(sandbox)))
@@ -89,6 +92,7 @@ impl ControlPlane {
         let creator = self.state.with_assigned_role(Caller { role, name: share.creator.clone() });
         let user = user_of(&self.state, &creator);
         let project = record.sandbox.as_ref().map_or("", |sandbox| &sandbox.project);
+
         self.check_holder(&creator).is_ok()
             && is_visible(&self.state, &creator, record)
             && (user.role == Role::Operator || self.state.is_member(&user.name, project))

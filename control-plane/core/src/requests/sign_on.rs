@@ -39,6 +39,7 @@ impl ControlPlane {
                 "`{user}` has {TOKENS_MAX} unused codes or join tokens: use one, or wait five minutes"
             )));
         }
+
         let role = if request.is_operator { TokenRole::Operator } else { TokenRole::User };
         let now_ms = self.time_ms();
         let token = request.wants_token.then(|| v1::TokenRecord {
@@ -50,6 +51,7 @@ impl ControlPlane {
             uses_left: 1,
             name: user.clone(),
         });
+
         let expires_ms = now_ms.saturating_add(request.session_s.saturating_mul(1000));
         let command = v1::SignOnCommand {
             record: Some(v1::SignOnRecord { user, issuer, subject, expires_ms }),
@@ -63,16 +65,18 @@ impl ControlPlane {
 
     /// Refuses a user who is revoked or whose single sign-on has expired, and their tokens' holders.
     /// Certificates renew themselves, so without this nobody would lose access by leaving a group.
-    pub(crate) fn check_signed_on(&self, caller: &Caller) -> Result<(), Refusal> {
+    pub(super) fn check_signed_on(&self, caller: &Caller) -> Result<(), Refusal> {
         self.check_not_revoked(caller)?;
         if self.state.sign_ons.is_empty() || !matches!(caller.role, Role::User | Role::Operator) {
             return Ok(());
         }
+
         let user = user_of(&self.state, caller).name;
         let end_ms = self.state.sign_ons.get(&user).map_or(0, |record| record.expires_ms);
         if end_ms == 0 || end_ms > self.time_ms() {
             return Ok(());
         }
+
         let message = format!("the single sign-on session of `{user}` has expired: sign on again");
         Err(Refusal::unauthenticated(message).with_remedy(Remedy::SignOn))
     }

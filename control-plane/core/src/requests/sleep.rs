@@ -34,25 +34,25 @@ impl ControlPlane {
     ) -> Result<(), Refusal> {
         let key = idempotency_for(caller, &request.idempotency_key, &request)?;
         let owner = required_owner(caller);
-        let record = self.state.sandboxes.owned(&request.id, &owner).ok();
-        let sandbox = record.and_then(|(_, record)| record.sandbox.as_ref());
-        let woken = sandbox.map(|sandbox| self.state.woken_with(sandbox));
+
+        // Waking is a start, so it gets the checks of one.
+        let woken =
+            self.owned_sandbox(&request.id, &owner).map(|sandbox| self.state.woken_with(sandbox));
         if let Some(woken) = woken.filter(|woken| woken.wakes_on_use())
             && self.state.dedup.stored_response(&key).is_none()
         {
             let desired = Desired::Running.into();
             let id = woken.id.clone();
-            self.policy_checks.check_start(
-                &self.state,
-                &v1::SetDesiredCommand {
-                    id,
-                    desired,
-                    expect_generation: 0,
-                    owner,
-                    keep_disk: false,
-                },
-            )?;
+            let start = v1::SetDesiredCommand {
+                id,
+                desired,
+                expect_generation: 0,
+                owner,
+                keep_disk: false,
+            };
+            self.policy_checks.check_start(&self.state, &start)?;
         }
+
         self.queue_sleep(id, caller, key, request.id, Action::Wake(true));
         Ok(())
     }

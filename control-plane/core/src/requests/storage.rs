@@ -41,9 +41,6 @@ impl ControlPlane {
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
         let owner = required_owner(&caller);
-        let command = |change| {
-            Ok(StorageCommand { owner: owner.clone(), what: Some(change), ..Default::default() })
-        };
         match &request {
             StorageRequest::CreateCheckpoint(create) => {
                 self.write_storage(id, &caller, (&create.idempotency_key, create), |core| {
@@ -52,24 +49,29 @@ impl ControlPlane {
                         if core.cluster_version() < REMOVED_DISKS {
                             return Err(core.version_skew());
                         }
-                        return command(Change::CaptureRemoved(create.sandbox_id.clone()));
+                        return Ok(command_of(
+                            &owner,
+                            Change::CaptureRemoved(create.sandbox_id.clone()),
+                        ));
                     }
+
                     if create.displaced_node.is_empty() {
                         core.check_guest_is_current(&create.sandbox_id, &owner)?;
                     } else {
                         check_name("a node", &create.displaced_node)?;
                     }
-                    command(Change::Order(v1::OrderCheckpointCommand {
+                    let order = v1::OrderCheckpointCommand {
                         sandbox_id: create.sandbox_id.clone(),
                         kind: CheckpointKind::Manual.into(),
                         name: create.name.clone(),
                         displaced_node: create.displaced_node.clone(),
-                    }))
+                    };
+                    Ok(command_of(&owner, Change::Order(order)))
                 })
             }
             StorageRequest::DeleteCheckpoint(delete) => {
                 self.write_storage(id, &caller, (&delete.idempotency_key, delete), |_| {
-                    command(Change::DeleteCheckpoint(delete.id.clone()))
+                    Ok(command_of(&owner, Change::DeleteCheckpoint(delete.id.clone())))
                 })
             }
             StorageRequest::Restore(restore) => {
@@ -85,12 +87,12 @@ impl ControlPlane {
             StorageRequest::SetTransit(set) => {
                 self.write_storage(id, &caller, (&set.idempotency_key, set), |_| {
                     let step = v1::SetTransitRequest { idempotency_key: Vec::new(), ..set.clone() };
-                    command(Change::Transit(step))
+                    Ok(command_of(&owner, Change::Transit(step)))
                 })
             }
             StorageRequest::CreateDisk(create) => {
                 self.write_storage(id, &caller, (&create.idempotency_key, create), |core| {
-                    command(Change::CreateDisk(core.new_disk(&caller, create)?))
+                    Ok(command_of(&owner, Change::CreateDisk(core.new_disk(&caller, create)?)))
                 })
             }
             StorageRequest::DeleteDisk(delete) => {
@@ -98,7 +100,7 @@ impl ControlPlane {
                     let charges_disks = core.charges_disk(&delete.id);
                     Ok(StorageCommand {
                         charges_disks,
-                        ..command(Change::DeleteDisk(delete.id.clone()))?
+                        ..command_of(&owner, Change::DeleteDisk(delete.id.clone()))
                     })
                 })
             }
@@ -128,6 +130,7 @@ impl ControlPlane {
         if self.cluster_version() < CHECKPOINTS {
             return Err(self.version_skew());
         }
+
         let command = match self.state.dedup.stored_response(&key) {
             Some(_) => StorageCommand::default(),
             None => plan(self)?,
@@ -148,6 +151,7 @@ impl ControlPlane {
                 "only an operator may create a disk in another project",
             ));
         }
+
         Ok(v1::Disk {
             name: request.name.clone(),
             project: project.to_owned(),
@@ -174,12 +178,15 @@ impl ControlPlane {
             }
             _ => {}
         }
+
+        // Progress is soft state, and never reaches the log.
         let checkpoint = checkpoint_id(&report.checkpoint_id)?;
         if let Some(Outcome::Progress(progress)) = report.outcome {
             self.transfers.record(&self.state, &node.name, checkpoint, progress);
             effects.push(Effect::Answer(id, Ok(Answer::Done)));
             return Ok(());
         }
+
         self.check_fetch_is_current(&node.name, report)?;
         let report = checked_report(v1::ReportCheckpointRequest { fetch_id: 0, ..report.clone() })?;
         let parts = match &report.outcome {
@@ -188,16 +195,18 @@ impl ControlPlane {
         };
         let charges_disks = parts.iter().any(|part| self.charges_disk(&part.disk_id));
 
-        // Only under the revised rules does a disk's new content name its writer.
+        // A disk's new content records its writer only under the revised rules, so change to them first.
         if parts.iter().any(|part| !part.disk_id.is_empty()) {
             self.scheduler().propose_revised_rules();
         }
 
         let report = Some(report);
         if self.cluster_version() < CHECKPOINTS {
-            // A member that is joining has no version yet. The node must not discard its work.
+            // The version may be low only because a joining member has none yet. Refuse with a temporary
+            // error, so that the node retries instead of discarding its checkpoint.
             return Err(Refusal::unavailable(self.version_skew().message));
         }
+
         let change = Change::Report(v1::ReportCheckpointCommand { node: node.name, report });
         let defers_copy = self.state.nodes.by_id.len() > PEERS_EXAMINED_MAX
             && self.cluster_version() >= CHECKPOINT_CONTENTS;
@@ -244,16 +253,17 @@ impl ControlPlane {
         sandbox_id: &[u8],
     ) -> Result<(), Refusal> {
         let node_id = self.state.nodes.id_of(&node.name).map(|node| node.to_vec());
-        let is_eligible = |sandbox: &v1::Sandbox| {
+        let is_eligible = self.state.sandbox(sandbox_id).is_some_and(|sandbox| {
             node_id.as_ref() == Some(&sandbox.node_id)
                 && interval_s(sandbox) != 0
                 && sandbox.is_live()
-        };
-        if !self.state.sandbox(sandbox_id).is_some_and(is_eligible) {
+        });
+        if !is_eligible {
             return Err(Refusal::not_found(
                 "the node runs no such sandbox with automatic checkpoints",
             ));
         }
+
         let order = v1::OrderCheckpointCommand {
             sandbox_id: sandbox_id.to_vec(),
             kind: CheckpointKind::Automatic.into(),
@@ -264,6 +274,10 @@ impl ControlPlane {
         self.queue_proposal(id, None, What::Storage(command));
         Ok(())
     }
+}
+
+fn command_of(owner: &str, change: Change) -> StorageCommand {
+    StorageCommand { owner: owner.to_owned(), what: Some(change), ..Default::default() }
 }
 
 fn checked_move(mut request: v1::MoveSandboxRequest) -> Result<v1::MoveSandboxRequest, Refusal> {
@@ -283,7 +297,6 @@ fn checked_move(mut request: v1::MoveSandboxRequest) -> Result<v1::MoveSandboxRe
 fn checked_report(
     mut report: v1::ReportCheckpointRequest,
 ) -> Result<v1::ReportCheckpointRequest, Refusal> {
-    let shorten = |text: &mut String| text.truncate(text.floor_char_boundary(PROBLEM_MAX));
     match &mut report.outcome {
         None => return Err(Refusal::invalid("the report has no outcome")),
         Some(Outcome::Taken(taken)) => {
@@ -307,6 +320,10 @@ fn checked_report(
         ) => {}
     }
     Ok(report)
+}
+
+fn shorten(problem: &mut String) {
+    problem.truncate(problem.floor_char_boundary(PROBLEM_MAX));
 }
 
 fn is_well_formed(part: &v1::CheckpointPart) -> bool {

@@ -15,30 +15,30 @@ pub(super) struct Subject<'a> {
     pub(super) id: &'a [u8],
     /// The request's column in the lifecycle's table, if it has one.
     pub(super) action: Option<Action>,
-    pub(super) effect: Effect,
+    pub(super) impact: Impact,
 }
 
 /// A request's use of the resources and rights of the sandbox's project.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Effect {
+pub(super) enum Impact {
     /// It runs the sandbox, extends its life or its rights, or derives something from it.
     Uses,
     /// It ends or undoes something. An owner who has left the project may still do that.
     GivesUp,
 }
 
-fn one(id: &[u8], action: impl Into<Option<Action>>, effect: Effect) -> Vec<Subject<'_>> {
-    vec![Subject { id, action: action.into(), effect }]
+fn one(id: &[u8], action: impl Into<Option<Action>>, impact: Impact) -> Vec<Subject<'_>> {
+    vec![Subject { id, action: action.into(), impact }]
 }
 
 fn owner_of(spec: &v1::SandboxSpec) -> Vec<Subject<'_>> {
     let service = spec.service.iter();
-    service.flat_map(|service| one(&service.owner_id, Action::AddService, Effect::Uses)).collect()
+    service.flat_map(|service| one(&service.owner_id, Action::AddService, Impact::Uses)).collect()
 }
 
 /// Returns the sandboxes that a request names by their ids.
 pub(super) fn subjects(request: &Request) -> Vec<Subject<'_>> {
-    use Effect::{GivesUp, Uses};
+    use Impact::{GivesUp, Uses};
     match request {
         Request::SetDesired(set) => {
             one(&set.id, set.desired().action(), if set.desired().is_up() { Uses } else { GivesUp })
@@ -132,7 +132,7 @@ pub(super) fn subjects(request: &Request) -> Vec<Subject<'_>> {
 }
 
 fn of_storage(request: &StorageRequest) -> Vec<Subject<'_>> {
-    use Effect::{GivesUp, Uses};
+    use Impact::{GivesUp, Uses};
     match request {
         StorageRequest::CreateCheckpoint(create) => {
             one(&create.sandbox_id, Action::Checkpoint, Uses)

@@ -61,6 +61,7 @@ impl ControlPlane {
                 return Ok(());
             }
         };
+
         self.queue_proposal(id, key, command(what));
         Ok(())
     }
@@ -101,6 +102,7 @@ impl ControlPlane {
                 return Err(Refusal::invalid("a write was routed as a read"));
             }
         };
+
         Ok(Answer::SupplyChain(answer))
     }
 
@@ -172,6 +174,7 @@ impl ControlPlane {
         if !expect.is_empty() {
             check_digest(&expect)?;
         }
+
         Ok(What::SetAttestations(v1::SetAttestationsCommand {
             project: self.attesting_project(&actor, &digest)?.to_owned(),
             actor_project: self.acting(&actor)?.1.to_owned(),

@@ -23,7 +23,7 @@ const NODES_MAX: usize = 1000;
 const AT_ONCE_MAX: u32 = 1000;
 
 impl ControlPlane {
-    pub(crate) fn queue_proposal(
+    pub(super) fn queue_proposal(
         &mut self,
         id: RequestId,
         idempotency: Option<Idempotency>,
@@ -43,6 +43,7 @@ impl ControlPlane {
             let folder = named.ok_or_else(|| Refusal::invalid("specify both folders"))?;
             crate::admission::check_path("the folder", &folder.path)?;
         }
+
         let key = idempotency_for(caller, &request.idempotency_key, &request)?;
         let owner = caller.name.clone();
         let command = v1::RenameFolderCommand { from: request.from, to: request.to, owner };
@@ -67,6 +68,7 @@ impl ControlPlane {
             crate::names::check(&fork.name)?;
             crate::names::check(&format!("{}-{count}", fork.name))?;
         }
+
         let command = v1::ForkSandboxCommand {
             id: fork.id,
             fork_id: self.new_id().to_vec(),
@@ -74,16 +76,17 @@ impl ControlPlane {
             name: fork.name,
             owner: required_owner(caller),
         };
+
         if self.state.dedup.stored_response(&key).is_none() {
             self.policy_checks.check_may_run(&self.state, &command.id, &command.owner)?;
-            let source = self.state.sandboxes.owned(&command.id, &command.owner).ok();
-            let source = source.and_then(|(_, record)| record.sandbox.as_ref());
+            let source = self.owned_sandbox(&command.id, &command.owner);
             let node =
                 source.and_then(|source| self.state.node_record(&source.node_id)?.node.as_ref());
             if let Some(node) = node.filter(|node| node.disk_pressure) {
                 return Err(disk_pressure(node));
             }
         }
+
         self.queue_proposal(id, Some(key), What::ForkSandbox(command));
         Ok(())
     }
@@ -104,9 +107,11 @@ impl ControlPlane {
         let owner = required_owner(caller);
         let mut gpus = resize.gpus.clone();
         check_new_gpus(gpus.as_mut())?;
+
         if self.state.dedup.stored_response(&key).is_none() {
             self.policy_checks.check_memory_of(&self.state, &resize.id, &owner, memory_mib)?;
         }
+
         let command =
             v1::ResizeSandboxCommand { id: resize.id.clone(), cpus, memory_mib, owner, gpus };
         self.queue_proposal(id, Some(key), What::ResizeSandbox(command));
@@ -132,6 +137,7 @@ impl ControlPlane {
         if !drain.moves_disks && self.state.dedup.stored_response(&key).is_none() {
             self.queries().check_moves_no_disk(&drain)?;
         }
+
         let command = v1::DrainNodesCommand {
             names: drain.names,
             pool: drain.pool,
@@ -165,6 +171,7 @@ impl ControlPlane {
         if request.uses_max == 0 || request.uses_max > TOKEN_USES_MAX {
             return Err(Refusal::invalid(format!("a token has 1 to {TOKEN_USES_MAX} uses")));
         }
+
         let assigned = self.state.projects.role_of(&request.name).assigned();
         if request.role() == TokenRole::Operator && assigned == TokenRole::User {
             return Err(Refusal::precondition(format!(
@@ -172,6 +179,7 @@ impl ControlPlane {
                 request.name
             )));
         }
+
         let project = self.project_for_token(request);
         check_name("a project", project)?;
         let record = v1::TokenRecord {
@@ -188,9 +196,10 @@ impl ControlPlane {
     }
 }
 
-pub(crate) fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
-    let good = !name.is_empty() && name.len() <= NAME_MAX && !name.chars().any(char::is_control);
-    if good {
+pub(super) fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
+    let is_valid =
+        !name.is_empty() && name.len() <= NAME_MAX && !name.chars().any(char::is_control);
+    if is_valid {
         return Ok(());
     }
     Err(Refusal::invalid(format!("{what} needs a name of 1 to {NAME_MAX} plain characters")))

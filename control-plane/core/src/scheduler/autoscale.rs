@@ -12,7 +12,7 @@ use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, NodeState, command::What, resource_spec::Kind};
 
 use super::placement::takes_on;
-use super::pool_size::{self, Plan, PoolNode, SILENCE_MS};
+use super::pool_size::{self, PoolNode, PoolPlan, SILENCE_MS};
 use crate::capacity::gpus::{Gpus, WHOLE};
 use crate::capacity::requirements::{Requirements, complete};
 use crate::capacity::resources::Resources;
@@ -60,7 +60,7 @@ pub struct ScaledPool {
 pub struct PoolNodes {
     /// Every node that has a record, including released and lost ones.
     pub all: Vec<String>,
-    /// The nodes that do not respond. They may hold disks, and the desired size leaves them out.
+    /// The nodes that do not respond. They may have disks, and the desired size leaves them out.
     pub unresponsive: Vec<String>,
 }
 
@@ -118,6 +118,19 @@ impl Autoscaler {
         self.in_flight = self.in_flight.saturating_sub(1);
     }
 
+    /// Returns whether a node other than `id`, which is not leaving, has had time to fetch an image.
+    fn has_copy_elsewhere(
+        &self,
+        digest: &str,
+        id: NodeId,
+        leaving: &BTreeSet<NodeId>,
+        now_ms: u64,
+    ) -> bool {
+        self.copies.get(digest).into_iter().flatten().any(|(other, since)| {
+            *other != id && !leaving.contains(other) && now_ms >= since + IMAGE_COPY_MS
+        })
+    }
+
     fn note_waiting(
         &mut self,
         key: (String, Vec<u8>),
@@ -126,9 +139,11 @@ impl Autoscaler {
         now_ms: u64,
     ) {
         if let Some(waiting) = self.waiting.get_mut(&key) {
-            (waiting.last_ms, waiting.is_repeated) = (now_ms, true);
+            waiting.last_ms = now_ms;
+            waiting.is_repeated = true;
             return;
         }
+
         let mut all = wants.len();
         let mut own = wants.len();
         for ((caller, _), waiting) in &self.waiting {
@@ -153,10 +168,12 @@ impl Scheduler<'_> {
         if self.state.pools.by_name.is_empty() {
             return create(self, creation);
         }
+
         creation.specs.iter_mut().for_each(|spec| self.state.pools.fill_default(spec));
         let key = (creation.key.caller.clone(), creation.key.key.clone());
         let project = self.state.project_of_new(&key.0, &creation.specs[0]).to_owned();
         let wants: Vec<Requirements> = creation.specs.iter().map(Requirements::new).collect();
+
         let refusal = match create(self, creation) {
             Err(refusal) if refusal.reason == Reason::NoCapacity => refusal,
             // Pulling an image needs a node too, so a cluster without any has to grow first.
@@ -169,11 +186,12 @@ impl Scheduler<'_> {
                 }
                 return Err(refusal);
             }
-            done => {
+            result => {
                 self.soft.autoscaler.waiting.remove(&key);
-                return done;
+                return result;
             }
         };
+
         let Some(first) = wants.first() else { return Err(refusal) };
         let refusal = self.queries().with_prospects(first, refusal);
         if wants.iter().any(|want| self.is_scaled(&want.pool)) {
@@ -198,6 +216,7 @@ impl Scheduler<'_> {
         if now_ms < self.soft.autoscaler.next_scan_ms || self.soft.autoscaler.in_flight > 0 {
             return;
         }
+
         let scaled = self.state.pools.iter().filter(|(_, spec)| spec.max_size.is_some());
         let scaled: Vec<(v1::PoolRecord, v1::PoolSpec)> =
             scaled.map(|(record, spec)| (record.clone(), spec.clone())).collect();
@@ -205,24 +224,33 @@ impl Scheduler<'_> {
             self.soft.autoscaler = Autoscaler::default();
             return;
         }
+
         self.soft.autoscaler.next_scan_ms = now_ms + SCAN_INTERVAL_MS;
         self.soft.autoscaler.waiting.retain(|_, it| now_ms < it.last_ms + WAITING_TIMEOUT_MS);
         self.update_timers();
         let wants = self.waiting_sandboxes();
+
         let mut leaving = BTreeSet::new();
-        let mut before = std::mem::take(&mut self.soft.autoscaler.scans);
+        let mut previous_scans = std::mem::take(&mut self.soft.autoscaler.scans);
         for (record, spec) in scaled {
             let waiting: Vec<&Requirements> =
                 wants.iter().filter(|want| want.pool == record.name).collect();
             let plan = self.plan_pool(&record.name, &spec, &waiting, &mut leaving);
+
+            // Machines that were requested earlier may still be starting. The size therefore shrinks
+            // only once the pool has not needed them for a while.
             let requested = record.desired_size.saturating_sub(to_u32(plan.release.len()));
             let requested = requested.min(spec.max_size.unwrap_or(u32::MAX));
-            let last = before.remove(&record.name).filter(|_| plan.size < requested);
-            let needed_ms = last.map_or(now_ms, |scan| scan.needed_ms);
-            let desired_size = match now_ms < needed_ms + STARTUP_TIMEOUT_MS {
-                true => plan.size.max(requested),
-                false => plan.size,
+            let needed_ms = match previous_scans.remove(&record.name) {
+                Some(scan) if plan.size < requested => scan.needed_ms,
+                _ => now_ms,
             };
+            let desired_size = if now_ms < needed_ms + STARTUP_TIMEOUT_MS {
+                plan.size.max(requested)
+            } else {
+                plan.size
+            };
+
             let release: Vec<Vec<u8>> =
                 plan.release.iter().chain(&plan.abandon).map(|id| id.to_vec()).collect();
             if desired_size != record.desired_size || !release.is_empty() {
@@ -235,9 +263,11 @@ impl Scheduler<'_> {
                     release,
                 }));
             }
+
             let scan = Scan { waiting: to_u32(waiting.len()), message: plan.message, needed_ms };
             self.soft.autoscaler.scans.insert(record.name, scan);
         }
+
         self.remove_gone_nodes();
     }
 
@@ -250,25 +280,25 @@ impl Scheduler<'_> {
     fn update_timers(&mut self) {
         let now_ms = self.now.mono_ms;
         let state = self.state;
-        let since = |timers: &BTreeMap<NodeId, u64>, id: NodeId| {
-            (id, timers.get(&id).copied().unwrap_or(now_ms))
-        };
+
+        // A node is idle only if losing it would lose nothing, and nothing is about to be placed on it.
         let empty = state.nodes.iter().filter(|(id, record)| {
             record.node.as_ref().is_some_and(|node| state.is_empty_node(*id, node))
                 && self.queries().last_copies(*id, |other| state.outlasts(other, *id)).is_empty()
                 && !self.proposals.reserved().contains_key(id)
         });
         let empty: Vec<(NodeId, &v1::NodeRecord)> = empty.collect();
-        let scaler = &mut self.soft.autoscaler;
-        scaler.idle_since = empty.iter().map(|(id, _)| since(&scaler.idle_since, *id)).collect();
-        let gone = empty.iter().filter(|(_, record)| is_released(record) && is_silent(record));
-        scaler.gone_since = gone.map(|(id, _)| since(&scaler.gone_since, *id)).collect();
 
-        let mut before = std::mem::take(&mut scaler.copies);
+        let scaler = &mut self.soft.autoscaler;
+        scaler.idle_since = timers(&scaler.idle_since, empty.iter().map(|(id, _)| *id), now_ms);
+        let gone = empty.iter().filter(|(_, record)| is_released(record) && is_silent(record));
+        scaler.gone_since = timers(&scaler.gone_since, gone.map(|(id, _)| *id), now_ms);
+
+        let mut previous_copies = std::mem::take(&mut scaler.copies);
         for (digest, nodes) in &self.soft.image_placement.by_digest {
-            let timers = before.remove(digest).unwrap_or_default();
+            let previous = previous_copies.remove(digest).unwrap_or_default();
             let ready = nodes.iter().filter(|id| state.nodes.get(**id).is_some_and(takes_images));
-            scaler.copies.insert(digest.clone(), ready.map(|id| since(&timers, *id)).collect());
+            scaler.copies.insert(digest.clone(), timers(&previous, ready.copied(), now_ms));
         }
     }
 
@@ -277,40 +307,46 @@ impl Scheduler<'_> {
     fn waiting_sandboxes(&self) -> Vec<Requirements> {
         let mut wants = Vec::new();
         let mut usage: BTreeMap<&str, Usage> = BTreeMap::new();
-        let mut once: BTreeSet<&str> = BTreeSet::new();
+        let mut counted_callers: BTreeSet<&str> = BTreeSet::new();
         for ((caller, _), waiting) in &self.soft.autoscaler.waiting {
-            // A caller who does not wait may try again with new keys, for the same sandbox.
-            if !waiting.is_repeated && !once.insert(caller) {
+            // A caller who does not wait may try again with new keys, for the same sandbox. Requests
+            // that were never repeated therefore count only once for each caller.
+            if !waiting.is_repeated && !counted_callers.insert(caller) {
                 continue;
             }
+
             let project = waiting.project.as_str();
             let used = usage.entry(project).or_default();
-            let more = used.plus(least_usage(&waiting.wants));
-            if self.state.within_quota(project, more).is_ok() {
-                *used = more;
+            let total = used.plus(least_usage(&waiting.wants));
+            if self.state.within_quota(project, total).is_ok() {
+                *used = total;
                 wants.extend(waiting.wants.iter().cloned());
             }
         }
-        let evicts = |record: &v1::NodeRecord| {
+
+        let nodes = self.state.nodes.iter().filter(|(_, record)| {
             is_silent(record) || record.node.as_ref().is_some_and(|node| node.drain.is_some())
-        };
-        let nodes = self.state.nodes.iter().filter(|(_, record)| evicts(record));
+        });
         let records = nodes
             .flat_map(|(id, _)| self.state.sandboxes.on_node(id))
             .filter_map(|id| self.state.sandboxes.get(id));
-        let leaves = |record: &v1::SandboxRecord| {
-            let node = record.sandbox.as_ref().and_then(|it| self.state.node_record(&it.node_id));
-            let keeps_disk = match node.is_some_and(is_silent) {
-                true => self.state.recovery_point(record).is_some(),
-                false => self.queries().is_moved_by_drain(record),
-            };
-            may_be_replaced(record) || (keeps_disk && record.computing)
-        };
-        let stranded = records.filter(|record| leaves(record) && move_target(record).is_none());
+        let stranded = records
+            .filter(|record| self.runs_elsewhere_next(record) && move_target(record).is_none());
         let specs =
             stranded.filter_map(|record| record.sandbox.as_ref()).map(|it| it.spec.as_ref());
         wants.extend(specs.take(WAITING_MAX).map(Requirements::of_placed));
         wants
+    }
+
+    /// Returns whether a sandbox of a drained or unresponsive node will need room to run on another.
+    fn runs_elsewhere_next(&self, record: &v1::SandboxRecord) -> bool {
+        let node = record.sandbox.as_ref().and_then(|it| self.state.node_record(&it.node_id));
+        let keeps_disk = if node.is_some_and(is_silent) {
+            self.state.recovery_point(record).is_some()
+        } else {
+            self.queries().is_moved_by_drain(record)
+        };
+        may_be_replaced(record) || (keeps_disk && record.computing)
     }
 
     /// Plans one pool. `leaving` collects the nodes that this scan releases, in all pools.
@@ -320,7 +356,7 @@ impl Scheduler<'_> {
         spec: &v1::PoolSpec,
         waiting: &[&Requirements],
         leaving: &mut BTreeSet<NodeId>,
-    ) -> Plan {
+    ) -> PoolPlan {
         let now_ms = self.now.mono_ms;
         let time_ms = self.time_ms();
         let scaler = &self.soft.autoscaler;
@@ -334,24 +370,22 @@ impl Scheduler<'_> {
             }
         });
         let nodes: Vec<PoolNode<'_>> = nodes.collect();
-        // Images exist only on nodes, so each must keep a copy on a node that stays. The
-        // assignment can lag behind a new image.
+
+        // Images exist only on nodes, so each must keep a copy on a node that stays. The assignment of
+        // images to nodes can lag behind a new image, so no node is released just after one was added.
         let sets = &self.state.run_sets;
         let active = sets.active.iter().filter_map(|id| sets.get(*id));
         let saved = active.filter(|set| !image_of(set).is_empty()).map(|set| set.created_ms);
         let mut added = self.state.images.iter().map(|image| image.created_ms).chain(saved);
         let is_settled = self.soft.image_placement.is_complete
             && added.all(|added_ms| time_ms >= added_ms + NEW_IMAGE_MS);
-        let may_release = |id: NodeId| {
-            let is_elsewhere = |digest: &String| {
-                scaler.copies.get(digest).into_iter().flatten().any(|(other, since)| {
-                    *other != id && !leaving.contains(other) && now_ms >= since + IMAGE_COPY_MS
-                })
-            };
-            let is_safe = self.soft.image_placement.held_by(id).all(is_elsewhere);
+
+        pool_size::plan(self.view(), spec, &nodes, waiting, |id| {
+            let mut images = self.soft.image_placement.assigned_to(id);
+            let is_safe =
+                images.all(|digest| scaler.has_copy_elsewhere(digest, id, leaving, now_ms));
             is_safe && is_settled && leaving.insert(id)
-        };
-        pool_size::plan(self.view(), spec, &nodes, waiting, may_release)
+        })
     }
 
     /// Removes the records of released nodes whose machines have gone.
@@ -375,12 +409,13 @@ impl Queries<'_> {
     /// Returns the autoscaled pools.
     pub(crate) fn scaled_pools(&self) -> Vec<ScaledPool> {
         let scaled = self.state.pools.iter().filter(|(_, spec)| spec.max_size.is_some());
-        let view = |(record, spec): (&v1::PoolRecord, &v1::PoolSpec)| {
-            let mut status = self.state.pool_status(&record.name);
-            self.soft.autoscaler.describe(&record.name, &mut status);
-            ScaledPool { name: record.name.clone(), spec: spec.clone(), status }
-        };
-        scaled.map(view).collect()
+        scaled
+            .map(|(record, spec)| {
+                let mut status = self.state.pool_status(&record.name);
+                self.soft.autoscaler.describe(&record.name, &mut status);
+                ScaledPool { name: record.name.clone(), spec: spec.clone(), status }
+            })
+            .collect()
     }
 
     /// Returns the names of a pool's nodes.
@@ -399,16 +434,20 @@ impl Queries<'_> {
     pub(crate) fn with_prospects(&self, want: &Requirements, mut refusal: Refusal) -> Refusal {
         let name = &want.pool;
         let Some(spec) = self.state.pools.spec(name) else { return refusal };
+
         let template = pool_size::template(self.state.pool_nodes(name).map(|(_, node)| node));
         let status = self.state.pool_status(name);
         let ready = status.ready_nodes;
         let desired = status.desired_size;
-        let fits =
-            |node: &v1::Node| takes_on(self.view(), node, Resources::default(), want).is_some();
+
         let prospects = match spec.max_size {
             None if template.is_some() => return refusal,
             None => format!("pool `{name}` has no node yet: start a node agent in it"),
-            Some(_) if !template.as_ref().is_none_or(fits) => {
+            Some(_)
+                if template.as_ref().is_some_and(|node| {
+                    takes_on(self.view(), node, Resources::default(), want).is_none()
+                }) =>
+            {
                 refusal.message +=
                     &format!("; a new node of pool `{name}` would not fit it either");
                 return refusal;
@@ -425,6 +464,7 @@ impl Queries<'_> {
             }
             Some(_) => format!("pool `{name}` has no room yet, but can grow"),
         };
+
         let full = self.state.pool_nodes(name).find(|(_, node)| node.disk_pressure);
         let prospects = match full {
             Some((_, node)) => format!("node `{}` is short of disk space; {prospects}", node.name),
@@ -434,6 +474,16 @@ impl Queries<'_> {
     }
 }
 
+/// Returns a timer for each of `nodes`. One that is in `previous` keeps running, and the others start
+/// now.
+fn timers(
+    previous: &BTreeMap<NodeId, u64>,
+    nodes: impl Iterator<Item = NodeId>,
+    now_ms: u64,
+) -> BTreeMap<NodeId, u64> {
+    nodes.map(|id| (id, previous.get(&id).copied().unwrap_or(now_ms))).collect()
+}
+
 /// Returns whether a node can pull or fetch an image now.
 fn takes_images(record: &v1::NodeRecord) -> bool {
     is_ready(record) && !is_released(record) && !has_disk_pressure(record)
@@ -441,12 +491,14 @@ fn takes_images(record: &v1::NodeRecord) -> bool {
 
 /// Returns the least that these sandboxes count against a quota, whichever nodes they get.
 fn least_usage(wants: &[Requirements]) -> Usage {
-    let usage = |want: &Requirements| {
+    let mut usage = Usage::default();
+    for want in wants {
         let gpus = want.gpus.as_ref().map_or_else(Gpus::default, |gpus| {
             let milli = if gpus.share_milli == 0 { WHOLE.into() } else { gpus.share_milli };
             Gpus::of((0..gpus.count.max(1)).map(|_| milli))
         });
-        Usage::new(1, Resources { gpus, ..Resources::of_shape(&complete(&want.shape, 1)) })
-    };
-    wants.iter().map(usage).fold(Usage::default(), Usage::plus)
+        let resources = Resources { gpus, ..Resources::of_shape(&complete(&want.shape, 1)) };
+        usage = usage.plus(Usage::new(1, resources));
+    }
+    usage
 }

@@ -14,7 +14,7 @@ use crate::names;
 use crate::proposals::{Creation, Waiter};
 use crate::refusal::Refusal;
 use crate::scheduler::Scheduler;
-use crate::scheduler::placement;
+use crate::scheduler::placement::{self, Placement};
 use crate::state::workloads::gangs::GANG_MAX;
 use crate::state::workloads::sleep::set_idle_s;
 
@@ -37,23 +37,26 @@ impl Scheduler<'_> {
         self.policy_checks.limit_default_memory(self.state, &caller.name, &mut specs[0]);
         let creation =
             Creation { request_id, key, specs, is_gang: false, attempts: 0, placed: vec![] };
+
         // Neither a larger pool nor room on another node would help a service.
         if creation.specs[0].service.is_some() {
             return self.create(creation);
         }
-        if let Some(before) = self.rejoin_preemption(&creation) {
-            effects.push(Effect::Answer(before, Err(Refusal::unknown())));
+
+        // A retry takes over the creation that already waits for preemption, and evicts nobody else.
+        if let Some(superseded) = self.rejoin_preemption(&creation) {
+            effects.push(Effect::Answer(superseded, Err(Refusal::unknown())));
             return Ok(());
         }
         self.create_in_pools(creation, Self::create_or_preempt)
     }
 
     fn create_or_preempt(&mut self, creation: Creation) -> Result<(), Refusal> {
-        let spare = self.state.sandboxes.has_preemptible().then(|| creation.clone());
-        match (self.create(creation), spare) {
-            (Err(refusal), Some(creation)) => self.preempt_for(creation, refusal),
-            (done, _) => done,
+        // The copy is needed only for preemption, which most clusters never use.
+        if !self.state.sandboxes.has_preemptible() {
+            return self.create(creation);
         }
+        self.create(creation.clone()).or_else(|refusal| self.preempt_for(creation, refusal))
     }
 
     pub(crate) fn create_gang(
@@ -73,10 +76,12 @@ impl Scheduler<'_> {
         if specs.iter().any(|spec| spec.service.is_some()) {
             return Err(Refusal::invalid("a gang cannot contain a service: create it separately"));
         }
+
         self.state.check_project_of_new(caller, &specs)?;
-        specs.iter_mut().for_each(|spec| {
+        for spec in &mut specs {
             self.policy_checks.limit_default_memory(self.state, &caller.name, spec);
-        });
+        }
+
         let creation =
             Creation { request_id, key, specs, is_gang: true, attempts: 0, placed: vec![] };
         self.create_in_pools(creation, Self::create)
@@ -84,13 +89,16 @@ impl Scheduler<'_> {
 
     /// Places the sandboxes and queues their creation. Called again after a lost race.
     pub(crate) fn create(&mut self, mut creation: Creation) -> Result<(), Refusal> {
-        let known = self.state.dedup.stored_response(&creation.key).is_some();
-        let repeated = known || self.proposals.has_key(&creation.key);
+        let is_answered = self.state.dedup.stored_response(&creation.key).is_some();
+        let is_retry = is_answered || self.proposals.has_key(&creation.key);
+
         let mut sandboxes = Vec::new();
         for spec in creation.specs.clone() {
-            match self.place_new(&mut creation, spec, repeated) {
+            match self.place_new(&mut creation, spec, is_retry) {
                 Ok(placed) => sandboxes.push(placed),
                 Err(refusal) => {
+                    // A gang is created whole or not at all, so give back what its other members
+                    // reserved.
                     creation.placed.into_iter().for_each(|room| self.proposals.release(room));
                     if !creation.is_gang {
                         return Err(refusal);
@@ -102,6 +110,7 @@ impl Scheduler<'_> {
                 }
             }
         }
+
         let what = match (creation.is_gang, sandboxes.pop()) {
             (false, Some(one)) => What::CreateSandbox(one),
             (_, last) => {
@@ -109,6 +118,7 @@ impl Scheduler<'_> {
                 What::CreateGang(v1::CreateGangCommand { sandboxes })
             }
         };
+
         self.proposals.begin(&creation);
         let command = Command { idempotency: Some(creation.key.clone()), what: Some(what) };
         self.pending.push((Waiter::Create(Box::new(creation)), command));
@@ -121,80 +131,109 @@ impl Scheduler<'_> {
         &mut self,
         creation: &mut Creation,
         mut spec: v1::SandboxSpec,
-        repeated: bool,
+        is_retry: bool,
     ) -> Result<v1::CreateSandboxCommand, Refusal> {
         let owner = creation.key.caller.clone();
         let project = self.state.project_of_new(&owner, &spec).to_owned();
         self.resolve_sleep(&project, &mut spec);
+
         let mut want = Requirements::default();
         // The checkpoint or the disks of a retried request may be gone.
-        if !repeated || spec.storage.is_none() {
+        if !is_retry || spec.storage.is_none() {
             self.state.resolve_storage(&project, &owner, &mut spec)?;
             want = check_spec(&mut spec)?;
         }
+
         if spec.storage.is_some() && cluster_version(self.state) < CHECKPOINTS {
             return Err(version_skew(self.state));
         }
-        // Clients set this hint unasked, so it must neither cause a refusal nor rule out a downgrade
-        // to the released format. An enabled audit log has already done the latter.
+
+        // Clients set this hint without the user asking for it. It must therefore not cause a
+        // refusal, nor write a format that rules out a downgrade to the previous release. Once the
+        // audit log is enabled, that downgrade is impossible anyway.
         spec.initial_upload &= cluster_version(self.state) >= INITIAL_UPLOAD && self.audits;
+
         let mut node_id = Vec::new();
-        if !repeated {
-            self.policy_checks.check_new(self.state, &creation.key.caller, &spec)?;
-            want = self.queries().under_policy(&project, Some(&spec), want);
-            let digest = self.state.admit_storage(&project, &owner, &spec)?;
-            let with_folder = self.nodes_with_folder(&project, &owner, &spec);
-            let uses_image =
-                |node: &&NodeId| self.state.sandboxes.nodes_by_image.count(&digest, node) > 0;
-            want.near = self.queries().near(&digest);
-            want.near.extend(with_folder.iter().filter(uses_image));
-            want.near.extend(self.state.holders_of_sources(&spec));
-            if spec.named_disks_mib() != 0 {
-                want.shape.disk_mib = complete(&want.shape, 1).disk_mib + spec.named_disks_mib();
-            }
-            // Prefer a node on the client's own machine. Export the local system to a remote node
-            // only if none has capacity.
-            let source = spec.image.as_ref().and_then(|image| image.source.as_ref());
-            let own = matches!(source, Some(v1::image_ref::Source::Local(_)))
-                .then(|| self.find_placement(&Requirements { local_image: true, ..want.clone() }));
-            let placed = match &spec.service {
-                Some(service) => self.place_service(&creation.key.caller, service, &want)?,
-                None => {
-                    let placed = own.flatten().or_else(|| {
-                        let best = self.find_placement(&want)?;
-                        Some(placement::prefer(self.view(), &want, best, &with_folder))
-                    });
-                    placed.ok_or_else(|| self.queries().unschedulable(&want))?
-                }
-            };
-            if let Some(gpus) = &want.gpus {
-                self.soft.demand.note_placement(&self.state.nodes, gpus, &placed);
-            }
+        if !is_retry {
+            let placed = self.choose_node(&project, &owner, &spec, want)?;
             spec.shape = Some(placed.shape);
             node_id = placed.node.to_vec();
+
             let room = (placed.node, placed.takes);
             self.proposals.reserve(room);
             self.soft.autoscaler.note_placement(placed.node);
             creation.placed.push(room);
         }
+
+        // The state machine derives a missing name from the id. Use the long form if the short one is
+        // taken.
         let id = SandboxId::from_bytes(self.new_id());
         if spec.name.is_empty()
             && self.state.sandboxes.by_name(&project, &names::from_id(id, 0)).is_some()
         {
             spec.name = names::long_from_id(id);
         }
-        let id = id.to_vec();
-        let spec = Some(spec);
-        Ok(v1::CreateSandboxCommand { id, project, owner, spec, node_id })
+        Ok(v1::CreateSandboxCommand { id: id.to_vec(), project, owner, spec: Some(spec), node_id })
+    }
+
+    /// Checks a new sandbox against its policy and its storage, and chooses its node.
+    fn choose_node(
+        &mut self,
+        project: &str,
+        owner: &str,
+        spec: &v1::SandboxSpec,
+        want: Requirements,
+    ) -> Result<Placement, Refusal> {
+        self.policy_checks.check_new(self.state, owner, spec)?;
+        let mut want = self.queries().under_policy(project, Some(spec), want);
+        let digest = self.state.admit_storage(project, owner, spec)?;
+        if spec.named_disks_mib() != 0 {
+            want.shape.disk_mib = complete(&want.shape, 1).disk_mib + spec.named_disks_mib();
+        }
+
+        // Favour the nodes that need the smallest transfer: those with the image, and those with the
+        // checkpoint or the disks that the sandbox starts from.
+        let with_folder = self.nodes_with_folder(project, owner, spec);
+        let nodes_by_image = &self.state.sandboxes.nodes_by_image;
+        want.near = self.queries().near(&digest);
+        want.near.extend(with_folder.iter().filter(|node| nodes_by_image.count(&digest, node) > 0));
+        want.near.extend(self.state.holders_of_sources(spec));
+
+        // Prefer a node on the client's own machine. Export the local system to a remote node
+        // only if none has capacity.
+        let source = spec.image.as_ref().and_then(|image| image.source.as_ref());
+        let local = if matches!(source, Some(v1::image_ref::Source::Local(_))) {
+            self.find_placement(&Requirements { local_image: true, ..want.clone() })
+        } else {
+            None
+        };
+
+        let placed = if let Some(service) = &spec.service {
+            self.place_service(owner, service, &want)?
+        } else if let Some(local) = local {
+            local
+        } else {
+            let best =
+                self.find_placement(&want).ok_or_else(|| self.queries().unschedulable(&want))?;
+            placement::prefer(self.view(), &want, best, &with_folder)
+        };
+
+        if let Some(gpus) = &want.gpus {
+            self.soft.demand.note_placement(&self.state.nodes, gpus, &placed);
+        }
+        Ok(placed)
     }
 
     /// Gives a new sandbox its own idle timeout, or else its project's.
     fn resolve_sleep(&self, project: &str, spec: &mut v1::SandboxSpec) {
         let own = spec.sleep.as_ref().and_then(|sleep| sleep.idle_s);
         let default = self.state.projects.by_name.get(project).map(|record| record.default_idle_s);
-        // Clients set it from a folder's settings, so it must not cause a refusal during an upgrade.
-        let idle_s = own.or(default).filter(|_| cluster_version(self.state) >= SLEEP);
+
+        // Clients take the timeout from a folder's settings, without the user asking for it. While some
+        // member does not support sleep, it is therefore dropped instead of causing a refusal.
+        let idle_s = if cluster_version(self.state) >= SLEEP { own.or(default) } else { None };
         set_idle_s(spec, idle_s.unwrap_or(0));
+
         if spec.service.is_some() {
             spec.sleep = None;
         }

@@ -8,7 +8,6 @@ use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::lifecycle::{Action, Obstacle};
 use towline_proto::v1::{self, Drain, command::What};
 
-use crate::capacity::requirements::Requirements;
 use crate::capacity::resources::Resources;
 use crate::formats::command::{CHECKPOINTS, DRAINS, internal};
 use crate::formats::negotiated::cluster_version;
@@ -48,17 +47,20 @@ impl Scheduler<'_> {
         {
             return;
         }
-        let drained = |(id, record)| Some((id, *drain_of(record).filter(|_| is_ready(record))?));
-        let drained: Vec<(NodeId, Drain)> = self.state.nodes.iter().filter_map(drained).collect();
+
+        let nodes = self.state.nodes.iter().filter(|(_, record)| is_ready(record));
+        let drained: Vec<(NodeId, Drain)> =
+            nodes.filter_map(|(id, record)| Some((id, *drain_of(record)?))).collect();
         self.soft.may_drain = !drained.is_empty();
+
         for (node, drain) in drained {
             let on_node: Vec<SandboxId> = self.state.sandboxes.on_node(node).collect();
-            let mut left = EVICTIONS_MAX;
+            let mut budget = EVICTIONS_MAX;
             for sandbox in on_node {
-                if left == 0 {
+                if budget == 0 {
                     break;
                 }
-                left -= usize::from(self.propose_eviction(sandbox, &drain));
+                budget -= usize::from(self.propose_eviction(sandbox, &drain));
             }
         }
     }
@@ -74,22 +76,25 @@ impl Scheduler<'_> {
         {
             return false;
         }
-        let under_way =
+
+        // The drain's limit covers both the moves in the state and those that are only proposed.
+        let proposed =
             self.soft.evicting.values().filter(|number| **number == drain.number).count();
-        let moving = self.state.sandboxes.moving_by(drain.number) + under_way;
+        let moving = self.state.sandboxes.moving_by(drain.number) + proposed;
         let has_turn = moving < usize::try_from(drain.at_once).unwrap_or(usize::MAX)
             || is_planted(Planted::DrainUnbounded);
+
         let is_over = drain.stop_at_ms != 0 && drain.stop_at_ms <= self.time_ms();
         let may_stop = is_over && sandbox.is_live();
         let keeps_disk = self.queries().is_moved_by_drain(record);
         let is_due = self.soft.storage_scan.is_due(id.as_bytes(), self.now.mono_ms);
+
         if keeps_disk && has_turn && is_due && check_movable(record).is_ok() {
-            let record = record.clone();
-            if let Some(room) = self.target_for(&record) {
+            if let Some(room) = self.target_for(record) {
                 self.soft.storage_scan.note_attempt(id.as_bytes(), self.now.mono_ms);
                 let relocate = v1::RelocateCommand {
                     id: id.to_vec(),
-                    expect_epoch: record.sandbox.map_or(0, |sandbox| sandbox.epoch),
+                    expect_epoch: sandbox.epoch,
                     node_id: room.0.to_vec(),
                     drain: drain.number,
                     ..Default::default()
@@ -98,9 +103,12 @@ impl Scheduler<'_> {
                 self.propose_leave(id, drain, Some(room), command);
                 return true;
             }
-            // Only older nodes may have room, on which a reschedulable sandbox can still restart.
+
+            // No node that supports checkpoints has room. An older node may, and a reschedulable
+            // sandbox can still restart there from its image.
             return self.evict_without_disk(id, drain, Eviction { may_restart: true, may_stop });
         }
+
         // A sandbox that can move with its disk waits for that until the drain's deadline.
         let may_restart = has_turn && (!keeps_disk || is_over);
         self.evict_without_disk(id, drain, Eviction { may_restart, may_stop })
@@ -116,22 +124,23 @@ impl Scheduler<'_> {
         let Some(record) = self.state.sandboxes.get(id) else { return false };
         let Some(sandbox) = &record.sandbox else { return false };
         let expect_epoch = sandbox.epoch;
-        // A sandbox that is to outlive its node keeps running until another has room. A paused one
-        // could not move even then.
+
+        // A sandbox that should outlive its node is not stopped, but keeps running until another node
+        // has room. A paused one is the exception, because it could not move even then.
         let waits_for_room = sandbox.spec.as_ref().is_some_and(v1::SandboxSpec::needs_lease)
             && sandbox.permits(Action::Move) != Err(Obstacle::HoldsMemory);
-        let room = match may_be_replaced(record) {
-            true if may_restart => {
-                let near = self.queries().near(&record.image_digest);
-                let want = Requirements { near, ..Requirements::of_placed(sandbox.spec.as_ref()) };
-                let want =
-                    self.queries().under_policy(&sandbox.project, sandbox.spec.as_ref(), want);
-                let Some(placed) = self.find_placement(&want) else { return false };
-                Some((placed.node, placed.takes))
+        let room = if may_be_replaced(record) {
+            if !may_restart {
+                return false;
             }
-            false if may_stop && !waits_for_room => None,
-            _ => return false,
+            let Some(room) = self.room_to_restart(record, sandbox) else { return false };
+            Some(room)
+        } else if may_stop && !waits_for_room {
+            None
+        } else {
+            return false;
         };
+
         let node_id = room.map(|(node, _)| node.to_vec()).unwrap_or_default();
         let leave = v1::LeaveNodeCommand { id: id.to_vec(), expect_epoch, node_id };
         self.propose_leave(id, drain, room, internal(What::LeaveNode(leave)));
@@ -166,13 +175,13 @@ impl Queries<'_> {
     /// ends is left to finish, because a move would end the command.
     pub(crate) fn is_moved_by_drain(&self, record: &v1::SandboxRecord) -> bool {
         let Some(sandbox) = &record.sandbox else { return false };
-        let is_temporary = |spec: &v1::SandboxSpec| {
+        let is_temporary = sandbox.spec.as_ref().is_some_and(|spec| {
             (spec.remove_on_exit || spec.remove_on_timeout) && !spec.needs_lease()
-        };
+        });
         cluster_version(self.state) >= CHECKPOINTS
             && !sandbox.is_deleted()
             && sandbox.transit().is_none()
-            && !(record.computing && sandbox.spec.as_ref().is_some_and(is_temporary))
+            && !(record.computing && is_temporary)
             && check_portable(sandbox).is_ok()
             && self.state.check_storage_node(&sandbox.node_id).is_ok()
     }
@@ -181,8 +190,11 @@ impl Queries<'_> {
     /// leaves a silent node.
     pub(crate) fn count_unfinished(&self, node: &mut v1::Node) {
         let is_ready = node.state() == v1::NodeState::Ready;
-        let id = NodeId::try_from(node.id.as_slice()).ok();
-        let Some(id) = id.filter(|_| !is_ready || node.drain.is_some()) else { return };
+        if is_ready && node.drain.is_none() {
+            return;
+        }
+        let Ok(id) = NodeId::try_from(node.id.as_slice()) else { return };
+
         node.last_copies = self.lost_with(id);
         if let Some(drain) = &mut node.drain {
             let stranded = node.last_copies.iter().filter(|copy| !copy.can_move).count();
@@ -193,17 +205,19 @@ impl Queries<'_> {
 
     /// Refuses a drain that would end the commands of sandboxes, for a client that may not know that.
     pub(crate) fn check_moves_no_disk(&self, drain: &v1::DrainNodesRequest) -> Result<(), Refusal> {
-        let is_chosen = |node: &v1::Node| match drain.pool.as_str() {
-            "" => drain.names.contains(&node.name),
-            pool => node.pool == pool,
-        };
-        let nodes = self.state.nodes.iter().filter(|(_, record)| record.node.iter().any(is_chosen));
+        let nodes = self.state.nodes.iter().filter(|(_, record)| {
+            record.node.iter().any(|node| match drain.pool.as_str() {
+                "" => drain.names.contains(&node.name),
+                pool => node.pool == pool,
+            })
+        });
         let ids = nodes.flat_map(|(id, _)| self.state.sandboxes.on_node(id));
         let mut records = ids.filter_map(|id| self.state.sandboxes.get(id));
-        let is_interrupted = |record: &&v1::SandboxRecord| {
+        let interrupted = records.find(|record| {
             record.computing && !may_be_replaced(record) && self.is_moved_by_drain(record)
-        };
-        let Some(sandbox) = records.find(is_interrupted).and_then(|it| it.sandbox.as_ref()) else {
+        });
+
+        let Some(sandbox) = interrupted.and_then(|record| record.sandbox.as_ref()) else {
             return Ok(());
         };
         Err(Refusal::precondition(format!(
@@ -213,18 +227,21 @@ impl Queries<'_> {
         )))
     }
 
-    /// Counts the sandboxes and checkpoints for which a node that is about to shut down should still wait.
+    /// Counts the sandboxes and checkpoints for which a node that is about to shut down should still
+    /// wait.
     pub(crate) fn unfinished_on(&self, node: NodeId) -> u32 {
-        let is_unfinished = |record: &&v1::SandboxRecord| {
-            let Some(sandbox) = &record.sandbox else { return false };
-            let mut checkpoints = self.state.checkpoints.of_subject(&sandbox.id);
-            sandbox.relocation().is_some()
-                || checkpoints.any(|found| is_pending(found) || is_being_copied(found))
-                || (self.is_moved_by_drain(record) && self.has_target(record))
-        };
         let records =
             self.state.sandboxes.on_node(node).filter_map(|id| self.state.sandboxes.get(id));
-        let sandboxes = records.filter(is_unfinished).count();
+        let sandboxes = records.filter(|record| self.is_unfinished(record)).count();
         to_u32(sandboxes + self.lost_with(node).iter().filter(|copy| copy.can_move).count())
+    }
+
+    /// Returns whether a sandbox is moving or could move now, or has a checkpoint in progress.
+    fn is_unfinished(&self, record: &v1::SandboxRecord) -> bool {
+        let Some(sandbox) = &record.sandbox else { return false };
+        let mut checkpoints = self.state.checkpoints.of_subject(&sandbox.id);
+        sandbox.relocation().is_some()
+            || checkpoints.any(|checkpoint| is_pending(checkpoint) || is_being_copied(checkpoint))
+            || (self.is_moved_by_drain(record) && self.has_target(record))
     }
 }

@@ -21,7 +21,7 @@ use crate::state::fleet::nodes::Nodes;
 /// decision.
 const CLASSES_MAX: usize = 24;
 /// Number of distinct requests tracked. Beyond it, rare ones are dropped.
-const SEEN_MAX: usize = 1024;
+const REQUESTS_MAX: usize = 1024;
 /// Request counts at which the popular classes are first recomputed, and beyond which old counts
 /// are halved.
 const FIRST_RECOMPUTE: u64 = 32;
@@ -55,7 +55,7 @@ struct Mix {
 #[derive(Debug)]
 pub struct Demand {
     /// The number of requests for each class and list of models.
-    seen: BTreeMap<(Class, Vec<String>), u64>,
+    requests: BTreeMap<(Class, Vec<String>), u64>,
     total: u64,
     /// The `total` at which the costs are next recomputed.
     next: u64,
@@ -72,7 +72,7 @@ impl Default for Demand {
         let memory_mib = DEFAULT_MEMORY_MIB;
         let expected = Class { cpus, memory_mib, count: 1, milli: WHOLE.into() };
         Self {
-            seen: BTreeMap::from([((expected, Vec::new()), 1)]),
+            requests: BTreeMap::from([((expected, Vec::new()), 1)]),
             total: 1,
             next: FIRST_RECOMPUTE,
             version: 1,
@@ -104,20 +104,22 @@ impl Demand {
         let cpus = shape.cpus.into();
         let memory_mib = shape.memory_mib;
         let class = Class { cpus, memory_mib, count: count.max(1), milli };
-        *self.seen.entry((class, gpus.models.clone())).or_default() += 1;
+
+        *self.requests.entry((class, gpus.models.clone())).or_default() += 1;
         self.total += 1;
-        if self.total >= self.next || self.seen.len() > SEEN_MAX {
+        if self.total >= self.next || self.requests.len() > REQUESTS_MAX {
             self.recompute(nodes);
         }
     }
 
     fn recompute(&mut self, nodes: &Nodes) {
-        if self.total > HALF_LIFE || self.seen.len() > SEEN_MAX {
-            self.seen.values_mut().for_each(|count| *count /= 2);
-            self.seen.retain(|_, count| *count > 0);
-            self.total = self.seen.values().sum();
+        if self.total > HALF_LIFE || self.requests.len() > REQUESTS_MAX {
+            self.requests.values_mut().for_each(|count| *count /= 2);
+            self.requests.retain(|_, count| *count > 0);
+            self.total = self.requests.values().sum();
         }
-        self.mix = Mix::new(self.seen.iter().map(|((class, _), times)| (*class, *times)));
+
+        self.mix = Mix::new(self.requests.iter().map(|((class, _), times)| (*class, *times)));
         self.prices = self.prices_on(nodes);
         self.next = self.total.max(FIRST_RECOMPUTE / 2) * 2;
         self.version += 1;
@@ -132,10 +134,11 @@ impl Demand {
                 *supply.entry(&gpu.model).or_default() += 1;
             }
         }
+
         let all: u64 = supply.values().sum();
         let mut scarcity: BTreeMap<&str, u64> = BTreeMap::new();
         let mut requested = 0;
-        for ((class, models), times) in &self.seen {
+        for ((class, models), times) in &self.requests {
             let milli = class.count * class.milli * times;
             requested += milli;
             // Requests spread evenly over the GPUs of their models.
@@ -146,11 +149,13 @@ impl Demand {
                 *scarcity.entry(model).or_default() += milli * all / among;
             }
         }
-        let price = |(model, scarcity): (&str, u64)| {
+
+        let mut prices = BTreeMap::new();
+        for (model, scarcity) in scarcity {
             let thousandths = (scarcity * 1000 / requested.max(1)).min(1000);
-            (model.to_owned(), PRICE_MAX * thousandths.pow(3) / 1000u64.pow(3))
-        };
-        scarcity.into_iter().map(price).collect()
+            prices.insert(model.to_owned(), PRICE_MAX * thousandths.pow(3) / 1000u64.pow(3));
+        }
+        prices
     }
 
     /// Returns the growth in a node's stranded capacity plus the price, in millionths of a GPU, if
@@ -159,6 +164,7 @@ impl Demand {
         if gpus.is_empty() {
             return 0;
         }
+
         let priced = gpus.iter().zip(taken.gpus.each()).filter(|(_, milli)| *milli != 0);
         let price =
             priced.filter_map(|(gpu, it)| Some(self.prices.get(&gpu.model)? * u64::from(it)));
@@ -173,43 +179,59 @@ impl Mix {
         for (class, weight) in weighted {
             *merged.entry(class).or_default() += weight;
         }
+
         let mut classes: Vec<(Class, u64)> = merged.into_iter().collect();
         classes.sort_by_key(|(_, weight)| std::cmp::Reverse(*weight));
         classes.truncate(CLASSES_MAX);
-        let sum = |of: fn(&Class) -> u64| classes.iter().map(|(it, weight)| of(it) * weight).sum();
-        Self {
-            weight: sum(|_| 1),
-            milli: sum(|it| it.count * it.milli),
-            cpus: sum(|it| it.cpus),
-            memory_mib: sum(|it| it.memory_mib),
-            classes,
+
+        let mut mix = Self::default();
+        for (class, weight) in &classes {
+            mix.weight += weight;
+            mix.milli += class.count * class.milli * weight;
+            mix.cpus += class.cpus * weight;
+            mix.memory_mib += class.memory_mib * weight;
         }
+        Self { classes, ..mix }
     }
 
     /// Returns the stranded capacity of a node, in millionths of a GPU.
     fn lost(&self, gpus: &[v1::Gpu], free: &Resources) -> i64 {
-        let each = || gpus.iter().zip(free.gpus.each()).map(|(gpu, it)| (gpu, u64::from(it)));
-        let left: u64 = each().map(|(_, milli)| milli).sum();
-        if left == 0 {
+        let each = free.gpus.each().take(gpus.len()).map(u64::from);
+        let free_milli: u64 = each.sum();
+        if free_milli == 0 {
             return 0;
         }
-        let whole: u64 = each().map(|(_, milli)| milli).filter(|it| *it == u64::from(WHOLE)).sum();
-        let usable = |class: &Class| {
-            if free.cpus < class.cpus || free.memory_mib < class.memory_mib {
-                0
-            } else if class.milli == u64::from(WHOLE) {
-                if whole >= class.count * class.milli { whole } else { 0 }
-            } else {
-                each().map(|(gpu, it)| if gpu.shared && it >= class.milli { it } else { 0 }).sum()
-            }
-        };
-        let unusable: u64 =
-            self.classes.iter().map(|(it, weight)| weight * (left - usable(it))).sum();
-        // The GPU capacity that the free CPUs and memory can support.
-        let carried = |free: u64, each: u64| free * self.milli / each.max(1);
-        let carried = carried(free.cpus, self.cpus).min(carried(free.memory_mib, self.memory_mib));
-        let lost = unusable * 1000 / self.weight.max(1) + left.saturating_sub(carried) * 1000;
+
+        // The first term: the free capacity that each class cannot use, by the weight of the class.
+        let whole = free.gpus.each().take(gpus.len()).filter(|milli| *milli == WHOLE);
+        let whole_milli: u64 = whole.map(u64::from).sum();
+        let mut unusable = 0;
+        for (class, weight) in &self.classes {
+            unusable += weight * (free_milli - class.usable_milli(gpus, free, whole_milli));
+        }
+
+        // The second term: the free capacity beyond what the free CPUs and memory can support.
+        let by_cpus = free.cpus * self.milli / self.cpus.max(1);
+        let by_memory = free.memory_mib * self.milli / self.memory_mib.max(1);
+        let unsupported = free_milli.saturating_sub(by_cpus.min(by_memory));
+
+        let lost = unusable * 1000 / self.weight.max(1) + unsupported * 1000;
         i64::try_from(lost).unwrap_or(i64::MAX)
+    }
+}
+
+impl Class {
+    /// Returns the thousandths of a node's free GPUs that requests of this class can use. `whole_milli`
+    /// is the part that consists of whole GPUs.
+    fn usable_milli(&self, gpus: &[v1::Gpu], free: &Resources, whole_milli: u64) -> u64 {
+        if free.cpus < self.cpus || free.memory_mib < self.memory_mib {
+            0
+        } else if self.milli == u64::from(WHOLE) {
+            if whole_milli >= self.count * self.milli { whole_milli } else { 0 }
+        } else {
+            let shared = gpus.iter().zip(free.gpus.each()).filter(|(gpu, _)| gpu.shared);
+            shared.map(|(_, milli)| u64::from(milli)).filter(|milli| *milli >= self.milli).sum()
+        }
     }
 }
 

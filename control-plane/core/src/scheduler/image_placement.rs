@@ -46,6 +46,7 @@ impl<'state> Holders<'state> {
         let mut holders =
             Self { state, ring: Cow::Borrowed(&state.nodes.ring), uses_drained: false };
         holders.uses_drained = holders.eligible().take(COPIES).count() < COPIES;
+
         let first: Vec<NodeId> = holders.eligible().take(FEW_NODES).collect();
         if first.len() < FEW_NODES.min(state.nodes.by_id.len()) {
             holders.ring = Cow::Owned(Ring::of(first));
@@ -59,9 +60,11 @@ impl<'state> Holders<'state> {
 
     fn is_eligible(&self, record: &NodeRecord) -> bool {
         let is_gone = is_silent(record) && self.state.now_ms > record.since_ms + GRACE_MS;
-        let serves = |node: &v1::Node| !node.embedded && !node.declared_lost && !node.released;
         !is_gone
-            && record.node.as_ref().is_some_and(serves)
+            && record
+                .node
+                .as_ref()
+                .is_some_and(|node| !node.embedded && !node.declared_lost && !node.released)
             && (self.uses_drained || drain_of(record).is_none())
     }
 
@@ -72,6 +75,7 @@ impl<'state> Holders<'state> {
     pub(crate) fn of(&self, digest: &str) -> Vec<NodeId> {
         let nodes =
             self.ring.following(digest).filter_map(|id| Some((id, self.state.nodes.get(id)?)));
+
         let mut chosen = Vec::new();
         let mut with_space = 0;
         for (id, record) in
@@ -86,6 +90,7 @@ impl<'state> Holders<'state> {
                 break;
             }
         }
+
         chosen.sort_unstable();
         chosen
     }
@@ -96,7 +101,7 @@ impl<'state> Holders<'state> {
 pub(crate) struct ImagePlacement {
     pub(super) by_digest: BTreeMap<String, Vec<NodeId>>,
     by_node: BTreeMap<NodeId, BTreeSet<String>>,
-    /// The number of each image's names and the time of the newest, which show a change of them.
+    /// The number of each image's names and the time of the newest. They differ if a name has changed.
     named: BTreeMap<String, (usize, u64)>,
     /// The last digest that the sweep in progress has examined.
     cursor: Option<String>,
@@ -114,12 +119,14 @@ impl ImagePlacement {
         }
     }
 
-    pub(super) fn held_by(&self, node: NodeId) -> impl Iterator<Item = &String> {
+    pub(super) fn assigned_to(&self, node: NodeId) -> impl Iterator<Item = &String> {
         self.by_node.get(&node).into_iter().flatten()
     }
 
     /// Examines the next images, and returns whether that has finished a sweep.
     fn sweep(&mut self, state: &State) -> bool {
+        // Take the next digests from both the current assignment and the needed images, so that an image
+        // that is no longer needed loses its holders.
         let after = self.cursor.take().unwrap_or_default();
         let assigned = self.by_digest.range::<str, _>((Bound::Excluded(&*after), Bound::Unbounded));
         let assigned = assigned.map(|(digest, _)| digest.as_str()).take(PER_TICK_MAX);
@@ -127,18 +134,25 @@ impl ImagePlacement {
         let both: BTreeSet<&str> = assigned.chain(needed.iter().copied()).collect();
         let batch: Vec<String> = both.into_iter().take(PER_TICK_MAX).map(str::to_owned).collect();
         self.cursor = batch.get(PER_TICK_MAX - 1).cloned();
+
         let holders = Holders::new(state);
         for digest in batch {
             let nodes = if needed.contains(&*digest) { holders.of(&digest) } else { Vec::new() };
+
+            // The lists include the images' names, so a change of those outdates them too.
             let names = state.images.names_of(&digest);
-            let named = names
+            let summary = names
                 .fold((0, 0), |(count, newest), name| (count + 1, name.created_ms.max(newest)));
-            if self.named.remove(&digest).is_some_and(|before| before != named) {
+            if self.named.remove(&digest).is_some_and(|before| before != summary) {
                 self.outdated.extend(&nodes);
             }
-            self.named.extend((!nodes.is_empty()).then(|| (digest.clone(), named)));
+            if !nodes.is_empty() {
+                self.named.insert(digest.clone(), summary);
+            }
+
             self.assign(digest, nodes);
         }
+
         self.is_complete |= self.cursor.is_none();
         self.cursor.is_none()
     }
@@ -149,12 +163,13 @@ impl ImagePlacement {
             if self
                 .by_node
                 .get_mut(node)
-                .is_some_and(|held| held.remove(&digest) && held.is_empty())
+                .is_some_and(|digests| digests.remove(&digest) && digests.is_empty())
             {
                 self.by_node.remove(node);
             }
             self.outdated.insert(*node);
         }
+
         for node in nodes.iter().filter(|node| !before.contains(node)) {
             self.by_node.entry(*node).or_default().insert(digest.clone());
             self.outdated.insert(*node);
@@ -174,16 +189,18 @@ impl Scheduler<'_> {
         if !placement.is_complete {
             return false;
         }
+
         for _ in 0..PER_TICK_MAX {
             let Some(node) = placement.outdated.pop_first() else { break };
             let Some(session) = self.sessions.by_node().get(&node) else { continue };
             if !self.sessions.has_inventory(node) {
                 continue;
             }
+
             let names =
-                placement.held_by(node).flat_map(|digest| self.state.images.names_of(digest));
+                placement.assigned_to(node).flat_map(|digest| self.state.images.names_of(digest));
             let images = v1::HeldImages {
-                digests: placement.held_by(node).cloned().collect(),
+                digests: placement.assigned_to(node).cloned().collect(),
                 names: names.map(name_of).collect(),
             };
             effects

@@ -61,28 +61,34 @@ struct Deadlines {
 }
 
 fn deadlines(state: &State, usage: &Usage<'_>, now_ms: u64) -> Deadlines {
-    let mut found = Deadlines::default();
+    let mut deadlines = Deadlines::default();
     let mut clocks = Clocks::new(state);
     let database = state.supply_chain.database.as_ref();
-    found.counts.database_age_s = database.map(|it| now_ms.saturating_sub(it.built_ms) / 1000);
+    deadlines.counts.database_age_s = database.map(|it| now_ms.saturating_sub(it.built_ms) / 1000);
+
     for (&(project, digest), uses) in usage {
         let clock = clocks.of(project);
         let image = view(state, (project, digest), clock, now_ms);
         let is_scanned = matches!(image.scan_state(), ScanState::Current | ScanState::Outdated);
-        found.counts.unscanned += u64::from(!is_scanned);
+        deadlines.counts.unscanned += u64::from(!is_scanned);
         if image.overdue > 0 {
-            found.counts.overdue += 1;
-            found.counts.overdue_sandboxes += uses.running(state).count() as u64;
+            deadlines.counts.overdue += 1;
+            deadlines.counts.overdue_sandboxes += uses.running(state).count() as u64;
         }
-        let findings = || image.scan.iter().flat_map(|scan| &scan.findings);
-        for finding in findings().filter(|it| it.overdue) {
+
+        let findings = image.scan.as_ref().map_or(&[][..], |scan| &scan.findings);
+        for finding in findings.iter().filter(|it| it.overdue) {
             let severity = severity_name(finding.severity()).to_owned();
-            *found.counts.overdue_findings.entry(severity).or_default() += 1;
+            *deadlines.counts.overdue_findings.entry(severity).or_default() += 1;
         }
-        found.upcoming_ms.extend(findings().map(|it| it.due_ms).filter(|it| *it > now_ms).min());
-        let own = state.supply_chain.record(project, digest).and_then(|it| it.scan.as_ref());
-        let own = own.into_iter().flat_map(|scan| &scan.findings);
-        let unmarked = own.filter(|it| !it.overdue && clock.is_overdue(it, now_ms));
+        deadlines
+            .upcoming_ms
+            .extend(findings.iter().map(|it| it.due_ms).filter(|it| *it > now_ms).min());
+
+        // A finding raises its event once, when the project's stored scan is marked.
+        let stored = state.supply_chain.record(project, digest).and_then(|it| it.scan.as_ref());
+        let stored = stored.into_iter().flat_map(|scan| &scan.findings);
+        let unmarked = stored.filter(|it| !it.overdue && clock.is_overdue(it, now_ms));
         let findings: Vec<_> = unmarked
             .map(|it| v1::ImageFinding {
                 id: it.id.clone(),
@@ -93,10 +99,10 @@ fn deadlines(state: &State, usage: &Usage<'_>, now_ms: u64) -> Deadlines {
         if !findings.is_empty() {
             let project = project.to_owned();
             let digest = digest.to_owned();
-            found.marks.push(v1::MarkOverdueCommand { project, digest, findings });
+            deadlines.marks.push(v1::MarkOverdueCommand { project, digest, findings });
         }
     }
-    found
+    deadlines
 }
 
 fn needs_scan(state: &State, (project, digest): (&str, &str), now_ms: u64) -> bool {
@@ -105,6 +111,7 @@ fn needs_scan(state: &State, (project, digest): (&str, &str), now_ms: u64) -> bo
     let Some(record) = tables.record(project, digest) else {
         return tables.has_room(project, digest);
     };
+
     let has_just_failed = record.failure.as_ref().is_some_and(|failure| {
         failure.database == database.digest && now_ms < failure.failed_ms + RETRY_INTERVAL_MS
     });
@@ -123,6 +130,7 @@ impl Scheduler<'_> {
             self.soft.image_review.counts = None;
             return;
         }
+
         let state = self.state;
         let now_ms = self.time_ms();
         let usage = state.image_usage(None);
@@ -132,6 +140,8 @@ impl Scheduler<'_> {
         if !state.unused_records(&usage, now_ms).is_empty() {
             commands.push(What::RemoveUnused(true));
         }
+
+        // Send each node its duties, unless its session already has them.
         let mut duties = self.image_duties(&usage, now_ms);
         let sessions = self.sessions.by_node();
         let mut sent = BTreeMap::new();
@@ -148,6 +158,7 @@ impl Scheduler<'_> {
             }
             sent.insert(*session, wanted);
         }
+
         let next_ms = upcoming_ms.into_iter().fold(now_ms + REVIEW_INTERVAL_MS, u64::min);
         self.soft.image_review = ImageReview { sent, next_ms, counts: Some(counts) };
         let commands = commands.into_iter().map(|it| (Waiter::Internal, internal(command(it))));
@@ -156,8 +167,8 @@ impl Scheduler<'_> {
 
     /// Returns the images that each node scans, and the attestation indexes that it stores.
     ///
-    /// An image's holders scan it, or else the nodes of its sandboxes. An embedded node holds no
-    /// image for others, so it is asked to scan whichever it has.
+    /// An image's holders scan it, or else the nodes of its sandboxes. An embedded node is never a
+    /// holder, so it is asked to scan every image, and skips those that it lacks.
     fn image_duties(
         &self,
         usage: &Usage<'_>,
@@ -166,6 +177,7 @@ impl Scheduler<'_> {
         let nodes = self.state.nodes.iter();
         let embedded = nodes.filter(|(_, it)| it.node.as_ref().is_some_and(|node| node.embedded));
         let embedded: Vec<NodeId> = embedded.map(|(id, _)| id).collect();
+
         let mut duties: BTreeMap<NodeId, (BTreeSet<String>, BTreeSet<String>)> = BTreeMap::new();
         let unscanned = usage.iter().filter(|(key, _)| needs_scan(self.state, **key, now_ms));
         for ((_, digest), _) in unscanned {
@@ -177,6 +189,7 @@ impl Scheduler<'_> {
                 duties.entry(*node).or_default().0.insert((*digest).to_owned());
             }
         }
+
         for record in self.state.supply_chain.records().filter(|it| !it.attestations.is_empty()) {
             for node in self.queries().near(&record.digest) {
                 duties.entry(node).or_default().1.insert(record.attestations.clone());
@@ -188,7 +201,11 @@ impl Scheduler<'_> {
     /// Sends the events of a batch to the nodes that run sandboxes of their images.
     pub(crate) fn notify_image_events(&self, changes: &Changes, effects: &mut Vec<Effect>) {
         let sessions = self.sessions.by_node();
-        for event in changes.image_events.iter().filter(|_| !sessions.is_empty()) {
+        if sessions.is_empty() {
+            return;
+        }
+
+        for event in &changes.image_events {
             let usage = self.state.image_usage(Some(&event.digest));
             let of_project = usage.iter().filter(|((project, _), _)| *project == event.project);
             let mut by_session: BTreeMap<SessionId, Vec<Vec<u8>>> = BTreeMap::new();
@@ -198,6 +215,7 @@ impl Scheduler<'_> {
                     by_session.entry(*session).or_default().push(sandbox.id.clone());
                 }
             }
+
             for (session, sandbox_ids) in by_session {
                 let event = Directive::ImageEvent(v1::ImageEvent { sandbox_ids, ..event.clone() });
                 effects.push(Effect::Directives(session, vec![directive(event)]));

@@ -1,12 +1,12 @@
 //! The objects that would be lost with a node. Drains, removals and autoscaling all ask here.
 //!
-//! The state says which nodes have a checkpoint or a named disk. Which have a saved image, the
-//! leader knows only from the reports that nodes repeat in each session.
+//! The state says which nodes have a checkpoint or a named disk. The locations of saved images are
+//! not replicated: the leader learns them from the reports that nodes repeat in each session.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::NodeId;
-use towline_proto::v1::{self, LastCopy, LastCopyKind, NodeFeature};
+use towline_proto::v1::{LastCopy, LastCopyKind, NodeFeature};
 
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
@@ -33,6 +33,7 @@ impl SavedImages {
                 self.by_digest.remove(&digest);
             }
         }
+
         for digest in &digests {
             self.by_digest.entry(digest.clone()).or_default().insert(node);
         }
@@ -47,44 +48,54 @@ impl SavedImages {
 }
 
 impl Queries<'_> {
-    /// Returns what only this node has, among the nodes for which `is_safe` is true.
+    /// Returns the objects of which this node has the only copy. A copy on another node counts only if
+    /// `is_safe` is true for that node.
     pub(crate) fn last_copies(
         &self,
         id: NodeId,
         is_safe: impl Fn(NodeId) -> bool,
     ) -> Vec<LastCopy> {
         let state = self.state;
-        let is_safe = |other: NodeId| other != id && is_safe(other);
+        let is_safe_other = |other: NodeId| other != id && is_safe(other);
         let can_send = state.nodes.get(id).is_some_and(is_ready);
-        let of_checkpoint = |checkpoint: &v1::Checkpoint| {
+
+        let mut copies = Vec::new();
+        for checkpoint in state.checkpoints_only_on(id, &is_safe_other) {
+            if !checkpoint.holders.contains(&id.to_vec()) || checkpoint.parts.is_empty() {
+                continue;
+            }
+
             let (kind, name) = match state.disks.find(subject_of(checkpoint)) {
                 Some(disk) => (LastCopyKind::Disk, &disk.name),
                 None => (LastCopyKind::Checkpoint, &checkpoint.name),
             };
-            LastCopy {
-                kind: kind.into(),
-                project: checkpoint.project.clone(),
-                name: name.clone(),
-                can_move: can_send && state.can_rescue(checkpoint),
+            // A sandbox's record of a disk's content has no name. It is lost or saved with the disk, so
+            // it is not listed separately.
+            if !name.is_empty() {
+                copies.push(LastCopy {
+                    kind: kind.into(),
+                    project: checkpoint.project.clone(),
+                    name: name.clone(),
+                    can_move: can_send && state.can_rescue(checkpoint),
+                });
             }
-        };
-        let held = state.checkpoints_only_on(id, &is_safe);
-        let held = held.filter(|it| it.holders.contains(&id.to_vec()) && !it.parts.is_empty());
-        // A sandbox's record of a disk's content has no name, and shares the disk's fate.
-        let mut copies: Vec<_> = held.map(of_checkpoint).filter(|it| !it.name.is_empty()).collect();
+        }
+
         for digest in self.soft.saved_images.by_node.get(&id).into_iter().flatten() {
-            let holders: Vec<_> = self.near(digest).into_iter().filter(|it| is_safe(*it)).collect();
             // An older node reports nothing, and is trusted to have fetched its images.
-            let is_trusted =
-                |node: &NodeId| !state.node_has(node.as_bytes(), NodeFeature::Inventory);
-            if self.soft.saved_images.nodes_with(digest).any(&is_safe)
-                || holders.iter().any(is_trusted)
-            {
+            let is_reported_elsewhere =
+                self.soft.saved_images.nodes_with(digest).any(&is_safe_other);
+            let is_on_older_node = self.near(digest).into_iter().any(|node| {
+                is_safe_other(node) && !state.node_has(node.as_bytes(), NodeFeature::Inventory)
+            });
+            if is_reported_elsewhere || is_on_older_node {
                 continue;
             }
-            let has_room =
-                |(other, record)| is_safe(other) && is_ready(record) && !has_disk_pressure(record);
-            let can_move = can_send && state.nodes.iter().any(has_room);
+
+            let can_move = can_send
+                && state.nodes.iter().any(|(other, record)| {
+                    is_safe_other(other) && is_ready(record) && !has_disk_pressure(record)
+                });
             copies.extend(state.images.names_of(digest).map(|image| LastCopy {
                 kind: LastCopyKind::Image.into(),
                 project: image.project.clone(),
@@ -98,12 +109,14 @@ impl Queries<'_> {
     /// Returns what would be lost if this node left now.
     pub(crate) fn lost_with(&self, id: NodeId) -> Vec<LastCopy> {
         let state = self.state;
-        let mut copies = match state.nodes.get(id).is_some_and(is_declared_lost) {
-            true => self.last_copies(id, |other| self.exists(other)),
-            false => self.last_copies(id, |other| {
+        let mut copies = if state.nodes.get(id).is_some_and(is_declared_lost) {
+            self.last_copies(id, |other| self.exists(other))
+        } else {
+            self.last_copies(id, |other| {
                 state.stays(other.as_bytes()) && state.nodes.get(other).is_some_and(is_ready)
-            }),
+            })
         };
+
         // A list that is cut short must still show that the drain cannot finish.
         copies.sort_by_key(|copy| copy.can_move);
         copies.truncate(LISTED_MAX);
@@ -123,12 +136,17 @@ impl Queries<'_> {
     /// Refuses to remove a node that has a last copy, unless an operator has declared it lost.
     pub(crate) fn check_keeps_no_last_copy(&self, name: &str) -> Result<(), Refusal> {
         let Some(id) = self.state.nodes.id_of(name) else { return Ok(()) };
-        // The state machine names the sandboxes of a node that still has some.
-        let is_checked = self.exists(id) && self.state.sandboxes.on_node(id).next().is_none();
-        let copies = if is_checked { self.lost_with(id) } else { Vec::new() };
+
+        // If the node still has sandboxes, leave the refusal to the state machine, which names them.
+        if !self.exists(id) || self.state.sandboxes.on_node(id).next().is_some() {
+            return Ok(());
+        }
+
+        let copies = self.lost_with(id);
         if copies.is_empty() || is_planted(Planted::LastCopyIgnored) {
             return Ok(());
         }
+
         Err(Refusal::precondition(format!(
             "node `{name}` has the only copy of {}: run it beside another node until that has a \
              copy, or declare it lost to discard them",

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::NodeId;
 use towline_proto::limits::{LEASE_MARGIN, NODE_LEASE};
-use towline_proto::v1::{NodeRecord, NodeState, SetNodeStateCommand};
+use towline_proto::v1::{NodeState, SetNodeStateCommand};
 
 use crate::planted::{Planted, is_planted};
 use crate::state::State;
@@ -89,6 +89,7 @@ impl Liveness {
         let mut longest_ms = 0;
         self.silent.clear();
         self.proposed.retain(|id, _| state.nodes.get(*id).is_some());
+
         for (id, record) in state.nodes.iter() {
             let Some(node) = &record.node else { continue };
             let silence_ms = self.silence_ms(id, mono_ms);
@@ -97,8 +98,11 @@ impl Liveness {
             } else {
                 longest_ms = longest_ms.max(silence_ms);
             }
+
             let to = match (node.state(), silence_ms > effective_timeout(LEASE_MS)) {
                 (NodeState::Ready, true) => NodeState::Suspect,
+                // A new leader counts the silence from its election, so a short one proves nothing.
+                // Only a heartbeat makes a node ready again.
                 (NodeState::Suspect, false) if self.last_heartbeat_ms.contains_key(&id) => {
                     NodeState::Ready
                 }
@@ -107,6 +111,7 @@ impl Liveness {
                     continue;
                 }
             };
+
             if self.proposed.insert(id, (node.epoch, to)) == Some((node.epoch, to)) {
                 continue;
             }
@@ -117,6 +122,8 @@ impl Liveness {
                 disk_pressure: None,
             });
         }
+
+        // No node can time out before the one that has been silent for the longest.
         if self.proposed.is_empty() {
             self.next_scan_ms = mono_ms + effective_timeout(LEASE_MS).saturating_sub(longest_ms);
         }
@@ -128,8 +135,10 @@ impl Liveness {
     /// A node must also have been declared lost by an operator if a network partition is suspected,
     /// or if its node agent does not enforce leases.
     pub(crate) fn lost(&self, state: &State, mono_ms: u64) -> Vec<NodeId> {
-        let is_fenced = |record: &NodeRecord| record.node.as_ref().is_some_and(|it| !it.embedded);
-        let fenced = state.nodes.iter().filter(|(_, record)| is_fenced(record));
+        let fenced = state
+            .nodes
+            .iter()
+            .filter(|(_, record)| record.node.as_ref().is_some_and(|node| !node.embedded));
         let mut count = 0;
         let mut missing = 0;
         let mut silent = Vec::new();
@@ -142,13 +151,13 @@ impl Liveness {
                 silent.push((id, record));
             }
         }
-        let many = missing > 1 && missing * PARTITION_RATIO > count;
-        let is_lost = |record: &NodeRecord| {
-            let node = record.node.as_ref();
-            node.is_some_and(|it| it.declared_lost || !many && it.keeps_leases)
-        };
+
+        let suspects_partition = missing > 1 && missing * PARTITION_RATIO > count;
         let lost = silent.into_iter().filter(|(id, record)| {
-            self.silence_ms(*id, mono_ms) > effective_timeout(LOST_MS) && is_lost(record)
+            self.silence_ms(*id, mono_ms) > effective_timeout(LOST_MS)
+                && record.node.as_ref().is_some_and(|node| {
+                    node.declared_lost || !suspects_partition && node.keeps_leases
+                })
         });
         lost.map(|(id, _)| id).collect()
     }
@@ -176,7 +185,7 @@ mod tests {
                 keeps_leases: true,
                 ..Default::default()
             };
-            let record = NodeRecord { node: Some(node), ..Default::default() };
+            let record = towline_proto::v1::NodeRecord { node: Some(node), ..Default::default() };
             state.nodes.insert(record).expect("a valid record");
         }
         let lost = Liveness::default().lost(&state, LOST_MS + 1);

@@ -9,7 +9,7 @@ use crate::capacity::resources::Resources;
 use crate::formats::command::CHECKPOINTS;
 use crate::formats::negotiated::{cluster_version, version_skew};
 use crate::refusal::Refusal;
-use crate::scheduler::placement::{obstacle, try_node};
+use crate::scheduler::placement::{Placement, obstacle, try_node};
 use crate::scheduler::{Queries, Scheduler};
 use crate::state::data::relocation::{check_movable, check_portable, should_run, spec_after_move};
 use crate::state::data::storage::name_of;
@@ -26,30 +26,29 @@ impl Scheduler<'_> {
         owner: &str,
     ) -> Result<StorageCommand, Refusal> {
         let record = self.record_for_storage(&request.id, owner)?;
-        let command = |what| StorageCommand {
-            owner: owner.to_owned(),
-            what: Some(what),
-            ..Default::default()
-        };
         let id = request.id.clone();
         if request.cancel {
-            return Ok(command(What::Cancel(v1::CancelRelocationCommand {
-                id,
-                ..Default::default()
-            })));
+            let cancel = v1::CancelRelocationCommand { id, ..Default::default() };
+            return Ok(command_of(owner, What::Cancel(cancel)));
         }
+
         let sandbox = record.sandbox.clone().unwrap_or_default();
         self.state.check_storage_node(&sandbox.node_id)?;
         check_movable(&record)?;
+
+        // A request that names a node but no pool moves the sandbox into that node's pool.
         let named = match request.node.as_str() {
             "" => None,
             name => Some(self.state.nodes.id_of(name).ok_or_else(|| no_node(name))?),
         };
-        let pool_of = |id| Some(self.state.nodes.get(id)?.node.as_ref()?.pool.clone());
-        let pool = request.pool.clone().or_else(|| named.and_then(pool_of));
+        let pool = request
+            .pool
+            .clone()
+            .or_else(|| Some(self.state.nodes.get(named?)?.node.as_ref()?.pool.clone()));
         let spec = sandbox.spec.clone().unwrap_or_default();
         let spec = spec_after_move(spec, pool.as_ref(), request.gpus.as_ref());
         let wants = self.queries().wants_of(&record, &spec);
+
         let target = match named {
             Some(node) if sandbox.node_id == node.as_bytes() => {
                 return Err(Refusal::precondition(format!(
@@ -58,22 +57,33 @@ impl Scheduler<'_> {
                 )));
             }
             Some(node) => {
-                let why = |want| obstacle(self.view(), node, want, Resources::default());
-                let obstacles: Option<Vec<Refusal>> = wants.iter().map(why).collect();
-                obstacles.and_then(|mut all| all.pop()).map_or(Ok(node), Err)?
+                // The node must meet one of the requirements. Otherwise explain the last, which asks
+                // for the least.
+                let obstacles: Option<Vec<Refusal>> = wants
+                    .iter()
+                    .map(|want| obstacle(self.view(), node, want, Resources::default()))
+                    .collect();
+                if let Some(refusal) = obstacles.and_then(|mut all| all.pop()) {
+                    return Err(refusal);
+                }
+                node
             }
             None => {
                 self.find_target(&record, &wants).ok_or_else(|| self.no_target(&sandbox, &wants))?.0
             }
         };
-        Ok(command(What::Relocate(v1::RelocateCommand {
-            id,
-            expect_epoch: sandbox.epoch,
-            node_id: target.to_vec(),
-            pool,
-            gpus: request.gpus.clone(),
-            ..Default::default()
-        })))
+
+        Ok(command_of(
+            owner,
+            What::Relocate(v1::RelocateCommand {
+                id,
+                expect_epoch: sandbox.epoch,
+                node_id: target.to_vec(),
+                pool,
+                gpus: request.gpus.clone(),
+                ..Default::default()
+            }),
+        ))
     }
 
     /// Plans a restore: on the sandbox's node, or on another one if that has been declared lost.
@@ -85,6 +95,7 @@ impl Scheduler<'_> {
         let record = self.record_for_storage(&request.id, owner)?;
         let sandbox = record.sandbox.clone().unwrap_or_default();
         self.state.checkpoint_to_restore(&sandbox, &request.checkpoint_id)?;
+
         let what = if self.state.node_record(&sandbox.node_id).is_some_and(is_declared_lost) {
             check_portable(&sandbox)?;
             let wants = self.queries().wants_of(&record, &sandbox.spec.clone().unwrap_or_default());
@@ -105,7 +116,8 @@ impl Scheduler<'_> {
                 ..Default::default()
             })
         };
-        Ok(StorageCommand { owner: owner.to_owned(), what: Some(what), ..Default::default() })
+
+        Ok(command_of(owner, what))
     }
 
     fn record_for_storage(&self, id: &[u8], owner: &str) -> Result<SandboxRecord, Refusal> {
@@ -125,22 +137,37 @@ impl Scheduler<'_> {
     /// Prefers a node that has a recent checkpoint, and so needs the least data.
     fn find_target(&mut self, record: &SandboxRecord, wants: &[Requirements]) -> Option<Room> {
         let sandbox = record.sandbox.as_ref()?;
-        let is_other = |node: &NodeId| sandbox.node_id != node.as_bytes();
         let holders = self.state.history_of(sandbox).flat_map(|checkpoint| &checkpoint.holders);
         let holders = holders.filter_map(|node| NodeId::try_from(node.as_slice()).ok());
-        let holders: Vec<NodeId> = holders.filter(is_other).collect();
-        let placed = wants.iter().find_map(|want| {
-            let holder = holders.iter().find_map(|node| try_node(self.view(), *node, want));
-            match holder.map(|(_, placed)| placed).or_else(|| self.find_placement(want)) {
-                Some(placed) if !is_other(&placed.node) => {
-                    let others = self.state.nodes.iter().map(|(node, _)| node).filter(is_other);
-                    let fitting = others.filter_map(|node| try_node(self.view(), node, want));
-                    fitting.min_by_key(|(rank, _)| *rank).map(|(_, placed)| placed)
-                }
-                placed => placed,
-            }
-        })?;
+        let holders: Vec<NodeId> =
+            holders.filter(|node| sandbox.node_id != node.as_bytes()).collect();
+
+        let placed = wants.iter().find_map(|want| self.place_elsewhere(sandbox, &holders, want))?;
         Some((placed.node, if should_run(record) { placed.takes } else { placed.takes.storage() }))
+    }
+
+    /// Places a sandbox on the first of `preferred` that fits, or else on the best node besides its own.
+    fn place_elsewhere(
+        &mut self,
+        sandbox: &v1::Sandbox,
+        preferred: &[NodeId],
+        want: &Requirements,
+    ) -> Option<Placement> {
+        if let Some((_, placed)) =
+            preferred.iter().find_map(|node| try_node(self.view(), *node, want))
+        {
+            return Some(placed);
+        }
+
+        let best = self.find_placement(want)?;
+        if sandbox.node_id != best.node.as_bytes() {
+            return Some(best);
+        }
+
+        // The ranking yields only the best node, so finding the second best takes a scan.
+        let others = self.state.nodes.iter().filter(|(node, _)| sandbox.node_id != node.as_bytes());
+        let fitting = others.filter_map(|(node, _)| try_node(self.view(), node, want));
+        fitting.min_by_key(|(rank, _)| *rank).map(|(_, placed)| placed)
     }
 
     fn no_target(&self, sandbox: &v1::Sandbox, wants: &[Requirements]) -> Refusal {
@@ -156,6 +183,10 @@ impl Scheduler<'_> {
             )),
         }
     }
+}
+
+fn command_of(owner: &str, what: What) -> StorageCommand {
+    StorageCommand { owner: owner.to_owned(), what: Some(what), ..Default::default() }
 }
 
 impl Queries<'_> {
@@ -177,6 +208,7 @@ impl Queries<'_> {
         if !want.features.contains(&NodeFeature::Checkpoints) {
             want.features.push(NodeFeature::Checkpoints);
         }
+
         if should_run(record) || want.gpus.is_some() {
             return vec![want];
         }

@@ -98,8 +98,8 @@ pub(crate) fn try_node_after_freeing(
     Some((rank, Placement { node: id, shape, takes }))
 }
 
-/// Returns the best of the `preferred` nodes in place of `best`, unless it fragments GPUs more or only it
-/// lacks the image.
+/// Returns the best of the `preferred` nodes in place of `best`. `best` is kept if it fragments GPUs
+/// less, or if it has the image and the preferred nodes do not.
 pub(super) fn prefer(
     view: View<'_>,
     want: &Requirements,
@@ -109,6 +109,7 @@ pub(super) fn prefer(
     if preferred.is_empty() {
         return best;
     }
+
     let fitting = preferred.iter().chain([&best.node]).filter_map(|id| try_node(view, *id, want));
     let chosen = fitting.min_by_key(|((cost, is_far, memory_left), placed)| {
         (*cost, *is_far, !preferred.contains(&placed.node), *memory_left)
@@ -153,33 +154,40 @@ pub fn offers(view: View<'_>, want: &Requirements) -> Vec<v1::Offer> {
         let Some(node) = &record.node else { continue };
         want.pool.clone_from(&node.pool);
         let reserved = reserved_of(node).plus(pending_on(view, id));
-        let found = pools.entry(&node.pool).or_default();
+        let offer = pools.entry(&node.pool).or_default();
+
+        // Free GPUs are listed even if the request does not fit on their node.
         if is_schedulable(node) {
             for (model, milli) in free_gpus(node, pending_on(view, id)) {
-                match found.gpus.binary_search_by(|it| it.model.as_str().cmp(model)) {
-                    Ok(at) => found.gpus[at].milli += milli,
-                    Err(at) => found.gpus.insert(at, v1::FreeGpus { model: model.into(), milli }),
+                match offer.gpus.binary_search_by(|it| it.model.as_str().cmp(model)) {
+                    Ok(at) => offer.gpus[at].milli += milli,
+                    Err(at) => offer.gpus.insert(at, v1::FreeGpus { model: model.into(), milli }),
                 }
             }
         }
+
         let Ok((_, shape, _)) = consider(view, node, reserved, &want) else { continue };
         let free = limits_of(node).minus(reserved);
         let each = Resources::of_shape(&shape);
-        let times = |free: u64, each: u64| free.checked_div(each).unwrap_or(u64::MAX);
-        let mut count = times(free.cpus, each.cpus)
-            .min(times(free.memory_mib, each.memory_mib))
-            .min(times(free.disk_mib, each.disk_mib));
+        let mut count = times_within(free.cpus, each.cpus)
+            .min(times_within(free.memory_mib, each.memory_mib))
+            .min(times_within(free.disk_mib, each.disk_mib));
         if let Some(request) = &want.gpus {
             count = count.min(gpus::times(&node.gpus, free.gpus, request));
         }
-        found.sandboxes += count;
-        found.nodes += 1;
-        let largest = found.largest.as_ref().map(Resources::from).unwrap_or_default();
+
+        offer.sandboxes += count;
+        offer.nodes += 1;
+        let largest = offer.largest.as_ref().map(Resources::from).unwrap_or_default();
         if free.memory_mib >= largest.memory_mib {
-            found.largest = Some(free.into());
+            offer.largest = Some(free.into());
         }
     }
     pools.into_iter().map(|(pool, it)| v1::Offer { pool: pool.to_owned(), ..it }).collect()
+}
+
+fn times_within(free: u64, each: u64) -> u64 {
+    free.checked_div(each).unwrap_or(u64::MAX)
 }
 
 /// Chooses the node with the lowest GPU fragmentation cost, then one that has the image, then the
@@ -202,6 +210,7 @@ pub fn place(view: View<'_>, want: &Requirements) -> Result<Placement, Refusal> 
             Err(why) => rejected.push((id, node, pending_on(view, id), why)),
         }
     }
+
     best.map(|(_, placement)| placement).ok_or_else(|| refusal(want, &rejected))
 }
 
@@ -230,12 +239,14 @@ fn consider(
     reserved: Resources,
     want: &Requirements,
 ) -> Result<(Rank, v1::Shape, Resources), Rejection> {
+    // The first check that fails becomes the explanation. The request's own selection comes first.
     if node.pool != want.pool {
         return Err(Rejection::OtherPool);
     }
     if !want.labels.iter().all(|label| has(node, label)) {
         return Err(Rejection::OtherLabels);
     }
+
     match node.state() {
         NodeState::Suspect => return Err(Rejection::Silent),
         NodeState::Ready | NodeState::Unspecified => {}
@@ -243,6 +254,8 @@ fn consider(
     if node.cordoned || node.released {
         return Err(Rejection::Cordoned);
     }
+
+    // The machine must be able to run the sandbox at all.
     if architecture::stated(&node.architecture) != architecture::stated(&want.architecture) {
         return Err(Rejection::OtherArchitecture);
     }
@@ -255,6 +268,8 @@ fn consider(
     if let Some(why) = want.gpus.as_ref().and_then(|it| Mismatch::of(node, want.isolation, it)) {
         return Err(Rejection::Gpus(why));
     }
+
+    // An older node agent would silently ignore these parts of the spec.
     if want.replaced && !node.keeps_leases {
         return Err(Rejection::NoLeases);
     }
@@ -264,6 +279,7 @@ fn consider(
     if let Some(feature) = features::missing(node, &want.features) {
         return Err(Rejection::NoFeature(feature));
     }
+
     let cpus = cpus_of(node);
     let shape = complete(&want.shape, cpus);
     if shape.cpus > cpus {
@@ -271,10 +287,12 @@ fn consider(
     }
     let takes = take(node, reserved, Resources::of_shape(&shape), want.gpus.as_ref());
     let takes = takes.map_err(Rejection::Shortage)?;
-    // This comes last, so that a refusal blames it only if free space would be enough.
+
+    // Disk pressure is checked last, so that a refusal names it only if it is the sole obstacle.
     if node.disk_pressure && !is_planted(Planted::PressureIgnored) {
         return Err(Rejection::DiskPressure);
     }
+
     let free = limits_of(node).minus(reserved);
     let cost = view.demand.cost(&node.gpus, free, takes);
     let is_far = !want.near.iter().any(|near| near.as_bytes()[..] == node.id[..]);

@@ -6,7 +6,7 @@
 use towline_proto::ids::NodeId;
 use towline_proto::v1::{self, NodeState};
 
-use super::placement::{View, takes_on};
+use super::placement::{View, pending_on, takes_on};
 use crate::capacity::requirements::Requirements;
 use crate::capacity::resources::Resources;
 use crate::state::fleet::nodes::reserved_of;
@@ -37,7 +37,7 @@ impl PoolNode<'_> {
 
 /// The decision for one pool.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Plan {
+pub(super) struct PoolPlan {
     /// The number of machines that the pool needs now, without those in `release`.
     pub(super) size: u32,
     /// Responsive nodes to release.
@@ -56,19 +56,21 @@ pub(super) fn plan(
     nodes: &[PoolNode<'_>],
     waiting: &[&Requirements],
     mut may_release: impl FnMut(NodeId) -> bool,
-) -> Plan {
+) -> PoolPlan {
     let min = spec.min_size;
     let max = spec.max_size.unwrap_or(u32::MAX);
     let serving: Vec<&PoolNode<'_>> = nodes.iter().filter(|it| it.serves()).collect();
     let template = template(nodes.iter().map(|it| it.node));
     let Packing { receives, new_nodes, unfit } = pack(view, &serving, template.as_ref(), waiting);
 
-    let mut plan = Plan::default();
+    let mut plan = PoolPlan::default();
     // Cordoned nodes belong to the operator, so they are neither released nor seen as surplus.
     let mut open = to_u32(serving.iter().filter(|it| !it.node.cordoned).count());
-    // Without any node, a sandbox that fits none would make the pool grow again.
+    // While sandboxes wait, keep at least one node as a template. An empty pool would grow again
+    // even for a sandbox that fits on none of its nodes.
     let floor = min.max(u32::from(!waiting.is_empty()));
     let timeout_ms = spec.idle_timeout_s.saturating_mul(1000);
+
     for (candidate, receives) in serving.iter().zip(receives) {
         let Some(idle_ms) = candidate.idle_ms else { continue };
         let is_due = timeout_ms != 0 && idle_ms >= timeout_ms && !receives && new_nodes == 0;
@@ -76,6 +78,7 @@ pub(super) fn plan(
         if !is_surplus || candidate.node.cordoned || candidate.node.embedded {
             continue;
         }
+
         if may_release(candidate.id) {
             plan.release.push(candidate.id);
             open -= 1;
@@ -86,16 +89,18 @@ pub(super) fn plan(
             );
         }
     }
-    let is_gone = |it: &&PoolNode<'_>| {
+
+    // An unresponsive node without sandboxes is given up after a long silence.
+    let gone = nodes.iter().filter(|it| {
         it.idle_ms.is_some()
             && !it.node.released
             && !it.node.embedded
             && timeout_ms != 0
             && it.silent_ms >= SILENCE_MS.max(timeout_ms)
-    };
-    plan.abandon =
-        nodes.iter().filter(is_gone).map(|it| it.id).filter(|id| may_release(*id)).collect();
+    });
+    plan.abandon = gone.map(|it| it.id).filter(|id| may_release(*id)).collect();
 
+    // Nodes with sandboxes stay, even above the maximum size.
     let needed = to_u32(serving.len() - plan.release.len()).saturating_add(new_nodes);
     let busy = to_u32(serving.iter().filter(|it| it.idle_ms.is_none()).count());
     plan.size = needed.min(max).max(min).max(busy);
@@ -116,7 +121,8 @@ pub(super) fn plan(
 pub(super) fn template<'a>(nodes: impl Iterator<Item = &'a v1::Node>) -> Option<v1::Node> {
     let mut node = nodes.last()?.clone();
     node.set_state(NodeState::Ready);
-    (node.cordoned, node.released) = (false, false);
+    node.cordoned = false;
+    node.released = false;
     node.disk_pressure = false;
     node.operator_labels.clear();
     Some(node)
@@ -145,17 +151,21 @@ fn pack(
         packing.new_nodes = u32::from(!waiting.is_empty());
         return packing;
     };
-    let pending = |id| view.in_flight.get(&id).copied().unwrap_or_default();
-    let mut bins: Vec<(&v1::Node, Resources)> =
-        serving.iter().map(|it| (it.node, reserved_of(it.node).plus(pending(it.id)))).collect();
+
+    let mut bins: Vec<(&v1::Node, Resources)> = serving
+        .iter()
+        .map(|it| (it.node, reserved_of(it.node).plus(pending_on(view, it.id))))
+        .collect();
     let mut first = 0;
     for (number, want) in waiting.iter().enumerate() {
         // The nodes that were too full for an equal sandbox still are.
         if number > 0 && waiting[number - 1] != *want {
             first = 0;
         }
-        let fit = |at: usize| Some((at, takes_on(view, bins[at].0, bins[at].1, want)?));
-        if let Some((at, takes)) = (first..bins.len()).find_map(fit) {
+
+        let fit = (first..bins.len())
+            .find_map(|at| Some((at, takes_on(view, bins[at].0, bins[at].1, want)?)));
+        if let Some((at, takes)) = fit {
             bins[at].1 = bins[at].1.plus(takes);
             first = at;
             if let Some(receives) = packing.receives.get_mut(at) {
@@ -163,6 +173,7 @@ fn pack(
             }
             continue;
         }
+
         first = bins.len();
         match takes_on(view, template, Resources::default(), want) {
             Some(takes) => {

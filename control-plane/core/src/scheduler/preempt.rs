@@ -32,7 +32,7 @@ const WAITING_MAX: usize = 100;
 const CANDIDATES_MAX: usize = 10_000;
 /// Ticks that a creation waits, which includes a guest's shutdown grace period.
 const WAIT_TIMEOUT_TICKS: u64 = 600;
-/// Ticks for which a reservation is held after the caller disconnects, in case it retries.
+/// Ticks for which a reservation is retained after the caller disconnects, in case it retries.
 const RECONNECT_GRACE_TICKS: u64 = 50;
 
 /// A creation that waits for its victims to stop.
@@ -42,7 +42,7 @@ pub(crate) struct PendingPreemption {
     /// The reservation that protects the freed resources from other requests.
     room: (NodeId, Resources),
     until: u64,
-    /// If the caller has disconnected, the tick until which the reservation is held. No sandbox is
+    /// If the caller has disconnected, the tick until which the reservation lasts. No sandbox is
     /// created without a caller.
     abandoned_until: Option<u64>,
 }
@@ -58,23 +58,26 @@ impl Scheduler<'_> {
             [spec] if why.kind == RefusalKind::Exhausted && !creation.is_gang => spec,
             _ => return Err(why),
         };
-        let full =
-            self.soft.waiting.len() >= WAITING_MAX || cluster_version(self.state) < SCHEDULING;
+        if self.soft.waiting.len() >= WAITING_MAX || cluster_version(self.state) < SCHEDULING {
+            return Err(why);
+        }
+
         let project = self.state.project_of_new(&creation.key.caller, spec);
         let want = self.queries().under_policy(project, Some(spec), Requirements::new(spec));
-        let Some((room, stopped)) =
-            (!full).then(|| self.select_victims(&want, project, spec.priority())).flatten()
-        else {
+        let Some((room, victims)) = self.select_victims(&want, project, spec.priority()) else {
             return Err(why);
         };
+
         // Do not preempt for a sandbox that would exceed its project's quota.
         self.state.within_quota(project, Usage::new(1, room.1))?;
-        for sandbox in stopped {
+
+        for sandbox in victims {
             let id = sandbox.id;
             let expect_epoch = sandbox.epoch;
             let preempt = v1::PreemptSandboxCommand { id, expect_epoch };
             self.pending.push((Waiter::Internal, internal(What::PreemptSandbox(preempt))));
         }
+
         self.proposals.reserve(room);
         let until = self.ticks + WAIT_TIMEOUT_TICKS;
         self.soft.waiting.push(PendingPreemption { creation, room, until, abandoned_until: None });
@@ -95,51 +98,68 @@ impl Scheduler<'_> {
         if by_node.is_empty() {
             return None;
         }
+
+        // Compute the share that the new sandbox's project would have with it.
         let nodes = self.state.nodes.iter().filter_map(|(_, record)| record.node.as_ref());
-        let all = nodes.map(limits_of).fold([0; 3], |sum, node| add(sum, amounts(node)));
-        let own = amounts(Resources::of_shape(&want.shape));
-        let own = share(add(self.state.sandboxes.used_by(project).computing(), own), all);
+        let capacity = nodes.map(limits_of).fold([0; 3], |sum, node| add(sum, amounts(node)));
+        let wanted = amounts(Resources::of_shape(&want.shape));
+        let own_share =
+            share(add(self.state.sandboxes.used_by(project).computing(), wanted), capacity);
+
         let mut best: Option<(Choice, (NodeId, Resources), Vec<&v1::Sandbox>)> = None;
         for (node, candidates) in by_node {
-            let others = candidates.into_iter().filter_map(|sandbox| {
-                let has = self.state.sandboxes.used_by(&sandbox.project).computing();
-                let left = share(less(has, amounts(shape_of(sandbox))), all);
-                (priority != Priority::Low || left > own).then_some((left, sandbox))
+            // Order the candidates by the share that their project would have without them.
+            let mut eligible = Vec::new();
+            for sandbox in candidates {
+                let used = self.state.sandboxes.used_by(&sandbox.project).computing();
+                let remaining_share = share(less(used, amounts(shape_of(sandbox))), capacity);
+                if priority != Priority::Low || remaining_share > own_share {
+                    eligible.push((remaining_share, sandbox));
+                }
+            }
+            eligible.sort_by_key(|(remaining_share, sandbox)| {
+                Reverse((*remaining_share, sandbox.created_ms))
             });
-            let mut others: Vec<_> = others.collect();
-            others.sort_by_key(|(left, it)| Reverse((*left, it.created_ms)));
+
+            // Add victims until the new sandbox fits on this node.
             let mut freed = Resources::default();
-            let mut stopped = Vec::new();
-            for (_, sandbox) in others.into_iter().take(VICTIMS_MAX) {
+            let mut victims = Vec::new();
+            for (_, sandbox) in eligible.into_iter().take(VICTIMS_MAX) {
                 freed = freed.plus(shape_of(sandbox).compute());
-                stopped.push(sandbox);
+                victims.push(sandbox);
                 let Some((rank, placed)) = try_node_after_freeing(self.view(), node, want, freed)
                 else {
                     continue;
                 };
-                let choice = (stopped.len(), rank);
+                let choice = (victims.len(), rank);
                 if best.as_ref().is_none_or(|(best, ..)| choice < *best) {
-                    best = Some((choice, (node, placed.takes), stopped));
+                    best = Some((choice, (node, placed.takes), victims));
                 }
                 break;
             }
         }
-        best.map(|(_, room, stopped)| (room, stopped.into_iter().cloned().collect()))
+
+        best.map(|(_, room, victims)| (room, victims.into_iter().cloned().collect()))
     }
 
     /// Retries the waiting creations.
     pub(crate) fn retry_preemptions(&mut self, effects: &mut Vec<Effect>) {
         for preemption in std::mem::take(&mut self.soft.waiting) {
+            // Release the reservation first, or it would count against its own creation.
             self.proposals.release(preemption.room);
+
             let want = preemption.creation.specs.first().map(Requirements::new);
             let fits =
                 want.is_some_and(|want| try_node(self.view(), preemption.room.0, &want).is_some());
             let until = preemption.abandoned_until.unwrap_or(preemption.until);
+
+            // Keep waiting for the victims to stop, or for a disconnected caller to return.
             if (!fits || preemption.abandoned_until.is_some()) && self.ticks < until {
                 self.proposals.reserve(preemption.room);
                 self.soft.waiting.push(preemption);
                 continue;
             }
+
             if preemption.abandoned_until.is_some() {
                 continue;
             }
@@ -153,16 +173,17 @@ impl Scheduler<'_> {
     /// Attaches a retried request to its waiting creation, without extending the deadline. Returns
     /// the superseded request.
     pub(crate) fn rejoin_preemption(&mut self, creation: &Creation) -> Option<RequestId> {
-        let same = |waiting: &&mut PendingPreemption| waiting.creation.key == creation.key;
-        let waiting = self.soft.waiting.iter_mut().find(same)?;
+        let waiting =
+            self.soft.waiting.iter_mut().find(|waiting| waiting.creation.key == creation.key)?;
         waiting.abandoned_until = None;
         Some(std::mem::replace(&mut waiting.creation.request_id, creation.request_id))
     }
 
     /// Handles the disconnection of a request's caller.
     pub(crate) fn abandon(&mut self, id: RequestId) {
-        let same = |waiting: &&mut PendingPreemption| waiting.creation.request_id == id;
-        if let Some(waiting) = self.soft.waiting.iter_mut().find(same) {
+        if let Some(waiting) =
+            self.soft.waiting.iter_mut().find(|waiting| waiting.creation.request_id == id)
+        {
             waiting.abandoned_until = Some(waiting.until.min(self.ticks + RECONNECT_GRACE_TICKS));
         }
     }

@@ -12,7 +12,7 @@ use std::collections::BinaryHeap;
 
 use towline_proto::ids::NodeId;
 
-use self::candidates::{Candidate, Candidates, Room};
+use self::candidates::{Candidate, Candidates, Headroom};
 use crate::capacity::requirements::Requirements;
 use crate::scheduler::placement::{Placement, Rank, View, try_node};
 
@@ -37,7 +37,7 @@ pub struct Ranking {
 struct Kind {
     want: Requirements,
     /// The number of changes processed, or `None` before the first full scan.
-    seen: Option<u64>,
+    processed: Option<u64>,
     /// The sequence number of the last query.
     queries: u64,
     /// The `Demand::version` that the scores were computed with.
@@ -55,10 +55,13 @@ impl Ranking {
     /// Returns the placement that [`place`](super::placement::place) would choose, or `None` if no
     /// node fits. Every change since the last query must have been passed to [`note`](Self::note).
     pub fn find(&mut self, view: View<'_>, want: &Requirements) -> Option<Placement> {
-        let any = match want.near.is_empty() {
-            true => self.best(view, want),
-            false => self.best(view, &Requirements { near: Vec::new(), ..want.clone() }),
+        // The image's nodes are left out of the class, or every image would have a ranking of its own.
+        let any = if want.near.is_empty() {
+            self.best(view, want)
+        } else {
+            self.best(view, &Requirements { near: Vec::new(), ..want.clone() })
         };
+
         // The winner is the best node regardless of image locality, or a node that has the image.
         let nodes = any.into_iter().chain(want.near.iter().copied());
         let placed = nodes.filter_map(|node| try_node(view, node, want));
@@ -68,11 +71,13 @@ impl Ranking {
     fn best(&mut self, view: View<'_>, want: &Requirements) -> Option<NodeId> {
         self.queries += 1;
         self.candidates.refresh(view);
+
         if self.queries.is_multiple_of(COUNT_INTERVAL) {
             while self.kinds.iter().map(|kind| kind.ranked.capacity()).sum::<usize>() > SCORES_MAX {
                 self.evict();
             }
         }
+
         let at = match self.kinds.iter().position(|kind| kind.want == *want) {
             Some(at) => at,
             None => self.add(want),
@@ -80,6 +85,7 @@ impl Ranking {
         let kind = self.kinds.get_mut(at)?;
         kind.queries = self.queries;
         kind.update(view, &self.candidates);
+
         while let Some(Reverse((_, best))) = kind.ranked.peek() {
             if self.candidates.is_current(best) {
                 return Some(best.node);
@@ -96,7 +102,7 @@ impl Ranking {
         }
         let want = want.clone();
         let ranked = BinaryHeap::new();
-        self.kinds.push(Kind { want, seen: None, queries: 0, demand: 0, ranked });
+        self.kinds.push(Kind { want, processed: None, queries: 0, demand: 0, ranked });
         self.kinds.len() - 1
     }
 
@@ -111,18 +117,33 @@ impl Kind {
     /// Scores the nodes that changed since the last query, or all of them if the costs changed.
     fn update(&mut self, view: View<'_>, candidates: &Candidates) {
         let demand = view.demand.version();
-        let need = Room::needed_by(&self.want);
-        let score = |it: Candidate| Some(Reverse((try_node(view, it.node, &self.want)?.0, it)));
-        let seen = self.seen.filter(|_| self.demand == demand);
-        match seen.and_then(|seen| candidates.changed_since(seen, need)) {
-            Some(changed) => self.ranked.extend(changed.filter_map(score)),
-            None => self.ranked = candidates.all(need).filter_map(score).collect(),
+        let need = Headroom::needed_by(&self.want);
+        let processed = if self.demand == demand { self.processed } else { None };
+        let want = &self.want;
+        match processed.and_then(|processed| candidates.changed_since(processed, need)) {
+            Some(changed) => self.ranked.extend(changed.filter_map(|it| score(view, want, it))),
+            None => {
+                self.ranked = candidates.all(need).filter_map(|it| score(view, want, it)).collect();
+            }
         }
+
+        // Outdated scores that never reach the top would otherwise accumulate.
         if self.ranked.len() > 2 * candidates.len() {
             self.ranked.retain(|Reverse((_, it))| candidates.is_current(it));
         }
-        (self.seen, self.demand) = (Some(candidates.changes()), demand);
+        self.processed = Some(candidates.changes());
+        self.demand = demand;
     }
+}
+
+/// Returns a candidate's entry in a ranking, if the request fits on it.
+fn score(
+    view: View<'_>,
+    want: &Requirements,
+    candidate: Candidate,
+) -> Option<Reverse<(Rank, Candidate)>> {
+    let (rank, _) = try_node(view, candidate.node, want)?;
+    Some(Reverse((rank, candidate)))
 }
 
 #[cfg(test)]

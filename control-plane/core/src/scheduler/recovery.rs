@@ -1,4 +1,4 @@
-//! The leader's steps after a recovery: it ends the hold, and completes the recovery.
+//! The leader's steps after a recovery: it ends the grace period, and completes the recovery.
 
 use prost::Message as _;
 use towline_proto::v1::advance_recovery_command::Step;
@@ -14,26 +14,29 @@ use crate::state::cluster::recovery::RECOVERY_LIFE_MS;
 
 /// Ticks between scans.
 const SCAN_INTERVAL_TICKS: u64 = 5;
-/// Bounds of the hold. The least is for nodes that the state does not know yet.
-const HOLD_MS: std::ops::RangeInclusive<u64> = 5000..=60 * 1000;
+/// Bounds of the grace period. It lasts for the minimum even if every known node has reported, because
+/// nodes that joined after the backup are missing from the state.
+const GRACE_PERIOD_MS: std::ops::RangeInclusive<u64> = 5000..=60 * 1000;
 
 impl Scheduler<'_> {
     pub(crate) fn advance_recovery(&mut self) {
         let state = self.state;
-        let open = state.recovery.as_ref().filter(|recovery| !recovery.is_complete);
-        let Some(recovery) = open.filter(|_| self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS)) else {
+        let Some(recovery) = &state.recovery else { return };
+        if recovery.is_complete || !self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS) {
             return;
-        };
-        let held_ms = self.now.mono_ms - *self.soft.grace_began_ms.get_or_insert(self.now.mono_ms);
+        }
+
+        let began_ms = *self.soft.grace_began_ms.get_or_insert(self.now.mono_ms);
         let is_reported = state.awaited_nodes().next().is_none() && !state.awaits_bucket();
-        let step = if recovery.is_holding {
-            let limit_ms = if is_reported { HOLD_MS.start() } else { HOLD_MS.end() };
-            (held_ms >= *limit_ms).then_some(Step::EndHold(true))
-        } else {
-            let is_over = self.time_ms() >= recovery.since_ms + RECOVERY_LIFE_MS;
-            (is_reported || is_over).then_some(Step::Complete(true))
-        };
-        step.into_iter().for_each(|step| self.propose_recovery_step(step, 0));
+        if recovery.is_holding {
+            let limit_ms =
+                if is_reported { GRACE_PERIOD_MS.start() } else { GRACE_PERIOD_MS.end() };
+            if self.now.mono_ms - began_ms >= *limit_ms {
+                self.propose_recovery_step(Step::EndHold(true), 0);
+            }
+        } else if is_reported || self.time_ms() >= recovery.since_ms + RECOVERY_LIFE_MS {
+            self.propose_recovery_step(Step::Complete(true), 0);
+        }
     }
 
     /// Notes that a node has offered all of its sandboxes.

@@ -30,7 +30,9 @@ impl Scheduler<'_> {
         if !self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS) || self.soft.liveness.all_responsive() {
             return;
         }
-        // Until then, a sandbox's status may report a newer copy than it would be recovered from.
+
+        // Under the old rules, a sandbox's status may report a newer copy than the one that it would be
+        // recovered from. Wait for the change to the revised rules.
         if self.awaits_revised_rules() {
             return;
         }
@@ -57,31 +59,44 @@ impl Scheduler<'_> {
         if self.awaits_restart(sandbox, from) {
             return true;
         }
+
         if !may_be_replaced(record) {
             return self.recover(id, from);
         }
+
+        let room = match move_target(record) {
+            // A sandbox that was already moving has a reservation on its target.
+            Some(to)
+                if self.state.nodes.get(to).is_some_and(is_ready)
+                    && sandbox.relocation().is_none() =>
+            {
+                (to, Resources::default())
+            }
+            _ => {
+                let Some(room) = self.room_to_restart(record, sandbox) else { return false };
+                room
+            }
+        };
+
+        let command = internal(What::ReplaceSandbox(v1::ReplaceSandboxCommand {
+            id: id.to_vec(),
+            expect_epoch: sandbox.epoch,
+            node_id: room.0.to_vec(),
+        }));
+        self.propose_replacement(Replacement { sandbox: id, from, room }, command);
+        true
+    }
+
+    /// Chooses a node on which a sandbox starts anew from its image.
+    pub(super) fn room_to_restart(
+        &mut self,
+        record: &v1::SandboxRecord,
+        sandbox: &v1::Sandbox,
+    ) -> Option<(NodeId, Resources)> {
         let near = self.queries().near(&record.image_digest);
         let want = Requirements { near, ..Requirements::of_placed(sandbox.spec.as_ref()) };
         let want = self.queries().under_policy(&sandbox.project, sandbox.spec.as_ref(), want);
-        let expect_epoch = sandbox.epoch;
-        // A sandbox that was already moving has a reservation on its target.
-        let is_ready = |to: &NodeId| self.state.nodes.get(*to).is_some_and(is_ready);
-        let (to, room) =
-            match move_target(record).filter(|to| is_ready(to) && sandbox.relocation().is_none()) {
-                Some(to) => (to, (to, Resources::default())),
-                None => {
-                    let Some(placed) = self.find_placement(&want) else {
-                        return false;
-                    };
-                    (placed.node, (placed.node, placed.takes))
-                }
-            };
-        let id_bytes = id.to_vec();
-        let node_id = to.to_vec();
-        let command = v1::ReplaceSandboxCommand { id: id_bytes, expect_epoch, node_id };
-        let command = internal(What::ReplaceSandbox(command));
-        self.propose_replacement(Replacement { sandbox: id, from, room }, command);
-        true
+        self.find_placement(&want).map(|placed| (placed.node, placed.takes))
     }
 
     /// Returns whether a node has suspended a sandbox for a restart, and may yet continue it.
@@ -97,22 +112,19 @@ impl Scheduler<'_> {
     /// nodes that have that checkpoint, because an older one would lose more than was reported.
     fn recover(&mut self, id: SandboxId, from: NodeId) -> bool {
         let Some(record) = self.state.sandboxes.get(id) else { return true };
-        let is_reachable = |checkpoint: &&v1::Checkpoint| {
-            let mut holders = checkpoint.holders.iter().filter_map(|id| self.state.node_record(id));
-            checkpoint.in_bucket || holders.any(is_ready)
-        };
-        let Some(checkpoint) = self.state.recovery_point(record).filter(is_reachable) else {
+        let Some(checkpoint) = self.state.recovery_point(record) else { return true };
+        let mut holders = checkpoint.holders.iter().filter_map(|id| self.state.node_record(id));
+        if !checkpoint.in_bucket && !holders.any(is_ready) {
             return true;
-        };
-        let checkpoint_id = checkpoint.id.clone();
-        let record = record.clone();
-        let Some(room) = self.target_for(&record) else { return false };
+        }
+
+        let Some(room) = self.target_for(record) else { return false };
         let command =
             storage_command(v1::storage_command::What::Recover(v1::RecoverSandboxCommand {
                 id: id.to_vec(),
-                expect_epoch: record.sandbox.map_or(0, |sandbox| sandbox.epoch),
+                expect_epoch: record.sandbox.as_ref().map_or(0, |sandbox| sandbox.epoch),
                 node_id: room.0.to_vec(),
-                checkpoint_id,
+                checkpoint_id: checkpoint.id.clone(),
             }));
         self.propose_replacement(Replacement { sandbox: id, from, room }, command);
         true

@@ -17,7 +17,7 @@ use towline_proto::v1::{
     command::What,
 };
 
-use self::attempts::{Next, Rules, START_TIMEOUT_MS, Seen};
+use self::attempts::{LiveSandbox, Next, Rules, START_TIMEOUT_MS};
 use crate::capacity::resources::Resources;
 use crate::formats::command::{AGENTS, internal};
 use crate::formats::negotiated::cluster_version;
@@ -80,15 +80,22 @@ impl Step {
     }
 
     fn with_reason(mut self, reason: &str, stalled_ms: u64) -> Self {
-        (self.command.reason, self.command.stalled_ms) = (reason.to_owned(), stalled_ms);
+        self.command.reason = reason.to_owned();
+        self.command.stalled_ms = stalled_ms;
         self
     }
 
     /// Adds a change of a sandbox, unless it has no effect.
-    fn steering(mut self, seen: Option<Seen<'_>>, desired: Desired, job: Option<v1::Job>) -> Self {
-        let changes =
-            |it: &&v1::Sandbox| !it.is_deleted() && (it.desired() != desired || job.is_some());
-        if let Some(sandbox) = seen.map(|seen| seen.sandbox).filter(changes) {
+    fn steering(
+        mut self,
+        live: Option<LiveSandbox<'_>>,
+        desired: Desired,
+        job: Option<v1::Job>,
+    ) -> Self {
+        if let Some(LiveSandbox { sandbox, .. }) = live
+            && !sandbox.is_deleted()
+            && (sandbox.desired() != desired || job.is_some())
+        {
             let id = sandbox.id.clone();
             let expect_generation = sandbox.generation;
             let steer = v1::SteerSandbox { id, expect_generation, desired: desired.into(), job };
@@ -97,7 +104,7 @@ impl Step {
         self
     }
 
-    fn without_base(mut self, base: Option<Seen<'_>>) -> Self {
+    fn without_base(mut self, base: Option<LiveSandbox<'_>>) -> Self {
         self.command.base_id.clear();
         self.steering(base, Desired::Deleted, None)
     }
@@ -105,7 +112,7 @@ impl Step {
 
 /// The attempts of a set that have no next step of their own.
 #[derive(Debug, Default)]
-struct Waiting<'a> {
+struct WaitingAttempts<'a> {
     pending: Vec<&'a Attempt>,
     /// Attempts whose sandbox has stopped for the check.
     unchecked: Vec<&'a Attempt>,
@@ -120,12 +127,14 @@ impl Scheduler<'_> {
         let active = &self.state.run_sets.active;
         self.soft.run_sets.due.retain(|id, _| active.contains(id));
         self.soft.run_sets.refused.retain(|id, _| active.contains(id));
+
         if active.is_empty() || cluster_version(self.state) < AGENTS {
             return;
         }
+
         let Controller { due, ticks, .. } = &self.soft.run_sets;
-        let is_due = |id: &RunSetId| due.get(id).is_none_or(|at| at <= ticks);
-        for id in active.iter().copied().filter(is_due).collect::<Vec<_>>() {
+        let due = active.iter().copied().filter(|id| due.get(id).is_none_or(|at| at <= ticks));
+        for id in due.collect::<Vec<_>>() {
             self.advance(id);
         }
     }
@@ -139,6 +148,7 @@ impl Scheduler<'_> {
     ) {
         room.into_iter().for_each(|room| self.proposals.release(room));
         self.soft.run_sets.due.remove(&id);
+
         match result {
             Ok(()) if self.is_ready_leader => self.advance(id),
             Ok(()) => {}
@@ -151,9 +161,9 @@ impl Scheduler<'_> {
     }
 
     fn advance(&mut self, id: RunSetId) {
-        // The table's clone shares its records, and lets the plan borrow the whole scheduler.
-        let sets = self.state.run_sets.by_id.clone();
-        let Some(step) = sets.get(&id).and_then(|record| self.plan(id, record)) else { return };
+        let record = self.state.run_sets.by_id.get(&id);
+        let Some(step) = record.and_then(|record| self.plan(id, record)) else { return };
+
         step.room.into_iter().for_each(|room| self.proposals.reserve(room));
         self.soft.run_sets.due.insert(id, u64::MAX);
         let command = internal(What::StepRunSet(step.command));
@@ -169,37 +179,52 @@ impl Scheduler<'_> {
             let step = Step::of(set).with_state(RunSetState::Cancelling);
             return Some(step.with_reason("its owner's access was revoked", 0));
         }
+
+        // The first attempt that can advance by itself provides the step. The others are sorted by what
+        // they wait for.
         let rules = self.rules(set)?;
         let owner_left = !self.state.is_member(&set.owner, &set.project);
-        let mut waiting = Waiting::default();
+        let mut waiting = WaitingAttempts::default();
         for attempt in set.attempts.iter().filter(|attempt| !attempt.state().is_final()) {
-            match attempts::next(attempt, see(self.state, &attempt.sandbox_id), &rules) {
+            match attempts::next(attempt, live_sandbox(self.state, &attempt.sandbox_id), &rules) {
                 Next::Launch => waiting.pending.push(attempt),
                 Next::Check => waiting.unchecked.push(attempt),
                 Next::Wait => waiting.busy.push(attempt),
                 Next::Command if owner_left => waiting.busy.push(attempt),
                 Next::Command => return self.assign(set, attempt, AttemptState::Running),
                 Next::Change(changed, desired) => {
-                    let seen = see(self.state, &attempt.sandbox_id).filter(|_| desired.is_some());
-                    let step = Step::of(set).steering(seen, desired.unwrap_or_default(), None);
+                    let mut step = Step::of(set);
+                    if let Some(desired) = desired {
+                        step = step.steering(
+                            live_sandbox(self.state, &attempt.sandbox_id),
+                            desired,
+                            None,
+                        );
+                    }
                     return Some(step.with_attempts([*changed]));
                 }
             }
         }
+
         let step = self.retire_base(set, &waiting, rules.now_ms).or_else(|| finish(set));
         if owner_left {
-            return step.or_else(|| hold(set));
+            return step.or_else(|| report_owner_left(set));
         }
         step.or_else(|| self.start_next(id, record, &waiting, &rules))
     }
 
     fn rules(&self, set: &RunSet) -> Option<Rules> {
         let spec = set.spec.as_ref()?;
-        let passed = set.attempts.iter().find(|attempt| attempt.state() == AttemptState::Passed);
-        let cancel = match (set.state(), passed.filter(|_| spec.stop_on() == StopOn::FirstPass)) {
-            (RunSetState::Cancelling, _) => Some("the run set was cancelled".to_owned()),
-            (_, passed) => passed.map(|it| format!("attempt {} passed first", it.number)),
+        let cancel = if set.state() == RunSetState::Cancelling {
+            Some("the run set was cancelled".to_owned())
+        } else if spec.stop_on() == StopOn::FirstPass {
+            let passed =
+                set.attempts.iter().find(|attempt| attempt.state() == AttemptState::Passed);
+            passed.map(|attempt| format!("attempt {} passed first", attempt.number))
+        } else {
+            None
         };
+
         Some(Rules {
             now_ms: self.time_ms(),
             has_deadlines: self.soft.run_sets.ticks > GRACE_TICKS,
@@ -214,6 +239,7 @@ impl Scheduler<'_> {
     fn assign(&mut self, set: &RunSet, attempt: &Attempt, state: AttemptState) -> Option<Step> {
         let spec = set.spec.as_ref()?;
         let item = spec.items.get(usize::try_from(attempt.number).ok()?.checked_sub(1)?)?;
+
         let id = self.new_id().to_vec();
         let now_ms = self.time_ms();
         let mut changed = attempts::moved(attempt, state, now_ms);
@@ -221,43 +247,57 @@ impl Scheduler<'_> {
         if offline {
             changed.check_id.clone_from(&id);
         } else {
-            (changed.command_id, changed.started_ms) = (id.clone(), now_ms);
+            changed.command_id.clone_from(&id);
+            changed.started_ms = now_ms;
         }
-        let own = [
+
+        let variables = [
             format!("TOWLINE_RUN_SET={}", name_of(set)),
             format!("TOWLINE_ATTEMPT={}", attempt.number),
         ];
-        let env = item.env.iter().cloned().chain(own.map(String::into_bytes)).collect();
+        let env = item.env.iter().cloned().chain(variables.map(String::into_bytes)).collect();
         let argv = if offline { spec.check.clone() } else { item.argv.clone() };
         let job = Some(v1::Job { id, argv, env, offline });
-        let seen = see(self.state, &attempt.sandbox_id)?;
-        let step = Step::of(set).steering(Some(seen), Desired::Running, job);
+
+        let live = live_sandbox(self.state, &attempt.sandbox_id)?;
+        let step = Step::of(set).steering(Some(live), Desired::Running, job);
         Some(step.with_attempts([changed]).with_reason("", 0))
     }
 
     /// Returns the step that removes the base, if it is unusable or no longer worth its capacity.
-    fn retire_base(&self, set: &RunSet, waiting: &Waiting<'_>, now_ms: u64) -> Option<Step> {
+    fn retire_base(
+        &self,
+        set: &RunSet,
+        waiting: &WaitingAttempts<'_>,
+        now_ms: u64,
+    ) -> Option<Step> {
         if set.base_id.is_empty() {
             return None;
         }
-        let base = see(self.state, &set.base_id);
+
+        let base = live_sandbox(self.state, &set.base_id);
         let has_image = !image_of(set).is_empty();
-        // Any request for the base changes its generation, and may change its memory.
-        let is_usable = base.is_some_and(|Seen { sandbox, state }| {
+
+        // Attempts are forked from the base, so it must stay as it was created. Any request for it
+        // raises its generation, and may have changed its memory.
+        let is_usable = base.is_some_and(|LiveSandbox { sandbox, state }| {
             let is_late = now_ms.saturating_sub(sandbox.since_ms) > START_TIMEOUT_MS;
             let is_stuck = matches!(state, Lifecycle::Unreachable(_)) && has_image
                 || state != Lifecycle::Running && is_late;
             sandbox.generation == 1 && !sandbox.has_ended() && !is_stuck
         });
-        // Without an image, a retry needs the base. With one, it must not keep the attempts out.
-        let is_needed = match has_image {
-            false => set.attempts.iter().any(|attempt| !attempt.state().is_final()),
-            true => {
-                waiting.busy.iter().any(|attempt| attempt.state() == AttemptState::Starting)
-                    || !waiting.pending.is_empty() && set.stalled_ms == 0
-            }
+
+        // Without an image, every attempt and retry must be forked, so the base is needed to the end.
+        // With an image it only speeds up the starts, and must give up its capacity if attempts are
+        // stalled.
+        let is_needed = if has_image {
+            waiting.busy.iter().any(|attempt| attempt.state() == AttemptState::Starting)
+                || !waiting.pending.is_empty() && set.stalled_ms == 0
+        } else {
+            set.attempts.iter().any(|attempt| !attempt.state().is_final())
         };
-        (!is_usable || !is_needed).then(|| Step::of(set).without_base(base))
+
+        if is_usable && is_needed { None } else { Some(Step::of(set).without_base(base)) }
     }
 
     /// Returns the step that starts a check or further attempts, or that says why none can start.
@@ -265,18 +305,28 @@ impl Scheduler<'_> {
         &mut self,
         id: RunSetId,
         record: &RunSetRecord,
-        waiting: &Waiting<'_>,
+        waiting: &WaitingAttempts<'_>,
         rules: &Rules,
     ) -> Option<Step> {
         let set = record.run_set.as_ref()?;
+
+        // If the previous step was refused, this plan reports that refusal instead of trying again.
         let refused = self.soft.run_sets.refused.remove(&id);
+
+        // Checks come before new attempts.
         let mut blocked = None;
         for attempt in &waiting.unchecked {
-            match refused.clone().map_or_else(|| self.check_restart(&attempt.sandbox_id), Err) {
+            let checked = match &refused {
+                Some(refusal) => Err(refusal.clone()),
+                None => self.check_restart(&attempt.sandbox_id),
+            };
+            match checked {
                 Ok(()) => return self.assign(set, attempt, AttemptState::Restarting),
                 Err(refusal) => blocked = Some((vec![*attempt], refusal)),
             }
         }
+
+        // Start as many pending attempts as the set's limit allows.
         let limit = set.spec.as_ref().map(|spec| spec.parallel).filter(|limit| *limit != 0);
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
         let slots = limit.saturating_sub(waiting.busy.len() + waiting.unchecked.len());
@@ -286,12 +336,19 @@ impl Scheduler<'_> {
                 let reason = "the base sandbox has stopped, and the run set has no image";
                 return Some(give_up(set, &waiting.pending, reason, rules));
             }
-            match refused.map_or_else(|| self.launch(record, next), Err) {
+            let launched = match refused {
+                Some(refusal) => Err(refusal),
+                None => self.launch(record, next),
+            };
+            match launched {
                 Ok(Some(step)) => return Some(step.with_reason("", 0)),
                 Ok(None) => {}
                 Err(refusal) => blocked = blocked.or(Some((waiting.pending.clone(), refusal))),
             }
         }
+
+        // Nothing can start. The set counts as stalled only while no attempt is busy, because a busy one
+        // will free capacity when it ends. It gives up after `wait_s`.
         let (reason, stalled_ms) = match blocked {
             None => (self.silent_attempt(&waiting.busy).unwrap_or_default(), 0),
             Some((_, refusal)) if !waiting.busy.is_empty() => (refusal.message, 0),
@@ -302,22 +359,25 @@ impl Scheduler<'_> {
             }
             Some((_, refusal)) => (refusal.message, set.stalled_ms),
         };
+
         if !reason.is_empty() {
             self.soft.run_sets.due.insert(id, self.soft.run_sets.ticks + RETRY_INTERVAL_TICKS);
         }
-        // The stored reason may be shortened.
+
+        // The stored reason may be shortened, so compare it as a prefix of the new one.
         let is_same = reason.starts_with(&set.reason) && reason.is_empty() == set.reason.is_empty();
-        (!is_same || stalled_ms != set.stalled_ms)
-            .then(|| Step::of(set).with_reason(&reason, stalled_ms))
+        if is_same && stalled_ms == set.stalled_ms {
+            return None;
+        }
+        Some(Step::of(set).with_reason(&reason, stalled_ms))
     }
 
     /// Describes an attempt that may still run, but whose state is unknown.
     fn silent_attempt(&self, busy: &[&Attempt]) -> Option<String> {
-        let is_silent = |attempt: &&&Attempt| {
-            let seen = see(self.state, &attempt.sandbox_id);
-            seen.is_some_and(|seen| matches!(seen.state, Lifecycle::Unreachable(_)))
-        };
-        let Attempt { number, node, .. } = busy.iter().find(is_silent)?;
+        let Attempt { number, node, .. } = busy.iter().find(|attempt| {
+            let live = live_sandbox(self.state, &attempt.sandbox_id);
+            live.is_some_and(|live| matches!(live.state, Lifecycle::Unreachable(_)))
+        })?;
         Some(format!(
             "attempt {number} on node `{node}` is not responding and may still run: it is retried \
              only once it has stopped, or an operator has declared the node lost"
@@ -327,7 +387,11 @@ impl Scheduler<'_> {
 
 /// Returns the step that ends a set whose attempts have all ended.
 fn finish(set: &RunSet) -> Option<Step> {
-    set.attempts.iter().all(|attempt| attempt.state().is_final()).then(|| match set.state() {
+    if !set.attempts.iter().all(|attempt| attempt.state().is_final()) {
+        return None;
+    }
+
+    Some(match set.state() {
         RunSetState::Cancelling => {
             Step::of(set).with_state(RunSetState::Cancelled).with_reason(&set.reason, 0)
         }
@@ -337,25 +401,26 @@ fn finish(set: &RunSet) -> Option<Step> {
 
 /// Returns the step that says why a set whose owner has left its project starts nothing. The set is
 /// not cancelled, because that would remove the work of its unfinished attempts.
-fn hold(set: &RunSet) -> Option<Step> {
+fn report_owner_left(set: &RunSet) -> Option<Step> {
     let reason = format!(
         "`{}` is no longer a member of project `{}`: an operator can transfer the run set to a member",
         set.owner, set.project
     );
     // The stored reason may be shortened.
-    let is_said = !set.reason.is_empty() && reason.starts_with(&set.reason);
-    (!is_said).then(|| Step::of(set).with_reason(&reason, 0))
+    let is_reported = !set.reason.is_empty() && reason.starts_with(&set.reason);
+    if is_reported { None } else { Some(Step::of(set).with_reason(&reason, 0)) }
 }
 
 /// Returns the step that ends attempts which are not running with an error.
 fn give_up(set: &RunSet, attempts: &[&Attempt], reason: &str, rules: &Rules) -> Step {
-    let end = |attempt: &&Attempt| attempts::ended(attempt, AttemptState::Error, reason, rules);
-    Step::of(set).with_attempts(attempts.iter().map(end))
+    let ended =
+        attempts.iter().map(|attempt| attempts::ended(attempt, AttemptState::Error, reason, rules));
+    Step::of(set).with_attempts(ended)
 }
 
-fn see<'a>(state: &'a State, id: &[u8]) -> Option<Seen<'a>> {
+fn live_sandbox<'a>(state: &'a State, id: &[u8]) -> Option<LiveSandbox<'a>> {
     let record = state.sandboxes.get(SandboxId::try_from(id).ok()?)?;
     let phase = visible_phase(&state.nodes.by_id, record);
     let sandbox = record.sandbox.as_ref()?;
-    Some(Seen { sandbox, state: Lifecycle::with_phase(sandbox, phase) })
+    Some(LiveSandbox { sandbox, state: Lifecycle::with_phase(sandbox, phase) })
 }

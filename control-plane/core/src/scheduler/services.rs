@@ -21,11 +21,14 @@ impl Scheduler<'_> {
         let id = node_id(&owner.node_id)?;
         let node = self.state.nodes.get(id).and_then(|it| it.node.as_ref());
         let node = node.ok_or_else(|| Refusal::precondition("the owner's node is gone"))?;
+
         let want = Requirements { pool: node.pool.clone(), ..want.clone() };
-        try_node(self.view(), id, &want).map(|(_, placement)| placement).ok_or_else(|| {
-            let why = obstacle(self.view(), id, &want, Resources::default());
-            let why = why.map(|refusal| refusal.message).unwrap_or_default();
-            Refusal::no_capacity(format!("a service does not fit beside its owner on {why}"))
-        })
+        if let Some((_, placement)) = try_node(self.view(), id, &want) {
+            return Ok(placement);
+        }
+
+        let why = obstacle(self.view(), id, &want, Resources::default());
+        let why = why.map(|refusal| refusal.message).unwrap_or_default();
+        Err(Refusal::no_capacity(format!("a service does not fit beside its owner on {why}")))
     }
 }

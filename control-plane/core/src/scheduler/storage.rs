@@ -90,8 +90,8 @@ impl Scheduler<'_> {
     }
 
     pub(crate) fn scan_storage(&mut self) {
-        let begins = self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS);
-        let is_due = begins || self.soft.storage_scan.is_in_progress();
+        let begins_scan = self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS);
+        let is_due = begins_scan || self.soft.storage_scan.is_in_progress();
         if !is_due || cluster_version(self.state) < CHECKPOINTS {
             return;
         }
@@ -104,54 +104,70 @@ impl Scheduler<'_> {
         let can_release = cluster_version(self.state) >= RESTARTS;
         let state = self.state;
         let scan = &mut self.soft.storage_scan;
-        if begins {
+        if begins_scan {
             scan.attempts.retain(|_, attempts| mono_ms < attempts.next_ms + BACKOFF_MS.end());
         }
-        let count = |is_in_progress: bool| if begins || is_in_progress { PER_TICK_MAX } else { 0 };
-        let ids = state.sandboxes.with_storage_after(scan.sandbox_cursor);
-        let ids: Vec<_> = ids.take(count(scan.sandbox_cursor.is_some())).collect();
+
+        // A new scan examines both tables. Between scans, only one whose cursor is set continues.
+        let count = if begins_scan || scan.sandbox_cursor.is_some() { PER_TICK_MAX } else { 0 };
+        let ids: Vec<_> =
+            state.sandboxes.with_storage_after(scan.sandbox_cursor).take(count).collect();
         scan.sandbox_cursor = ids.get(PER_TICK_MAX - 1).copied();
-        let sandboxes = ids.iter().filter_map(|id| state.sandbox(id.as_bytes()));
-        let sandboxes = sandboxes.filter(|sandbox| !state.is_withheld(sandbox));
-        let mut steps: Vec<What> = sandboxes
-            .filter_map(|sandbox| {
-                stalled(state, sandbox, now_ms)
-                    .or_else(|| release(state, scan, sandbox, mono_ms).filter(|_| can_release))
-                    .or_else(|| due(state, sandbox, now_ms))
-            })
-            .collect();
-        let batch: Vec<_> =
-            state.checkpoints.after(scan.cursor).take(count(scan.cursor.is_some())).collect();
+
+        // Each sandbox gets at most one step.
+        let mut steps = Vec::new();
+        for sandbox in ids.iter().filter_map(|id| state.sandbox(id.as_bytes())) {
+            if state.is_withheld(sandbox) {
+                continue;
+            }
+            if let Some(cancel) = cancel_stalled(state, sandbox, now_ms) {
+                steps.push(cancel);
+            } else if let Some(release) = release(state, scan, sandbox, mono_ms)
+                && can_release
+            {
+                steps.push(release);
+            } else {
+                steps.extend(order_if_due(state, sandbox, now_ms));
+            }
+        }
+
+        let count = if begins_scan || scan.cursor.is_some() { PER_TICK_MAX } else { 0 };
+        let batch: Vec<_> = state.checkpoints.after(scan.cursor).take(count).collect();
         scan.cursor = batch.get(PER_TICK_MAX - 1).and_then(|last| checkpoint_id(&last.id).ok());
-        let (obsolete, kept): (Vec<_>, Vec<_>) = batch.into_iter().partition(|checkpoint| {
-            // The state's own time stands still in a quiet cluster.
+
+        // The state's own time stands still in a quiet cluster, so expiry is also checked against the
+        // leader's time.
+        let (obsolete, retained): (Vec<_>, Vec<_>) = batch.into_iter().partition(|checkpoint| {
             state.is_obsolete(checkpoint)
                 || (has_expired(checkpoint, now_ms) && !state.awaits_adoption(checkpoint))
         });
         steps.extend(
-            kept.into_iter().filter_map(|checkpoint| repair(state, scan, checkpoint, mono_ms)),
+            retained.into_iter().filter_map(|checkpoint| repair(state, scan, checkpoint, mono_ms)),
         );
         if !obsolete.is_empty() {
             let ids = obsolete.into_iter().map(|checkpoint| checkpoint.id.clone()).collect();
             steps.push(What::Prune(v1::PruneCheckpointsCommand { ids }));
         }
+
         self.pending
             .extend(steps.into_iter().map(|step| (Waiter::Internal, storage_command(step))));
     }
 }
 
 /// Cancels a move or a restore that cannot go on.
-fn stalled(state: &State, sandbox: &v1::Sandbox, now_ms: u64) -> Option<What> {
+fn cancel_stalled(state: &State, sandbox: &v1::Sandbox, now_ms: u64) -> Option<What> {
     let moving = sandbox.relocation()?;
-    let is_down = |node: &&Vec<u8>| !state.node_record(node).is_some_and(is_ready);
     let is_late = now_ms > moving.since_ms + STOP_TIMEOUT_MS;
-    let problem = match [&sandbox.node_id, &moving.node_id].into_iter().find(is_down) {
-        Some(node) => format!("node `{}` stopped responding", state.node_name(node)),
-        None if is_late && moving.step() == RelocationStep::Stopping => {
-            "the sandbox did not stop".to_owned()
-        }
-        None => return None,
-    };
+    let nodes = [&sandbox.node_id, &moving.node_id];
+    let problem =
+        match nodes.into_iter().find(|node| !state.node_record(node).is_some_and(is_ready)) {
+            Some(node) => format!("node `{}` stopped responding", state.node_name(node)),
+            None if is_late && moving.step() == RelocationStep::Stopping => {
+                "the sandbox did not stop".to_owned()
+            }
+            None => return None,
+        };
+
     let id = sandbox.id.clone();
     Some(What::Cancel(v1::CancelRelocationCommand {
         id,
@@ -175,44 +191,63 @@ fn release(
         && !state.checkpoints.of_subject(&sandbox.id).any(is_pending)
         && state.check_storage_node(&sandbox.node_id).is_ok()
         && scan.is_due(&sandbox.id, mono_ms);
-    is_due.then(|| {
-        scan.note_attempt(&sandbox.id, mono_ms);
-        What::ReleaseDisks(sandbox.id.clone())
-    })
+    if !is_due {
+        return None;
+    }
+
+    scan.note_attempt(&sandbox.id, mono_ms);
+    Some(What::ReleaseDisks(sandbox.id.clone()))
 }
 
 /// Orders a sandbox's next automatic checkpoint, if it is due.
-fn due(state: &State, sandbox: &v1::Sandbox, now_ms: u64) -> Option<What> {
-    let all = || state.checkpoints.of_subject(&sandbox.id).rev();
+fn order_if_due(state: &State, sandbox: &v1::Sandbox, now_ms: u64) -> Option<What> {
+    let is_due = if state.saves_at_stop(sandbox) {
+        is_final_due(state, sandbox, now_ms)
+    } else {
+        is_periodic_due(state, sandbox, now_ms)
+    };
+    if !is_due
+        || state.checkpoints.of_subject(&sandbox.id).any(is_pending)
+        || state.check_storage_node(&sandbox.node_id).is_err()
+    {
+        return None;
+    }
+
+    Some(What::Order(v1::OrderCheckpointCommand {
+        sandbox_id: sandbox.id.clone(),
+        kind: CheckpointKind::Automatic.into(),
+        ..Default::default()
+    }))
+}
+
+/// Returns whether a stopped sandbox needs its final checkpoint: none was ordered yet, or all have
+/// failed a while ago.
+fn is_final_due(state: &State, sandbox: &v1::Sandbox, now_ms: u64) -> bool {
+    let checkpoints = state.checkpoints.of_subject(&sandbox.id).rev();
+    checkpoints.filter(|checkpoint| is_final(checkpoint, sandbox)).all(|attempt| {
+        attempt.state() == CheckpointState::Failed && now_ms >= created_ms(attempt) + RETRY_MS
+    })
+}
+
+/// Returns whether a running sandbox's interval between checkpoints has passed.
+fn is_periodic_due(state: &State, sandbox: &v1::Sandbox, now_ms: u64) -> bool {
     let interval_ms = interval_s(sandbox) * 1000;
     let step = sandbox.relocation().map_or(RelocationStep::Copying, v1::Relocation::step);
-    let is_due = if state.saves_at_stop(sandbox) {
-        let is_over = |attempt: &Checkpoint| {
-            attempt.state() == CheckpointState::Failed && now_ms >= created_ms(attempt) + RETRY_MS
-        };
-        all().filter(|checkpoint| is_final(checkpoint, sandbox)).all(is_over)
-    } else {
-        let latest = || all().find(|checkpoint| checkpoint.kind() == CheckpointKind::Automatic);
-        // The next one waits for the copy of the previous one, so that copies never fall behind.
-        let is_over = |latest: &Checkpoint| {
-            now_ms >= latest.captured_ms + interval_ms
-                && !is_being_copied(latest)
-                && !is_of_paused_sleep(latest, sandbox)
-        };
-        interval_ms != 0
-            && sandbox.has_guest()
-            && sandbox.desired().is_up()
-            && step == RelocationStep::Copying
-            && latest().is_none_or(is_over)
-    };
-    let is_possible =
-        || !all().any(is_pending) && state.check_storage_node(&sandbox.node_id).is_ok();
-    (is_due && is_possible()).then(|| {
-        What::Order(v1::OrderCheckpointCommand {
-            sandbox_id: sandbox.id.clone(),
-            kind: CheckpointKind::Automatic.into(),
-            ..Default::default()
-        })
+    if interval_ms == 0
+        || !sandbox.has_guest()
+        || !sandbox.desired().is_up()
+        || step != RelocationStep::Copying
+    {
+        return false;
+    }
+
+    // The next one waits for the copy of the previous one, so that copies never fall behind.
+    let mut checkpoints = state.checkpoints.of_subject(&sandbox.id).rev();
+    let latest = checkpoints.find(|checkpoint| checkpoint.kind() == CheckpointKind::Automatic);
+    latest.is_none_or(|latest| {
+        now_ms >= latest.captured_ms + interval_ms
+            && !is_being_copied(latest)
+            && !is_of_paused_sleep(latest, sandbox)
     })
 }
 
@@ -223,6 +258,7 @@ fn repair(
     checkpoint: &Checkpoint,
     mono_ms: u64,
 ) -> Option<What> {
+    // A checkpoint that an unresponsive node was to take would otherwise stay pending.
     let checkpoint_id = checkpoint.id.clone();
     if is_pending(checkpoint) && !state.node_record(&checkpoint.node_id).is_some_and(is_ready) {
         let outcome = Some(Outcome::Failed("it stopped responding".to_owned()));
@@ -231,6 +267,7 @@ fn repair(
             report: Some(v1::ReportCheckpointRequest { checkpoint_id, outcome, fetch_id: 0 }),
         }));
     }
+
     let mut copy = v1::CopyCheckpointCommand { checkpoint_id, ..Default::default() };
     if let Some(node) = state.surplus_nodes(checkpoint).first() {
         copy.remove.clone_from(node);

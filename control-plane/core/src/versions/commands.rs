@@ -15,6 +15,7 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
         what,
     } = command;
     let Some(what) = what else { return Feature::Base };
+
     match what {
         What::Sleep(v1::SleepCommand { id: _, owner: _, action }) => match action {
             Some(sleep_command::Action::Sleep(options)) => of_sleep_options(options),
@@ -207,6 +208,7 @@ fn of_registration(node: &v1::RegisterNode) -> Feature {
         features: _,
         architecture,
     } = node;
+
     newest([
         Feature::Laptops.when(!architecture.is_empty()),
         newest(drivers.iter().map(of_driver)),
@@ -218,15 +220,16 @@ fn of_registration(node: &v1::RegisterNode) -> Feature {
 
 fn of_forgotten(sandbox: &v1::ForgottenSandbox) -> Feature {
     let v1::ForgottenSandbox { desired, observed, access } = sandbox;
-    let of_access =
-        |v1::OfferedAccess { revision: _, owner: _, allowances: _, restriction: _ }: &_| {
-            Feature::AdoptedRights
-        };
     newest([
         newest(desired.iter().map(of_desired_sandbox)),
         newest(observed.iter().map(of_observed)),
         newest(access.iter().map(of_access)),
     ])
+}
+
+fn of_access(access: &v1::OfferedAccess) -> Feature {
+    let v1::OfferedAccess { revision: _, owner: _, allowances: _, restriction: _ } = access;
+    Feature::AdoptedRights
 }
 
 fn of_desired_sandbox(sandbox: &v1::DesiredSandbox) -> Feature {
@@ -248,6 +251,7 @@ fn of_desired_sandbox(sandbox: &v1::DesiredSandbox) -> Feature {
         storage,
         sleep,
     } = sandbox;
+
     newest([
         newest(storage.iter().map(super::storage::of_desired_storage)),
         newest(sleep.iter().map(|v1::DesiredSleep { memory_id: _, if_idle: _, terms }| {

@@ -42,6 +42,7 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         recovery,
         adopted_rights,
     } = snapshot;
+
     newest([
         newest(adopted_rights.iter().map(of_rights)),
         newest(recovery.iter().map(super::storage::of_recovery)),
@@ -98,6 +99,7 @@ pub(super) fn of_rights(rights: &v1::RightsRecord) -> Feature {
         object_owners: _,
         owners: _,
     } = rights;
+
     newest([
         Feature::AdoptedRights,
         newest(projects.iter().map(of_project_record)),
@@ -115,13 +117,14 @@ pub(super) fn of_rights(rights: &v1::RightsRecord) -> Feature {
 /// Returns the newest feature in a row of the sandbox table.
 pub(crate) fn of_sandbox_record(record: &v1::SandboxRecord) -> Feature {
     let v1::SandboxRecord { sandbox, image_digest: _, computing: _, r#move } = record;
-    let of_move = |v1::Move { to: _, drain: _, gpus, pool, gpu_request }: &v1::Move| {
-        let is_changed = pool.is_some() || gpu_request.is_some();
-        Feature::Drains
-            .max(Feature::Checkpoints.when(is_changed))
-            .max(newest(gpus.iter().map(of_gpu_part)))
-    };
     newest(sandbox.iter().map(of_sandbox).chain(r#move.iter().map(of_move)))
+}
+
+fn of_move(v1::Move { to: _, drain: _, gpus, pool, gpu_request }: &v1::Move) -> Feature {
+    let is_changed = pool.is_some() || gpu_request.is_some();
+    Feature::Drains
+        .max(Feature::Checkpoints.when(is_changed))
+        .max(newest(gpus.iter().map(of_gpu_part)))
 }
 
 /// Returns the newest feature in a row of the node table.
@@ -182,6 +185,7 @@ fn of_sandbox(sandbox: &v1::Sandbox) -> Feature {
         shares,
         emulation_reason: _,
     } = sandbox;
+
     newest([
         newest(storage.as_deref().map(super::storage::of_status)),
         newest(
@@ -238,6 +242,7 @@ fn of_node(node: &v1::Node) -> Feature {
         disk_pressure: _,
         last_copies: _,
     } = node;
+
     newest([
         Feature::Laptops.when(!architecture.is_empty()),
         match node.state() {

@@ -71,8 +71,11 @@ fn of_spec(spec: &v1::RunSetSpec) -> Feature {
     let stop_on = match spec.stop_on() {
         StopOn::Unspecified | StopOn::FirstPass => Feature::Agents,
     };
-    let of_item = |v1::RunSetItem { label: _, argv: _, env: _ }: &v1::RunSetItem| Feature::Agents;
     stop_on.max(newest(items.iter().map(of_item)))
+}
+
+fn of_item(v1::RunSetItem { label: _, argv: _, env: _ }: &v1::RunSetItem) -> Feature {
+    Feature::Agents
 }
 
 fn of_state(state: RunSetState) -> Feature {
@@ -103,6 +106,7 @@ fn of_attempt(attempt: &v1::Attempt) -> Feature {
         finished_ms: _,
         since_ms: _,
     } = attempt;
+
     match attempt.state() {
         AttemptState::Unspecified
         | AttemptState::Pending

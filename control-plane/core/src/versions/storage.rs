@@ -9,6 +9,7 @@ pub(super) fn of_command(command: &v1::StorageCommand) -> Feature {
     let v1::StorageCommand { owner: _, what, charges_disks, defers_copy } = command;
     let own =
         Feature::Checkpoints.max(Feature::CheckpointContents.when(*charges_disks || *defers_copy));
+
     own.max(match what {
         None
         | Some(
@@ -118,6 +119,7 @@ pub(super) fn of_checkpoint(checkpoint: &v1::Checkpoint) -> Feature {
         displaced,
         writer_id,
     } = checkpoint;
+
     let own = Feature::Checkpoints.max(Feature::CheckpointContents.when(*replaced_disk_bytes != 0));
     own.max(Feature::Adoption.when(*displaced))
         .max(Feature::RevisedRules.when(!writer_id.is_empty()))
@@ -158,12 +160,13 @@ pub(super) fn of_storage_spec(spec: &v1::StorageSpec) -> Feature {
         arriving_move_id: _,
         foreign_checkpoint,
     } = spec;
-    let of_mount =
-        |v1::DiskMount { name: _, path: _, clone: _, disk_id: _, size_mib: _ }: &v1::DiskMount| {
-            Feature::Checkpoints
-        };
     let own = Feature::CheckpointContents.when(!foreign_checkpoint.is_empty());
     Feature::Checkpoints.max(own).max(newest(disks.iter().map(of_mount)))
+}
+
+fn of_mount(mount: &v1::DiskMount) -> Feature {
+    let v1::DiskMount { name: _, path: _, clone: _, disk_id: _, size_mib: _ } = mount;
+    Feature::Checkpoints
 }
 
 pub(super) fn of_status(status: &v1::StorageStatus) -> Feature {
@@ -195,6 +198,7 @@ pub(super) fn of_status(status: &v1::StorageStatus) -> Feature {
         transit,
         kept_as,
     } = status;
+
     Feature::Checkpoints
         .max(Feature::RemovedDisks.when(!kept_as.is_empty()))
         .max(newest(transit.iter().map(of_transit)))
@@ -227,8 +231,14 @@ pub(super) fn of_recovery(recovery: &v1::Recovery) -> Feature {
         backup_revision,
         has_reported_rights: _,
     } = recovery;
-    let of_note = |v1::RecoveryNote { kind: _, id: _, node: _, since_ms: _ }: &_| Feature::Adoption;
+
     Feature::Adoption
         .max(Feature::AdoptedRights.when(*backup_revision != 0))
         .max(newest(notes.iter().map(of_note)))
+}
+
+fn of_note(
+    v1::RecoveryNote { kind: _, id: _, node: _, since_ms: _ }: &v1::RecoveryNote,
+) -> Feature {
+    Feature::Adoption
 }

@@ -40,20 +40,23 @@ impl Outdated {
 
     /// Returns the updates that fit in this tick's budget.
     pub(super) fn take(&mut self, state: &State, node: NodeId) -> Vec<v1::SandboxAccess> {
-        let mut taken = Vec::new();
+        let mut updates = Vec::new();
         while self.sent_bytes < TICK_BYTES
             && let Some(id) = self.order.pop_front()
         {
             self.queued.remove(&id);
             let Some(access) = access(state, node, id) else { continue };
+
+            // The documents and the values of secrets are filled in later, so estimate their size.
             let documents = layers(&access.project, &access.policy);
             let documents = documents.iter().map(|key| state.policies.document(key).len());
             self.sent_bytes += documents.sum::<usize>()
                 + access.secrets.len() * SECRET_VALUE_MAX
                 + prost::Message::encoded_len(&access);
-            taken.push(access);
+
+            updates.push(access);
         }
-        taken
+        updates
     }
 }
 
@@ -63,8 +66,10 @@ pub(super) fn affected(state: &State, changes: &Changes) -> impl Iterator<Item =
     let references = &state.sandboxes.references;
     let by_policy = changes.policies.iter().flat_map(|key| references.under(key));
     let by_secret = changes.secrets.iter().flat_map(|key| references.with_secret(key));
-    let may_run = |id: &SandboxId| state.sandboxes.get(*id).is_some_and(|it| it.computing);
-    let all = changes.access.iter().copied().chain(by_policy.chain(by_secret).filter(may_run));
+    let running = by_policy
+        .chain(by_secret)
+        .filter(|id| state.sandboxes.get(*id).is_some_and(|it| it.computing));
+    let all = changes.access.iter().copied().chain(running);
     all.filter(|id| !changes.desired.contains(id))
 }
 
@@ -90,21 +95,28 @@ pub(super) fn access(state: &State, node: NodeId, id: SandboxId) -> Option<v1::S
         owner_left: !state.is_member(&sandbox.owner, &sandbox.project),
         ..Default::default()
     };
+
+    // An offline job, such as the check of a run set, gets neither network nor secrets.
     if sandbox.job.as_ref().is_some_and(|job| job.offline) {
         return Some(v1::SandboxAccess { policy: "none".to_owned(), ..own });
     }
-    let permanent = |pattern: &String| v1::Allowance { pattern: pattern.clone(), expires_ms: 0 };
-    let allowances = spec.allow.iter().map(permanent).chain(unexpired(sandbox, state.now_ms));
+
+    let permanent =
+        spec.allow.iter().map(|pattern| v1::Allowance { pattern: pattern.clone(), expires_ms: 0 });
+    let allowances = permanent.chain(unexpired(sandbox, state.now_ms));
+
+    // An empty spec marks a secret whose value is to be filled in.
     let may_use_secrets = record.computing && !own.owner_left;
     let needs_values = may_use_secrets && state.nodes.get(node)?.node.as_ref()?.enforces_policies;
-    let secret = |name: &String| v1::NamedSecret {
+    let secrets = spec.secrets.iter().map(|name| v1::NamedSecret {
         name: name.clone(),
         spec: needs_values.then(v1::SecretSpec::default),
-    };
+    });
+
     Some(v1::SandboxAccess {
         policy: if spec.policy.is_empty() { "public".to_owned() } else { spec.policy.clone() },
         allowances: allowances.collect(),
-        secrets: spec.secrets.iter().map(secret).collect(),
+        secrets: secrets.collect(),
         restriction: spec.restriction.clone(),
         ..own
     })

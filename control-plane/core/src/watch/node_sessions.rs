@@ -56,9 +56,14 @@ impl Sessions {
             ));
         }
         self.by_id.insert(id, session);
+
         let wants_inventory = state.node_has(session.node.as_bytes(), v1::NodeFeature::Inventory);
-        self.without_inventory.remove(&session.node);
-        self.without_inventory.extend(wants_inventory.then_some(session.node));
+        if wants_inventory {
+            self.without_inventory.insert(session.node);
+        } else {
+            self.without_inventory.remove(&session.node);
+        }
+
         let wants_rights = state.awaits_rights(session.node);
         let registered = v1::NodeRegistered {
             node_id: session.node.to_vec(),
@@ -73,11 +78,15 @@ impl Sessions {
             wants_rights,
         };
         let mut directives = vec![directive(Directive::Registered(registered))];
+
+        // A node whose rights a recovery waits for may know of later revocations than the state does.
         let has_revocations = state.revoked.iter().next().is_some()
             || state.scoped_tokens.revocations().next().is_some();
         if has_revocations && !wants_rights {
             directives.push(revoked());
         }
+
+        // The bookmark tells the node that it has now received its whole desired state.
         let placed = state.sandboxes.on_node(session.node);
         directives.extend(placed.flat_map(|id| assignment(state, session.node, id)));
         self.duties.remove(&session.node);
@@ -118,12 +127,14 @@ impl Sessions {
         if self.by_id.is_empty() {
             return Vec::new();
         }
+
         let mut sessions = BTreeSet::new();
         for id in affected(state, changes) {
             let Some((_, session)) = self.session_of(state, id) else { continue };
             self.outdated.entry(session).or_default().push(id);
             sessions.insert(session);
         }
+
         sessions.into_iter().filter_map(|session| self.send_access(state, session)).collect()
     }
 
@@ -137,27 +148,34 @@ impl Sessions {
 
     fn send_access(&mut self, state: &State, session: SessionId) -> Option<Effect> {
         let node = self.get(session)?.node;
-        let taken = self.outdated.get_mut(&session)?.take(state, node);
-        let directives: Vec<_> = taken.into_iter().map(Directive::Access).map(directive).collect();
-        (!directives.is_empty()).then_some(Effect::Directives(session, directives))
+        let updates = self.outdated.get_mut(&session)?.take(state, node);
+        let directives: Vec<_> =
+            updates.into_iter().map(Directive::Access).map(directive).collect();
+        if directives.is_empty() { None } else { Some(Effect::Directives(session, directives)) }
     }
 
     /// Sends changed desired state to the affected nodes.
     pub(crate) fn notify(&mut self, state: &State, changes: &Changes) -> Vec<Effect> {
         let mut by_session: BTreeMap<SessionId, Vec<v1::NodeDirective>> = BTreeMap::new();
-        let sent = changes.desired.iter().filter(|_| !is_planted(Planted::ChangeUntold));
-        for id in sent {
+        for id in &changes.desired {
+            if is_planted(Planted::ChangeUntold) {
+                continue;
+            }
             let Some((node, session)) = self.session_of(state, *id) else { continue };
             by_session.entry(session).or_default().extend(assignment(state, node, *id));
         }
-        let left = changes.left.iter().map(|sandbox| (sandbox, None));
+
+        // The state no longer places these sandboxes on their previous node, which must be told
+        // separately.
+        let departed = changes.left.iter().map(|sandbox| (sandbox, None));
         let displaced = v1::DesiredStorage { displaced: true, ..Default::default() };
         let displaced = changes.displaced.iter().map(|sandbox| (sandbox, Some(displaced.clone())));
-        for (sandbox, storage) in left.chain(displaced) {
+        for (sandbox, storage) in departed.chain(displaced) {
             let node = NodeId::try_from(sandbox.node_id.as_slice()).ok();
             let Some(session) = node.and_then(|node| self.by_node.get(&node)) else { continue };
             by_session.entry(*session).or_default().push(removal(sandbox, storage));
         }
+
         for node in &changes.duties {
             if let Some(session) = self.by_node.get(node).copied()
                 && let Some(duties) = self.changed_duties(state, *node)
@@ -165,6 +183,7 @@ impl Sessions {
                 by_session.entry(session).or_default().push(duties);
             }
         }
+
         by_session
             .into_iter()
             .map(|(session, mut directives)| {
@@ -176,12 +195,10 @@ impl Sessions {
 
     /// Returns a node's checkpoint duties, unless it has them already or does not support them.
     fn changed_duties(&mut self, state: &State, node: NodeId) -> Option<v1::NodeDirective> {
-        state
-            .nodes
-            .get(node)?
-            .node
-            .as_ref()
-            .filter(|record| keeps_checkpoints(record) && self.has_inventory(node))?;
+        let record = state.nodes.get(node)?.node.as_ref()?;
+        if !keeps_checkpoints(record) || !self.has_inventory(node) {
+            return None;
+        }
 
         // A request keeps its id for as long as every list has it. Each change of the state has its
         // own revision, so a request that was withdrawn and renewed gets another id.
@@ -270,8 +287,11 @@ fn assignment(
 }
 
 fn desired(state: &State, id: SandboxId) -> Option<v1::NodeDirective> {
-    let is_listed =
-        |record: &&v1::SandboxRecord| !record.sandbox.iter().any(|it| state.is_withheld(it));
-    let desired = state.desired_on_node(state.sandboxes.get(id).filter(is_listed)?)?;
+    let record = state.sandboxes.get(id)?;
+    if record.sandbox.iter().any(|sandbox| state.is_withheld(sandbox)) {
+        return None;
+    }
+
+    let desired = state.desired_on_node(record)?;
     Some(directive(Directive::Desired(desired)))
 }

@@ -26,7 +26,7 @@ pub(crate) struct RightsFeed {
     /// The nodes that lack it, the one that has waited longest first.
     order: VecDeque<NodeId>,
     queued: BTreeSet<NodeId>,
-    /// The bytes that were sent and have not been paid for by ticks.
+    /// The bytes that count against the budget. Each tick subtracts `TICK_BYTES`.
     sent_bytes: usize,
 }
 
@@ -54,7 +54,8 @@ impl RightsFeed {
     /// Sends the record to as many of the waiting nodes as the budget allows.
     pub(crate) fn send(&mut self, state: &State, sessions: &Sessions) -> Vec<Effect> {
         let mut effects = Vec::new();
-        // A record from that time would have a high revision, and yet lack what other nodes know.
+        // Until a recovery has learned the current rights, this member's record may lack revocations
+        // that the nodes know of. Its revision would be higher than theirs, so it must not be sent.
         if !self.order.is_empty() && state.has_doubtful_rights() {
             return effects;
         }
@@ -65,7 +66,8 @@ impl RightsFeed {
             self.queued.remove(&node);
             let Some(session) = sessions.by_node().get(&node) else { continue };
 
-            // A node that a recovery waits for has the better record. Its report queues it again.
+            // A node whose report a recovery still waits for may have a newer record, which must not be
+            // overwritten. Adopting its report changes the rights, and that queues the node again.
             if !state.node_has(node.as_bytes(), v1::NodeFeature::Rights)
                 || state.awaits_rights(node)
             {

@@ -41,6 +41,7 @@ impl Watches {
             let view = state.view(record);
             effects.extend(watches.iter().map(|w| Effect::WatchUpdate(*w, Box::new(view.clone()))));
         }
+
         for sandbox in &changes.removed {
             let Ok(id) = SandboxId::try_from(sandbox.id.as_slice()) else { continue };
             effects.extend(self.end_of(id, sandbox));

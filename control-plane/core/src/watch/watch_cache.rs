@@ -61,22 +61,25 @@ impl WatchCache {
         state: &State,
     ) -> Vec<v1::WatchEvent> {
         let mut events = Vec::new();
-        // Earlier changes may be about another user of the caller's name.
+
+        // Changes from before the caller's identity revision may be about an earlier user with the same
+        // name, so they cannot be resumed from either.
         let oldest = self.compacted_revision.max(state.identity_revision(&caller.name));
         if after != 0 && (oldest..=state.revision).contains(&after) {
             let after = after + u64::from(is_planted(Planted::WatchGap));
-            let since = || self.batches.iter().rev().take_while(|batch| batch.revision > after);
+            let missed = self.batches.iter().rev().take_while(|batch| batch.revision > after);
             let changed: BTreeSet<SandboxId> =
-                since().flat_map(|batch| batch.changed.iter().copied()).collect();
-            let removed = since().flat_map(|batch| &batch.removed);
+                missed.clone().flat_map(|batch| batch.changed.iter().copied()).collect();
+            let removed = missed.flat_map(|batch| &batch.removed);
             let user = user_of(state, &caller);
-            events.extend(removed.filter_map(|gone| removal(gone, &user)));
+            events.extend(removed.filter_map(|entry| removal(entry, &user)));
             events.extend(changed.into_iter().filter_map(|id| change(state, id, &caller)));
         } else {
             events.push(event(Event::Everything(true)));
             let all = state.sandboxes.after(None);
             events.extend(all.filter_map(|(id, _)| change(state, id, &caller)));
         }
+
         events.push(event(Event::Bookmark(state.revision)));
         self.watchers.insert(id, caller);
         events
@@ -88,25 +91,31 @@ impl WatchCache {
 
     /// Caches a batch's changes and notifies the watchers.
     pub(crate) fn notify(&mut self, state: &State, changes: &Changes) -> Vec<Effect> {
-        let reported = changes.removed.iter().filter(|_| !is_planted(Planted::RemovalUntold));
-        let gone = reported.filter_map(|sandbox| {
-            Some((SandboxId::try_from(&sandbox.id[..]).ok()?, sandbox.owner.clone()))
-        });
-        let removed: Vec<_> = gone.collect();
+        let mut removed = Vec::new();
+        for sandbox in &changes.removed {
+            if !is_planted(Planted::RemovalUntold)
+                && let Ok(id) = SandboxId::try_from(&sandbox.id[..])
+            {
+                removed.push((id, sandbox.owner.clone()));
+            }
+        }
         if changes.sandboxes.is_empty() && removed.is_empty() {
             return Vec::new();
         }
-        let effects = self.watchers.iter().filter_map(|(id, caller)| {
+
+        let mut effects = Vec::new();
+        for (id, caller) in &self.watchers {
             let changed = changes.sandboxes.iter().filter_map(|id| change(state, *id, caller));
-            let gone = removed.iter().filter_map(|gone| removal(gone, &user_of(state, caller)));
-            let mut events: Vec<_> = changed.chain(gone).collect();
-            if events.is_empty() {
-                return None;
+            let removals =
+                removed.iter().filter_map(|entry| removal(entry, &user_of(state, caller)));
+            let mut events: Vec<_> = changed.chain(removals).collect();
+            if !events.is_empty() {
+                events.push(event(Event::Bookmark(state.revision)));
+                effects.push(Effect::WatchEvents(*id, events));
             }
-            events.push(event(Event::Bookmark(state.revision)));
-            Some(Effect::WatchEvents(*id, events))
-        });
-        let effects = effects.collect();
+        }
+
+        // Cache the batch, and drop the oldest ones to stay within the limit.
         let changed = changes.sandboxes.clone();
         let batch = CachedBatch { revision: state.revision, changed, removed };
         self.size += batch.size();

@@ -22,7 +22,10 @@ fn pairs<const N: usize>(all: [(&str, String); N]) -> String {
 
 /// Formats a number for which 0 means unset.
 fn number(value: impl Into<u64>) -> String {
-    Some(value.into()).filter(|value| *value != 0).map(|it| it.to_string()).unwrap_or_default()
+    match value.into() {
+        0 => String::new(),
+        value => value.to_string(),
+    }
 }
 
 pub(super) fn duration(seconds: u64) -> String {
@@ -47,20 +50,21 @@ pub(super) fn spec(spec: &v1::SandboxSpec) -> String {
         None => "",
     };
     let storage = spec.storage.clone().unwrap_or_default();
-    let disks = |clone: bool| {
-        let mounts = storage.disks.iter().filter(|mount| mount.clone == clone);
-        mounts.map(|mount| mount.name.as_str()).collect::<Vec<_>>().join(",")
-    };
+
     pairs([
         ("image", image.to_owned()),
         ("from", id_text::<CheckpointId>(&storage.from_checkpoint)),
         ("arriving", hex(&storage.arriving_move_id)),
-        ("disks", disks(false)),
-        ("clones", disks(true)),
+        ("disks", disk_names(storage.disks.iter().filter(|mount| !mount.clone))),
+        ("clones", disk_names(storage.disks.iter().filter(|mount| mount.clone))),
         ("policy", spec.policy.clone()),
         ("secrets", spec.secrets.join(",")),
         ("allow", spec.allow.join(",")),
     ])
+}
+
+fn disk_names<'a>(mounts: impl Iterator<Item = &'a v1::DiskMount>) -> String {
+    mounts.map(|mount| mount.name.as_str()).collect::<Vec<_>>().join(",")
 }
 
 pub(super) fn gang(specs: &[v1::SandboxSpec]) -> String {
@@ -129,12 +133,15 @@ pub(super) fn labels(request: &v1::LabelNodeRequest) -> String {
     pairs([("set", request.labels.join(",")), ("remove", request.removed_keys.join(","))])
 }
 
-pub(super) fn amounts(quota: &v1::Amounts) -> String {
-    let limit = |limit: Option<u64>| match limit {
+fn limit(limit: Option<u64>) -> String {
+    match limit {
         None => String::new(),
         Some(u64::MAX) => "unlimited".to_owned(),
         Some(limit) => limit.to_string(),
-    };
+    }
+}
+
+pub(super) fn amounts(quota: &v1::Amounts) -> String {
     pairs([
         ("sandboxes", limit(quota.sandboxes)),
         ("cpus", limit(quota.cpus)),

@@ -4,47 +4,43 @@ use towline_proto::ids::{CheckpointId, DiskId};
 use towline_proto::v1::{self, AuditEvent, TransitAction, storage_command::What};
 
 use super::details::{self, word};
-use super::{Described, Recorded, in_project, node_name, on_id};
+use super::{Described, Events, Recorded, in_project, node_name, on_id};
 use crate::audit::system_event;
 use crate::input::storage::StorageRequest as Request;
 use crate::state::State;
 use crate::state::cluster::audit::{id_text, on_checkpoint, on_disk};
 
-/// Describes a request of the actor of `by`.
-pub(super) fn of_request(state: &State, by: &AuditEvent, request: &Request) -> Described {
-    let event =
-        |action: &str, detail| AuditEvent { action: action.to_owned(), detail, ..by.clone() };
-    let sandbox = |action, id: &[u8], detail| on_id(state, event(action, detail), id);
-    let read =
-        |action| Described { event: event(action, String::new()), recorded: Recorded::IfDenied };
+/// Describes a request for storage.
+pub(super) fn of_request(events: Events<'_>, request: &Request) -> Described {
+    let state = events.state;
     let event = match request {
         Request::CreateCheckpoint(create) => {
-            let source = sandbox("checkpoint.create", &create.sandbox_id, String::new());
+            let source = events.sandbox("checkpoint.create", &create.sandbox_id, String::new());
             AuditEvent { detail: format!("of {}", source.target), ..source }
         }
         Request::DeleteCheckpoint(delete) => {
-            let event = event("checkpoint.delete", String::new());
+            let event = events.change("checkpoint.delete", "");
             match state.checkpoints.find(&delete.id) {
                 Some(checkpoint) => on_checkpoint(event, checkpoint),
                 None => AuditEvent { target_id: id_text::<CheckpointId>(&delete.id), ..event },
             }
         }
         Request::Restore(restore) => {
-            sandbox("sandbox.restore", &restore.id, details::restore(restore))
+            events.sandbox("sandbox.restore", &restore.id, details::restore(restore))
         }
         Request::Move(request) if request.cancel => {
-            sandbox("sandbox.move", &request.id, "cancel".to_owned())
+            events.sandbox("sandbox.move", &request.id, "cancel".to_owned())
         }
         Request::Move(request) => {
-            sandbox("sandbox.move", &request.id, details::destination(request))
+            events.sandbox("sandbox.move", &request.id, details::destination(request))
         }
-        Request::SetTransit(set) => sandbox("sandbox.transit", &set.id, transit(set)),
+        Request::SetTransit(set) => events.sandbox("sandbox.transit", &set.id, transit(set)),
         Request::CreateDisk(create) => {
-            let event = event("disk.create", format!("size_mib={}", create.size_mib));
+            let event = events.event("disk.create", "", format!("size_mib={}", create.size_mib));
             in_project(AuditEvent { target: create.name.clone(), ..event }, &create.project)
         }
         Request::DeleteDisk(delete) => {
-            let event = event("disk.delete", String::new());
+            let event = events.change("disk.delete", "");
             match state.disks.find(&delete.id) {
                 Some(disk) => on_disk(event, disk),
                 None => AuditEvent { target_id: id_text::<DiskId>(&delete.id), ..event },
@@ -53,10 +49,11 @@ pub(super) fn of_request(state: &State, by: &AuditEvent, request: &Request) -> D
         Request::GetCheckpoint(_)
         | Request::ListCheckpoints(_)
         | Request::Open(_)
-        | Request::ListBucketRoots(_) => return read("checkpoint.read"),
-        Request::Report(_) => return read("checkpoint.report"),
-        Request::ListDisks => return read("disk.read"),
+        | Request::ListBucketRoots(_) => return events.if_denied("checkpoint.read"),
+        Request::Report(_) => return events.if_denied("checkpoint.report"),
+        Request::ListDisks => return events.if_denied("disk.read"),
     };
+
     Described { event, recorded: Recorded::Always }
 }
 

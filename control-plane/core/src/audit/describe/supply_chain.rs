@@ -2,40 +2,45 @@
 
 use towline_proto::v1::{self, AuditEvent};
 
-use super::{Described, Recorded, for_user, in_project};
+use super::{Described, Events, Recorded, for_user, in_project};
 use crate::audit::system_event;
 use crate::input::supply_chain::SupplyChainRequest as Request;
 use crate::state::State;
 
-/// Describes a request of the actor of `by`.
-pub(super) fn of_request(state: &State, by: AuditEvent, request: &Request) -> Described {
-    let event = |action: &str, target: &str, detail: &str| AuditEvent {
-        action: action.to_owned(),
-        target: target.to_owned(),
-        detail: detail.to_owned(),
-        ..by.clone()
-    };
-    let read = |action| Described { event: event(action, "", ""), recorded: Recorded::IfDenied };
-    let for_actor = |event, actor: &v1::ImageActor| {
-        in_project(for_user(state, event, &actor.name), &actor.project)
-    };
+/// Describes a request about the supply chain.
+pub(super) fn of_request(events: Events<'_>, request: &Request) -> Described {
+    let state = events.state;
     let event = match request {
-        Request::KeyFor(actor, digest) => for_actor(event("image.sign", digest, ""), actor),
-        Request::AddFirstKey(key) => in_project(event("key.create", &key.id, ""), &key.project),
-        Request::RotateKey(_, key) => in_project(event("key.rotate", &key.id, ""), &key.project),
+        Request::KeyFor(actor, digest) => {
+            for_actor(state, events.change("image.sign", digest), actor)
+        }
+        Request::AddFirstKey(key) => in_project(events.change("key.create", &key.id), &key.project),
+        Request::RotateKey(_, key) => {
+            in_project(events.change("key.rotate", &key.id), &key.project)
+        }
         Request::SetAttestations(it) => {
             let actor = it.actor.clone().unwrap_or_default();
-            for_actor(event("image.attest", &it.digest, &it.attestations), &actor)
+            for_actor(
+                state,
+                events.event("image.attest", &it.digest, it.attestations.clone()),
+                &actor,
+            )
         }
         Request::SetDatabase(it) => {
-            event("scan-database.put", it.database.as_ref().map_or("", |it| &it.digest), "")
+            events.change("scan-database.put", it.database.as_ref().map_or("", |it| &it.digest))
         }
-        Request::ListKeys(_) => return read("key.read"),
-        Request::GetImage(_) | Request::ListImages(_) => return read("image.read"),
-        Request::GetDatabase => return read("scan-database.read"),
-        Request::ReportScan(_) => return read("image.scan"),
+        Request::ListKeys(_) => return events.if_denied("key.read"),
+        Request::GetImage(_) | Request::ListImages(_) => return events.if_denied("image.read"),
+        Request::GetDatabase => return events.if_denied("scan-database.read"),
+        Request::ReportScan(_) => return events.if_denied("image.scan"),
     };
+
     Described { event, recorded: Recorded::Always }
+}
+
+/// Attributes an event to the person for whom a node acts.
+fn for_actor(state: &State, event: AuditEvent, actor: &v1::ImageActor) -> AuditEvent {
+    in_project(for_user(state, event, &actor.name), &actor.project)
 }
 
 /// Describes the new or overdue findings of an image.

@@ -25,8 +25,9 @@ impl Mismatch {
         let eligible = node.gpus.iter().filter(|gpu| is_wanted(gpu, request)).count();
         if eligible >= usize::try_from(request.count.max(1)).unwrap_or(usize::MAX) {
             let passes = node.drivers.iter().any(|it| it.gpu && it.isolation() == isolation);
-            return (!passes).then_some(Self::OtherIsolation);
+            return if passes { None } else { Some(Self::OtherIsolation) };
         }
+
         Some(if eligible > 0 {
             Self::TooFew(eligible)
         } else if present(node).any(|gpu| has_model(gpu, request) && is_offered(gpu)) {
@@ -46,6 +47,7 @@ impl Mismatch {
         let problem = present(node).find(|gpu| has_model(gpu, request) && !is_offered(gpu));
         let problem = problem.map(|gpu| format!("{} is unhealthy: {}", gpu.id, gpu.problem));
         let problem = problem.map(|text| format!(" ({text})")).unwrap_or_default();
+
         match self {
             Self::NoGpus => "has no GPUs".to_owned(),
             Self::OtherModels => {

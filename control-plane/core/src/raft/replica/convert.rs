@@ -79,6 +79,7 @@ pub(crate) fn change_to_raft(
 ) -> Result<eraftpb::ConfChangeV2, UnknownKind> {
     use eraftpb::{ConfChangeTransition, ConfChangeType};
     let mut raft = eraftpb::ConfChangeV2::default();
+
     raft.set_transition(match change.transition {
         0 => ConfChangeTransition::Auto,
         1 => ConfChangeTransition::Implicit,
@@ -86,6 +87,7 @@ pub(crate) fn change_to_raft(
         other => return Err(UnknownKind(other)),
     });
     raft.context = change.context.clone().into();
+
     for step in &change.changes {
         let mut single = eraftpb::ConfChangeSingle { node_id: step.member, ..Default::default() };
         single.set_change_type(match step.kind {
@@ -127,9 +129,11 @@ pub(crate) fn message_to_raft(message: v1::RaftMessage) -> Result<eraftpb::Messa
     raft.term = message.term;
     raft.log_term = message.log_term;
     raft.index = message.index;
+
     for entry in message.entries {
         raft.mut_entries().push(entry_to_raft(entry)?);
     }
+
     raft.commit = message.commit;
     raft.commit_term = message.commit_term;
     if let Some(snapshot) = message.snapshot {
@@ -145,9 +149,13 @@ pub(crate) fn message_to_raft(message: v1::RaftMessage) -> Result<eraftpb::Messa
 
 /// Like [`message_from_raft`], but moves a snapshot's state unless it is shared.
 pub(crate) fn into_message(mut raft: eraftpb::Message) -> v1::RaftMessage {
-    let state = raft.has_snapshot().then(|| raft.mut_snapshot().take_data());
+    if !raft.has_snapshot() {
+        return message_from_raft(&raft);
+    }
+
+    let state = raft.mut_snapshot().take_data();
     let mut message = message_from_raft(&raft);
-    if let Some((snapshot, state)) = message.snapshot.as_mut().zip(state) {
+    if let Some(snapshot) = &mut message.snapshot {
         snapshot.state = state.into();
     }
     message
@@ -156,6 +164,7 @@ pub(crate) fn into_message(mut raft: eraftpb::Message) -> v1::RaftMessage {
 pub(crate) fn message_from_raft(raft: &eraftpb::Message) -> v1::RaftMessage {
     let has_snapshot = !raft.get_snapshot().get_metadata().get_conf_state().voters.is_empty()
         || raft.get_snapshot().get_metadata().index != 0;
+
     v1::RaftMessage {
         kind: kind_from_raft(raft.get_msg_type()),
         to: raft.to,
@@ -199,8 +208,8 @@ const KINDS: [(u32, eraftpb::MessageType); 12] = {
 };
 
 fn kind_to_raft(kind: u32) -> Result<eraftpb::MessageType, UnknownKind> {
-    let found = KINDS.iter().find(|(ours, _)| *ours == kind);
-    found.map(|(_, theirs)| *theirs).ok_or(UnknownKind(kind))
+    let pair = KINDS.iter().find(|(ours, _)| *ours == kind);
+    pair.map(|(_, theirs)| *theirs).ok_or(UnknownKind(kind))
 }
 
 fn kind_from_raft(kind: eraftpb::MessageType) -> u32 {

@@ -35,11 +35,13 @@ pub(super) struct EarlyElection {
 impl Replica {
     /// Records that a member is down, and starts an early election if it was the leader.
     pub(crate) fn member_down(&mut self, member: u64) {
+        // Backdate its last message, so that it counts as unresponsive at once.
         let Some((heard_at, _)) = self.last_message.get_mut(&member) else { return };
         *heard_at = self.ticks.saturating_sub(PEER_TIMEOUT_TICKS + 1);
         if self.leader() != member {
             return;
         }
+
         self.raw.raft.leader_id = INVALID_ID;
         self.early_election =
             Some(EarlyElection { term: self.term(), started_at: self.ticks, supported: None });
@@ -48,9 +50,10 @@ impl Replica {
 
     /// Returns whether an early election is about to produce a leader.
     pub(crate) fn expects_leader(&self) -> bool {
-        let is_recent =
-            |election: EarlyElection| self.ticks - election.started_at < EARLY_ELECTION_TICKS;
-        self.leader() == INVALID_ID && self.early_election.is_some_and(is_recent)
+        self.leader() == INVALID_ID
+            && self
+                .early_election
+                .is_some_and(|election| self.ticks - election.started_at < EARLY_ELECTION_TICKS)
     }
 
     /// Returns the early election, until some member has won the pre-vote.
@@ -64,7 +67,8 @@ impl Replica {
 
     /// Requests pre-votes again, because other members may have noticed the failure later.
     pub(super) fn tick_early_election(&mut self) {
-        // A candidate does not get the vote if the leader's last entry arrived after the pre-vote.
+        // A candidate that won the pre-vote can still be denied this member's vote, if the old leader's
+        // last entry arrived here in between. The early election then continues in the new term.
         let raft = &self.raw.raft;
         if let Some(election) = &mut self.early_election
             && election.term < raft.term
@@ -73,6 +77,7 @@ impl Replica {
             election.term = raft.term;
             election.supported = None;
         }
+
         self.campaign_early();
     }
 
@@ -91,10 +96,12 @@ impl Replica {
         if message.get_msg_type() != MessageType::MsgRequestPreVote || message.term <= self.term() {
             return true;
         }
+
         let log = &self.raw.raft.raft_log;
         let own = (log.last_term(), log.last_index(), Reverse(self.member()));
         let rank = (message.log_term, message.index, Reverse(message.from));
         match election.supported {
+            // Keep supporting the same candidate, unless a better one asks in a later tick.
             Some((best, since)) if rank <= best || since == self.ticks => return rank == best,
             None if rank < own && self.may_campaign() => {
                 // The sender may have ignored this member's request, but would now grant it.
@@ -103,6 +110,8 @@ impl Replica {
             }
             _ => {}
         }
+
+        // Support the sender, and give up this member's own campaign.
         self.early_election =
             Some(EarlyElection { supported: Some((rank, self.ticks)), ..election });
         if self.raw.raft.state == StateRole::PreCandidate {
@@ -113,11 +122,12 @@ impl Replica {
 
     /// Returns the responsive voter with the longest log, if this member leads.
     pub(crate) fn successor(&self) -> Option<u64> {
+        if !self.leads() {
+            return None;
+        }
+
         let others = self.raw.raft.prs().iter().filter(|(id, _)| {
-            self.leads()
-                && **id != self.member()
-                && self.voters().contains(id)
-                && self.answers(**id)
+            **id != self.member() && self.voters().contains(id) && self.answers(**id)
         });
         others.max_by_key(|(id, progress)| (progress.matched, **id)).map(|(id, _)| *id)
     }

@@ -36,7 +36,10 @@ pub(super) fn snapshot_name(index: u64) -> String {
 
 pub(super) fn number_of(name: &str, prefix: &str) -> Option<u64> {
     let hex = name.strip_prefix(prefix)?;
-    (hex.len() == 16).then(|| u64::from_str_radix(hex, 16).ok()).flatten()
+    if hex.len() != 16 {
+        return None;
+    }
+    u64::from_str_radix(hex, 16).ok()
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,12 +63,11 @@ impl SegmentHeader {
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(..40)?;
-        let good = bytes[..8] == SEGMENT_MAGIC && u32_at(bytes, 36) == crc32c::crc32c(&bytes[..36]);
-        good.then(|| Self {
-            member: u64_at(bytes, 8),
-            number: u64_at(bytes, 16),
-            chain: u32_at(bytes, 24),
-        })
+        if bytes[..8] != SEGMENT_MAGIC || u32_at(bytes, 36) != crc32c::crc32c(&bytes[..36]) {
+            return None;
+        }
+
+        Some(Self { member: u64_at(bytes, 8), number: u64_at(bytes, 16), chain: u32_at(bytes, 24) })
     }
 }
 
@@ -94,6 +96,8 @@ pub(super) fn encode_record(previous: u32, synced: Position, payload: &[u8]) -> 
     bytes.extend(synced.segment.to_le_bytes());
     bytes.extend(synced.offset.to_le_bytes());
     bytes.extend(0u32.to_le_bytes());
+
+    // The checksum covers the header up to here, and the payload.
     let crc = crc32c::crc32c_append(crc32c::crc32c(&bytes), payload);
     bytes.extend(crc.to_le_bytes());
     bytes.extend(payload);
@@ -107,10 +111,15 @@ pub(super) fn decode_record(bytes: &[u8]) -> Option<Record<'_>> {
     if u32_at(head, 0) != RECORD_MAGIC {
         return None;
     }
+
     let length = usize::try_from(u32_at(head, 4)).ok().filter(|length| *length <= PAYLOAD_MAX)?;
     let payload = bytes.get(RECORD_BYTES..RECORD_BYTES + length)?;
     let crc = crc32c::crc32c_append(crc32c::crc32c(&head[..36]), payload);
-    (crc == u32_at(head, 36)).then(|| Record {
+    if crc != u32_at(head, 36) {
+        return None;
+    }
+
+    Some(Record {
         previous: u32_at(head, 8),
         synced: Position { segment: u64_at(head, 16), offset: u64_at(head, 24) },
         crc,
@@ -124,6 +133,7 @@ pub(super) fn encode_snapshot(snapshot: &SnapshotRecord) -> Vec<u8> {
     bytes.extend(SNAPSHOT_MAGIC);
     bytes.extend((length as u64).to_le_bytes());
     bytes.extend([0; 4]);
+
     // Encode in place: a snapshot can be hundreds of megabytes.
     snapshot.encode(&mut bytes).expect("a vector grows as needed");
     let crc = crc32c::crc32c(&bytes[20..]);
@@ -139,6 +149,7 @@ pub(super) fn snapshot_prefix(label: &SnapshotRecord, length: usize, crc: u32) -
     // A varint that is padded to eight bytes.
     fields.extend((0..7).map(|digit| (length >> (7 * digit)).to_le_bytes()[0] | 0x80));
     fields.push(0);
+
     let mut bytes = SNAPSHOT_MAGIC.to_vec();
     bytes.extend(((fields.len() + length) as u64).to_le_bytes());
     bytes.extend(crc32c::crc32c_combine(crc32c::crc32c(&fields), crc, length).to_le_bytes());
@@ -149,10 +160,13 @@ pub(super) fn snapshot_prefix(label: &SnapshotRecord, length: usize, crc: u32) -
 pub(super) fn decode_snapshot(bytes: &[u8]) -> Option<SnapshotRecord> {
     let head = bytes.get(..20)?;
     let payload = &bytes[20..];
-    let good = head[..8] == SNAPSHOT_MAGIC
+    let is_intact = head[..8] == SNAPSHOT_MAGIC
         && u64_at(head, 8) == payload.len() as u64
         && u32_at(head, 16) == crc32c::crc32c(payload);
-    good.then(|| SnapshotRecord::decode(payload).ok()).flatten()
+    if !is_intact {
+        return None;
+    }
+    SnapshotRecord::decode(payload).ok()
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {

@@ -20,6 +20,7 @@ pub(super) fn open<D: Disk>(
     let snapshot = newest_snapshot(&mut disk, &names)?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| number_of(name, "wal-")).collect();
     numbers.sort_unstable();
+
     let mut wal = Wal {
         disk,
         member,
@@ -31,21 +32,26 @@ pub(super) fn open<D: Disk>(
         snapshot: snapshot.as_ref().map_or(0, |snapshot| snapshot.index),
         poisoned: false,
     };
+
     let mut replay = Replay { base: wal.snapshot, ..Replay::default() };
-    for (place, number) in numbers.iter().enumerate() {
-        let is_last = place + 1 == numbers.len();
-        let is_next = place == 0 || numbers[place - 1] + 1 == *number;
+    for (position, number) in numbers.iter().enumerate() {
+        let is_last = position + 1 == numbers.len();
+        let is_next = position == 0 || numbers[position - 1] + 1 == *number;
         if !is_next {
             return Err(damaged(*number, 0, "the segment before it is missing"));
         }
-        read_segment(&mut wal, *number, place == 0, is_last, &mut replay)?;
+        read_segment(&mut wal, *number, position == 0, is_last, &mut replay)?;
     }
+
+    // Only an empty disk gets a new log. The log holds this member's term and vote, which a
+    // snapshot does not.
     if numbers.is_empty() {
         if snapshot.is_some() {
             return Err(damaged(1, 0, "a snapshot exists without a log"));
         }
         wal.start_segment(1, 0)?;
     }
+
     let recovered = replay.finish(snapshot, wal.active())?;
     Ok((wal, recovered))
 }
@@ -56,6 +62,7 @@ fn newest_snapshot<D: Disk>(
 ) -> Result<Option<SnapshotRecord>, WalError> {
     let indexes = names.iter().filter_map(|name| number_of(name, "snapshot-"));
     let Some(newest) = indexes.clone().max() else { return Ok(None) };
+
     let name = snapshot_name(newest);
     let bytes = disk.read(&name)?;
     let snapshot = decode_snapshot(&bytes).filter(|snapshot| snapshot.index == newest);
@@ -63,6 +70,8 @@ fn newest_snapshot<D: Disk>(
         let what = "the snapshot's checksum is wrong".to_owned();
         return Err(WalError::Damaged { file: name, offset: 0, what });
     };
+
+    // A crash after a snapshot was written can leave its predecessor behind.
     for older in indexes.filter(|index| *index != newest) {
         disk.remove(&snapshot_name(older))?;
     }
@@ -87,9 +96,13 @@ fn read_segment<D: Disk>(
     if !is_first && header.chain != wal.chain {
         return Err(damaged(number, 0, "it does not follow the segment before it"));
     }
+
     wal.chain = header.chain;
     wal.segments.push(Segment { number, last_index: 0 });
     let end = read_records(wal, number, &bytes, replay)?;
+
+    // A segment starts out as zeros, so anything else after the last intact record is a torn write
+    // or corruption. Only the last segment can be torn: each is synced before the next one starts.
     let rest = &bytes[end..];
     if rest.iter().any(|byte| *byte != 0) {
         let position = Position { segment: number, offset: end as u64 };
@@ -104,11 +117,13 @@ fn read_segment<D: Disk>(
         // a record.
         wal.disk.write_at(&segment_name(number), end as u64, &vec![0; rest.len()])?;
     }
+
     if is_last {
         // A killed process can leave unsynced records in the page cache. Sync them, because this
         // process will acknowledge them to other members.
         wal.disk.sync(&segment_name(number))?;
     }
+
     wal.end = end as u64;
     wal.synced = Position { segment: number, offset: end as u64 };
     Ok(())
@@ -128,6 +143,7 @@ fn read_records<D: Disk>(
         }
         let decoded = WalRecord::decode(record.payload)
             .map_err(|error| damaged(number, at as u64, &error.to_string()))?;
+
         if let Some(segment) = wal.segments.last_mut() {
             let last = decoded.entries.last().map_or(0, |entry| entry.index);
             segment.last_index = segment.last_index.max(last);
@@ -176,7 +192,9 @@ impl Replay {
         if record.restored != 0 {
             self.entries.clear();
         }
+
         for entry in record.entries {
+            // An entry with an index that is already in the log replaces that entry and all later ones.
             while self.entries.last().is_some_and(|last| last.index >= entry.index) {
                 self.entries.pop();
             }

@@ -33,15 +33,19 @@ pub(super) fn no_token(id: TokenId) -> Refusal {
 /// Validates the parts of a request that depend on no state.
 fn check_form(request: &v1::CreateScopedTokenRequest, scope: &TokenScope) -> Result<(), Refusal> {
     let description = &request.description;
-    let is_known = |verb: &i32| Verb::try_from(*verb).is_ok_and(|verb| verb != Verb::Unspecified);
+    let are_known = scope
+        .verbs
+        .iter()
+        .all(|verb| Verb::try_from(*verb).is_ok_and(|verb| verb != Verb::Unspecified));
     let creates = scope.verbs.contains(&Verb::Create.into());
+
     let problem = if request.ttl_s > LIFETIME_MAX_S {
         format!("a scoped token lasts at most {} days", LIFETIME_MAX_S / (24 * 3600))
     } else if description.len() > DESCRIPTION_MAX || description.contains(char::is_control) {
         format!("a description has at most {DESCRIPTION_MAX} bytes, on one line")
     } else if scope.encoded_len() > SCOPE_BYTES_MAX {
         format!("a scope has at most {SCOPE_BYTES_MAX} bytes: name fewer sandboxes or destinations")
-    } else if !scope.verbs.iter().all(is_known) {
+    } else if !are_known {
         "a verb is unknown: upgrade the control plane".to_owned()
     } else if scope.sandboxes_max > SANDBOXES_MAX || creates != (scope.sandboxes_max > 0) {
         format!(
@@ -68,6 +72,7 @@ impl ControlPlane {
         check_form(&request, &scope)?;
         scope.verbs.sort_unstable();
         scope.verbs.dedup();
+
         let user = self.user_for_token(caller, &request.user)?;
         let project = self.state.projects.of_user(&user).to_owned();
         let ttl_s = if request.ttl_s == 0 { LIFETIME_S } else { request.ttl_s };
@@ -78,6 +83,8 @@ impl ControlPlane {
             secrets: scope.secrets.clone(),
             ..Default::default()
         };
+
+        // A derived token can have no more rights and no longer life than its parent.
         if let Some(parent) = parent {
             let limit_ms = self.check_narrower(parent, &scope, &mut rights)?;
             if request.ttl_s != 0 && expires_ms > limit_ms {
@@ -88,11 +95,13 @@ impl ControlPlane {
             }
             expires_ms = expires_ms.min(limit_ms);
         }
+
         check_rights(&mut rights)?;
         self.state.policies.check_exist(&project, &rights)?;
         for sandbox in &scope.sandbox_ids {
             self.state.sandboxes.owned(sandbox, &user)?;
         }
+
         let v1::SandboxSpec { policy, allow, secrets, .. } = rights;
         let token = Some(ScopedToken {
             id: id.to_vec(),
@@ -111,11 +120,12 @@ impl ControlPlane {
 
     fn user_for_token(&self, caller: &Caller, wanted: &str) -> Result<String, Refusal> {
         if wanted.is_empty() || wanted == caller.name {
-            return match is_local(&caller.name) {
-                true => Err(Refusal::invalid("a scoped token acts for a user: name one")),
-                false => Ok(caller.name.clone()),
-            };
+            if is_local(&caller.name) {
+                return Err(Refusal::invalid("a scoped token acts for a user: name one"));
+            }
+            return Ok(caller.name.clone());
         }
+
         if caller.role != Role::Operator {
             return Err(Refusal::forbidden("only an operator may create a token for another user"));
         }
@@ -137,6 +147,7 @@ impl ControlPlane {
         scope.verbs().try_for_each(|verb| require(&outer, verb))?;
         scope.sandbox_ids.iter().try_for_each(|id| self.check_covered(parent, id))?;
         check_rights_within(&outer, rights)?;
+
         if scope.sandboxes_max > outer.sandboxes_max {
             return Err(Refusal::forbidden(format!(
                 "the scoped token allows {} sandboxes: a derived one cannot allow more",
@@ -155,7 +166,7 @@ impl ControlPlane {
     fn manages(&self, caller: &Caller, id: TokenId) -> bool {
         let tokens = &self.state.scoped_tokens;
         tokens.get(id).is_some_and(|token| match held_by(caller) {
-            Some(held) => tokens.lineage(id).any(|it| it == held),
+            Some(own) => tokens.lineage(id).any(|it| it == own),
             None => caller.role == Role::Operator || token.user == caller.name,
         })
     }
@@ -178,12 +189,11 @@ impl ControlPlane {
     pub(in crate::requests) fn list_scoped_tokens(&self, caller: &Caller) -> Answer {
         let tokens = &self.state.scoped_tokens;
         let own = tokens.ids().filter(|id| self.manages(caller, *id));
-        let view = |token: &ScopedToken| ScopedToken {
+        let valid = own.filter_map(|id| tokens.valid(id, self.time_ms()));
+        let views = valid.map(|token| ScopedToken {
             created_ids: self.state.created_with(token).cloned().collect(),
             ..token.clone()
-        };
-        Answer::ScopedTokens(
-            own.filter_map(|id| tokens.valid(id, self.time_ms())).map(view).collect(),
-        )
+        });
+        Answer::ScopedTokens(views.collect())
     }
 }

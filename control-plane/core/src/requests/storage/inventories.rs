@@ -28,14 +28,19 @@ impl ControlPlane {
                 "an inventory has batches of at most {INVENTORY_BATCH_MAX} records: split it"
             )));
         }
-        let is_awaited = match inventory.from_bucket {
-            true => self.state.awaits_bucket(),
-            false => self.state.awaits_inventory(node),
+
+        // A recovery that waits for this inventory wants all of it. Otherwise only copies that would be
+        // lost without this report are of interest.
+        let is_awaited = if inventory.from_bucket {
+            self.state.awaits_bucket()
+        } else {
+            self.state.awaits_inventory(node)
         };
-        let is_wanted = |copy: &&v1::CheckpointCopy| {
-            (is_awaited || self.state.is_lost_without(copy)) && is_valid_copy(copy)
-        };
-        let mut copies: Vec<_> = inventory.copies.iter().filter(is_wanted).cloned().collect();
+        let wanted = inventory
+            .copies
+            .iter()
+            .filter(|copy| (is_awaited || self.state.is_lost_without(copy)) && is_valid_copy(copy));
+        let mut copies: Vec<_> = wanted.cloned().collect();
         if !self.state.has_revised_rules() {
             // Some member may not know this field, and the report must not be refused for it.
             for record in copies.iter_mut().flat_map(|copy| &mut copy.record) {
@@ -43,6 +48,7 @@ impl ControlPlane {
             }
         }
 
+        // With nothing to adopt, answer at once.
         if !is_awaited && (copies.is_empty() || self.cluster_version() < CHECKPOINT_CONTENTS) {
             if inventory.is_last && !inventory.from_bucket {
                 self.inventory_received(node, effects);
@@ -54,11 +60,12 @@ impl ControlPlane {
             // A member that is joining has no version yet, and the node must try again.
             return Err(Refusal::unavailable(self.version_skew().message));
         }
+
         let images = inventory.images.iter().filter(|image| is_awaited && is_valid_name(image));
         let inventory = v1::NodeInventory {
             copies,
             images: images.cloned().collect(),
-            held: inventory.held.clone().filter(|_| is_awaited),
+            held: if is_awaited { inventory.held.clone() } else { None },
             node_epoch: if self.cluster_version() >= ADOPTED_RIGHTS {
                 inventory.node_epoch
             } else {
@@ -88,17 +95,19 @@ impl ControlPlane {
 }
 
 fn is_valid_copy(copy: &v1::CheckpointCopy) -> bool {
-    let is_valid_record = |record: &v1::Checkpoint| {
-        (record.name.is_empty() || names::check(&record.name).is_ok())
-            && check_name("a project", &record.project).is_ok()
-    };
-    let is_valid_disk = |disk: &v1::Disk| {
-        names::check(&disk.name).is_ok() && check_name("a project", &disk.project).is_ok()
-    };
     copy.parts.len() <= DISK_MOUNTS_MAX + 1
         && copy.parts.iter().all(is_well_formed)
         && copy.record.as_ref().is_some_and(is_valid_record)
         && copy.disk.as_ref().is_none_or(is_valid_disk)
+}
+
+fn is_valid_record(record: &v1::Checkpoint) -> bool {
+    (record.name.is_empty() || names::check(&record.name).is_ok())
+        && check_name("a project", &record.project).is_ok()
+}
+
+fn is_valid_disk(disk: &v1::Disk) -> bool {
+    names::check(&disk.name).is_ok() && check_name("a project", &disk.project).is_ok()
 }
 
 fn is_valid_name(image: &v1::ImageName) -> bool {

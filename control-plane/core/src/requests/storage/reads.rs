@@ -48,7 +48,7 @@ impl Transfers {
     fn view(&self, state: &State, checkpoint: &v1::Checkpoint) -> v1::Checkpoint {
         let progress = checkpoint_id(&checkpoint.id).ok().and_then(|id| {
             let (node, progress) = self.0.get(&id)?;
-            is_transferring(state, *node, id).then_some(*progress)
+            if is_transferring(state, *node, id) { Some(*progress) } else { None }
         });
         let mut view = v1::Checkpoint { progress, ..checkpoint.clone() };
         view.holders.retain(|node| state.node_record(node).is_some_and(|it| !is_declared_lost(it)));
@@ -83,9 +83,10 @@ impl ControlPlane {
             StorageRequest::Open(open) => {
                 let node = state.nodes.id_of(&caller.name).ok_or_else(|| no_node(&caller.name))?;
                 let opened = state.open_checkpoint(node, &open.checkpoint_id)?;
-                let holder = |id: &NodeId| state.nodes.get(*id)?.node.clone();
+                let holders =
+                    opened.holders.iter().filter_map(|id| state.nodes.get(*id)?.node.clone());
                 StorageAnswer::Opened {
-                    sources: opened.holders.iter().filter_map(holder).collect(),
+                    sources: holders.collect(),
                     keyed: opened.keyed_lineages,
                     checkpoint: Box::new(opened.checkpoint),
                 }
@@ -103,7 +104,8 @@ impl ControlPlane {
         Ok(Answer::Storage(answer))
     }
 
-    /// Answers a node that is about to collect the bucket. Without lineages, it asks for its duty.
+    /// Answers a node that is about to collect garbage in the bucket. A request without lineages asks
+    /// whether that is this node's duty.
     fn roots_for(
         &self,
         caller: &Caller,
@@ -113,17 +115,19 @@ impl ControlPlane {
         let node = state.nodes.id_of(&caller.name);
         let has_bucket =
             node.is_some_and(|id| state.node_has(id.as_bytes(), v1::NodeFeature::Bucket));
-        let is_other_nodes_duty = || state.bucket_collector().is_some_and(|it| Some(it) != node);
+
         if lineages.is_empty() {
-            let earliest = state.forgotten.last().filter(|_| state.awaits_bucket());
+            let window = if state.awaits_bucket() { state.forgotten.last() } else { None };
             return Ok(v1::ListBucketRootsResponse {
-                is_other_nodes_duty: is_other_nodes_duty(),
-                inventory_since_ms: earliest.map_or(0, |window| window.from_ms.max(1)),
+                is_other_nodes_duty: is_other_nodes_duty(state, node),
+                inventory_since_ms: window.map_or(0, |window| window.from_ms.max(1)),
                 ..state.bucket_roots(lineages)
             });
         }
-        // An older node does not ask for its duty, and skips a lineage whose roots it cannot read.
-        if !has_bucket && is_other_nodes_duty() {
+
+        // An older node does not ask whose duty it is. It does skip a lineage whose roots it cannot
+        // read, so a refusal keeps it from collecting.
+        if !has_bucket && is_other_nodes_duty(state, node) {
             return Err(Refusal::precondition("another node collects the bucket"));
         }
         Ok(state.bucket_roots(lineages))
@@ -143,15 +147,16 @@ impl ControlPlane {
             [] => None,
             id => Some(sandbox_id(id)?),
         };
-        let is_wanted = |checkpoint: &&v1::Checkpoint| {
+
+        let mut wanted = state.checkpoints.after(from).filter(|checkpoint| {
             let had_no_disk =
                 checkpoint.state() == CheckpointState::Ready && checkpoint.parts.is_empty();
             checkpoint.kind() != CheckpointKind::Disk
                 && !had_no_disk
                 && sandbox.is_none_or(|id| checkpoint.sandbox_id == id.as_bytes())
                 && is_visible(state, caller, checkpoint)
-        };
-        let mut wanted = state.checkpoints.after(from).filter(is_wanted);
+        });
+
         let mut page = v1::ListCheckpointsResponse::default();
         let mut bytes = 0;
         for checkpoint in wanted.by_ref().take(page_limit(request.limit)) {
@@ -161,11 +166,16 @@ impl ControlPlane {
                 break;
             }
         }
+
         if let (Some(last), Some(_)) = (page.checkpoints.last(), wanted.next()) {
             page.next_page = last.id.clone();
         }
         Ok(StorageAnswer::Checkpoints(page))
     }
+}
+
+fn is_other_nodes_duty(state: &State, node: Option<NodeId>) -> bool {
+    state.bucket_collector().is_some_and(|collector| Some(collector) != node)
 }
 
 /// Finds a checkpoint that is visible to the caller.
@@ -174,19 +184,20 @@ pub(crate) fn find_checkpoint<'a>(
     caller: &Caller,
     which: Option<&Which>,
 ) -> Result<&'a v1::Checkpoint, Refusal> {
-    let (found, description) = match which {
+    let (checkpoint, description) = match which {
         Some(Which::Id(bytes)) => {
             let id = checkpoint_id(bytes)?;
             (state.checkpoints.get(id), id.to_string())
         }
         Some(Which::Name(path)) => {
-            let own = || (state.project_of(&caller.name), path.as_str());
-            let (project, name) = path.rsplit_once('/').unwrap_or_else(own);
+            let (project, name) = path
+                .rsplit_once('/')
+                .unwrap_or_else(|| (state.project_of(&caller.name), path.as_str()));
             (state.checkpoints.named(project, name), excerpt(path))
         }
         None => return Err(Refusal::invalid("no checkpoint specified: give an id or a name")),
     };
-    found
+    checkpoint
         .filter(|checkpoint| is_visible(state, caller, checkpoint))
         .ok_or_else(|| no_checkpoint(&description))
 }
@@ -203,8 +214,8 @@ fn is_visible(state: &State, caller: &Caller, checkpoint: &v1::Checkpoint) -> bo
     }
 }
 
-/// Returns whether a checkpoint is a template in the E2B API for a token. It remains one for the
-/// token that created its sandbox, also after the removal, and for those that manage images.
+/// Returns whether a token sees a checkpoint as an E2B snapshot. The token that created the sandbox
+/// does, even after the sandbox is removed, and so does any token that may manage images.
 fn is_snapshot_for(state: &State, id: TokenId, checkpoint: &v1::Checkpoint) -> bool {
     let creator = checkpoint.spec.as_ref().and_then(|spec| spec.metadata.get(E2B_TOKEN_KEY));
     let (Some(creator), Some(token)) = (creator, state.scoped_tokens.get(id)) else { return false };

@@ -23,6 +23,19 @@ fn plain(text: &str, max: usize) -> String {
     text[..text.floor_char_boundary(max)].replace(char::is_control, "?")
 }
 
+/// Returns the fields of a finding that a node may report, with bounded and printable texts.
+fn cleaned(finding: &ImageFinding) -> ImageFinding {
+    ImageFinding {
+        id: plain(&finding.id, TEXT_MAX),
+        severity: finding.severity().into(),
+        package: plain(&finding.package, TEXT_MAX),
+        version: plain(&finding.version, TEXT_MAX),
+        fixed_in: plain(&finding.fixed_in, TEXT_MAX),
+        aliases: finding.aliases.iter().take(ALIASES_MAX).map(|id| plain(id, TEXT_MAX)).collect(),
+        ..ImageFinding::default()
+    }
+}
+
 /// Counts the distinct findings of a report, and keeps as many as a record holds, the most severe
 /// first. Of equally severe ones, those with a fix come first.
 pub(super) fn bounded(
@@ -35,21 +48,15 @@ pub(super) fn bounded(
     if findings.len() > REPORTED_MAX {
         return Err(Refusal::invalid(format!("a report has at most {REPORTED_MAX} findings")));
     }
-    let clean = |finding: &ImageFinding| ImageFinding {
-        id: plain(&finding.id, TEXT_MAX),
-        severity: finding.severity().into(),
-        package: plain(&finding.package, TEXT_MAX),
-        version: plain(&finding.version, TEXT_MAX),
-        fixed_in: plain(&finding.fixed_in, TEXT_MAX),
-        aliases: finding.aliases.iter().take(ALIASES_MAX).map(|id| plain(id, TEXT_MAX)).collect(),
-        ..ImageFinding::default()
-    };
-    let mut findings: Vec<ImageFinding> = findings.iter().map(clean).collect();
+
+    let mut findings: Vec<ImageFinding> = findings.iter().map(cleaned).collect();
     findings.sort_by_cached_key(|it| {
         (Reverse(it.severity), it.fixed_in.is_empty(), it.id.clone(), it.package.clone())
     });
-    let mut seen = BTreeSet::new();
-    findings.retain(|it| seen.insert((it.id.clone(), it.package.clone())));
+    let mut distinct = BTreeSet::new();
+    findings.retain(|it| distinct.insert((it.id.clone(), it.package.clone())));
+
+    // Count before cutting the list, so that the counts cover every finding.
     let mut counts = v1::FindingCounts::default();
     for finding in &findings {
         let count = match finding.severity() {
@@ -100,9 +107,12 @@ fn select(findings: Vec<ImageFinding>, known: &SupplyChain) -> Vec<ImageFinding>
     }
 
     let chosen = guaranteed.into_iter().chain(others).take(FINDINGS_MAX);
-    let kept: BTreeSet<usize> = chosen.map(|(_, position)| position).collect();
+    let positions: BTreeSet<usize> = chosen.map(|(_, position)| position).collect();
     let numbered = findings.into_iter().enumerate();
-    numbered.filter(|(position, _)| kept.contains(position)).map(|(_, finding)| finding).collect()
+    numbered
+        .filter(|(position, _)| positions.contains(position))
+        .map(|(_, finding)| finding)
+        .collect()
 }
 
 #[cfg(test)]

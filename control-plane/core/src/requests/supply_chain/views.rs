@@ -50,34 +50,43 @@ impl ControlPlane {
     ) -> Result<v1::GetImageTrustResponse, Refusal> {
         let state = &self.state;
         let now_ms = self.time_ms();
-        let (caller, project) = match get.actor.as_ref().filter(|_| caller.role == Role::Node) {
-            Some(actor) => self.acting(actor)?,
-            None => (caller.clone(), self.chosen_project(caller, get.project.as_deref())?),
+        let (caller, project) = match &get.actor {
+            Some(actor) if caller.role == Role::Node => self.acting(actor)?,
+            _ => (caller.clone(), self.chosen_project(caller, get.project.as_deref())?),
         };
+
         let reference = v1::ImageRef { source: Some(Source::Oci(get.image.clone())) };
         let resolved = state.images.resolve(project, Some(&reference));
         let digest = resolved.as_ref().unwrap_or(&get.image).clone();
+
         // A node needs no uses, and counting them takes a pass over the image's sandboxes.
         let usage = match caller.role {
             Role::Node => BTreeMap::new(),
             _ => state.image_usage(Some(&digest)),
         };
-        let uses = || {
-            let of_project = usage.iter().filter(|((it, _), _)| [project, SHARED].contains(it));
-            of_project.map(|(_, uses)| uses)
-        };
+        let of_project = usage.iter().filter(|((it, _), _)| [project, SHARED].contains(it));
+        let uses: Vec<_> = of_project.map(|(_, uses)| uses).collect();
+
+        // An image without a name can be asked for by its digest. A user's project must have uploaded it
+        // or run it.
         if let Err(unnamed) = resolved {
             let is_known = caller.role != Role::User
                 || state.images.check_named_or_uploaded(project, &digest).is_ok()
-                || uses().flat_map(|uses| uses.running(state)).any(|it| it.project == project);
+                || uses.iter().flat_map(|uses| uses.running(state)).any(|it| it.project == project);
             if !is_known || super::check_digest(&digest).is_err() {
                 return Err(unnamed);
             }
         }
+
         let mut image = view(state, (project, &digest), Clocks::new(state).of(project), now_ms);
-        uses().for_each(|uses| add_uses(state, &mut image, uses, &caller, project));
+        for uses in uses {
+            add_uses(state, &mut image, uses, &caller, project);
+        }
+
         let mut keys: Vec<_> = self.public_keys(project).collect();
-        keys.extend(self.public_keys(SHARED).filter(|_| project != SHARED));
+        if project != SHARED {
+            keys.extend(self.public_keys(SHARED));
+        }
         let database = state.supply_chain.database.clone();
         Ok(v1::GetImageTrustResponse { image: Some(image), keys, database, now_ms })
     }
@@ -92,7 +101,8 @@ impl ControlPlane {
         let own = state.selected_project(caller, &list.project)?;
         let database = state.supply_chain.database.clone();
         let mut response = v1::ListImageTrustResponse { database, now_ms, ..Default::default() };
-        // A digest has no `/`.
+
+        // A page token is `project/digest`, and a digest has no `/`.
         let first = list.page.rsplit_once('/').unwrap_or_default();
         let mut clocks = Clocks::new(state);
         for ((project, digest), uses) in state.image_usage(None) {
@@ -104,6 +114,7 @@ impl ControlPlane {
                 response.next_page = format!("{project}/{digest}");
                 break;
             }
+
             let clock = clocks.of(if list.all_projects { project } else { own });
             let mut image = view(state, (project, digest), clock, now_ms);
             add_uses(state, &mut image, &uses, caller, own);
@@ -111,6 +122,7 @@ impl ControlPlane {
                 scan.findings.retain(|finding| finding.overdue);
                 scan.findings.truncate(LISTED_FINDINGS_MAX);
             }
+
             let is_used = project != SHARED || !image.names.is_empty() || image.running > 0;
             if is_used && (image.overdue > 0 || !list.overdue_only) {
                 response.images.push(image);

@@ -26,19 +26,23 @@ pub fn explain(view: View<'_>, want: &Requirements) -> v1::ExplainPlacementRespo
     for (id, record) in view.nodes.iter() {
         let Some(node) = &record.node else { continue };
         let reserved = reserved_of(node).plus(pending_on(view, id));
+
+        // Class 0 is for the nodes that fit, and `verdict` gives the others a higher one.
         let (rank, reason, hint) = match consider(view, node, reserved, want) {
-            Ok(((cost, is_far, left), ..)) => {
-                ((0, cost, is_far, left), String::new(), String::new())
+            Ok(((cost, is_far, memory_left), ..)) => {
+                ((0, cost, is_far, memory_left), String::new(), String::new())
             }
             Err(why) => {
-                let ((rank, far), reason, hint) = verdict(node, pending_on(view, id), want, why);
-                ((rank, 0, false, far), reason, hint)
+                let ((class, distance), reason, hint) =
+                    verdict(node, pending_on(view, id), want, why);
+                ((class, 0, false, distance), reason, hint)
             }
         };
         let fits = rank.0 == 0;
         verdicts.push((rank, v1::NodeVerdict { name: node.name.clone(), fits, reason, hint }));
     }
     verdicts.sort_by_key(|(rank, _)| *rank);
+
     let refusal = place(view, want).err().map(|refusal| match refusal.remedy.as_deref() {
         // Without nodes there is no per-node hint to carry the advice.
         Some(Remedy::AddNode) => format!("{refusal}, or run `tow up`"),
@@ -48,7 +52,8 @@ pub fn explain(view: View<'_>, want: &Requirements) -> v1::ExplainPlacementRespo
     v1::ExplainPlacementResponse { nodes, refusal: refusal.unwrap_or_default() }
 }
 
-/// Returns a rejected node's sort key, the reason and a hint.
+/// Returns a rejected node's sort key, the reason and a hint. The key is the class of the obstacle and
+/// the distance within that class. A lower key is a nearer miss.
 pub(super) fn verdict(
     node: &v1::Node,
     pending: Resources,
@@ -86,6 +91,7 @@ pub(super) fn verdict(
                 display(total),
                 display(wanted)
             );
+
             // The shortfall is in thousandths of the request, so that different resources are
             // comparable.
             let missing = wanted.saturating_sub(free).saturating_mul(1000) / wanted.max(1);

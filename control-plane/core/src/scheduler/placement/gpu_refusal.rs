@@ -22,12 +22,17 @@ type Rejected<'a> = (NodeId, &'a v1::Node, Resources, Rejection);
 pub(super) fn refusal(want: &Requirements, rejected: &[Rejected<'_>]) -> Option<Refusal> {
     let request = want.gpus.as_ref()?;
     let requested = gpus::describe(request);
-    let refuse = |cause: String| Refusal::no_capacity(format!("{cause} ({})", free(rejected)));
+
     if rejected.iter().any(|(.., why)| *why == Rejection::Shortage(Shortage::Gpus)) {
-        return Some(refuse(format!(
-            "no node has {requested} free: stop or remove sandboxes, or request other GPUs"
-        )));
+        return Some(with_free_gpus(
+            rejected,
+            &format!(
+                "no node has {requested} free: stop or remove sandboxes, or request other GPUs"
+            ),
+        ));
     }
+
+    // `max_by_key` returns the last of equal elements, so reverse to name the first such node.
     let (nearest, node) = rejected
         .iter()
         .filter_map(|(_, node, _, why)| match why {
@@ -37,6 +42,7 @@ pub(super) fn refusal(want: &Requirements, rejected: &[Rejected<'_>]) -> Option<
         })
         .rev()
         .max_by_key(|(mismatch, _)| *mismatch)?;
+
     // A node with suitable GPUs has another obstacle, which is the better explanation.
     let suitable = rejected
         .iter()
@@ -59,23 +65,32 @@ pub(super) fn refusal(want: &Requirements, rejected: &[Rejected<'_>]) -> Option<
             _ => None,
         };
         let cause = format!("no otherwise eligible node has {requested}; `{name}` {reason}");
-        return Some(refuse(cause).with_remedy(remedy));
+        return Some(with_free_gpus(rejected, &cause).with_remedy(remedy));
     }
+
     let mut all = rejected.iter().flat_map(|(_, node, ..)| &node.gpus);
     Some(match nearest {
         Mismatch::NoGpus if all.all(|gpu| gpu.gone) => {
             Refusal::no_capacity(format!("no node has GPUs; {requested} requested"))
         }
-        Mismatch::NoGpus | Mismatch::OtherModels => {
-            refuse(format!("no eligible node has {requested}: request other GPUs"))
-        }
-        _ => refuse(format!(
-            "no node fits; the nearest, `{}`, {}: {}",
-            node.name,
-            nearest.reason(node, request),
-            nearest.hint(node)
-        )),
+        Mismatch::NoGpus | Mismatch::OtherModels => with_free_gpus(
+            rejected,
+            &format!("no eligible node has {requested}: request other GPUs"),
+        ),
+        _ => with_free_gpus(
+            rejected,
+            &format!(
+                "no node fits; the nearest, `{}`, {}: {}",
+                node.name,
+                nearest.reason(node, request),
+                nearest.hint(node)
+            ),
+        ),
     })
+}
+
+fn with_free_gpus(rejected: &[Rejected<'_>], cause: &str) -> Refusal {
+    Refusal::no_capacity(format!("{cause} ({})", free(rejected)))
 }
 
 /// Lists each model with the node that has the most of it free: "free: 2 H100 on `a`; no L4".
@@ -86,13 +101,16 @@ fn free(rejected: &[Rejected<'_>]) -> String {
             let (most, best, total) = models.entry(model).or_insert((milli, node, 0));
             *total += milli;
             if milli > *most {
-                (*most, *best) = (milli, node);
+                *most = milli;
+                *best = node;
             }
         }
     }
+
     if models.is_empty() {
         return "no GPU is free".to_owned();
     }
+
     let mut models: Vec<_> = models.into_iter().collect();
     models.sort_by_key(|(_, (.., total))| std::cmp::Reverse(*total));
     let named = models.iter().take(NODES_NAMED).map(|(model, (most, node, total))| {

@@ -27,6 +27,8 @@ pub(super) fn refusal(
         return Refusal::no_capacity("the cluster has no node yet: start a node agent")
             .with_remedy(Remedy::AddNode);
     }
+
+    // A node that lacks only room came closest to fitting, so it is the best explanation.
     if let Some((_, node, ..)) = rejected.iter().find(|(.., why)| *why == Rejection::DiskPressure) {
         return disk_pressure(node);
     }
@@ -55,17 +57,17 @@ pub(super) fn describe_shortage(
     rejected: &[(NodeId, &v1::Node, Resources, Rejection)],
     short: Shortage,
 ) -> Option<String> {
-    let pick = |amount: Resources| part(amount, short);
     let (free, total, id, node) = rejected
         .iter()
         .filter(|(.., why)| *why == Rejection::Shortage(short))
         .map(|(id, node, pending, _)| {
             let limits = limits_of(node);
             let free = limits.minus(reserved_of(node).plus(*pending));
-            (pick(free), pick(limits), *id, *node)
+            (part(free, short), part(limits, short), *id, *node)
         })
         .max_by_key(|(free, ..)| *free)?;
-    let wanted = pick(Resources::of_shape(&complete(&want.shape, cpus_of(node))));
+
+    let wanted = part(Resources::of_shape(&complete(&want.shape, cpus_of(node))), short);
     let (display, what) = measure(short);
     let hint = shortage_hint(wanted, total, free, display);
     Some(format!(
@@ -139,25 +141,28 @@ pub(super) fn refusal_without_shortage(
     {
         return no_labels(want, rejected);
     }
-    let any = |why: Rejection| rejected.iter().find(|(.., other)| *other == why);
-    if let Some((id, node, ..)) = any(Rejection::Silent) {
+
+    if let Some((id, node)) = first_rejected(rejected, Rejection::Silent) {
         return Refusal::no_capacity(format!(
             "no node is available: {id} (`{}`) is not responding; check its node agent",
             node.name
         ))
         .with_remedy(Remedy::CheckStatus);
     }
-    if any(Rejection::NotLocal).is_some() {
+
+    if first_rejected(rejected, Rejection::NotLocal).is_some() {
         return Refusal::no_capacity(
             "the local system image needs a node on this machine: use another image, or export \
          the local system to the cluster",
         )
         .with_remedy(Remedy::ExportLocalImage);
     }
-    if any(Rejection::NoDriver).is_some() {
+
+    if first_rejected(rejected, Rejection::NoDriver).is_some() {
         return no_driver(want, rejected);
     }
-    if let Some((_, node, ..)) = any(Rejection::NoLeases) {
+
+    if let Some((_, node)) = first_rejected(rejected, Rejection::NoLeases) {
         return Refusal::no_capacity(format!(
             "node agents are too old to reschedule a sandbox on node loss: upgrade the agent on \
          `{}`, or disable rescheduling",
@@ -165,23 +170,34 @@ pub(super) fn refusal_without_shortage(
         ))
         .with_remedy(Remedy::DisableRescheduling);
     }
-    if let Some((_, node, ..)) = any(Rejection::NoPolicies) {
+
+    if let Some((_, node)) = first_rejected(rejected, Rejection::NoPolicies) {
         return Refusal::no_capacity(format!(
             "node agents are too old to enforce the sandbox's policy, ceiling or secrets: upgrade \
              the node agent on `{}`",
             node.name
         ));
     }
+
     for (_, node, _, why) in rejected {
         if let Rejection::NoFeature(feature) = why {
             return features::unsupported(node, *feature);
         }
     }
-    if let Some((_, node, ..)) = any(Rejection::OtherArchitecture) {
+
+    if let Some((_, node)) = first_rejected(rejected, Rejection::OtherArchitecture) {
         return other_architecture(node, want);
     }
+
     Refusal::no_capacity("every node is cordoned or drained: uncordon one")
         .with_remedy(Remedy::UncordonAnyNode)
+}
+
+fn first_rejected<'a>(
+    rejected: &[(NodeId, &'a v1::Node, Resources, Rejection)],
+    why: Rejection,
+) -> Option<(NodeId, &'a v1::Node)> {
+    rejected.iter().find(|(.., other)| *other == why).map(|(id, node, ..)| (*id, *node))
 }
 
 pub(super) fn other_architecture(node: &v1::Node, want: &Requirements) -> Refusal {
@@ -226,6 +242,7 @@ pub(super) fn no_labels(
     let available: BTreeSet<&str> = others.flat_map(|(_, node, ..)| labels::of(node)).collect();
     let wanted = want.labels.join("`, `");
     let available = available.into_iter().take(LABELS_NAMED).collect::<Vec<_>>().join("`, `");
+
     match available.as_str() {
         "" => Refusal::no_capacity(format!("no node has the label `{wanted}`, or any other"))
             .with_remedy(Remedy::OmitNodeLabels),

@@ -30,19 +30,20 @@ pub(super) struct Candidate {
 
 /// A summary of free resources, which rules out most nodes that lack room for a request.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Room {
+pub(super) struct Headroom {
     cpus: u64,
     memory_mib: u64,
     /// Thousandths of the whole GPUs or, without any, of the largest share.
     gpus_milli: u64,
 }
 
-impl Room {
+impl Headroom {
     /// Returns the least room in which a request can fit.
     pub(super) fn needed_by(want: &Requirements) -> Self {
-        let shape = match is_planted(Planted::FitsSkipped) {
-            true => v1::Shape::default(),
-            false => complete(&want.shape, 1),
+        let shape = if is_planted(Planted::FitsSkipped) {
+            v1::Shape::default()
+        } else {
+            complete(&want.shape, 1)
         };
         let gpus_milli = want.gpus.as_ref().map_or(0, |gpus| match gpus.share_milli {
             0 if gpus.all => WHOLE.into(),
@@ -58,7 +59,7 @@ impl Room {
         Self { cpus: free.cpus, memory_mib: free.memory_mib, gpus_milli }
     }
 
-    fn holds(self, need: Self) -> bool {
+    fn covers(self, need: Self) -> bool {
         self.gpus_milli >= need.gpus_milli
             && self.cpus >= need.cpus
             && self.memory_mib >= need.memory_mib
@@ -70,7 +71,7 @@ struct Slot {
     node: NodeId,
     /// The position of the slot's last change in the log.
     change: u64,
-    room: Room,
+    room: Headroom,
     is_candidate: bool,
 }
 
@@ -102,8 +103,10 @@ impl Candidates {
 
     /// Reads the nodes that were noted.
     pub(super) fn refresh(&mut self, view: View<'_>) {
-        let all = || view.nodes.iter().map(|(id, _)| id).chain(self.known.keys().copied());
-        for id in self.outdated.replace(BTreeSet::new()).unwrap_or_else(|| all().collect()) {
+        let outdated = self.outdated.replace(BTreeSet::new()).unwrap_or_else(|| {
+            view.nodes.iter().map(|(id, _)| id).chain(self.known.keys().copied()).collect()
+        });
+        for id in outdated {
             self.remove(id);
             if let Some(node) = view.nodes.get(id).and_then(|record| record.node.as_ref()) {
                 self.insert(id, node, reserved_of(node).plus(pending_on(view, id)));
@@ -115,6 +118,8 @@ impl Candidates {
         let Some((slot, profile)) = self.known.remove(&id) else { return };
         self.vacant.push(slot);
         let was_candidate = std::mem::take(&mut self.slots[slot].is_candidate);
+
+        // If the node stood for its group, the next one takes over.
         let Some(profile) = profile else { return };
         let Some(group) = self.groups.get_mut(&profile) else { return };
         group.remove(&id);
@@ -126,21 +131,26 @@ impl Candidates {
     }
 
     fn insert(&mut self, id: NodeId, node: &v1::Node, reserved: Resources) {
-        let room = Room::of(limits_of(node).minus(reserved));
+        let room = Headroom::of(limits_of(node).minus(reserved));
         let new = Slot { node: id, change: 0, room, is_candidate: false };
         let slot = self.vacant.pop().unwrap_or(self.slots.len());
         match self.slots.get_mut(slot) {
             Some(vacant) => *vacant = new,
             None => self.slots.push(new),
         }
-        let profile = (!node.gpus.is_empty()).then(|| profile(node, reserved));
-        let first = profile.as_ref().and_then(|profile| {
-            let group = self.groups.entry(profile.clone()).or_default();
-            let first = group.first_key_value().map(|(id, slot)| (*id, *slot));
-            group.insert(id, slot);
-            first
-        });
-        self.known.insert(id, (slot, profile));
+
+        // A node without GPUs is cheap to score, so it is always a candidate.
+        if node.gpus.is_empty() {
+            self.known.insert(id, (slot, None));
+            return self.nominate(slot);
+        }
+
+        // Of the nodes with one profile, only the one with the lowest id is a candidate.
+        let profile = profile(node, reserved);
+        let group = self.groups.entry(profile.clone()).or_default();
+        let first = group.first_key_value().map(|(id, slot)| (*id, *slot));
+        group.insert(id, slot);
+        self.known.insert(id, (slot, Some(profile)));
         match first {
             Some((first, _)) if first < id => return,
             Some((_, displaced)) => self.slots[displaced].is_candidate = false,
@@ -175,26 +185,30 @@ impl Candidates {
     }
 
     /// Iterates over the candidates that have `need` free.
-    pub(super) fn all(&self, need: Room) -> impl Iterator<Item = Candidate> {
+    pub(super) fn all(&self, need: Headroom) -> impl Iterator<Item = Candidate> {
         (0..self.slots.len()).filter_map(move |slot| self.with_room(slot, need))
     }
 
-    /// Like `all`, for the candidates that changed after the first `seen` changes. Returns `None` if
-    /// the log is too short.
+    /// Like `all`, for the candidates that changed after the first `processed` changes. Returns `None`
+    /// if the log is too short.
     pub(super) fn changed_since(
         &self,
-        seen: u64,
-        need: Room,
+        processed: u64,
+        need: Headroom,
     ) -> Option<impl Iterator<Item = Candidate>> {
-        let first = usize::try_from(seen.checked_sub(self.dropped)?).ok()?;
-        Some(self.log.range(first..).zip(seen..).filter_map(move |(slot, change)| {
+        let first = usize::try_from(processed.checked_sub(self.dropped)?).ok()?;
+        Some(self.log.range(first..).zip(processed..).filter_map(move |(slot, change)| {
             self.with_room(*slot, need).filter(|it| it.change == change)
         }))
     }
 
-    fn with_room(&self, slot: usize, need: Room) -> Option<Candidate> {
+    fn with_room(&self, slot: usize, need: Headroom) -> Option<Candidate> {
         let Slot { node, change, room, is_candidate } = self.slots[slot];
-        (is_candidate && room.holds(need)).then_some(Candidate { node, slot, change })
+        if is_candidate && room.covers(need) {
+            Some(Candidate { node, slot, change })
+        } else {
+            None
+        }
     }
 }
 

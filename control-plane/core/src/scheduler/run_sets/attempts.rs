@@ -44,7 +44,7 @@ impl Rules {
 
 /// A sandbox, with the state that the API shows.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Seen<'a> {
+pub(super) struct LiveSandbox<'a> {
     pub(super) sandbox: &'a v1::Sandbox,
     pub(super) state: Lifecycle,
 }
@@ -65,38 +65,46 @@ pub(super) enum Next {
 }
 
 /// Returns the next move of an attempt that has not ended.
-pub(super) fn next(attempt: &Attempt, seen: Option<Seen<'_>>, rules: &Rules) -> Next {
+pub(super) fn next(attempt: &Attempt, live: Option<LiveSandbox<'_>>, rules: &Rules) -> Next {
     if let Some(reason) = &rules.cancel {
         return discard(ended(attempt, AttemptState::Cancelled, reason, rules));
     }
+
     if attempt.state() == AttemptState::Pending {
-        return match seen {
+        return match live {
             // The previous try is being removed, and may still run.
             Some(_) => Next::Wait,
             None if attempt.sandbox_id.is_empty() => Next::Launch,
             None => discard(attempt.clone()),
         };
     }
-    let Some(seen) = seen.filter(|seen| !seen.sandbox.is_deleted()) else {
+
+    let Some(live) = live.filter(|live| !live.sandbox.is_deleted()) else {
         return discard(ended(attempt, AttemptState::Cancelled, "its sandbox was removed", rules));
     };
-    if seen.state == Lifecycle::Lost && seen.sandbox.has_ended() {
-        return retry(attempt, &cause(seen.sandbox), rules);
+    if live.state == Lifecycle::Lost && live.sandbox.has_ended() {
+        return retry(attempt, &cause(live.sandbox), rules);
     }
+
     match attempt.state() {
-        AttemptState::Starting => starting(attempt, seen, rules),
-        AttemptState::Stopping => stopping(attempt, seen, rules),
-        _ => with_job(attempt, seen, rules),
+        AttemptState::Starting => starting(attempt, live, rules),
+        AttemptState::Stopping => stopping(attempt, live, rules),
+        _ => with_job(attempt, live, rules),
     }
 }
 
-fn starting(attempt: &Attempt, Seen { sandbox, state }: Seen<'_>, rules: &Rules) -> Next {
+fn starting(
+    attempt: &Attempt,
+    LiveSandbox { sandbox, state }: LiveSandbox<'_>,
+    rules: &Rules,
+) -> Next {
     if is_stopped_by_user(sandbox) {
         return discard(ended(attempt, AttemptState::Cancelled, "its sandbox was stopped", rules));
     }
     if !sandbox.is_live() {
         return retry(attempt, &cause(sandbox), rules);
     }
+
     match state {
         Lifecycle::Running => Next::Command,
         Lifecycle::Unreachable(_) => retry(
@@ -111,7 +119,11 @@ fn starting(attempt: &Attempt, Seen { sandbox, state }: Seen<'_>, rules: &Rules)
     }
 }
 
-fn stopping(attempt: &Attempt, Seen { sandbox, .. }: Seen<'_>, rules: &Rules) -> Next {
+fn stopping(
+    attempt: &Attempt,
+    LiveSandbox { sandbox, .. }: LiveSandbox<'_>,
+    rules: &Rules,
+) -> Next {
     if sandbox.desired().is_up() {
         stop(attempt.clone())
     } else if sandbox.has_ended() {
@@ -124,29 +136,42 @@ fn stopping(attempt: &Attempt, Seen { sandbox, .. }: Seen<'_>, rules: &Rules) ->
 }
 
 /// Returns the next move of an attempt whose sandbox has its command or its check.
-fn with_job(attempt: &Attempt, Seen { sandbox, state }: Seen<'_>, rules: &Rules) -> Next {
+fn with_job(
+    attempt: &Attempt,
+    LiveSandbox { sandbox, state }: LiveSandbox<'_>,
+    rules: &Rules,
+) -> Next {
     let is_check = attempt.state() != AttemptState::Running;
     let id = if is_check { &attempt.check_id } else { &attempt.command_id };
-    // A user's start clears the job.
+
+    // A user who stops the sandbox, or stops and starts it, cancels the attempt. A start clears the job.
     if is_stopped_by_user(sandbox) || sandbox.job.as_ref().is_none_or(|job| job.id != *id) {
         let cancelled = ended(attempt, AttemptState::Cancelled, "its sandbox was stopped", rules);
         return Next::Change(Box::new(cancelled), None);
     }
+
     let status = sandbox.observed.as_ref().and_then(|it| it.job.as_ref()).filter(|it| it.id == *id);
-    // After a preemption or a drain, the exit status may be that of the stop signal.
-    let exit = status.and_then(|it| it.exit.as_ref()).filter(|_| sandbox.desired().is_up());
-    if let Some(exit) = exit {
+    // After a preemption or a drain, the exit status may be that of the stop signal, so it counts only
+    // while the sandbox is meant to run.
+    if let Some(exit) = status.and_then(|it| it.exit.as_ref())
+        && sandbox.desired().is_up()
+    {
         return exited(attempt, exit, is_check, rules);
     }
+
+    // The job has ended without a result.
     let is_over = sandbox.has_ended()
         || matches!(state, Lifecycle::Unreachable(_)) && is_planted(Planted::RetryUnproven);
     if is_over || status.is_some_and(|it| it.interrupted) {
-        return match (is_check, is_over) {
-            (true, _) => retry_check(attempt, &cause(sandbox), rules),
-            (false, true) => retry(attempt, &cause(sandbox), rules),
-            (false, false) => retry_after_removal(attempt, rules),
+        return if is_check {
+            retry_check(attempt, &cause(sandbox), rules)
+        } else if is_over {
+            retry(attempt, &cause(sandbox), rules)
+        } else {
+            retry_after_removal(attempt, rules)
         };
     }
+
     match attempt.state() {
         AttemptState::Restarting if status.is_some() => {
             Next::Change(Box::new(moved(attempt, AttemptState::Checking, rules.now_ms)), None)
@@ -166,26 +191,42 @@ fn with_job(attempt: &Attempt, Seen { sandbox, state }: Seen<'_>, rules: &Rules)
 }
 
 fn exited(attempt: &Attempt, exit: &v1::ExitStatus, is_check: bool, rules: &Rules) -> Next {
-    let what = if is_check { "check" } else { "command" };
-    let failed = |how: String| {
-        let reason = match exit.reason.as_str() {
-            "" => format!("the {what} {how}"),
-            cause => format!("the {what} {how}: {cause}"),
-        };
-        ended(attempt, AttemptState::Failed, &reason, rules)
-    };
     let mut changed = match exit.how {
         Some(How::Code(0)) if rules.has_check && !is_check => {
             moved(attempt, AttemptState::Stopping, rules.now_ms)
         }
         Some(How::Code(0)) => ended(attempt, AttemptState::Passed, "", rules),
-        Some(How::Code(code)) => failed(format!("exited with status {code}")),
-        Some(How::Signal(signal)) => failed(format!("was killed by signal {signal}")),
-        None => failed("ended without a status".to_owned()),
+        Some(How::Code(code)) => {
+            failed(attempt, exit, is_check, &format!("exited with status {code}"), rules)
+        }
+        Some(How::Signal(signal)) => {
+            failed(attempt, exit, is_check, &format!("was killed by signal {signal}"), rules)
+        }
+        None => failed(attempt, exit, is_check, "ended without a status", rules),
     };
-    *(if is_check { &mut changed.check_exit } else { &mut changed.command_exit }) =
-        Some(exit.clone());
+
+    if is_check {
+        changed.check_exit = Some(exit.clone());
+    } else {
+        changed.command_exit = Some(exit.clone());
+    }
     stop(changed)
+}
+
+/// Returns the attempt after its command or its check has failed in the way that `how` describes.
+fn failed(
+    attempt: &Attempt,
+    exit: &v1::ExitStatus,
+    is_check: bool,
+    how: &str,
+    rules: &Rules,
+) -> Attempt {
+    let what = if is_check { "check" } else { "command" };
+    let reason = match exit.reason.as_str() {
+        "" => format!("the {what} {how}"),
+        cause => format!("the {what} {how}: {cause}"),
+    };
+    ended(attempt, AttemptState::Failed, &reason, rules)
 }
 
 /// Starts the attempt again in a new sandbox, unless it has no retries left.
@@ -204,7 +245,8 @@ fn retry(attempt: &Attempt, cause: &str, rules: &Rules) -> Next {
     })
 }
 
-/// Like `retry`, for a sandbox that is still up. The attempt names it until it is gone.
+/// Like `retry`, for a sandbox that is still up. The attempt keeps the sandbox's id until it is gone, so
+/// that the next try cannot run at the same time.
 fn retry_after_removal(attempt: &Attempt, rules: &Rules) -> Next {
     let mut next = retry(attempt, "its command was interrupted", rules);
     if let Next::Change(changed, _) = &mut next

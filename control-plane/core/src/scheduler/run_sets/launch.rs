@@ -9,7 +9,7 @@ use towline_proto::v1::step_run_set_command::Action;
 use towline_proto::v1::{self, Attempt, AttemptState, NodeFeature, RunSet, RunSetRecord};
 
 use super::attempts::moved;
-use super::{Step, see};
+use super::{Step, live_sandbox};
 use crate::capacity::requirements::Requirements;
 use crate::capacity::resources::Resources;
 use crate::refusal::Refusal;
@@ -53,7 +53,9 @@ impl Scheduler<'_> {
             return Ok(None);
         };
         self.policy_checks.check_template(self.state, &set.project, template)?;
-        if let Some(base) = see(self.state, &set.base_id) {
+
+        // Prefer forks of the base. If its node has no room, a set with an image falls back to a copy.
+        if let Some(base) = live_sandbox(self.state, &set.base_id) {
             if !matches!(base.state, Lifecycle::Running | Lifecycle::Unreachable(_)) {
                 return Ok(None);
             }
@@ -67,6 +69,7 @@ impl Scheduler<'_> {
                 Err(_) => {}
             }
         }
+
         let mut want =
             self.queries().job_requirements(&set.project, &copy_spec(template, image_of(set)));
         want.near = self.queries().near(image_of(set));
@@ -85,6 +88,7 @@ impl Scheduler<'_> {
         room: (NodeId, Resources),
     ) -> Step {
         self.soft.autoscaler.note_placement(room.0);
+
         let node = self.state.nodes.get(room.0).and_then(|record| record.node.as_ref());
         let node = node.map(|node| node.name.clone()).unwrap_or_default();
         let forked = matches!(action, Action::Fork(_));
@@ -95,7 +99,8 @@ impl Scheduler<'_> {
             forked,
             ..moved(attempt, AttemptState::Starting, now_ms)
         }));
-        (step.command.action, step.room) = (Some(action), Some(room));
+        step.command.action = Some(action);
+        step.room = Some(room);
         step
     }
 
@@ -106,11 +111,16 @@ impl Scheduler<'_> {
             self.state,
             &v1::SetDesiredCommand { id: id.to_vec(), desired, ..Default::default() },
         )?;
-        let Some(sandbox) = see(self.state, id).map(|seen| seen.sandbox) else { return Ok(()) };
-        let (id, Some(spec)) = (node_id(&sandbox.node_id)?, &sandbox.spec) else { return Ok(()) };
+
+        let Some(live) = live_sandbox(self.state, id) else { return Ok(()) };
+        let sandbox = live.sandbox;
+        let id = node_id(&sandbox.node_id)?;
+        let Some(spec) = &sandbox.spec else { return Ok(()) };
         let Some(node) = self.state.nodes.get(id).and_then(|record| record.node.as_ref()) else {
             return Ok(());
         };
+
+        // A stopped sandbox still has its disk, so it needs only the resources for computing.
         let reserved = reserved_of(node).plus(pending_on(self.view(), id));
         let takes = take(node, reserved, shape_of(sandbox).compute(), spec.gpus.as_ref());
         let takes = takes.map_err(|_| {
@@ -130,6 +140,7 @@ impl Queries<'_> {
         let node = node_id(&source.node_id)?;
         let each = shape_of(source);
         let want = self.job_requirements(&source.project, &template_of(source));
+
         let mut room = ForkRoom { node, count: 0, takes: Resources::default(), limit: None };
         while room.count < most {
             let usage = Usage::new(room.count as u64 + 1, room.takes.plus(each));
@@ -138,7 +149,8 @@ impl Queries<'_> {
             if room.limit.is_some() {
                 break;
             }
-            (room.count, room.takes) = (room.count + 1, room.takes.plus(each));
+            room.count += 1;
+            room.takes = room.takes.plus(each);
         }
         Ok(room)
     }
