@@ -25,13 +25,16 @@ pub fn stated(field: &str) -> &str {
 /// Validates a field, and gives it its stored form. That is empty for [`AMD64`], so that older
 /// members store the same.
 pub fn normalize(field: &mut String) -> Result<(), String> {
-    let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
-    if field.len() > NAME_MAX || !field.bytes().all(is_plain) {
+    let is_plain = field
+        .bytes()
+        .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_');
+    if field.len() > NAME_MAX || !is_plain {
         return Err(format!(
             "invalid architecture: use a name such as `{AMD64}`, of up to {NAME_MAX} lower-case \
              letters, digits or `_`"
         ));
     }
+
     if field == AMD64 {
         field.clear();
     }

@@ -76,6 +76,7 @@ impl CommandLog {
             }
             self.size += data.len();
             self.end = self.end.saturating_add(data.len() as u64);
+
             while self.size > LOG_MAX
                 && let Some(oldest) = self.records.pop_front()
             {
@@ -99,15 +100,18 @@ impl CommandLog {
                 self.size -= RECORD_OVERHEAD;
             }
         }
+
         self.records.shrink_to_fit();
     }
 
-    /// Returns what a reader lacks who has seen the command `exec_id` up to `offset`. That is the
-    /// whole log if it belongs to another command.
+    /// Returns the output that is new to a reader who has read the command `exec_id` up to `offset`.
+    /// That is the whole log if it belongs to another command.
     pub fn after(&self, exec_id: &[u8], offset: u64) -> LogPart {
-        let seen = if exec_id == self.exec_id { offset } else { 0 };
-        let offset = seen.clamp(self.offset, self.end);
+        let read_to = if exec_id == self.exec_id { offset } else { 0 };
+        let offset = read_to.clamp(self.offset, self.end);
         let mut missing = usize::try_from(self.end - offset).unwrap_or(usize::MAX);
+
+        // Collect from the newest record backwards. The oldest one that is needed may be cut.
         let mut records = Vec::new();
         for record in self.records.iter().rev() {
             if missing == 0 {
@@ -118,6 +122,7 @@ impl CommandLog {
             records.push(LogRecord { data, ..*record });
         }
         records.reverse();
+
         let exec_id = self.exec_id.clone();
         LogPart { exec_id, offset, records, ended: self.ended, attachable: false }
     }
@@ -173,12 +178,15 @@ pub fn next_to_shorten(
     if oldest_first.clone().map(|log| log.size).sum::<usize>() <= total_max {
         return None;
     }
+
     // The margin keeps a file's own overhead from selecting a log that is already short.
     let past = oldest_first.clone().position(|log| log.is_past && log.size > 2 * LOG_TAIL);
-    past.map(|index| (index, LOG_TAIL)).or_else(|| {
-        let (index, longest) = oldest_first.enumerate().max_by_key(|(_, log)| log.size)?;
-        Some((index, longest.size / 2))
-    })
+    if let Some(index) = past {
+        return Some((index, LOG_TAIL));
+    }
+
+    let (index, longest) = oldest_first.enumerate().max_by_key(|(_, log)| log.size)?;
+    Some((index, longest.size / 2))
 }
 
 #[cfg(test)]

@@ -57,7 +57,7 @@ pub enum DurableError {
 #[derive(Debug, Default)]
 pub struct Outbound {
     chunks: VecDeque<Bytes>,
-    /// Offset of the first held byte.
+    /// Offset of the first buffered byte.
     acked: u64,
     sent: u64,
     end: u64,
@@ -116,6 +116,7 @@ impl Outbound {
         if !(self.acked..=self.end).contains(&offset) {
             return Err(DurableError::Gone { wanted: offset, from: self.acked, to: self.end });
         }
+
         self.discard_before(offset);
         self.sent = offset;
         self.end_sent = false;
@@ -140,6 +141,8 @@ impl Outbound {
         if max == 0 {
             return None;
         }
+
+        // The buffer starts at `acked`, so skip the bytes that are sent but not yet acknowledged.
         let mut skip = self.sent - self.acked;
         for chunk in &self.chunks {
             let len = chunk.len() as u64;
@@ -157,22 +160,22 @@ impl Outbound {
 
     /// Takes the EOF offset, once all data is sent and the EOF is not.
     pub fn next_end(&mut self) -> Option<u64> {
-        let due = self.finished && !self.end_sent && self.sent == self.end;
-        if due {
-            self.end_sent = true;
+        if !self.finished || self.end_sent || self.sent != self.end {
+            return None;
         }
-        due.then_some(self.end)
+        self.end_sent = true;
+        Some(self.end)
     }
 
     fn discard_before(&mut self, offset: u64) {
-        let mut drop = offset.saturating_sub(self.acked);
+        let mut to_discard = offset.saturating_sub(self.acked);
         while let Some(front) = self.chunks.front_mut() {
             let len = front.len() as u64;
-            if drop < len {
-                *front = front.slice(usize::try_from(drop).unwrap_or(0)..);
+            if to_discard < len {
+                *front = front.slice(usize::try_from(to_discard).unwrap_or(0)..);
                 break;
             }
-            drop -= len;
+            to_discard -= len;
             self.chunks.pop_front();
         }
         self.acked = self.acked.max(offset);
@@ -219,11 +222,14 @@ impl Inbound {
         if offset > self.received {
             return Err(DurableError::Gap { expected: self.received, got: offset });
         }
-        let known = usize::try_from(self.received - offset).unwrap_or(usize::MAX);
-        if known >= bytes.len() {
+
+        // After a resume, the peer may repeat bytes that have already arrived.
+        let duplicate_len = usize::try_from(self.received - offset).unwrap_or(usize::MAX);
+        if duplicate_len >= bytes.len() {
             return Ok(None);
         }
-        let fresh = bytes.slice(known..);
+
+        let fresh = bytes.slice(duplicate_len..);
         let received = self.received + fresh.len() as u64;
         if received - self.consumed > window {
             return Err(DurableError::Window);

@@ -140,14 +140,14 @@ pub fn text(bytes: &[u8]) -> String {
 
 /// Cuts arguments to [`ARGV_MAX`], counting one byte more for each. Returns whether it cut any.
 pub fn truncate_argv(argv: &mut Vec<Vec<u8>>) -> bool {
-    let mut left = ARGV_MAX;
+    let mut room = ARGV_MAX;
     for (index, argument) in argv.iter_mut().enumerate() {
-        if argument.len() >= left {
-            argument.truncate(left);
+        if argument.len() >= room {
+            argument.truncate(room);
             argv.truncate(index + 1);
             return true;
         }
-        left -= argument.len() + 1;
+        room -= argument.len() + 1;
     }
     false
 }

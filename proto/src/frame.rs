@@ -280,6 +280,7 @@ pub fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
     if buffer.len() < HEADER_LEN {
         return Ok(None);
     }
+
     let kind = buffer[0];
     let len = u32::from_le_bytes([buffer[1], buffer[2], buffer[3], buffer[4]]) as usize;
     if len > FRAME_BODY_MAX {
@@ -288,6 +289,7 @@ pub fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
     if buffer.len() < HEADER_LEN + len {
         return Ok(None);
     }
+
     buffer.advance(HEADER_LEN);
     Ok(Some(Frame { kind, body: buffer.split_to(len).freeze() }))
 }

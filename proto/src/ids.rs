@@ -152,9 +152,11 @@ fn encode(bytes: &[u8; 16]) -> String {
 }
 
 fn decode(text: &str) -> Option<[u8; 16]> {
+    // The text has room for 130 bits, so its first digit may use only the lowest three.
     if text.len() != TEXT_LEN || text.as_bytes()[0] > b'7' {
         return None;
     }
+
     let mut value = 0u128;
     for byte in text.bytes() {
         let digit = ALPHABET.iter().position(|&a| a == byte)?;

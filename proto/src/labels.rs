@@ -13,11 +13,15 @@ const BYTES_MAX: usize = 128;
 /// Returns a node's effective labels: the operator labels, then those of its pool and its
 /// configuration that are not overridden.
 pub fn of(node: &Node) -> impl Iterator<Item = &str> {
-    let has_key = |labels: &[String], label: &str| labels.iter().any(|it| key(it) == key(label));
     let own = node.labels.iter().filter(move |own| !has_key(&node.pool_labels, own));
     let rest = node.pool_labels.iter().chain(own);
     let rest = rest.filter(move |label| !has_key(&node.operator_labels, label));
     node.operator_labels.iter().chain(rest).map(String::as_str)
+}
+
+/// Returns whether one of the labels has the same key as `label`.
+fn has_key(labels: &[String], label: &str) -> bool {
+    labels.iter().any(|other| key(other) == key(label))
 }
 
 /// Returns the part of a label before `=`.
@@ -31,9 +35,9 @@ pub fn check(label: &str) -> Result<(), String> {
     if is_pair && label.len() <= BYTES_MAX {
         return Ok(());
     }
-    let shown: String = label.escape_debug().take(BYTES_MAX).collect();
+    let quoted: String = label.escape_debug().take(BYTES_MAX).collect();
     Err(format!(
-        "`{shown}` is not a valid label: expected `key=value`, with up to {BYTES_MAX} letters, digits, `-`, `_`, `.` and `/`"
+        "`{quoted}` is not a valid label: expected `key=value`, with up to {BYTES_MAX} letters, digits, `-`, `_`, `.` and `/`"
     ))
 }
 
@@ -42,13 +46,13 @@ pub fn check_key(key: &str) -> Result<(), String> {
     if is_word(key) && key.len() <= BYTES_MAX {
         return Ok(());
     }
-    let shown: String = key.escape_debug().take(BYTES_MAX).collect();
-    Err(format!("`{shown}` is not a valid label key: expected the part before `=` in `key=value`"))
+    let quoted: String = key.escape_debug().take(BYTES_MAX).collect();
+    Err(format!("`{quoted}` is not a valid label key: expected the part before `=` in `key=value`"))
 }
 
 fn is_word(text: &str) -> bool {
-    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte);
-    !text.is_empty() && text.bytes().all(allowed)
+    !text.is_empty()
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte))
 }
 
 /// Validates a list of labels.

@@ -94,6 +94,12 @@ impl Priority {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(u32);
 
+impl StreamId {
+    fn is_opened_by_guest(self) -> bool {
+        self.0 & 1 == 1
+    }
+}
+
 /// A fatal error of a session, or a failure to open a stream.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MuxError {
@@ -224,13 +230,14 @@ impl Mux {
         if self.peer_window != WINDOW_MIN || more == 0 {
             return;
         }
+
         self.peer_window = peer.window;
         let ids: Vec<StreamId> = self.streams.keys().copied().collect();
         for id in ids {
             if let Some(stream) = self.streams.get_mut(&id) {
                 // A stream opened by the guest gets more credit only as the node reads it.
-                let by_reader = self.end == End::Guest && id.0 & 1 == 1;
-                stream.sending.widen(more, if by_reader { 0 } else { more });
+                let is_granted_by_reads = self.end == End::Guest && id.is_opened_by_guest();
+                stream.sending.widen(more, if is_granted_by_reads { 0 } else { more });
             }
             self.mark_ready(id);
         }
@@ -241,6 +248,7 @@ impl Mux {
         if self.streams.len() >= GUEST_STREAMS_MAX {
             return Err(MuxError::NoMoreStreams);
         }
+
         let id = StreamId(self.next_id);
         self.next_id = self.next_id.checked_add(2).ok_or(MuxError::NoMoreStreams)?;
         let mut stream = self.stream(id, priority);
@@ -274,9 +282,9 @@ impl Mux {
     /// Buffers as many bytes as fit and returns their number. Zero means that the writer must wait.
     pub fn write(&mut self, id: StreamId, bytes: &[u8]) -> Result<usize, HalfError> {
         let stream = self.streams.get_mut(&id).ok_or(HalfError::Closed)?;
-        let taken = stream.sending.push(bytes)?;
+        let len = stream.sending.push(bytes)?;
         self.mark_ready(id);
-        Ok(taken)
+        Ok(len)
     }
 
     /// Ends the sending direction after the buffered data.
@@ -315,6 +323,8 @@ impl Mux {
     pub fn read(&mut self, id: StreamId, into: &mut [u8]) -> Result<Read, HalfError> {
         let stream = self.streams.get_mut(&id).ok_or(HalfError::Closed)?;
         let read = stream.receiving.read(into)?;
+
+        // On a node, a stream that is being read grows its window from the credit that all share.
         if self.end == End::Host {
             self.extra -= stream.receiving.widen(self.extra);
         }
@@ -346,25 +356,28 @@ impl Mux {
             || self.ready.iter().any(|queue| !queue.is_empty())
     }
 
-    /// Appends frames until `out` holds about `limit` bytes or nothing is left to send.
+    /// Appends frames until `out` has about `limit` bytes or nothing is left to send.
     pub fn transmit(&mut self, out: &mut BytesMut, limit: usize) {
         while out.len() < limit {
             let Some(id) = self.refusals.pop_front() else { break };
             wire::put_u32(out, id, Kind::Reset, CODE_REFUSED);
             wire::put_u32(out, id, Kind::Stop, CODE_REFUSED);
         }
+
+        // Control frames precede data, so a stream's OPEN is sent before its first DATA.
         while out.len() < limit {
             let Some(id) = self.urgent.pop_front() else { break };
             self.transmit_urgent(id, out);
         }
+
         while out.is_empty() || limit.saturating_sub(out.len()) >= HEADER_LEN + PIECE_MIN {
             let Some(id) = self.next_ready() else { break };
             self.transmit_ready(id, out, limit);
         }
     }
 
-    /// Takes the next stream that may send data, by priority. Every [`LOWEST_PRIORITY_INTERVAL`]th turn goes to
-    /// the lowest priority, to prevent starvation.
+    /// Takes the next stream that may send data, by priority. Every [`LOWEST_PRIORITY_INTERVAL`]th
+    /// turn goes to the lowest priority, to prevent starvation.
     fn next_ready(&mut self) -> Option<StreamId> {
         self.turn = self.turn.wrapping_add(1);
         if self.turn.is_multiple_of(LOWEST_PRIORITY_INTERVAL) {
@@ -377,17 +390,19 @@ impl Mux {
     /// Processes received bytes, which may be split at any position.
     pub fn receive(&mut self, mut bytes: Bytes) -> Result<(), MuxError> {
         while !bytes.is_empty() {
-            if let Some((target, left)) = self.data.take() {
-                let piece = bytes.split_to(left.min(bytes.len()));
-                let left = left - piece.len();
-                if left > 0 {
-                    self.data = Some((target, left));
+            // Continue the body of a DATA or PAD frame before looking for the next header.
+            if let Some((target, remaining)) = self.data.take() {
+                let piece = bytes.split_to(remaining.min(bytes.len()));
+                let remaining = remaining - piece.len();
+                if remaining > 0 {
+                    self.data = Some((target, remaining));
                 }
                 if let Some(id) = target {
                     self.receive_data(id, piece);
                 }
                 continue;
             }
+
             match self.parser.next(&mut bytes)? {
                 Some(parsed) => self.receive_frame(&parsed)?,
                 None => break,
@@ -400,7 +415,7 @@ impl Mux {
         let Parsed { id, kind, len, value } = *frame;
         match kind {
             Kind::Pad => {
-                self.data = (len > 0).then_some((None, len));
+                self.data = if len > 0 { Some((None, len)) } else { None };
                 Ok(())
             }
             Kind::Open => self.receive_open(id, value),
@@ -421,11 +436,14 @@ impl Mux {
     }
 
     fn receive_open(&mut self, id: StreamId, value: u32) -> Result<(), MuxError> {
-        let priority = u8::try_from(value).ok().and_then(Priority::from_wire);
-        let Some(priority) = priority.filter(|_| id.0 == self.peer_next_id) else {
-            return Err(MuxError::BadStream { kind: Kind::Open as u8, id: id.0 });
+        // The peer must use its ids in order, which lets `was_open` recognise a closed stream.
+        let priority = match u8::try_from(value).ok().and_then(Priority::from_wire) {
+            Some(priority) if id.0 == self.peer_next_id => priority,
+            _ => return Err(MuxError::BadStream { kind: Kind::Open as u8, id: id.0 }),
         };
         self.peer_next_id = self.peer_next_id.checked_add(2).ok_or(MuxError::NoMoreStreams)?;
+
+        // A stream beyond the limit is refused, and the session continues.
         let max = match self.end {
             End::Host => GUEST_OPENED_MAX,
             End::Guest => GUEST_STREAMS_MAX,
@@ -437,6 +455,7 @@ impl Mux {
             self.refusals.push_back(id);
             return Ok(());
         }
+
         self.opened_by_peer += 1;
         self.streams.insert(id, self.stream(id, priority));
         self.accepted.push_back(id);
@@ -478,6 +497,8 @@ impl Mux {
             }
             Kind::Open | Kind::Pad => return Ok(()),
         }
+
+        // One direction of the stream has ended.
         self.mark_changed(id);
         self.remove_if_done(id);
         Ok(())
@@ -514,6 +535,7 @@ impl Mux {
     fn transmit_ready(&mut self, id: StreamId, out: &mut BytesMut, limit: usize) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.in_ready = false;
+
         let room = limit.saturating_sub(out.len() + HEADER_LEN).clamp(PIECE_MIN, PIECE_MAX);
         let piece = stream.sending.next_piece(room);
         if piece > 0 {
@@ -523,6 +545,7 @@ impl Mux {
         if stream.sending.take_fin() {
             wire::put_header(out, id, Kind::Fin, 0);
         }
+
         self.mark_ready(id);
         self.mark_changed(id);
         self.remove_if_done(id);
@@ -531,19 +554,26 @@ impl Mux {
     /// Creates a stream's state. Streams opened by the guest start with a small window towards the
     /// node.
     fn stream(&self, id: StreamId, priority: Priority) -> Stream {
-        let by_guest = id.0 & 1 == 1;
-        let first = |window: u32, towards_node: bool| match by_guest && towards_node {
-            true => (window.min(FIRST_WINDOW), window),
-            false => (window, window),
-        };
-        let receive = first(self.window, self.end == End::Host);
-        Stream::new(priority, receive, first(self.peer_window, self.end == End::Guest))
+        // Each direction has an initial and a maximum window.
+        let mut receive = (self.window, self.window);
+        let mut send = (self.peer_window, self.peer_window);
+        if id.is_opened_by_guest() {
+            match self.end {
+                End::Host => receive.0 = self.window.min(FIRST_WINDOW),
+                End::Guest => send.0 = self.peer_window.min(FIRST_WINDOW),
+            }
+        }
+        Stream::new(priority, receive, send)
     }
 
     /// Returns whether either end has opened this id in this session.
     fn was_open(&self, id: StreamId) -> bool {
-        let ours = (id.0 & 1) == (self.next_id & 1);
-        id.0 < if ours { self.next_id } else { self.peer_next_id }
+        id.0 < if self.is_own(id) { self.next_id } else { self.peer_next_id }
+    }
+
+    /// Returns whether an id is one of those with which this end opens streams.
+    fn is_own(&self, id: StreamId) -> bool {
+        (id.0 & 1) == (self.next_id & 1)
     }
 
     fn mark_urgent(&mut self, id: StreamId) {
@@ -572,12 +602,15 @@ impl Mux {
     }
 
     fn remove_if_done(&mut self, id: StreamId) {
-        if self.streams.get(&id).is_some_and(Stream::is_done) {
-            let gone = self.streams.remove(&id);
-            self.extra += gone.map_or(0, |stream| stream.receiving.extra());
-            if (id.0 & 1) != (self.next_id & 1) {
-                self.opened_by_peer -= 1;
-            }
+        if !self.streams.get(&id).is_some_and(Stream::is_done) {
+            return;
+        }
+
+        // The credit by which the stream's window has grown becomes available to others again.
+        let stream = self.streams.remove(&id);
+        self.extra += stream.map_or(0, |stream| stream.receiving.extra());
+        if !self.is_own(id) {
+            self.opened_by_peer -= 1;
         }
     }
 }

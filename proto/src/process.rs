@@ -7,7 +7,7 @@ use prost::Message;
 
 /// The `argv[0]` that makes the guest agent set up a sandbox on the host's kernel.
 pub const PROCESS_NAME: &str = "towline-process-sandbox";
-/// Descriptor of the file that holds the [`ProcessSetup`].
+/// Descriptor of the file that contains the [`ProcessSetup`].
 pub const SETUP_FD: i32 = 3;
 /// Descriptor of the guest link's listening socket.
 pub const LINK_FD: i32 = 4;

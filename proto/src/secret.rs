@@ -32,8 +32,8 @@ impl fmt::Debug for MemberKeys {
 
 impl fmt::Debug for SecretSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut shown = f.debug_struct("SecretSpec");
-        shown.field("hosts", &self.hosts).field("header", &self.header).finish_non_exhaustive()
+        let mut fields = f.debug_struct("SecretSpec");
+        fields.field("hosts", &self.hosts).field("header", &self.header).finish_non_exhaustive()
     }
 }
 

@@ -19,7 +19,7 @@ pub fn check_name(name: &str) -> Result<(), InvalidName> {
         && name.starts_with(|c: char| c.is_ascii_lowercase())
         && !name.ends_with('-')
         && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-');
-    is_valid.then_some(()).ok_or(InvalidName)
+    if is_valid { Ok(()) } else { Err(InvalidName) }
 }
 
 /// Returns the host name at which a service's owner reaches it.

@@ -33,21 +33,24 @@ pub fn parse(text: &str) -> Option<i32> {
     if let Ok(number) = text.parse() {
         return Some(number).filter(|number| (1..=RTMAX).contains(number));
     }
+
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
-    let real_time = |base: i32, offset: &str| {
-        let offset = match offset.as_bytes().first() {
-            None => 0,
-            Some(b'+' | b'-') => offset.parse::<i8>().ok()?,
-            Some(_) => return None,
-        };
-        Some(base + i32::from(offset)).filter(|number| (RTMIN..=RTMAX).contains(number))
-    };
     match name.split_at_checked(5) {
         Some(("RTMIN", offset)) => real_time(RTMIN, offset),
         Some(("RTMAX", offset)) => real_time(RTMAX, offset),
-        _ => NAMES.iter().zip(1..).find_map(|(known, number)| (*known == name).then_some(number)),
+        _ => NAMES.iter().zip(1..).find(|(known, _)| **known == name).map(|(_, number)| number),
     }
+}
+
+/// Returns the real-time signal at an offset such as `+3` from `base`. The offset may be empty.
+fn real_time(base: i32, offset: &str) -> Option<i32> {
+    let offset = match offset.as_bytes().first() {
+        None => 0,
+        Some(b'+' | b'-') => offset.parse::<i8>().ok()?,
+        Some(_) => return None,
+    };
+    Some(base + i32::from(offset)).filter(|number| (RTMIN..=RTMAX).contains(number))
 }
 
 /// Returns the name of a signal, without `SIG`. Real-time signals have none.
@@ -68,7 +71,7 @@ impl Numbering {
     /// Returns the host's number for a signal of the wire, if it has one with that name.
     pub fn to_host(self, wire: i32) -> Option<i32> {
         let name = name(wire)?;
-        self.0.iter().find_map(|(known, number)| (*known == name).then_some(*number))
+        self.0.iter().find(|(known, _)| *known == name).map(|(_, number)| *number)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The layout of a sandbox's disk file, and accessors for its storage records.
 //!
-//! The file holds the sandbox's own file system, then its Docker disk, then its named disks. A fork
-//! or a checkpoint therefore copies all of them at one instant.
+//! The file contains the sandbox's own file system, then its Docker disk, then its named disks. A
+//! fork or a checkpoint therefore copies all of them at one instant.
 
 use std::ops::Range;
 
@@ -60,7 +60,7 @@ impl SandboxSpec {
     }
 
     /// Returns whether the sandbox starts elsewhere when its node is lost, and so runs only while
-    /// that node holds a lease.
+    /// that node has a lease.
     pub fn needs_lease(&self) -> bool {
         matches!(self.on_node_loss(), OnNodeLoss::Replace | OnNodeLoss::Restore)
     }
@@ -77,8 +77,10 @@ impl Sandbox {
             Some(NodeBinding::HasServices)
         } else if !self.run_set.is_empty() {
             Some(NodeBinding::RunSet)
+        } else if matches!(image, Some(Source::Local(_))) {
+            Some(NodeBinding::LocalImage)
         } else {
-            matches!(image, Some(Source::Local(_))).then_some(NodeBinding::LocalImage)
+            None
         }
     }
 
@@ -101,10 +103,15 @@ impl crate::v1::NodeInventory {
         from_bucket: bool,
         size: usize,
     ) -> Vec<Self> {
-        let held = catalog.as_ref().filter(|_| !from_bucket).map(|catalog| {
-            let ids = catalog.copies.iter().map(|copy| copy.checkpoint_id.clone()).collect();
-            crate::v1::HeldCheckpoints { ids }
-        });
+        // The last batch lists all checkpoints on the node. A bucket's catalog does not tell those.
+        let on_node = match &catalog {
+            Some(catalog) if !from_bucket => {
+                let ids = catalog.copies.iter().map(|copy| copy.checkpoint_id.clone()).collect();
+                Some(crate::v1::HeldCheckpoints { ids })
+            }
+            _ => None,
+        };
+
         let crate::v1::NodeCatalog { copies, images } = catalog.unwrap_or_default();
         let empty = Self { from_bucket, ..Self::default() };
         let copies =
@@ -112,8 +119,9 @@ impl crate::v1::NodeInventory {
         let images =
             images.chunks(size).map(|images| Self { images: images.to_vec(), ..empty.clone() });
         let mut batches: Vec<Self> = copies.chain(images).collect();
+
         let last = batches.pop().unwrap_or(empty);
-        batches.push(Self { is_last: true, held, ..last });
+        batches.push(Self { is_last: true, held: on_node, ..last });
         batches
     }
 }
@@ -132,19 +140,23 @@ pub fn template_of_cached_step(name: &str) -> Option<&str> {
 
 /// Names the first of these objects, such as "disk `team/data`, image `tools:1`, 3 more".
 pub fn describe_last_copies(copies: &[crate::v1::LastCopy]) -> String {
+    const NAMED_MAX: usize = 8;
+
+    let mut names: Vec<String> = copies.iter().take(NAMED_MAX).map(describe_last_copy).collect();
+    if copies.len() > NAMED_MAX {
+        names.push(format!("{} more", copies.len() - NAMED_MAX));
+    }
+    names.join(", ")
+}
+
+fn describe_last_copy(copy: &crate::v1::LastCopy) -> String {
     use crate::v1::LastCopyKind;
 
-    const NAMED_MAX: usize = 8;
-    let describe = |copy: &crate::v1::LastCopy| {
-        let kind = match copy.kind() {
-            LastCopyKind::Disk => "disk",
-            LastCopyKind::Image => "image",
-            LastCopyKind::Checkpoint | LastCopyKind::Unspecified => "checkpoint",
-        };
-        let slash = if copy.project.is_empty() { "" } else { "/" };
-        format!("{kind} `{}{slash}{}`", copy.project, copy.name)
+    let kind = match copy.kind() {
+        LastCopyKind::Disk => "disk",
+        LastCopyKind::Image => "image",
+        LastCopyKind::Checkpoint | LastCopyKind::Unspecified => "checkpoint",
     };
-    let mut names: Vec<String> = copies.iter().take(NAMED_MAX).map(describe).collect();
-    names.extend((copies.len() > NAMED_MAX).then(|| format!("{} more", copies.len() - NAMED_MAX)));
-    names.join(", ")
+    let slash = if copy.project.is_empty() { "" } else { "/" };
+    format!("{kind} `{}{slash}{}`", copy.project, copy.name)
 }

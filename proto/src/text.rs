@@ -57,7 +57,9 @@ fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Vec<u8> {
     let (units, odd) = bytes.as_chunks::<2>();
     let decoded = char::decode_utf16(units.iter().copied().map(unit));
     let mut text: String = decoded.map(|character| character.unwrap_or('\0')).collect();
-    text.extend(odd.first().map(|_| '\0'));
+    if !odd.is_empty() {
+        text.push('\0');
+    }
     text.into_bytes()
 }
 

@@ -10,7 +10,7 @@ use crate::key::id_of;
 use crate::statement::{PAYLOAD_TYPE, signed_bytes};
 use crate::{PublicKey, STATEMENT_MAX, Statement, predicate};
 
-/// Maximum size of an encoded bundle, in bytes. It holds its statement in base64.
+/// Maximum size of an encoded bundle, in bytes. It contains its statement in base64.
 pub const BUNDLE_MAX: usize = STATEMENT_MAX / 2 * 3;
 /// Maximum number of signatures in one envelope.
 const SIGNATURES_MAX: usize = 8;
@@ -60,6 +60,7 @@ impl Bundle {
         let payload = STANDARD.encode(statement);
         let sig = STANDARD.encode(signature);
         let hint = key.hint();
+
         // Base64 needs no escaping in JSON.
         let material = format!(r#"{{"publicKey":{{"hint":"{hint}"}}}}"#);
         let envelope = format!(
@@ -94,20 +95,24 @@ impl Bundle {
             #[serde(default)]
             hint: String,
         }
+
         let encoded: Encoded = json(bytes, "bundle")?;
         if encoded.media_type != MEDIA_TYPE {
             return Err(BundleError::Malformed("media type"));
         }
+
+        // Only a hint that is a SHA-256 digest names a key. A bundle with a certificate names none.
         let key_id = match encoded.verification_material {
             Material { public_key: Some(Hint { hint }), .. } => {
                 let digest = base64(&hint, "key hint")?;
-                (digest.len() == 32).then(|| id_of(&digest))
+                if digest.len() == 32 { Some(id_of(&digest)) } else { None }
             }
             Material { certificate: None, x509_certificate_chain: None, .. } => {
                 return Err(BundleError::Malformed("verification material"));
             }
             Material { .. } => None,
         };
+
         match (encoded.dsse_envelope, encoded.message_signature) {
             (Some(envelope), None) => Ok(Self { key_id, ..Self::of_envelope(&envelope)? }),
             (None, Some(_)) => Err(BundleError::NoStatement),
@@ -143,6 +148,7 @@ impl Bundle {
         if !(1..=SIGNATURES_MAX).contains(&envelope.signatures.len()) {
             return Err(BundleError::Malformed("list of signatures"));
         }
+
         let signatures = envelope.signatures.iter().map(|it| base64(&it.sig, "signature"));
         let signatures = signatures.collect::<Result<_, _>>()?;
         let payload = base64(&envelope.payload, "payload")?;

@@ -26,10 +26,10 @@ const PEM_END: &str = "-----END PUBLIC KEY-----";
 /// An unusable key, or a failure to use one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// The text holds a private key.
+    /// The text contains a private key.
     #[error("this is a private key: give the public key, such as cosign.pub")]
     Private,
-    /// The text holds no PEM block of a public key.
+    /// The text contains no PEM block of a public key.
     #[error("not a public key in PEM format: expected `{PEM_BEGIN}`, base64 and `{PEM_END}`")]
     NotPem,
     /// The key is of another algorithm or curve, or is damaged.
@@ -96,18 +96,20 @@ impl PublicKey {
         Self::all_from_pem(text)?.into_iter().next().ok_or(KeyError::NotPem)
     }
 
-    /// Parses all public keys of a PEM file, which must hold at least one.
+    /// Parses all public keys of a PEM file, which must contain at least one.
     pub fn all_from_pem(text: &str) -> Result<Vec<Self>, KeyError> {
         if !text.contains(PEM_BEGIN) {
             let is_private = text.contains("PRIVATE KEY-----");
             return Err(if is_private { KeyError::Private } else { KeyError::NotPem });
         }
-        let parse = |block: &str| {
+
+        let mut keys = Vec::new();
+        for block in text.split(PEM_BEGIN).skip(1) {
             let (body, _) = block.split_once(PEM_END).ok_or(KeyError::NotPem)?;
             let body: String = body.split_whitespace().collect();
-            Self::from_der(&STANDARD.decode(body).map_err(|_| KeyError::NotPem)?)
-        };
-        text.split(PEM_BEGIN).skip(1).map(parse).collect()
+            keys.push(Self::from_der(&STANDARD.decode(body).map_err(|_| KeyError::NotPem)?)?);
+        }
+        Ok(keys)
     }
 
     /// Returns the SubjectPublicKeyInfo in DER format.

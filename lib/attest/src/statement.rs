@@ -37,6 +37,7 @@ impl Statement {
             predicate_type: &'a str,
             predicate: &'a Value,
         }
+
         let hex = digest.strip_prefix("sha256:").unwrap_or(digest);
         let name = if name.is_empty() { digest } else { name };
         let subject = json!([{ "name": name, "digest": { "sha256": hex } }]);
@@ -59,6 +60,7 @@ impl Statement {
         struct Subject {
             digest: BTreeMap<String, String>,
         }
+
         if bytes.len() > STATEMENT_MAX {
             return Err(BundleError::TooLarge);
         }
@@ -67,11 +69,13 @@ impl Statement {
         if header.kind != TYPE && header.kind != OLDER_TYPE {
             return Err(BundleError::Malformed("statement type"));
         }
+
         // The type is printed, so it is limited to the characters of a URI.
         let predicate_type = header.predicate_type;
         if predicate_type.len() > 256 || !predicate_type.bytes().all(|b| b.is_ascii_graphic()) {
             return Err(BundleError::Malformed("predicate type"));
         }
+
         let digests = header.subject.iter().filter_map(|subject| subject.digest.get("sha256"));
         Ok(Self { subjects: digests.map(|hex| format!("sha256:{hex}")).collect(), predicate_type })
     }

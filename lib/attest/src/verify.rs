@@ -29,12 +29,14 @@ pub fn check(bundle: &Bundle, image: &str, keys: &[TrustedKey]) -> Verdict {
     if !bundle.statement.subjects.iter().any(|subject| subject == image) {
         return Verdict::Invalid("it is about another image");
     }
+
     let message = bundle.signed_bytes();
-    let has_signed = |trusted: &&TrustedKey| {
+    let signers = keys.iter().filter(|trusted| {
         bundle.signatures.iter().any(|signature| trusted.key.verifies(&message, signature))
-    };
-    // A key that is listed twice counts as current.
-    let signer = keys.iter().filter(has_signed).min_by_key(|trusted| trusted.retired);
+    });
+    // A key that is listed both as current and as retired counts as current.
+    let signer = signers.min_by_key(|trusted| trusted.retired);
+
     let claimed = bundle.claimed_key();
     match signer.map(|trusted| (trusted.key.id(), trusted.retired)) {
         Some((id, _)) if claimed.is_some_and(|claimed| claimed != id) => {
@@ -42,6 +44,7 @@ pub fn check(bundle: &Bundle, image: &str, keys: &[TrustedKey]) -> Verdict {
         }
         Some((id, false)) => Verdict::Valid(id),
         Some((id, true)) => Verdict::Retired(id),
+        // The bundle claims a trusted key, but that key has not signed this content.
         None if keys.iter().any(|trusted| Some(trusted.key.id().as_str()) == claimed) => {
             Verdict::Invalid("its signature does not match its content")
         }

@@ -22,6 +22,7 @@ pub fn entry_hash(previous: &[u8], entry: &AuditEntry) -> Vec<u8> {
         refusal,
         count,
     } = entry.event.as_ref().unwrap_or(&empty);
+
     let texts =
         [actor, role, on_behalf_of, action, target, target_id, project, owner, detail, refusal];
     let numbers = [entry.sequence, entry.time_ms, u64::from(*count)];
@@ -56,7 +57,5 @@ pub fn hex(bytes: &[u8]) -> String {
 
 /// Decodes hexadecimal text.
 pub fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let (pairs, []) = text.as_bytes().as_chunks::<2>() else { return None };
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    pairs.iter().map(|[high, low]| u8::try_from((digit(*high)? << 4) | digit(*low)?).ok()).collect()
+    hex::decode(text).ok()
 }

@@ -33,11 +33,13 @@ fn cell(text: &str) -> String {
         if may_start && "=+-@＝＋－＠".contains(character) {
             cell.push('\'');
         }
+
         match character {
             '"' => cell.push_str("\"\""),
             _ if character.is_control() => cell.push('\u{fffd}'),
             _ => cell.push(character),
         }
+
         let is_padding = character.is_whitespace() || character == '"';
         may_start = matches!(character, ',' | ';') || (may_start && is_padding);
     }

@@ -91,24 +91,27 @@ pub fn checkpoint_line(checkpoint: &AuditCheckpoint) -> String {
 /// Returns the line of an entry.
 pub fn entry_line(entry: &AuditEntry) -> String {
     let event = entry.event.clone().unwrap_or_default();
-    let set = |text: String| Some(text).filter(|text| !text.is_empty());
     ascii_json(&EntryLine {
         schema: ENTRY_SCHEMA.to_owned(),
         sequence: entry.sequence,
         time_ms: entry.time_ms,
-        actor: set(event.actor),
+        actor: non_empty(event.actor),
         role: event.role,
-        on_behalf_of: set(event.on_behalf_of),
+        on_behalf_of: non_empty(event.on_behalf_of),
         action: event.action,
-        target: set(event.target),
-        target_id: set(event.target_id),
-        project: set(event.project),
-        owner: set(event.owner),
-        detail: set(event.detail),
-        refusal: set(event.refusal),
+        target: non_empty(event.target),
+        target_id: non_empty(event.target_id),
+        project: non_empty(event.project),
+        owner: non_empty(event.owner),
+        detail: non_empty(event.detail),
+        refusal: non_empty(event.refusal),
         count: event.count,
         hash: hex(&entry.hash),
     })
+}
+
+fn non_empty(text: String) -> Option<String> {
+    if text.is_empty() { None } else { Some(text) }
 }
 
 fn ascii_json(line: &impl Serialize) -> String {
@@ -138,6 +141,8 @@ fn parse_checkpoint(line: &[u8]) -> Option<AuditCheckpoint> {
         last_hash: from_hex(&parsed.last_hash)?,
         signature: from_hex(&parsed.signature)?,
     };
+
+    // Accept only the one spelling that an export has.
     (checkpoint_line(&checkpoint).as_bytes() == line).then_some(checkpoint)
 }
 
@@ -156,10 +161,13 @@ fn parse_entry(line: &[u8]) -> Option<AuditEntry> {
         refusal: parsed.refusal.unwrap_or_default(),
         count: parsed.count,
     });
+
     let sequence = parsed.sequence;
     let time_ms = parsed.time_ms;
     let hash = from_hex(&parsed.hash)?;
     let entry = AuditEntry { sequence, time_ms, event, hash };
+
+    // Accept only the one spelling that an export has.
     (entry_line(&entry).as_bytes() == line).then_some(entry)
 }
 
@@ -180,10 +188,12 @@ pub fn verify(mut file: impl BufRead, public_key: &[u8]) -> Result<Verified, Exp
     if let [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{', 0, ..] | [0, b'{', ..] = first.as_slice() {
         return Err(ExportError::Utf16);
     }
+
     let first = first.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&first);
     let checkpoint = parse_checkpoint(first).ok_or(ExportError::NoCheckpoint)?;
     let mut verifier =
         Verifier::new(checkpoint, public_key).map_err(|flaw| ExportError::Flaw(1, flaw))?;
+
     let mut number = 1;
     while let Some(line) = read_line(&mut file)? {
         number += 1;
@@ -196,5 +206,6 @@ pub fn verify(mut file: impl BufRead, public_key: &[u8]) -> Result<Verified, Exp
             None => return Err(ExportError::Malformed(number)),
         }
     }
+
     verifier.finish().map_err(|flaw| ExportError::Flaw(number, flaw))
 }

@@ -29,9 +29,10 @@ pub enum Flaw {
 }
 
 fn entries(first: u64, last: u64) -> String {
-    match first == last {
-        true => format!("entry {first} is"),
-        false => format!("entries {first} to {last} are"),
+    if first == last {
+        format!("entry {first} is")
+    } else {
+        format!("entries {first} to {last} are")
     }
 }
 
@@ -70,6 +71,7 @@ impl Verifier {
         if entry.sequence > position + 1 {
             return Err(Flaw::Missing(position + 1, entry.sequence - 1));
         }
+
         if entry_hash(self.last_hash(), entry) != entry.hash {
             return Err(Flaw::Changed(entry.sequence));
         }
@@ -82,10 +84,10 @@ impl Verifier {
         if self.position() < self.checkpoint.last_sequence {
             return Err(Flaw::Missing(self.position() + 1, self.checkpoint.last_sequence));
         }
-        match self.last_hash() == self.checkpoint.last_hash {
-            true => Ok(Verified(self)),
-            false => Err(Flaw::Rewritten),
+        if self.last_hash() != self.checkpoint.last_hash {
+            return Err(Flaw::Rewritten);
         }
+        Ok(Verified(self))
     }
 
     fn last_hash(&self) -> &[u8] {
@@ -106,11 +108,13 @@ impl Verified {
         if next - 1 > last {
             return Err(Flaw::Missing(last + 1, next - 1));
         }
+
+        // Each hash covers all earlier entries, so it is enough to compare the last one that both have.
         let shared = last.min(later.checkpoint().last_sequence);
-        match self.hash_at(shared) == later.hash_at(shared) {
-            true => Ok(()),
-            false => Err(Flaw::Forked(shared)),
+        if self.hash_at(shared) != later.hash_at(shared) {
+            return Err(Flaw::Forked(shared));
         }
+        Ok(())
     }
 
     fn hash_at(&self, sequence: u64) -> Option<&Vec<u8>> {

@@ -54,20 +54,24 @@ impl Connector {
     /// Checks the settings other than the credentials, and sends no request.
     pub fn new(config: &BucketConfig, folder: Folder<'_>) -> Result<Connector> {
         let url = config.validate()?;
-        let prefix = Path::parse(&config.prefix).ok();
-        let prefix =
-            prefix.filter(|_| config.prefix.len() <= PREFIX_BYTES_MAX).ok_or_else(|| {
+
+        let prefix = match Path::parse(&config.prefix) {
+            Ok(prefix) if config.prefix.len() <= PREFIX_BYTES_MAX => prefix,
+            _ => {
                 let rule =
                     format_args!("must be a path such as a/b, of at most {PREFIX_BYTES_MAX} bytes");
-                invalid("prefix", rule)
-            })?;
+                return Err(invalid("prefix", rule));
+            }
+        };
         let folder = match folder {
+            // With either id, the cluster's folder would overlap that of the backups.
             Folder::Checkpoints("" | BACKUPS) => {
                 return Err(Error::Invalid("a bucket needs the cluster's id".into()));
             }
             Folder::Checkpoints(cluster_id) => cluster_id,
             Folder::Backups => BACKUPS,
         };
+
         Ok(Connector {
             config: config.clone(),
             endpoint: url.as_str().trim_end_matches('/').to_owned(),
@@ -88,6 +92,7 @@ impl Connector {
             max_retries: RETRIES_MAX,
             retry_timeout: self.timeout() * 3 / 2,
         };
+
         let s3 = AmazonS3Builder::new()
             // Explicit credentials keep the library away from the cloud's metadata service.
             .with_credentials(Arc::new(StaticCredentialProvider::new(self.config.credentials()?)))
@@ -134,6 +139,7 @@ impl Client {
             Err(error) if is_no_such_key(&error) => return Err(Error::Missing),
             response => response.map_err(explain)?,
         };
+
         let size = usize::try_from(response.meta.size.min(limit)).unwrap_or(0);
         let mut bytes = Vec::with_capacity(size);
         let mut chunks = response.into_stream();
@@ -156,22 +162,22 @@ impl Client {
     /// Lists the objects beneath a subfolder, or all if it is empty, in the order of their names.
     pub async fn list(&self, subfolder: &str, mut each: impl FnMut(Listed<'_>)) -> Result<()> {
         let prefix = format!("{}/", self.path(subfolder));
-        let each_page = |page: ListResult| {
+        self.pages(&prefix, None, |page| {
             for object in page.objects {
                 if let Some(name) = object.location.as_ref().strip_prefix(&prefix) {
                     each(Listed { name, size: object.size, written: object.last_modified.into() });
                 }
             }
-        };
-        self.pages(&prefix, None, each_page).await
+        })
+        .await
     }
 
     /// Lists the names of the direct subfolders.
     pub async fn subfolders(&self, mut each: impl FnMut(&str)) -> Result<()> {
-        let each_page = |page: ListResult| {
+        self.pages(&format!("{}/", self.root), Some("/"), |page| {
             page.common_prefixes.iter().filter_map(Path::filename).for_each(&mut each);
-        };
-        self.pages(&format!("{}/", self.root), Some("/"), each_page).await
+        })
+        .await
     }
 
     async fn pages(
@@ -182,12 +188,14 @@ impl Client {
     ) -> Result<()> {
         let mut options =
             PaginatedListOptions { delimiter: delimiter.map(Into::into), ..Default::default() };
-        let mut listed = 0;
-        while listed < LISTED_MAX {
+        let mut entry_count = 0;
+        while entry_count < LISTED_MAX {
             let page = self.s3.list_paginated(Some(prefix), options.clone()).await;
             let page = page.map_err(explain)?;
-            listed += (page.result.objects.len() + page.result.common_prefixes.len()).max(1000);
+            entry_count +=
+                (page.result.objects.len() + page.result.common_prefixes.len()).max(1000);
             each(page.result);
+
             options.page_token = page.page_token.filter(|token| !token.is_empty());
             if options.page_token.is_none() {
                 return Ok(());

@@ -52,6 +52,14 @@ struct Credentials {
     session_token: Option<String>,
 }
 
+impl Credentials {
+    /// Returns whether every value can be part of a header.
+    fn is_valid(&self) -> bool {
+        let required = [&self.access_key_id, &self.secret_access_key];
+        required.into_iter().chain(&self.session_token).all(|value| is_token(value))
+    }
+}
+
 pub(crate) fn invalid(key: &str, rule: impl std::fmt::Display) -> Error {
     Error::Invalid(format!("the bucket's `{key}` {rule}"))
 }
@@ -77,6 +85,7 @@ impl BucketConfig {
         if !is_token(&self.region) {
             return Err(invalid("region", "must be a name such as us-east-1"));
         }
+
         let url = Url::parse(&self.url).ok().filter(|url| matches!(url.scheme(), "https" | "http"));
         let url = url.ok_or_else(|| {
             invalid("url", "must have the form https://HOST/BUCKET or https://BUCKET.HOST")
@@ -99,19 +108,19 @@ impl BucketConfig {
         )?;
         let text = towline_proto::text::decode(&bytes)
             .map_err(|error| invalid("credentials_file", format_args!("{path}: {error}")))?;
-        // The parser's message would quote the secret.
-        let credentials = toml::from_str(&text).ok().filter(|found: &Credentials| {
-            let required = [&found.access_key_id, &found.secret_access_key];
-            required.into_iter().chain(&found.session_token).all(|value| is_token(value))
-        });
-        let found = credentials.ok_or_else(|| {
+
+        // The parser's error is dropped, because its message would quote the secret.
+        let Some(credentials) = toml::from_str(&text).ok().filter(Credentials::is_valid) else {
             let keys = "`access_key_id`, `secret_access_key` and optionally `session_token`";
-            invalid("credentials_file", format_args!("{path} must be TOML with the strings {keys}"))
-        })?;
+            return Err(invalid(
+                "credentials_file",
+                format_args!("{path} must be TOML with the strings {keys}"),
+            ));
+        };
         Ok(AwsCredential {
-            key_id: found.access_key_id,
-            secret_key: found.secret_access_key,
-            token: found.session_token,
+            key_id: credentials.access_key_id,
+            secret_key: credentials.secret_access_key,
+            token: credentials.session_token,
         })
     }
 }

@@ -90,10 +90,12 @@ pub(crate) fn explain(error: object_store::Error) -> Error {
             _ => Error::Other { detail: format!("it answered {detail}") },
         };
     }
+
     let transport = causes(&error).find_map(|cause| cause.downcast_ref::<HttpError>());
     if transport.is_some_and(|error| error.kind() == HttpErrorKind::Timeout) {
         return Error::TimedOut;
     }
+
     let cause = causes(&error).last().map(ToString::to_string).unwrap_or_default();
     let printable = cause.chars().filter(|character| !character.is_control());
     Error::Other { detail: printable.take(200).collect() }

@@ -28,12 +28,11 @@ pub(crate) struct Transport(reqwest::Client);
 
 impl Transport {
     pub(crate) fn new(config: &BucketConfig, url: &Url) -> Result<Transport> {
-        let unusable = |error: &dyn std::error::Error| Error::Other { detail: error.to_string() };
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls =
             ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-        let tls =
-            tls.map_err(|error| unusable(&error))?.with_root_certificates(roots(config, url)?);
+        let tls = tls.map_err(unusable)?.with_root_certificates(roots(config, url)?);
+
         let mut builder = reqwest::Client::builder()
             .tls_backend_preconfigured(tls.with_no_client_auth())
             .user_agent(concat!("towline/", env!("CARGO_PKG_VERSION")))
@@ -43,6 +42,8 @@ impl Transport {
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(Duration::from_secs(config.timeout_s))
             .no_proxy();
+
+        // reqwest's own search for a proxy is disabled above. Choose one by Towline's rules instead.
         let proxies = Proxies::from_env();
         let host = url.host_str().unwrap_or_default();
         let port = url.port_or_known_default().unwrap_or_default();
@@ -50,12 +51,17 @@ impl Transport {
             "https" => proxies.for_https(host, port),
             _ => proxies.for_http(host, port),
         };
-        if let Some(proxy) = proxy.map_err(|error| unusable(&error))? {
+        if let Some(proxy) = proxy.map_err(unusable)? {
             let proxy = reqwest::Proxy::all(proxy.url_with_credentials());
-            builder = builder.proxy(proxy.map_err(|error| unusable(&error.without_url()))?);
+            builder = builder.proxy(proxy.map_err(|error| unusable(error.without_url()))?);
         }
-        builder.build().map(Transport).map_err(|error| unusable(&error))
+
+        builder.build().map(Transport).map_err(unusable)
     }
+}
+
+fn unusable(error: impl std::error::Error) -> Error {
+    Error::Other { detail: error.to_string() }
 }
 
 fn roots(config: &BucketConfig, url: &Url) -> Result<RootCertStore> {
@@ -95,10 +101,13 @@ impl HttpService for Transport {
             if is_object && response.status().is_success() {
                 return Ok(response);
             }
+
             Ok(response.map(|body| {
                 let limited = Limited::new(body, DOCUMENT_BYTES_MAX).map_err(|error| {
-                    let other = |error| HttpError::new_boxed(HttpErrorKind::Decode, error);
-                    error.downcast::<HttpError>().map_or_else(other, |error| *error)
+                    match error.downcast::<HttpError>() {
+                        Ok(error) => *error,
+                        Err(other) => HttpError::new_boxed(HttpErrorKind::Decode, other),
+                    }
                 });
                 HttpResponseBody::new(limited)
             }))

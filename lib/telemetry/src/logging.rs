@@ -50,17 +50,19 @@ pub fn init_at(service: &str, default: &str) -> Telemetry {
 
 fn init_with(service: &str, default: &str, retry: &RetryPolicy) -> Telemetry {
     let wanted = std::env::var(LOG_VARIABLE).unwrap_or_else(|_| default.into());
-    let (filter, bad) = match EnvFilter::try_new(&wanted) {
+    let (filter, filter_error) = match EnvFilter::try_new(&wanted) {
         Ok(filter) => (filter, None),
         Err(error) => (EnvFilter::new(default), Some(error)),
     };
     let format = std::env::var(FORMAT_VARIABLE).unwrap_or_default();
     let colour = std::env::var_os("NO_COLOR").is_none() && stderr_is_terminal();
+
     let settings = Settings(|name: &str| std::env::var(name).ok());
-    let (exporter, failed) = match Exporter::start(service, retry, &settings) {
+    let (exporter, export_error) = match Exporter::start(service, retry, &settings) {
         Ok(exporter) => (exporter, None),
         Err(error) => (None, Some(error)),
     };
+
     let mut outputs = vec![lines(format == "json", colour, std::io::stderr)];
     if let Some(logs) = exporter.as_ref().and_then(|exporter| exporter.logs.as_ref()) {
         outputs.push(records::layer(logs));
@@ -70,7 +72,9 @@ fn init_with(service: &str, default: &str, retry: &RetryPolicy) -> Telemetry {
     }
     // A second call, as in tests, leaves the first subscriber in place.
     let _ = tracing_subscriber::registry().with(outputs.with_filter(filter)).try_init();
-    if let Some(error) = bad {
+
+    // Problems with the settings can be logged only now that a subscriber exists.
+    if let Some(error) = filter_error {
         tracing::warn!(%error, variable = LOG_VARIABLE, "log filter ignored");
     }
     if !matches!(format.as_str(), "" | "text" | "json") {
@@ -80,9 +84,10 @@ fn init_with(service: &str, default: &str, retry: &RetryPolicy) -> Telemetry {
             "unknown log format; expected text or json"
         );
     }
-    if let Some(error) = failed {
+    if let Some(error) = export_error {
         tracing::warn!(%error, "OTLP export is disabled");
     }
+
     Telemetry { exporter }
 }
 
@@ -92,10 +97,7 @@ where
     W: for<'writer> MakeWriter<'writer> + Send + Sync + 'static,
 {
     let lines = tracing_subscriber::fmt::layer::<Registry>().with_writer(writer);
-    match json {
-        true => lines.json().boxed(),
-        false => lines.with_ansi(colour).boxed(),
-    }
+    if json { lines.json().boxed() } else { lines.with_ansi(colour).boxed() }
 }
 
 impl Telemetry {

@@ -233,11 +233,10 @@ impl Metrics {
 
 /// Returns resource amounts as label values and numbers, in the base units that all metrics use.
 pub fn resources(cpus: u64, memory_mib: u64, disk_mib: u64) -> Vec<(String, u64)> {
-    let bytes = |mib: u64| mib.saturating_mul(1 << 20);
     vec![
         ("cpus".to_owned(), cpus),
-        ("memory_bytes".to_owned(), bytes(memory_mib)),
-        ("disk_bytes".to_owned(), bytes(disk_mib)),
+        ("memory_bytes".to_owned(), memory_mib.saturating_mul(1 << 20)),
+        ("disk_bytes".to_owned(), disk_mib.saturating_mul(1 << 20)),
     ]
 }
 

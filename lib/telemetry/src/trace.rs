@@ -127,10 +127,10 @@ pub(crate) fn parse_traceparent(traceparent: &str) -> Context {
 fn format_traceparent(context: &Context) -> String {
     let span = context.span();
     let span = span.span_context();
-    match span.is_valid() {
-        true => format!("00-{}-{}-{:02x}", span.trace_id(), span.span_id(), span.trace_flags()),
-        false => String::new(),
+    if !span.is_valid() {
+        return String::new();
     }
+    format!("00-{}-{}-{:02x}", span.trace_id(), span.span_id(), span.trace_flags())
 }
 
 #[cfg(test)]

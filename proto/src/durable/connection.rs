@@ -108,13 +108,16 @@ impl Durable {
     /// Resumes on a new link, whose peer has received everything before `peer_received`.
     pub fn attach(&mut self, peer_received: u64) -> Result<(), DurableError> {
         if self.out.is_finished() && peer_received == self.out.end() + 1 {
+            // The peer has our EOF too, which counts as one offset, so do not send it again.
             self.out.resume_at(self.out.end())?;
             self.out.next_end();
             self.out_end_acked = true;
         } else {
             self.out.resume_at(peer_received)?;
         }
+
         self.live = true;
+        // An earlier acknowledgement may have been lost with the previous link, so repeat it.
         self.ack_now = self.delivered_offset() > 0 || self.granted > TCP_FIRST_WINDOW as u64;
         Ok(())
     }
@@ -141,7 +144,6 @@ impl Durable {
 
     /// Handles a frame from the peer. Unknown kinds are ignored for forward compatibility.
     pub fn on_frame(&mut self, frame: &Frame) -> Result<(), DurableError> {
-        let malformed = || DurableError::Malformed(frame.kind);
         if frame.is(FrameKind::TcpReset) {
             self.peer_reset = true;
             return Ok(());
@@ -150,15 +152,18 @@ impl Durable {
         if !kinds.into_iter().any(|kind| frame.is(kind)) {
             return Ok(());
         }
-        let (offset, mut rest) = frame.split_data().map_err(|_| malformed())?;
+
+        let (offset, mut rest) =
+            frame.split_data().map_err(|_| DurableError::Malformed(frame.kind))?;
         if frame.is(FrameKind::TcpData) {
             self.on_data(offset, rest)
         } else if frame.is(FrameKind::TcpEof) {
             self.on_end(offset)
-        } else {
-            let limit = if rest.len() >= 8 { rest.get_u64_le() } else { return Err(malformed()) };
-            self.on_ack(offset, limit);
+        } else if rest.len() >= 8 {
+            self.on_ack(offset, rest.get_u64_le());
             Ok(())
+        } else {
+            Err(DurableError::Malformed(frame.kind))
         }
     }
 
@@ -168,9 +173,11 @@ impl Durable {
         if self.in_end.is_some_and(|in_end| end > in_end) {
             return Err(DurableError::AfterEnd);
         }
+
         let window = self.granted - self.inbound.consumed();
         if let Some(fresh) = self.inbound.take(offset, bytes, window)? {
             if self.local_reset || self.peer_reset {
+                // No socket will take these bytes, so discard them.
                 self.inbound.consume(fresh.len());
             } else {
                 self.enqueue(&fresh);
@@ -212,11 +219,11 @@ impl Durable {
 
     /// Returns how many bytes may be read from the local socket.
     pub fn room(&self) -> usize {
-        let bound = if self.low_memory { TCP_LOW_MEMORY_WINDOW } else { TCP_WINDOW };
-        match self.out.is_finished() || self.local_reset || self.peer_reset {
-            true => 0,
-            false => bound.saturating_sub(self.out.held()),
+        if self.out.is_finished() || self.local_reset || self.peer_reset {
+            return 0;
         }
+        let bound = if self.low_memory { TCP_LOW_MEMORY_WINDOW } else { TCP_WINDOW };
+        bound.saturating_sub(self.out.held())
     }
 
     /// Handles bytes read from the local socket.
@@ -248,18 +255,18 @@ impl Durable {
 
     /// Records that the local socket accepted `bytes` bytes.
     pub fn written(&mut self, bytes: usize) {
-        let mut left = bytes;
-        while left > 0
+        let mut remaining = bytes;
+        while remaining > 0
             && let Some(front) = self.queue.front_mut()
         {
-            let taken = left.min(front.len());
-            front.advance(taken);
-            left -= taken;
+            let len = remaining.min(front.len());
+            front.advance(len);
+            remaining -= len;
             if front.is_empty() {
                 self.queue.pop_front();
             }
         }
-        self.inbound.consume(bytes - left);
+        self.inbound.consume(bytes - remaining);
     }
 
     /// Records that the local socket's write side was shut down.
@@ -297,11 +304,13 @@ impl Durable {
         if self.ack_due() {
             return Some(self.ack());
         }
+
         let sent = usize::try_from(self.out.sent).unwrap_or(usize::MAX);
         let max = sent.clamp(FIRST_FRAME_LEN, DATA_CHUNK_MAX);
         if let Some((offset, bytes)) = self.out.next(self.limit, max) {
             return Some(Outgoing::Data(offset, bytes));
         }
+
         if self.reset_due() {
             self.reset_sent = true;
             return Some(Outgoing::Reset);
@@ -364,13 +373,14 @@ impl Durable {
         let step = self.window() / 4;
         // A sender under memory pressure has a small buffer and waits for this ACK.
         let small = TCP_LOW_MEMORY_WINDOW as u64 / 4;
-        let more = (self.inbound.consumed() + self.window()).saturating_sub(self.granted);
+        let window_growth = (self.inbound.consumed() + self.window()).saturating_sub(self.granted);
+
         self.ack_now
             || (self.in_end_written && self.acked_offset != self.delivered_offset())
             || self.inbound.unacknowledged() >= step
             || (self.inbound.is_drained() && self.inbound.unacknowledged() >= small)
             // Grow the initial window early, as it is too small for a long stream.
-            || (more >= step && self.inbound.unacknowledged() > 0)
+            || (window_growth >= step && self.inbound.unacknowledged() > 0)
     }
 
     fn ack(&mut self) -> Outgoing {

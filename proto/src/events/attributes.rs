@@ -30,57 +30,59 @@ pub type Attributes = Vec<(Cow<'static, str>, Value)>;
 
 /// Returns an entry's attributes. Empty texts, and flags that are not set, are omitted.
 pub fn attributes(entry: &FeedEntry) -> Attributes {
-    let mut all = List::default();
-    all.text("towline.event.source", source_name(entry));
-    all.text("towline.event.kind", kind_name(kind(entry)));
+    let mut list = List::default();
+    list.text("towline.event.source", source_name(entry));
+    list.text("towline.event.kind", kind_name(kind(entry)));
+
     match &entry.what {
-        Some(What::Egress(decision)) => all.egress(decision),
-        Some(What::Note(note)) => all.text("towline.note", note),
-        Some(What::Mcp(call)) => all.mcp(call),
-        Some(What::Command(command)) => all.command(command),
-        Some(What::Process(process)) => all.process(process),
+        Some(What::Egress(decision)) => list.egress(decision),
+        Some(What::Note(note)) => list.text("towline.note", note),
+        Some(What::Mcp(call)) => list.mcp(call),
+        Some(What::Command(command)) => list.command(command),
+        Some(What::Process(process)) => list.process(process),
         Some(What::File(file)) => {
-            all.bytes("file.path", &file.path);
-            all.bytes("towline.file.old_path", &file.old_path);
-            all.nonzero("process.pid", file.pid);
-            all.nonzero("towline.event.count", file.count);
+            list.bytes("file.path", &file.path);
+            list.bytes("towline.file.old_path", &file.old_path);
+            list.nonzero("process.pid", file.pid);
+            list.nonzero("towline.event.count", file.count);
         }
         Some(What::Connect(connect)) => {
-            all.text("server.address", &connect.target);
-            all.nonzero("server.port", connect.port);
-            all.text("network.transport", "tcp");
-            all.nonzero("process.pid", connect.pid);
-            all.nonzero("towline.event.count", connect.count);
+            list.text("server.address", &connect.target);
+            list.nonzero("server.port", connect.port);
+            list.text("network.transport", "tcp");
+            list.nonzero("process.pid", connect.pid);
+            list.nonzero("towline.event.count", connect.count);
         }
         Some(What::Port(port)) => {
             let transport = if port.udp { "udp" } else { "tcp" };
-            all.text("network.transport", if port.socket.is_empty() { transport } else { "unix" });
-            all.nonzero("network.local.port", port.port);
-            all.bytes("network.local.address", &port.socket);
-            all.nonzero("process.pid", port.pid);
-            all.text("user.name", &port.client);
-            all.nonzero("towline.event.count", port.count);
+            list.text("network.transport", if port.socket.is_empty() { transport } else { "unix" });
+            list.nonzero("network.local.port", port.port);
+            list.bytes("network.local.address", &port.socket);
+            list.nonzero("process.pid", port.pid);
+            list.text("user.name", &port.client);
+            list.nonzero("towline.event.count", port.count);
         }
         Some(What::Sync(sync)) => {
-            all.bytes("file.path", &sync.path);
-            all.flag("towline.sync.copy", sync.copy);
-            all.nonzero("towline.sync.files", sync.files);
-            all.nonzero("towline.sync.bytes", sync.bytes);
-            all.text("user.name", &sync.client);
+            list.bytes("file.path", &sync.path);
+            list.flag("towline.sync.copy", sync.copy);
+            list.nonzero("towline.sync.files", sync.files);
+            list.nonzero("towline.sync.bytes", sync.bytes);
+            list.text("user.name", &sync.client);
         }
-        Some(What::Agent(event)) => all.agent(event),
+        Some(What::Agent(event)) => list.agent(event),
         Some(What::Alert(alert)) => {
-            all.text("security_rule.name", &alert.rule);
-            all.text("towline.alert.action", &alert.action);
-            all.text("towline.alert.cause", &alert.cause);
+            list.text("security_rule.name", &alert.rule);
+            list.text("towline.alert.action", &alert.action);
+            list.text("towline.alert.cause", &alert.cause);
         }
         Some(What::Dropped(dropped)) => {
-            all.integer("towline.dropped.count", dropped.count);
-            all.text("towline.dropped.reason", &dropped.reason);
+            list.integer("towline.dropped.count", dropped.count);
+            list.text("towline.dropped.reason", &dropped.reason);
         }
         None => {}
     }
-    all.0
+
+    list.0
 }
 
 #[derive(Default)]
@@ -165,12 +167,14 @@ impl List {
             EgressProtocol::Udp => self.text("network.transport", "udp"),
             EgressProtocol::Unspecified => self.text("dns.question.name", &decision.target),
         }
+
         self.text("server.address", &decision.target);
         self.nonzero("server.port", decision.port);
         self.text("network.peer.address", &decision.address);
         self.text("http.request.method", &decision.method);
         self.text("url.path", &decision.path);
         self.text("towline.secret.name", &decision.secret);
+
         let verdict = if decision.held { "held" } else { verdict(decision.allowed) };
         self.text("towline.decision", verdict);
         self.text("security_rule.name", &decision.rule);
@@ -198,8 +202,11 @@ impl List {
         if let Some(duration_ms) = event.duration_ms {
             self.integer("towline.duration_ms", duration_ms);
         }
-        let own = event.attributes.iter().filter(|(name, _)| !name.starts_with(OWN_PREFIX));
-        self.0.extend(own.map(|(name, value)| (name.clone().into(), Value::Text(value.clone()))));
+
+        // A program in the sandbox must not be able to forge the attributes that Towline sets.
+        let custom = event.attributes.iter().filter(|(name, _)| !name.starts_with(OWN_PREFIX));
+        self.0
+            .extend(custom.map(|(name, value)| (name.clone().into(), Value::Text(value.clone()))));
     }
 }
 

@@ -47,12 +47,16 @@ pub fn summary(entry: &FeedEntry) -> String {
 
 /// Joins arguments, and quotes those that a shell would not read as one word.
 pub fn command_line(argv: &[Vec<u8>], truncated: bool) -> String {
-    let is_plain = |c: char| c.is_alphanumeric() || "_-+=/.,:@%".contains(c);
-    let quoted = argv.iter().map(|argument| match text(argument) {
-        word if !word.is_empty() && word.chars().all(is_plain) => word,
-        word => format!("'{}'", word.replace('\'', r"'\''")),
-    });
-    quoted.chain(truncated.then(|| "…".to_owned())).collect::<Vec<_>>().join(" ")
+    let mut words: Vec<String> = argv.iter().map(|argument| shell_word(text(argument))).collect();
+    if truncated {
+        words.push("…".to_owned());
+    }
+    words.join(" ")
+}
+
+fn shell_word(word: String) -> String {
+    let is_plain = word.chars().all(|c| c.is_alphanumeric() || "_-+=/.,:@%".contains(c));
+    if is_plain && !word.is_empty() { word } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 /// Describes an exit, such as `exited with 1 after 20 ms`.
@@ -79,6 +83,7 @@ pub fn operation(decision: &EgressDecision) -> String {
         (method, "") => return format!("{method} {target}:{port}{path}"),
         (_, secret) => return format!("use the secret {secret} at {target}:{port}{path}"),
     }
+
     let verb = match decision.protocol() {
         EgressProtocol::Tcp => "connect to",
         EgressProtocol::Udp => "send to",
@@ -112,19 +117,21 @@ fn mcp(call: &McpCall) -> String {
 }
 
 fn command(event: &CommandEvent) -> String {
-    let line = match event.argv.is_empty() {
-        true => "the image's command".to_owned(),
-        false => command_line(&event.argv, event.truncated),
+    let line = if event.argv.is_empty() {
+        "the image's command".to_owned()
+    } else {
+        command_line(&event.argv, event.truncated)
     };
-    let part = |word: &str, name: &str| match name {
-        "" => String::new(),
-        name => format!(" {word} {name}"),
-    };
-    let user = part("as", &event.user);
+    let user = phrase("as", &event.user);
     match &event.exit {
         Some(exit) => format!("command{user} {}: {line}", exit_text(exit, event.duration_ms)),
-        None => format!("command{}{user}: {line}", part("by", &event.client)),
+        None => format!("command{}{user}: {line}", phrase("by", &event.client)),
     }
+}
+
+/// Returns a phrase such as ` as root`, or nothing if the name is empty.
+fn phrase(preposition: &str, name: &str) -> String {
+    if name.is_empty() { String::new() } else { format!(" {preposition} {name}") }
 }
 
 fn file(event: &FileEvent) -> String {
@@ -139,9 +146,10 @@ fn file(event: &FileEvent) -> String {
 }
 
 fn port(event: &PortEvent) -> String {
-    let port = match event.socket.is_empty() {
-        true => format!("port {}{}", event.port, if event.udp { "/udp" } else { "" }),
-        false => text(&event.socket),
+    let port = if event.socket.is_empty() {
+        format!("port {}{}", event.port, if event.udp { "/udp" } else { "" })
+    } else {
+        text(&event.socket)
     };
     let client = &event.client;
     let count = times(event.count);
@@ -171,6 +179,7 @@ fn agent(event: &AgentEvent) -> String {
     let duration = event.duration_ms.map(|ms| format!("{ms} ms"));
     let parts = [Some(&event.name), tool, body, duration.as_ref()].into_iter().flatten();
     let parts: Vec<&str> = parts.map(String::as_str).filter(|part| !part.is_empty()).collect();
+
     let service = if event.service.is_empty() { "a program" } else { &event.service };
     format!("telemetry of {service}: {}", parts.join(", "))
 }

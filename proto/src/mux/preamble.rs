@@ -71,8 +71,8 @@ pub struct GuestScan {
     marker: Marker,
     finder: memmem::Finder<'static>,
     /// Buffered input that may be the start of a marker or an opening.
-    held: BytesMut,
-    /// Bytes of `held` that were already consumed as an opening and are not session data.
+    buffered: BytesMut,
+    /// Bytes of `buffered` that were already consumed as an opening and are not session data.
     used: usize,
     state: GuestState,
 }
@@ -81,7 +81,7 @@ pub struct GuestScan {
 enum GuestState {
     /// No session yet.
     Waiting,
-    /// `held` is the start of an opening.
+    /// `buffered` is the start of an opening.
     Opening,
     Running,
 }
@@ -92,7 +92,7 @@ impl GuestScan {
         Self {
             marker,
             finder: memmem::Finder::new(&marker.0).into_owned(),
-            held: BytesMut::new(),
+            buffered: BytesMut::new(),
             used: 0,
             state: GuestState::Waiting,
         }
@@ -116,61 +116,67 @@ impl GuestScan {
         }
     }
 
-    /// Scans input, which may be split at any position, and appends the results to `found`.
-    pub fn push(&mut self, input: Bytes, found: &mut Vec<Found>) {
+    /// Scans input, which may be split at any position, and appends the results to `items`.
+    pub fn push(&mut self, input: Bytes, items: &mut Vec<Found>) {
         let mut input = self.join(input);
         while !input.is_empty() {
             if self.state == GuestState::Opening {
                 if input.len() < OPENING_LEN {
-                    self.held = BytesMut::from(&input[..]);
+                    self.buffered = BytesMut::from(&input[..]);
                     return;
                 }
-                self.start_session(&input, found);
-                // The opening may belong to a truncated preamble and overlap the next marker.
+
+                self.start_session(&input, items);
+                // If the preamble was truncated, the last bytes of this opening are really the start of
+                // the next marker. Scan them again, but remember not to deliver them as data.
                 self.used = self.marker.partial_match(&input[..OPENING_LEN]);
                 let _ = input.split_to(OPENING_LEN - self.used);
                 continue;
             }
+
+            // A marker ends the current session, so the bytes before it are discarded.
             if let Some(at) = self.finder.find(&input) {
                 let _ = input.split_to(at + MARKER_LEN);
                 self.used = 0;
                 self.state = GuestState::Opening;
                 continue;
             }
+
+            // Deliver everything but a suffix that the next input could complete to a marker.
             let partial_match = self.marker.partial_match(&input);
-            let held = input.split_off(input.len() - partial_match);
-            self.deliver(input, found);
-            self.held = BytesMut::from(&held[..]);
+            let suffix = input.split_off(input.len() - partial_match);
+            self.deliver(input, items);
+            self.buffered = BytesMut::from(&suffix[..]);
             return;
         }
     }
 
     fn join(&mut self, input: Bytes) -> Bytes {
-        if self.held.is_empty() {
+        if self.buffered.is_empty() {
             return input;
         }
-        let mut joined = std::mem::take(&mut self.held);
+        let mut joined = std::mem::take(&mut self.buffered);
         joined.extend_from_slice(&input);
         joined.freeze()
     }
 
-    fn start_session(&mut self, input: &[u8], found: &mut Vec<Found>) {
+    fn start_session(&mut self, input: &[u8], items: &mut Vec<Found>) {
         // Invalid terms come from a truncated preamble and start no session.
         self.state = GuestState::Waiting;
         if let Some((nonce, rest)) = input.split_first_chunk::<NONCE_LEN>()
             && let Some(terms) = Terms::decode(rest)
         {
             self.state = GuestState::Running;
-            found.push(Found::Session(*nonce, terms));
+            items.push(Found::Session(*nonce, terms));
         }
     }
 
-    fn deliver(&mut self, mut bytes: Bytes, found: &mut Vec<Found>) {
+    fn deliver(&mut self, mut bytes: Bytes, items: &mut Vec<Found>) {
         let used = self.used.min(bytes.len());
         self.used -= used;
         let _ = bytes.split_to(used);
         if self.state == GuestState::Running && !bytes.is_empty() {
-            found.push(Found::Bytes(bytes));
+            items.push(Found::Bytes(bytes));
         }
     }
 }
@@ -180,7 +186,7 @@ impl GuestScan {
 pub struct HostScan {
     /// The possible prefixes of a reply, one for each marker sent.
     answers: Vec<memmem::Finder<'static>>,
-    held: BytesMut,
+    buffered: BytesMut,
     /// The guest's terms, once it has replied.
     terms: Option<Terms>,
 }
@@ -196,8 +202,9 @@ pub struct BadTerms([u8; TERMS_LEN]);
 impl HostScan {
     /// Creates a scanner for the reply to a [`preamble`] with the same markers and nonce.
     pub fn new(markers: &[Marker], nonce: &Nonce) -> Self {
-        let finder = |marker| memmem::Finder::new(&opening(marker, nonce)).into_owned();
-        Self { answers: markers.iter().map(finder).collect(), held: BytesMut::new(), terms: None }
+        let answers =
+            markers.iter().map(|marker| memmem::Finder::new(&opening(marker, nonce)).into_owned());
+        Self { answers: answers.collect(), buffered: BytesMut::new(), terms: None }
     }
 
     /// Returns the guest's terms, once it has replied.
@@ -210,26 +217,31 @@ impl HostScan {
         if self.terms.is_some() {
             return Ok(input);
         }
-        self.held.extend_from_slice(&input);
-        let found = self.answers.iter().filter_map(|answer| answer.find(&self.held)).min();
-        let Some(at) = found else {
-            let keep = self.held.len().min(PREAMBLE_LEN - 1);
-            self.held = self.held.split_off(self.held.len() - keep);
+
+        self.buffered.extend_from_slice(&input);
+        let position = self.answers.iter().filter_map(|answer| answer.find(&self.buffered)).min();
+        let Some(at) = position else {
+            // Keep only as much as an incomplete reply can have.
+            let keep = self.buffered.len().min(PREAMBLE_LEN - 1);
+            self.buffered = self.buffered.split_off(self.buffered.len() - keep);
             return Ok(Bytes::new());
         };
+
         let end = at + PREAMBLE_LEN;
-        if self.held.len() < end {
+        if self.buffered.len() < end {
             return Ok(Bytes::new());
         }
-        let rest = self.held.split_off(end).freeze();
-        let answered = &self.held[end - TERMS_LEN..];
-        let terms = Terms::decode(answered).filter(|terms| terms.is_supported());
-        self.terms = Some(terms.ok_or_else(|| {
+
+        let rest = self.buffered.split_off(end).freeze();
+        let encoded_terms = &self.buffered[end - TERMS_LEN..];
+        let Some(terms) = Terms::decode(encoded_terms).filter(Terms::is_supported) else {
             let mut bytes = [0; TERMS_LEN];
-            bytes.copy_from_slice(answered);
-            BadTerms(bytes)
-        })?);
-        self.held = BytesMut::new();
+            bytes.copy_from_slice(encoded_terms);
+            return Err(BadTerms(bytes));
+        };
+
+        self.terms = Some(terms);
+        self.buffered = BytesMut::new();
         Ok(rest)
     }
 }
@@ -262,7 +274,7 @@ fn opening(marker: &Marker, nonce: &Nonce) -> [u8; MARKER_LEN + NONCE_LEN] {
 }
 
 /// Appends an empty PAD frame if the host's batch ends with a partial marker, which the guest would
-/// otherwise hold back.
+/// otherwise withhold until more input arrives.
 pub fn pad_after(out: &mut BytesMut, markers: &[Marker]) {
     if markers.iter().any(|marker| marker.partial_match(out) > 0) {
         put_header(out, StreamId(0), Kind::Pad, 0);

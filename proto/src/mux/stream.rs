@@ -1,6 +1,6 @@
 //! The send and receive state of one multiplexed stream.
 //!
-//! Invariant: a half never leaves a terminal state, and then holds no bytes unless it ended with
+//! Invariant: a half never leaves a terminal state, and then buffers no bytes unless it ended with
 //! FIN and its reader has not read them yet.
 
 use std::collections::VecDeque;
@@ -91,9 +91,9 @@ impl Sending {
 
     pub(super) fn push(&mut self, bytes: &[u8]) -> Result<usize, HalfError> {
         self.check_open()?;
-        let taken = bytes.len().min(SEND_BUFFER_MAX - self.buffer.len());
-        self.buffer.extend_from_slice(&bytes[..taken]);
-        Ok(taken)
+        let len = bytes.len().min(SEND_BUFFER_MAX - self.buffer.len());
+        self.buffer.extend_from_slice(&bytes[..len]);
+        Ok(len)
     }
 
     pub(super) fn finish(&mut self) -> Result<(), HalfError> {
@@ -255,6 +255,8 @@ impl Receiving {
             self.tail.extend_from_slice(&piece);
             return;
         }
+
+        // The tail has earlier bytes, so it must be queued before this piece.
         if !self.tail.is_empty() {
             self.pieces.push_back(self.tail.split().freeze());
         }
@@ -265,6 +267,7 @@ impl Receiving {
         if let ReceiveState::Reset(code) = self.state {
             return Err(HalfError::Reset(code));
         }
+
         let mut done = 0;
         while done < into.len() {
             let part = match self.pieces.front_mut() {
@@ -279,6 +282,7 @@ impl Receiving {
             }
             done += part;
         }
+
         self.read += u32::try_from(done).expect("at most one window is buffered");
         match (done, self.state) {
             (0, ReceiveState::Finished) => Ok(Read::End),
@@ -316,10 +320,11 @@ impl Receiving {
     }
 
     pub(super) fn take_stop(&mut self) -> Option<u32> {
-        (self.state == ReceiveState::StopDue).then(|| {
-            self.state = ReceiveState::Stopped;
-            super::CODE_CANCELLED
-        })
+        if self.state != ReceiveState::StopDue {
+            return None;
+        }
+        self.state = ReceiveState::Stopped;
+        Some(super::CODE_CANCELLED)
     }
 
     pub(super) fn credit_due(&self) -> bool {
@@ -331,6 +336,8 @@ impl Receiving {
         if !self.credit_due() {
             return 0;
         }
+
+        // Counting the increase as read makes the next CREDIT frame grant it to the peer.
         let more = self.window.min(self.max - self.window).min(available);
         self.window += more;
         self.read += more;
@@ -343,10 +350,11 @@ impl Receiving {
     }
 
     pub(super) fn take_credit(&mut self) -> Option<u32> {
-        self.credit_due().then(|| {
-            self.allowed += self.read;
-            std::mem::take(&mut self.read)
-        })
+        if !self.credit_due() {
+            return None;
+        }
+        self.allowed += self.read;
+        Some(std::mem::take(&mut self.read))
     }
 }
 

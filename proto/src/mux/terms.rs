@@ -57,8 +57,8 @@ impl Terms {
         let [a, b, _, _, w, x, y, z] = *bytes.first_chunk::<TERMS_LEN>()?;
         let version = u16::from_le_bytes([a, b]);
         let window = u32::from_le_bytes([w, x, y, z]);
-        let known = version > 0 && (WINDOW_MIN..=WINDOW_MAX).contains(&window);
-        known.then_some(Self { version, window })
+        let is_valid = version > 0 && (WINDOW_MIN..=WINDOW_MAX).contains(&window);
+        is_valid.then_some(Self { version, window })
     }
 }
 

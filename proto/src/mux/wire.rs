@@ -70,7 +70,7 @@ pub(super) struct Parsed {
 /// An incremental parser of frame headers.
 #[derive(Debug, Default)]
 pub(super) struct Parser {
-    held: [u8; HEADER_LEN + 4],
+    buffer: [u8; HEADER_LEN + 4],
     len: usize,
 }
 
@@ -80,26 +80,31 @@ impl Parser {
         if !self.fill(bytes, HEADER_LEN) {
             return Ok(None);
         }
-        let [a, b, c, d, kind, x, y, z, ..] = self.held;
+
+        let [a, b, c, d, kind, x, y, z, ..] = self.buffer;
         let id = StreamId(u32::from_le_bytes([a, b, c, d]));
         let len = u32::from_le_bytes([x, y, z, 0]) as usize;
         let known = Kind::from_wire(kind).filter(|kind| kind.allows(len));
         let kind = known.ok_or(MuxError::BadFrame { kind, len })?;
+
+        // A body of one u32 is read together with its header. If it is incomplete, the next call
+        // parses the buffered header again.
         let mut value = 0;
         if !matches!(kind, Kind::Data | Kind::Pad) && len == 4 {
             if !self.fill(bytes, HEADER_LEN + 4) {
                 return Ok(None);
             }
-            let [.., a, b, c, d] = self.held;
+            let [.., a, b, c, d] = self.buffer;
             value = u32::from_le_bytes([a, b, c, d]);
         }
+
         self.len = 0;
         Ok(Some(Parsed { id, kind, len, value }))
     }
 
     fn fill(&mut self, bytes: &mut Bytes, wanted: usize) -> bool {
         let take = wanted.saturating_sub(self.len).min(bytes.len());
-        self.held[self.len..self.len + take].copy_from_slice(&bytes[..take]);
+        self.buffer[self.len..self.len + take].copy_from_slice(&bytes[..take]);
         bytes.advance(take);
         self.len += take;
         self.len >= wanted

@@ -47,9 +47,10 @@ impl Backlog {
             state.counts.dropped += 1;
             return;
         }
+
         state.sizes.push_back(size);
         state.bytes += size;
-        // Under the lock, so that the SDK's queue has the same order.
+        // Emit under the lock, so that the SDK's queue has the same order as `sizes`.
         emit();
     }
 
@@ -57,12 +58,12 @@ impl Backlog {
         self.state().counts
     }
 
-    /// Removes the oldest records that fill a request, at most `most`, and returns their number.
-    fn take_request(&self, most: usize) -> usize {
+    /// Removes the oldest records that fill a request, at most `records_max`, and returns their number.
+    fn take_request(&self, records_max: usize) -> usize {
         let mut state = self.state();
         let mut records = 0;
         let mut bytes = 0;
-        while records < most && bytes < REQUEST_BYTES {
+        while records < records_max && bytes < REQUEST_BYTES {
             bytes += state.sizes.pop_front().unwrap_or(0);
             records += 1;
         }

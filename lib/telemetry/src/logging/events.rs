@@ -84,6 +84,7 @@ impl EventExporter {
         if settings.is(SWITCH_VARIABLE, "off") {
             return None;
         }
+
         let backlog = Arc::<Backlog>::default();
         let retry = RetryPolicy::recommended();
         // `logging::init` has already warned about invalid settings.
@@ -92,13 +93,17 @@ impl EventExporter {
             let logger = exporter.logs.as_ref()?.logger("towline.events");
             Some((exporter, logger))
         });
-        (logs.is_some() || trace::is_recorded()).then_some(Self { logs, backlog })
+        if logs.is_none() && !trace::is_recorded() {
+            return None;
+        }
+        Some(Self { logs, backlog })
     }
 
     /// Queues an event, or counts it as dropped if the queue is full.
     pub fn export(&self, event: Event) {
         let context = span(&event);
         let Some((_, logger)) = &self.logs else { return };
+
         let sizes = event.attributes.iter().map(|(name, value)| name.len() + value.size());
         self.backlog.admit(event.summary.len() + sizes.sum::<usize>(), || {
             let mut record = logger.create_log_record();
@@ -108,6 +113,7 @@ impl EventExporter {
             record.set_severity_number(severity);
             record.set_severity_text(severity.name());
             record.set_body(event.summary.into());
+
             record.add_attributes(event.attributes.into_iter().map(|(name, value)| {
                 let value: AnyValue = match value {
                     Value::Text(text) => text.into(),
@@ -117,6 +123,7 @@ impl EventExporter {
                 };
                 (name, value)
             }));
+
             if context.is_valid() {
                 let flags = Some(context.trace_flags());
                 record.set_trace_context(context.trace_id(), context.span_id(), flags);
@@ -132,7 +139,8 @@ impl EventExporter {
 
     /// Exports the queued events, for at most two seconds. Blocks.
     pub fn shutdown(&self) {
-        if let Some(Err(error)) = self.logs.as_ref().map(|(it, _)| it.shutdown(FLUSH_TIMEOUT)) {
+        let Some((exporter, _)) = &self.logs else { return };
+        if let Err(error) = exporter.shutdown(FLUSH_TIMEOUT) {
             tracing::warn!(%error, "the last events were not exported");
         }
     }
@@ -144,6 +152,7 @@ fn span(event: &Event) -> SpanContext {
     let (Some(tracer), Some((name, duration))) = (trace::tracer(), &event.span) else {
         return parent.span().span_context().clone();
     };
+
     let small = event.attributes.iter().filter(|(_, value)| value.size() <= SPAN_VALUE_MAX);
     let attributes = small.cloned().map(|(name, value)| match value {
         Value::Text(text) => KeyValue::new(name, text),
@@ -154,6 +163,7 @@ fn span(event: &Event) -> SpanContext {
             KeyValue::new(name, opentelemetry::Value::Array(list))
         }
     });
+
     let start = event.time.checked_sub(*duration).unwrap_or(event.time);
     let builder = tracer.span_builder(name.clone()).with_start_time(start);
     let mut span = builder.with_attributes(attributes).start_with_context(tracer, &parent);

@@ -77,6 +77,9 @@ impl Exporter {
         if traces.is_none() && logs.is_none() {
             return Ok(None);
         }
+
+        // The exporters attach to the runtime that is current when they are built. Put the runtime
+        // into `exporter` at once, whose drop can shut it down even in async code.
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("otlp")
@@ -86,6 +89,7 @@ impl Exporter {
         let mut exporter = Self { spans: None, logs: None, runtime: Some(runtime) };
         let _inside = handle.enter();
         let resource = resource(service, settings.names_service());
+
         if let Some(collector) = traces {
             let provider = SdkTracerProvider::builder().with_resource(resource.clone());
             let provider = match collector {
@@ -94,18 +98,19 @@ impl Exporter {
                 }
                 Collector::Grpc { tls } => {
                     let builder = opentelemetry_otlp::SpanExporter::builder().with_tonic();
-                    let roots = tls.then(|| roots(Signal::Traces, settings));
+                    let roots = if tls { Some(roots(Signal::Traces, settings)) } else { None };
                     provider.with_batch_exporter(grpc(builder, retry, roots).build()?)
                 }
             };
             exporter.spans = Some(provider.build());
         }
+
         if let Some(collector) = logs {
             let batches = match collector {
                 Collector::Http(url) => log_batches(http(&url, Signal::Logs, settings)?, backlog),
                 Collector::Grpc { tls } => {
                     let builder = opentelemetry_otlp::LogExporter::builder().with_tonic();
-                    let roots = tls.then(|| roots(Signal::Logs, settings));
+                    let roots = if tls { Some(roots(Signal::Logs, settings)) } else { None };
                     log_batches(grpc(builder, retry, roots).build()?, backlog)
                 }
             };
@@ -113,15 +118,20 @@ impl Exporter {
                 SdkLoggerProvider::builder().with_resource(resource).with_log_processor(batches);
             exporter.logs = Some(provider.build());
         }
+
         Ok(Some(exporter))
     }
 
     /// Exports what is still queued, for at most `timeout`.
     pub(super) fn shutdown(&self, timeout: Duration) -> OTelSdkResult {
-        let until = Instant::now() + timeout;
-        let left = || until.saturating_duration_since(Instant::now());
-        let spans = self.spans.as_ref().map_or(Ok(()), |it| it.shutdown_with_timeout(left()));
-        let logs = self.logs.as_ref().map_or(Ok(()), |it| it.shutdown_with_timeout(left()));
+        // Both exporters share the one deadline.
+        let deadline = Instant::now() + timeout;
+        let spans = self.spans.as_ref().map_or(Ok(()), |spans| {
+            spans.shutdown_with_timeout(deadline.saturating_duration_since(Instant::now()))
+        });
+        let logs = self.logs.as_ref().map_or(Ok(()), |logs| {
+            logs.shutdown_with_timeout(deadline.saturating_duration_since(Instant::now()))
+        });
         spans.and(logs)
     }
 }
@@ -145,12 +155,12 @@ fn resource(service: &str, is_named: bool) -> Resource {
 
 /// Returns the CAs that may have issued the collector's certificate.
 fn roots(signal: Signal, settings: &Settings<impl Fn(&str) -> Option<String>>) -> RootCertStore {
-    let found = match settings.option(signal, "CERTIFICATE") {
+    let loaded = match settings.option(signal, "CERTIFICATE") {
         Some(file) => rustls_native_certs::load_certs_from_paths(Some(Path::new(&file)), None),
         None => rustls_native_certs::load_native_certs(),
     };
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(found.certs);
+    roots.add_parsable_certificates(loaded.certs);
     roots
 }
 
@@ -173,15 +183,18 @@ fn http(
         "http" => RootCertStore::empty(),
         _ => return Err("the OTLP endpoint must start with http:// or https://".into()),
     };
+
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+
     let mut headers = HeaderMap::new();
     for (name, value) in settings.headers(signal) {
         let mut value = HeaderValue::from_bytes(&value)?;
         value.set_sensitive(true);
         headers.insert(HeaderName::try_from(name)?, value);
     }
+
     let timeout = settings.option(signal, "TIMEOUT").and_then(|ms| ms.parse().ok());
     let client = reqwest::Client::builder()
         .tls_backend_preconfigured(tls.with_root_certificates(roots).with_no_client_auth())

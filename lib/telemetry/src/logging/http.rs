@@ -35,10 +35,12 @@ impl HttpExporter {
     async fn post(&self, body: Vec<u8>) -> OTelSdkResult {
         let request = self.client.post(self.url.clone());
         let request = request.header(CONTENT_TYPE, "application/x-protobuf").body(body);
-        let sent = self.runtime.spawn(async move { request.send().await }).await;
-        let sent = sent.map_err(|error| OTelSdkError::InternalFailure(error.to_string()))?;
-        let accepted = sent.and_then(Response::error_for_status).map(drop);
-        accepted.map_err(|error| OTelSdkError::InternalFailure(error.without_url().to_string()))
+
+        let response = self.runtime.spawn(async move { request.send().await }).await;
+        let response =
+            response.map_err(|error| OTelSdkError::InternalFailure(error.to_string()))?;
+        let result = response.and_then(Response::error_for_status).map(drop);
+        result.map_err(|error| OTelSdkError::InternalFailure(error.without_url().to_string()))
     }
 }
 

@@ -43,7 +43,7 @@ impl<F: Fn(&str) -> Option<String>> Settings<F> {
     }
 
     pub(super) fn is(&self, name: &str, value: &str) -> bool {
-        self.get(name).is_some_and(|found| found.eq_ignore_ascii_case(value))
+        self.get(name).is_some_and(|actual| actual.eq_ignore_ascii_case(value))
     }
 
     /// Returns the signal's own `OTEL_EXPORTER_OTLP_*` option, or else the general one.
@@ -58,12 +58,15 @@ impl<F: Fn(&str) -> Option<String>> Settings<F> {
         signal: Signal,
     ) -> Result<Option<Collector>, UnsupportedProtocol> {
         let name = signal.name();
-        let disabled = self.is(SWITCH_VARIABLE, "off")
+        let is_disabled = self.is(SWITCH_VARIABLE, "off")
             || self.is("OTEL_SDK_DISABLED", "true")
             || self.is(&format!("OTEL_{name}_EXPORTER"), "none");
-        let Some(endpoint) = self.option(signal, "ENDPOINT").filter(|_| !disabled) else {
+        if is_disabled {
             return Ok(None);
-        };
+        }
+        let Some(endpoint) = self.option(signal, "ENDPOINT") else { return Ok(None) };
+
+        // Over HTTP, a signal's own endpoint is used as it is, and the general one is a base URL.
         let is_own = self.get(&format!("OTEL_EXPORTER_OTLP_{name}_ENDPOINT")).is_some();
         let protocol = self.option(signal, "PROTOCOL").map(|name| name.to_ascii_lowercase());
         Ok(Some(match protocol.as_deref() {
@@ -88,11 +91,12 @@ impl<F: Fn(&str) -> Option<String>> Settings<F> {
     /// Returns the headers for a signal's requests, from `name=value` pairs with percent escapes.
     pub(super) fn headers(&self, signal: Signal) -> Vec<(String, Vec<u8>)> {
         let list = self.option(signal, "HEADERS").unwrap_or_default();
-        let pairs = list.split(',').filter_map(|pair| pair.split_once('='));
-        let decode = |value: &str| -> Vec<u8> {
-            percent_encoding::percent_decode_str(value.trim()).collect()
-        };
-        pairs.map(|(name, value)| (name.trim().to_owned(), decode(value))).collect()
+        let mut headers = Vec::new();
+        for (name, value) in list.split(',').filter_map(|pair| pair.split_once('=')) {
+            let value = percent_encoding::percent_decode_str(value.trim()).collect();
+            headers.push((name.trim().to_owned(), value));
+        }
+        headers
     }
 
     /// Returns whether the user has chosen the service's name.
