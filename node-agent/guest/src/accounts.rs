@@ -19,9 +19,11 @@ const FILE_MAX: u64 = 16 << 20;
 /// is the tree without the workload's changes.
 pub(crate) fn add(user: &User, image: &Path) -> io::Result<()> {
     let Some(account) = passwd_line(user) else { return Ok(()) };
+
     let image = RootFiles::beneath(File::open(image)?.into());
     let files = RootFiles::beneath(root::open_root()?);
     add_line("passwd", user.uid, &account, &image, &files)?;
+
     if user.gid == user.uid {
         let group = format!("{}:x:{}:\n", user.name, user.gid);
         add_line("group", user.gid, group.as_bytes(), &image, &files)?;
@@ -37,16 +39,19 @@ fn add_line(
     files: &RootFiles,
 ) -> io::Result<()> {
     let path = format!("etc/{name}");
-    let now = files.read_up_to(&path, FILE_MAX)?;
-    // A copy that the workload has not edited follows the image.
+    let current = files.read_up_to(&path, FILE_MAX)?;
+
+    // The record has the content that an earlier boot wrote. If the file still equals it, the workload
+    // has not edited the file, so start again from the image's version, which may have changed.
     let record = Path::new(root::UPPER).join("names").join(name);
-    let is_unedited = fs::read(&record).is_ok_and(|written| written == now);
-    let base = if is_unedited { image.read_up_to(&path, FILE_MAX)? } else { now.clone() };
+    let is_unedited = fs::read(&record).is_ok_and(|written| written == current);
+    let base = if is_unedited { image.read_up_to(&path, FILE_MAX)? } else { current.clone() };
     let wanted = with_line(&base, id, line);
-    if wanted == now || base.len() as u64 == FILE_MAX {
+    if wanted == current || base.len() as u64 == FILE_MAX {
         return Ok(());
     }
-    if is_unedited || now == image.read_up_to(&path, FILE_MAX)? {
+
+    if is_unedited || current == image.read_up_to(&path, FILE_MAX)? {
         fs::write(record, &wanted)?;
     }
     root::replace_file(files.root().ok_or(io::ErrorKind::NotFound)?, b"/etc", name, &wanted)
@@ -55,19 +60,24 @@ fn add_line(
 /// Returns the user's line; `None` without a name, or if a field would not stay one field.
 fn passwd_line(user: &User) -> Option<Vec<u8>> {
     let name = user.name.as_bytes();
-    let is_plain = |field: &&[u8]| !field.contains(&b':') && !field.contains(&b'\n');
+    let fields = [name, &user.home, &user.shell];
+    let has_separator = fields.iter().any(|field| field.contains(&b':') || field.contains(&b'\n'));
+    if name.is_empty() || has_separator {
+        return None;
+    }
+
     let ids = format!(":x:{}:{}::", user.uid, user.gid);
-    (!name.is_empty() && [name, &user.home, &user.shell].iter().all(is_plain))
-        .then(|| [name, ids.as_bytes(), &user.home, b":", &user.shell, b"\n"].concat())
+    Some([name, ids.as_bytes(), &user.home, b":", &user.shell, b"\n"].concat())
 }
 
 /// Appends the line, unless an entry has this id. It is the third field in both files.
 fn with_line(text: &[u8], id: u32, line: &[u8]) -> Vec<u8> {
     let id = id.to_string();
-    let has_id = |entry: &[u8]| entry.split(|byte| *byte == b':').nth(2) == Some(id.as_bytes());
-    if text.split(|byte| *byte == b'\n').any(has_id) {
+    let mut entries = text.split(|byte| *byte == b'\n');
+    if entries.any(|entry| entry.split(|byte| *byte == b':').nth(2) == Some(id.as_bytes())) {
         return text.to_vec();
     }
+
     let separator: &[u8] = if text.is_empty() || text.ends_with(b"\n") { b"" } else { b"\n" };
     [text, separator, line].concat()
 }

@@ -16,39 +16,60 @@ struct Command {
     restarts: bool,
 }
 
+impl Command {
+    /// Returns whether the process with this `/proc/PID/cgroup` file belongs to the command.
+    fn owns(&self, cgroups: &str) -> bool {
+        cgroups.contains(&hex::encode(self.key))
+    }
+
+    /// Returns whether the command is detached and one of its processes listens on a port.
+    fn is_server(&self, listeners: &[String]) -> bool {
+        self.is_detached && listeners.iter().any(|cgroups| self.owns(cgroups))
+    }
+}
+
 pub(crate) fn measure(execs: &ExecTable) -> Activity {
     let running = execs.list().execs.into_iter().filter(|exec| exec.exited.is_none());
     let commands = running.filter_map(|exec| {
         let key = ExecKey::try_from(exec.exec_id).ok()?;
         Some(Command { key, is_detached: exec.detached, restarts: execs.restarts().has(&key) })
     });
-    let cgroup_of = |pid| fs::read_to_string(format!("/proc/{pid}/cgroup")).ok();
-    let listeners: Vec<_> = listening::processes().into_iter().filter_map(cgroup_of).collect();
+    let listeners: Vec<_> = listening::processes().into_iter().filter_map(cgroups_of).collect();
     let mut activity = count(&commands.collect::<Vec<_>>(), &listeners);
-    let left = execs.workload().cgroups().map(Cgroups::left_behind).unwrap_or_default();
-    if !left.is_empty() {
-        let local: Vec<_> = listening::unix_processes().into_iter().filter_map(cgroup_of).collect();
-        add_left_behind(&mut activity, &left, &listeners, &local);
+
+    let abandoned = execs.workload().cgroups().map(Cgroups::left_behind).unwrap_or_default();
+    if !abandoned.is_empty() {
+        let local: Vec<_> =
+            listening::unix_processes().into_iter().filter_map(cgroups_of).collect();
+        add_left_behind(&mut activity, &abandoned, &listeners, &local);
     }
+
     Activity { cpu_us: cpu_us(execs).unwrap_or(0), ..activity }
+}
+
+/// Reads the list of a process's cgroups. Returns `None` if the process is gone.
+fn cgroups_of(pid: impl std::fmt::Display) -> Option<String> {
+    fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()
 }
 
 /// Adds the cgroups in which exited commands have left processes, as `nohup … &` does. Those with a
 /// listener on a Unix socket, such as tmux or ssh-agent, wait for clients as a server does.
 fn add_left_behind(
     activity: &mut Activity,
-    left: &[String],
+    abandoned: &[String],
     on_ports: &[String],
     on_unix_sockets: &[String],
 ) {
-    for name in left {
-        let is_among =
-            |listeners: &[String]| listeners.iter().any(|cgroups| cgroups.contains(name));
-        match (is_among(on_ports), is_among(on_unix_sockets)) {
-            // Such a server has been counted already.
-            (true, _) => {}
-            (false, true) => activity.servers_without_restart += 1,
-            (false, false) => activity.commands += 1,
+    for name in abandoned {
+        // A listener on a port has been counted as a server already.
+        if on_ports.iter().any(|cgroups| cgroups.contains(name)) {
+            continue;
+        }
+
+        if on_unix_sockets.iter().any(|cgroups| cgroups.contains(name)) {
+            activity.servers_without_restart += 1;
+        } else {
+            activity.commands += 1;
         }
     }
 }
@@ -56,16 +77,14 @@ fn add_left_behind(
 /// Classifies the commands. `listeners` has the cgroups of each listening process. One that belongs to
 /// no running command, such as a daemon or a container, is a server that nothing starts again.
 fn count(commands: &[Command], listeners: &[String]) -> Activity {
-    let is_in = |cgroups: &str, command: &Command| cgroups.contains(&hex::encode(command.key));
-    let is_server = |command: &Command| {
-        command.is_detached && listeners.iter().any(|cgroups| is_in(cgroups, command))
-    };
-    let restarts =
-        |cgroups: &str| commands.iter().any(|command| command.restarts && is_in(cgroups, command));
-    let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+    let working = commands.iter().filter(|command| !command.is_server(listeners));
+    let without_restart = listeners.iter().filter(|cgroups| {
+        !commands.iter().any(|command| command.restarts && command.owns(cgroups))
+    });
+
     Activity {
-        commands: number(commands.iter().filter(|command| !is_server(command)).count()),
-        servers_without_restart: number(listeners.iter().filter(|it| !restarts(it)).count()),
+        commands: u32::try_from(working.count()).unwrap_or(u32::MAX),
+        servers_without_restart: u32::try_from(without_restart.count()).unwrap_or(u32::MAX),
         cpu_us: 0,
     }
 }

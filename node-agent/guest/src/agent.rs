@@ -66,8 +66,9 @@ pub async fn run(mut sessions: GuestSessions, kernel: Kernel, network: Network) 
         frozen: AtomicBool::new(false),
         fork_lock: tokio::sync::Mutex::default(),
     });
-    // A new session closes the previous one's streams, which ends its tasks. The set guarantees
-    // that.
+
+    // A new session closes the previous one's streams, which should end its tasks. Shutting the set
+    // down makes sure that they are gone before the new session is served.
     let mut current = JoinSet::new();
     let mut background = JoinSet::new();
     background.spawn(serve_network(network.clone()));
@@ -85,6 +86,7 @@ async fn serve_network(network: Network) {
 
 async fn serve_session(agent: Arc<Agent>, session: GuestSession, network: Network) {
     let GuestSession { handle, mut incoming } = session;
+
     let clients = async {
         while let Some((send, receive)) = incoming.next().await {
             tokio::spawn(serve_client(agent.stage.subscribe(), send, receive));
@@ -97,6 +99,7 @@ async fn serve_session(agent: Arc<Agent>, session: GuestSession, network: Networ
         // The node depends on the control stream, so force it to start a new session.
         handle.close();
     };
+
     tokio::join!(clients, control, serve_local_image(&agent, &handle));
 }
 
@@ -108,6 +111,7 @@ async fn serve_client(stage: watch::Receiver<Stage>, send: MuxSend, receive: Mux
             Err(Refusal::new(StreamErrorCode::NotRunning, "the sandbox is still starting"))
         }
     };
+
     match ready {
         Ok(services) => serve(&services, receive, send).await,
         Err(refusal) => {
@@ -121,9 +125,12 @@ async fn serve_client(stage: watch::Receiver<Stage>, send: MuxSend, receive: Mux
 async fn serve_local_image(agent: &Agent, handle: &MuxHandle) {
     let mut local_image = agent.local_image.subscribe();
     let requests = tokio::select! {
-        found = local_image.wait_for(Option::is_some) => found.ok().and_then(|found| found.clone()),
+        current = local_image.wait_for(Option::is_some) => {
+            current.ok().and_then(|requests| requests.clone())
+        }
         _ = handle.ended() => None,
     };
+
     if let Some(requests) = requests
         && let Err(error) = requests.serve(handle).await
         && !handle.is_ended()
@@ -141,17 +148,20 @@ async fn serve_control(
     let (send, receive) = handle.open(Priority::Control)?;
     let mut reader = FrameReader::new(receive);
     let mut writer = FrameWriter::new(send);
+
     let mut stage = agent.stage.subscribe();
     let mut services = ready(&stage.borrow_and_update());
     let hello = Kind::Control(hello(services.is_some(), agent.frozen.load(Relaxed)));
     let open = StreamOpen { kind: Some(hello), ..StreamOpen::default() };
     writer.send_message(FrameKind::Open, &open).await?;
+
     // The node identifies the control stream by its being first, so enable egress streams only
     // after it is open.
     network.set_session(handle.clone());
     if let Some(services) = &services {
         services.execs.repeat_main_exit();
     }
+
     let mut reply_pending = false;
     loop {
         tokio::select! {
@@ -159,6 +169,7 @@ async fn serve_control(
                 let Some(frame) = frame? else { return Ok(()) };
                 if frame.is(FrameKind::Configure) {
                     let message: GuestConfigure = decode(&frame)?;
+                    // A repair or a warm-up leaves the guest unconfigured.
                     if message.repair_disk {
                         let answer = repair_disk(message, agent.kernel).await;
                         writer.send_message(FrameKind::Configured, &answer).await?;
@@ -170,6 +181,9 @@ async fn serve_control(
                         writer.send_message(FrameKind::Configured, &answer).await?;
                         continue;
                     }
+
+                    // The other branch replies once the stage is final. A node that reconnects may
+                    // find it final already, so make that branch run even without a change.
                     begin_configure(agent, message);
                     reply_pending = true;
                     stage.mark_changed();
@@ -183,19 +197,21 @@ async fn serve_control(
             }
             changed = stage.changed() => {
                 changed.map_err(io::Error::other)?;
-                let now = stage.borrow_and_update().clone();
-                services = ready(&now);
-                let answer = match now {
+                let current = stage.borrow_and_update().clone();
+                services = ready(&current);
+                let answer = match current {
                     Stage::Unconfigured | Stage::Configuring => continue,
                     Stage::Ready(services) => configured(&services),
                     Stage::Failed(refusal) => refused(&refusal),
                 };
+
                 if std::mem::take(&mut reply_pending) {
                     writer.send_message(FrameKind::Configured, &answer).await?;
                 }
             }
             event = next_event(services.as_ref()) => {
                 if let Err(error) = writer.send_message(FrameKind::Event, &event).await {
+                    // Keep the event for the next session.
                     if let Some(services) = &services {
                         services.execs.requeue_event(event);
                     }
@@ -262,9 +278,11 @@ fn begin_configure(agent: &Arc<Agent>, message: GuestConfigure) {
     if !is_first {
         return;
     }
+
     if let Ok(marker) = message.resync_marker[..].try_into() {
         (agent.set_marker)(Marker::new(marker));
     }
+
     let agent = Arc::clone(agent);
     // A separate task, so that configuration survives the loss of the session.
     tokio::spawn(async move {
@@ -320,7 +338,7 @@ fn handle_command(agent: &Arc<Agent>, message: GuestCommand, services: Option<&A
 
 /// Handles a freeze, thaw or become command.
 async fn handle_fork_command(agent: Arc<Agent>, services: Arc<Services>, command: Command) {
-    let _one = agent.fork_lock.lock().await;
+    let _guard = agent.fork_lock.lock().await;
     let event = match command {
         Command::Freeze(Freeze { fork_id }) => {
             let frozen = fork::freeze(&services, agent.kernel).await;
@@ -346,12 +364,14 @@ async fn become_clone(agent: &Agent, services: &Services, command: &Become) -> R
     if command.fork_id.is_empty() {
         return fork::reseed(command);
     }
+
     if !agent.frozen.load(Relaxed) {
         return Err(Refusal::invalid("cannot become a clone: the workload is not frozen"));
     }
     let marker: [u8; 32] = command.resync_marker[..]
         .try_into()
         .map_err(|_| Refusal::invalid("the node sent no resync marker for the clone"))?;
+
     fork::become_clone(services, command).await?;
     (agent.set_marker)(Marker::new(marker));
     fork::thaw(services);
@@ -360,18 +380,26 @@ async fn become_clone(agent: &Agent, services: &Services, command: &Become) -> R
 }
 
 fn hello(configured: bool, frozen: bool) -> GuestHello {
-    let read = |path: &str| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
     GuestHello {
         protocol: GUEST_PROTOCOL,
         agent_version: env!("CARGO_PKG_VERSION").into(),
-        kernel_release: read("/proc/sys/kernel/osrelease"),
+        kernel_release: read_value("/proc/sys/kernel/osrelease"),
         // The kernel generates the boot id on first read, so do not read it before this sandbox's
         // entropy is added.
-        boot_id: if configured { read("/proc/sys/kernel/random/boot_id") } else { String::new() },
+        boot_id: if configured {
+            read_value("/proc/sys/kernel/random/boot_id")
+        } else {
+            String::new()
+        },
         configured,
         frozen,
         warms_up: true,
     }
+}
+
+/// Reads a value of the kernel, which is empty if it is unavailable.
+fn read_value(path: &str) -> String {
+    fs::read_to_string(path).unwrap_or_default().trim().to_owned()
 }
 
 fn decode<M: prost::Message + Default>(frame: &Frame) -> io::Result<M> {

@@ -82,19 +82,23 @@ pub fn prepare() -> io::Result<()> {
     open_standard_descriptors()?;
     let cgroup = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     mount("cgroup2", Path::new(CGROUPS), "cgroup2", cgroup, "")?;
+
     // There is no modprobe, and each attempt by the kernel to run one costs a process.
     fs::write("/proc/sys/kernel/modprobe", "\n")?;
     // A kernel without inotify has no such file.
     let _ = fs::write("/proc/sys/fs/inotify/max_user_watches", WATCHES_MAX);
+
     // With a GPU, QEMU has a PCI bus too, but its virtio devices stay on the MMIO bus.
     let has_pci = fs::read_dir(PCI_DEVICES).into_iter().flatten().flatten().any(|device| {
         fs::read_to_string(device.path().join("vendor")).is_ok_and(|it| it.trim() == VIRTIO_VENDOR)
     });
     let other_bus: &[&str] = if has_pci { &MMIO_MODULES } else { &PCI_MODULES };
     load_modules(|name| name != DISK_MODULE && !other_bus.contains(&name))?;
+
     // The VM has more disk slots than a sandbox uses; `disks` binds only the used ones.
     fs::write(AUTOPROBE, "0")?;
     load_modules(|name| name == DISK_MODULE)?;
+
     fs::write("/proc/self/oom_score_adj", "-1000")?;
     raise_files_limit()?;
     bring_loopback_up()?;
@@ -102,8 +106,8 @@ pub fn prepare() -> io::Result<()> {
     randomise_addresses(true)
 }
 
-/// Sets whether programs that start from now on get random addresses. Under emulation the kernel boots
-/// without.
+/// Sets whether programs that start from now on get random addresses. Under emulation, the kernel
+/// boots with this turned off.
 pub(crate) fn randomise_addresses(is_on: bool) -> io::Result<()> {
     fs::write("/proc/sys/kernel/randomize_va_space", if is_on { "2" } else { "0" })
 }
@@ -154,6 +158,7 @@ fn load_modules(wanted: impl Fn(&str) -> bool) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
+
     for name in order.lines().map(str::trim).filter(|name| !name.is_empty()) {
         if !wanted(&name.trim_end_matches(".ko").replace('-', "_")) {
             continue;
@@ -169,11 +174,10 @@ pub(crate) fn load_module(path: &Path, parameters: &CStr) -> io::Result<()> {
     // SAFETY: an open descriptor and a C string.
     let result =
         unsafe { libc::syscall(libc::SYS_finit_module, file.as_raw_fd(), parameters.as_ptr(), 0) };
-    match io::Error::last_os_error() {
-        _ if result == 0 => Ok(()),
-        error if error.raw_os_error() == Some(libc::EEXIST) => Ok(()),
-        error => Err(error),
-    }
+    let error = io::Error::last_os_error();
+
+    // EEXIST means that the module is loaded already.
+    if result == 0 || error.raw_os_error() == Some(libc::EEXIST) { Ok(()) } else { Err(error) }
 }
 
 fn raise_files_limit() -> io::Result<()> {
@@ -189,6 +193,7 @@ fn bring_loopback_up() -> io::Result<()> {
         rustix::net::SocketType::DGRAM,
         None,
     )?;
+
     // SAFETY: all-zero is a valid ifreq, whose name keeps its final NUL; the kernel only reads it.
     let result = unsafe {
         let mut request: libc::ifreq = std::mem::zeroed();
@@ -206,6 +211,7 @@ pub(crate) fn add_entropy(bytes: &[u8]) -> io::Result<()> {
     const RNDADDENTROPY: libc::Ioctl = 0x4008_5203;
     const RNDRESEEDCRNG: libc::Ioctl = 0x5207;
     let random = rustix::fs::open("/dev/urandom", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
+
     // `struct rand_pool_info`: bits, size, words.
     let len = bytes.len().min(512);
     let mut info = [0u32; 2 + 128];
@@ -216,8 +222,9 @@ pub(crate) fn add_entropy(bytes: &[u8]) -> io::Result<()> {
         four[..piece.len()].copy_from_slice(piece);
         *word = u32::from_ne_bytes(four);
     }
+
     let fd = random.as_fd().as_raw_fd();
-    // SAFETY: the buffer holds at least as many bytes as its size field states.
+    // SAFETY: the buffer has at least as many bytes as its size field states.
     let added = unsafe { libc::ioctl(fd, RNDADDENTROPY, info.as_ptr()) };
     // SAFETY: takes no argument.
     if added != 0 || unsafe { libc::ioctl(fd, RNDRESEEDCRNG, 0) } != 0 {

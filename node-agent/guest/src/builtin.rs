@@ -45,6 +45,7 @@ pub fn run(argv0: &OsStr) -> Option<ExitCode> {
         // The name that `ps` shows in the sandbox.
         let _ = rustix::thread::set_name(&name);
     }
+
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
     Some(match program(&arguments) {
         Ok(()) => ExitCode::SUCCESS,

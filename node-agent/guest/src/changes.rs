@@ -123,6 +123,13 @@ pub(crate) enum WalkError {
     Stopped,
 }
 
+impl WalkError {
+    /// Returns the error for a failed operation on `path`.
+    pub(crate) fn at(path: &[u8], source: impl Into<io::Error>) -> Self {
+        Self::At { path: path.to_vec(), source: source.into() }
+    }
+}
+
 /// Receives the results of a walk. Returning an error ends the walk.
 pub(crate) trait Visitor {
     /// Visits one change, in path order, with the current file unless it was removed.

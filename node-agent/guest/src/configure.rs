@@ -47,11 +47,13 @@ pub async fn configure(
     let hostname = checked_hostname(&configure.hostname)?;
     rustix::system::sethostname(hostname.as_bytes())
         .map_err(|error| Refusal::io("cannot set the hostname", &error.into()))?;
+
     let shared = Arc::new(configure.clone());
     let checked = Arc::clone(&shared);
     blocking(move || disk_check::check(&checked, kernel))
         .await
         .map_err(|error| Refusal::io("cannot use the disk", &error))?;
+
     let spec = RootSpec {
         kernel,
         layers: configure.layers,
@@ -70,28 +72,38 @@ pub async fn configure(
         boot::finish().map_err(|error| Refusal::io("cannot finish booting", &error))?;
     }
     let files = RootFiles::beneath(mounted.descriptor);
-    let mut made = vec![spec.folder.clone(), spec.cwd.clone()];
-    made.extend(configure.disks.iter().map(|disk| disk.path.clone().into_bytes()));
+
+    // Collect the paths that the guest agent creates, so that a diff does not report them as the
+    // workload's changes. The workspace folder comes first.
+    let mut created_paths = vec![spec.folder.clone(), spec.cwd.clone()];
+    created_paths.extend(configure.disks.iter().map(|disk| disk.path.clone().into_bytes()));
+
     let foreign = configure.foreign_checkpoint.clone();
     blocking(move || crate::foreign_folder::discard(&foreign)).await.map_err(|error| {
         Refusal::io("cannot remove the files of the checkpoint's folder", &error)
     })?;
     let is_restored = renew_incarnation(configure).await?;
     match blocking(disk_repair::mount_lost_files).await {
-        Ok(has_files) => made.extend(has_files.then(|| disk_repair::LOST_AND_FOUND.into())),
+        Ok(true) => created_paths.push(disk_repair::LOST_AND_FOUND.into()),
+        Ok(false) => {}
         Err(error) => crate::agent::log(&format!("cannot mount /lost+found: {error}")),
     }
+
     blocking(|| root::announce_fork(Path::new(root::ROOT), ""))
         .await
         .map_err(|error| Refusal::io("cannot create /run/towline", &error))?;
+
     let wanted = configure.gpus.clone();
     let gpus = blocking(move || wanted.map(|it| crate::gpu::install(&it, kernel)).transpose())
         .await
         .map_err(|error| Refusal::io("cannot set up the GPUs", &error))?;
+
     let settings = Settings::new(configure, files);
     let user = user(&settings).await?;
-    made.push(user.home.clone());
+    created_paths.push(user.home.clone());
+    // Named disks inside the workspace folder wait until that is mounted, or it would hide them.
     mount_named_disks(&shared, false, &user, kernel).await?;
+
     if configure.local_image {
         let owner = user.clone();
         let image = mounted.below.clone();
@@ -103,19 +115,21 @@ pub async fn configure(
         let _ = std::fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
         let volumes = configure.image_volumes.clone();
         let owner = user.clone();
-        made.extend_from_slice(&volumes);
+        created_paths.extend_from_slice(&volumes);
         blocking(move || root::make_volumes(&volumes, &owner))
             .await
             .map_err(|error| Refusal::io("cannot create the image's volumes", &error))?;
     }
+
     let owner = user.clone();
     blocking(move || root::make_home(&owner))
         .await
         .map_err(|error| Refusal::io("cannot create the user's home", &error))?;
+
     let folder = if spec.folder.is_empty() {
         None
     } else {
-        made.extend(crate::tool_settings::directories(&user));
+        created_paths.extend(crate::tool_settings::directories(&user));
         let owner = user.clone();
         let installed =
             blocking(move || crate::tool_settings::install(&root::open_root()?, &owner));
@@ -126,9 +140,13 @@ pub async fn configure(
         mount_named_disks(&shared, true, &user, kernel).await?;
         Some((agents, user.clone()))
     };
-    let project = folder.as_ref().map(|(agents, _)| (made[0].clone(), agents.clone()));
+    let project = folder.as_ref().map(|(agents, _)| (created_paths[0].clone(), agents.clone()));
+
     let mut engine = prepare_containers(configure, &settings, kernel).await?;
-    made.extend(engine.iter_mut().flat_map(|engine| std::mem::take(&mut engine.made)));
+    if let Some(engine) = &mut engine {
+        created_paths.append(&mut engine.created_paths);
+    }
+
     let cgroups = Cgroups::make_tree(Path::new(CGROUPS), limits(configure)?, kernel)
         .map_err(|error| Refusal::io("cannot set the workload's limits", &error))?;
     let workload =
@@ -138,8 +156,11 @@ pub async fn configure(
         Engine::start(engine, &user, &execs)
             .map_err(|error| Refusal::io("cannot start the container engine", &error))?;
     }
+
+    // A restore brings back the checkpoint's records of the commands to restart. Correct them before
+    // any command is started.
     if is_restored && configure.restored_ms & COPIED != 0 {
-        // They are the commands of the sandbox whose checkpoint this is.
+        // The checkpoint is a copy from another sandbox, whose commands must not run here.
         execs.restarts().remove_all();
     } else if is_restored && let Some(current) = configure.restarting.clone() {
         // The records on the disk are as old as the checkpoint.
@@ -148,18 +169,20 @@ pub async fn configure(
             crate::agent::log(&format!("cannot record the commands to restart: {error}"));
         }
     }
+
     execs.restart_commands().await;
     tokio::spawn(Arc::clone(&execs).report_restarting());
     if kernel == Kernel::Own {
         tokio::spawn(crate::reclaim::run(Arc::clone(&execs)));
     }
+
     let mut services = Services::new(execs, folder, user, root::ROOT.into());
     services.gpus = gpus;
     services.trees = Some(Trees {
         upper: root::CHANGES.into(),
         below: mounted.below,
         root: root::ROOT.into(),
-        made,
+        made: created_paths,
         project,
     });
     Ok(services)
@@ -180,13 +203,13 @@ pub(crate) fn set_entropy_and_clock(configure: &GuestConfigure) -> Result<(), Re
 /// boot since a restore.
 async fn renew_incarnation(configure: &GuestConfigure) -> Result<bool, Refusal> {
     let GuestConfigure { disk_was_repaired, unix_ns, restored_ms, .. } = *configure;
-    let renew = move || {
+    let renewal = blocking(move || {
         if disk_was_repaired {
             disk_repair::renew_incarnation(unix_ns)?;
         }
         Ok(crate::files::open_tree(Path::new(root::FOLDER), restored_ms))
-    };
-    blocking(renew).await.map_err(|error| Refusal::io("cannot record the disk's repair", &error))
+    });
+    renewal.await.map_err(|error| Refusal::io("cannot record the disk's repair", &error))
 }
 
 /// Mounts the workspace folder and the volumes, and returns the guest agent's path to the folder.
@@ -197,17 +220,20 @@ async fn mount_folder(configure: &GuestConfigure, user: &User) -> Result<PathBuf
             .await
             .map_err(|error| Refusal::io("cannot copy the folder from the image", &error))?;
     }
+
     if let Ok(index) = configure.folder_index[..].try_into() {
         let owner = user.clone();
         blocking(move || crate::files::adopt(Path::new(root::FOLDER), index, &owner))
             .await
             .map_err(|error| Refusal::io("cannot adopt the uploaded folder", &error))?;
     }
+
     let owner = user.clone();
     let path = configure.folder.clone();
     let agents = blocking(move || root::bind_folder(&path, &owner))
         .await
         .map_err(|error| Refusal::io("cannot mount the workspace folder", &error))?;
+
     let owner = user.clone();
     let restored_ms = configure.restored_ms;
     blocking(move || crate::volumes::mount_all(&owner, restored_ms))
@@ -243,6 +269,7 @@ async fn prepare_containers(
     if kernel == Kernel::Shared {
         return Err(Refusal::invalid("Docker needs a kernel of its own: use `vm` isolation"));
     }
+
     containers::delegate_cgroups(Path::new(CGROUPS))
         .map_err(|error| Refusal::io("cannot create the cgroups for containers", &error))?;
     let certificates = configure.ca_certificate.clone();
@@ -283,8 +310,8 @@ pub fn set_clock(unix_ns: u64) -> Result<(), Refusal> {
 
 pub(crate) fn checked_hostname(name: &str) -> Result<String, Refusal> {
     let name = if name.is_empty() { "sandbox" } else { name };
-    let allowed = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'.';
-    if name.len() > 64 || !name.bytes().all(allowed) {
+    let is_plain = name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'.');
+    if name.len() > 64 || !is_plain {
         return Err(Refusal::invalid(format!(
             "invalid hostname `{name}`: use at most 64 letters, digits, dots and hyphens"
         )));

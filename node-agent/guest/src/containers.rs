@@ -66,7 +66,7 @@ pub(crate) struct Prepared {
     socket_folder: OwnedFd,
     log: std::fs::File,
     /// The paths that were created in the image, which are not the workload's changes.
-    pub(crate) made: Vec<Vec<u8>>,
+    pub(crate) created_paths: Vec<Vec<u8>>,
 }
 
 /// Prepares the mounted root for containers, after [`delegate_cgroups`]. Blocks.
@@ -75,15 +75,12 @@ pub(crate) fn prepare(
     certificates: &[u8],
     settings: &Settings,
 ) -> Result<Prepared, Refusal> {
-    let failed = |what: &'static str| move |error: io::Error| Refusal::io(what, &error);
-    disk::mount(spec.disk_mib).map_err(failed("cannot mount the Docker disk"))?;
+    disk::mount(spec.disk_mib)
+        .map_err(|error| Refusal::io("cannot mount the Docker disk", &error))?;
+
     let path = search_path(&settings.env);
-    let find = |name: &str| {
-        let mut candidates = path.split(':').map(|folder| format!("{folder}/{name}"));
-        candidates.find(|file| settings.files.exists(file))
-    };
-    let has_podman = find("podman").is_some();
-    let program = match find("dockerd") {
+    let has_podman = find_program("podman", &path, settings).is_some();
+    let program = match find_program("dockerd", &path, settings) {
         None if has_podman => Program::Podman,
         // A sandbox that has run before must start, or its files would be out of reach.
         None if !disk::was_used() => {
@@ -94,25 +91,44 @@ pub(crate) fn prepare(
         }
         None | Some(_) => Program::Dockerd,
     };
+
     modules::preload();
-    let set_up = || {
-        let mut made = machine::mount()?;
-        made.extend(disk::bind()?);
-        let wrapped = runtime::install(certificates, find)?;
-        if has_podman || find("buildah").is_some() {
-            made.push(config::install_for_podman(&wrapped)?);
-        }
-        let socket_folder = make_folder("/var/run")?;
-        made.push("/var/run");
-        Ok(Prepared {
-            program,
-            path: format!("{}:{path}", runtime::WRAPPERS),
-            socket_folder,
-            log: log::create()?,
-            made: made.into_iter().map(Vec::from).collect(),
-        })
-    };
-    set_up().map_err(failed("cannot prepare the sandbox for containers"))
+    set_up(program, has_podman, &path, certificates, settings)
+        .map_err(|error| Refusal::io("cannot prepare the sandbox for containers", &error))
+}
+
+/// Creates the mounts and files that the engine needs. `path` is the search path for programs.
+fn set_up(
+    program: Program,
+    has_podman: bool,
+    path: &str,
+    certificates: &[u8],
+    settings: &Settings,
+) -> io::Result<Prepared> {
+    let mut created_paths = machine::mount()?;
+    created_paths.extend(disk::bind()?);
+
+    let wrapped = runtime::install(certificates, |name| find_program(name, path, settings))?;
+    if has_podman || find_program("buildah", path, settings).is_some() {
+        created_paths.push(config::install_for_podman(&wrapped)?);
+    }
+
+    let socket_folder = make_folder("/var/run")?;
+    created_paths.push("/var/run");
+
+    Ok(Prepared {
+        program,
+        path: format!("{}:{path}", runtime::WRAPPERS),
+        socket_folder,
+        log: log::create()?,
+        created_paths: created_paths.into_iter().map(Vec::from).collect(),
+    })
+}
+
+/// Returns the first file of this name in the directories of a search path in the sandbox.
+fn find_program(name: &str, path: &str, settings: &Settings) -> Option<String> {
+    let mut candidates = path.split(':').map(|folder| format!("{folder}/{name}"));
+    candidates.find(|file| settings.files.exists(file))
 }
 
 /// Returns the sandbox's PATH followed by the default one, because a user's often lacks /usr/sbin.

@@ -78,11 +78,14 @@ where
     if open.path.is_empty() || open.path.len() > PATH_MAX || open.path.contains(&0) {
         return Err(Refusal::invalid("the path is empty, too long, or contains a NUL byte"));
     }
+
+    // A relative path starts at the workspace folder.
     let path = match open.path.first() {
         Some(b'/') => open.path.clone(),
         _ => [copier.folder, b"/", &open.path].concat(),
     };
     let job = Job { root: copier.root.to_owned(), path, user: copier.user };
+
     match open.direction() {
         CopyDirection::FromSandbox if open.incremental => send_changes(job, reader, writer).await,
         CopyDirection::ToSandbox if open.incremental => {
@@ -202,6 +205,7 @@ async fn from_sandbox<W: AsyncWrite + Unpin>(
         archive.finish().map_err(|error| Refusal::io("the copy stream failed", &error))?;
         Ok(totals)
     })?;
+
     while let Some(piece) = pieces.recv().await {
         let frame = Frame::raw(FrameKind::CopyData, piece);
         if writer.send(&frame).await.is_err() {
@@ -213,7 +217,7 @@ async fn from_sandbox<W: AsyncWrite + Unpin>(
     ended(work).await
 }
 
-/// Held shared by copies into the sandbox, and exclusively during a save.
+/// Locked for reading by copies into the sandbox, and for writing during a save.
 static WRITING: RwLock<()> = RwLock::const_new(());
 
 /// Time for which a save waits for copies in progress.
@@ -221,7 +225,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Blocks copies into the sandbox until the guard is dropped. Returns `None` if a running copy does
 /// not finish in time.
-pub(crate) async fn hold() -> Option<impl Drop + Send> {
+pub(crate) async fn pause() -> Option<impl Drop + Send> {
     timeout(LOCK_TIMEOUT, WRITING.write()).await.ok()
 }
 
@@ -234,6 +238,7 @@ async fn to_sandbox<R: AsyncRead + Unpin>(
     let (pieces, mut archive) = archive_reader();
     let name = item_name(open)?;
     let make = !open.must_exist;
+
     let mut work = job.spawn(move |base, path| {
         let place = base.place(path, name.as_deref(), make);
         let place = place.map_err(|error| cannot("write to", path, &error))?;
@@ -241,6 +246,8 @@ async fn to_sandbox<R: AsyncRead + Unpin>(
         archive.drain().map_err(|error| Refusal::io("the copy stream failed", &error))?;
         Ok(totals)
     })?;
+
+    // Feed the archive to the thread. An empty frame marks its end.
     loop {
         tokio::select! {
             frame = reader.next() => match frame {
@@ -260,6 +267,7 @@ async fn to_sandbox<R: AsyncRead + Unpin>(
             ended = &mut work => return ended.unwrap_or_else(|_| Err(died())),
         }
     }
+
     drop(pieces);
     ended(work).await
 }
@@ -306,18 +314,15 @@ impl Job {
         work: impl FnOnce(&Base, &[u8]) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<oneshot::Receiver<Result<T, Refusal>>, Refusal> {
         let (sender, receiver) = oneshot::channel();
-        let run = move || {
+        let thread = std::thread::Builder::new().name("copy".into()).spawn(move || {
             let result = self.base().and_then(|base| {
                 become_user(&self.user)
                     .map_err(|error| Refusal::io("cannot become the sandbox's user", &error))?;
                 work(&base, &self.path)
             });
             let _ = sender.send(result);
-        };
-        std::thread::Builder::new()
-            .name("copy".into())
-            .spawn(run)
-            .map_err(|error| Refusal::io("cannot start a thread for the copy", &error))?;
+        });
+        thread.map_err(|error| Refusal::io("cannot start a thread for the copy", &error))?;
         Ok(receiver)
     }
 
@@ -336,11 +341,13 @@ fn become_user(user: &User) -> io::Result<()> {
     let uid = Uid::from_raw(user.uid);
     let gid = Gid::from_raw(user.gid);
     if !rustix::process::geteuid().is_root() {
-        return match rustix::process::geteuid() == uid {
-            true => Ok(()),
-            false => Err(io::ErrorKind::PermissionDenied.into()),
-        };
+        if rustix::process::geteuid() == uid {
+            return Ok(());
+        }
+        return Err(io::ErrorKind::PermissionDenied.into());
     }
+
+    // The user id changes last, because only root may change its groups.
     let groups: Vec<Gid> = user.groups.iter().copied().map(Gid::from_raw).collect();
     rustix::thread::set_thread_groups(&groups)?;
     rustix::thread::set_thread_res_gid(gid, gid, gid)?;

@@ -36,13 +36,18 @@ impl RootFiles {
     pub(crate) fn exists(&self, path: &str) -> bool {
         let flags = OFlags::PATH | OFlags::CLOEXEC;
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-        let open = |root| rustix::fs::openat2(root, path, flags, Mode::empty(), resolve);
-        self.0.as_deref().is_some_and(|root| open(root).is_ok())
+        self.root().is_some_and(|root| {
+            rustix::fs::openat2(root, path, flags, Mode::empty(), resolve).is_ok()
+        })
     }
 
     /// Returns whether an absolute path leads to a regular file that some user may execute.
     pub(crate) fn is_executable(&self, path: &[u8]) -> bool {
-        let Some(root) = self.root().filter(|_| path.starts_with(b"/")) else { return false };
+        let Some(root) = self.root() else { return false };
+        if !path.starts_with(b"/") {
+            return false;
+        }
+
         let flags = OFlags::PATH | OFlags::CLOEXEC;
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
         let file = rustix::fs::openat2(root, path, flags, Mode::empty(), resolve);
@@ -71,6 +76,7 @@ impl RootFiles {
             Err(rustix::io::Errno::NOENT) => return Ok(Vec::new()),
             Err(error) => return Err(error.into()),
         };
+
         if FileType::from_raw_mode(rustix::fs::fstat(&file)?.st_mode) != FileType::RegularFile {
             return Ok(Vec::new());
         }
@@ -85,6 +91,7 @@ pub fn complete(mut user: User, files: &RootFiles) -> io::Result<User> {
     if user.groups.len() > GROUPS_MAX {
         user.groups.truncate(GROUPS_MAX);
     }
+
     if user.name.is_empty() || user.home.is_empty() || user.shell.is_empty() {
         let passwd = files.read("etc/passwd")?;
         if let Some(entry) = accounts(&passwd).find(|entry| entry.uid == user.uid) {
@@ -99,6 +106,7 @@ pub fn complete(mut user: User, files: &RootFiles) -> io::Result<User> {
             }
         }
     }
+
     fill(&mut user);
     Ok(user)
 }
@@ -113,11 +121,10 @@ pub fn of_image(spec: &str, files: &RootFiles) -> Result<User, Refusal> {
 
 /// Resolves `user[:group]` as Docker does.
 pub(crate) fn lookup(spec: &str, files: &RootFiles) -> Result<User, Refusal> {
-    let read = |path: &str| {
-        files.read(path).map_err(|error| Refusal::io(format!("cannot read /{path}"), &error))
-    };
-    let passwd = read("etc/passwd")?;
-    let group = read("etc/group")?;
+    let passwd =
+        files.read("etc/passwd").map_err(|error| Refusal::io("cannot read /etc/passwd", &error))?;
+    let group =
+        files.read("etc/group").map_err(|error| Refusal::io("cannot read /etc/group", &error))?;
     resolve(spec, &passwd, &group)
 }
 
@@ -127,6 +134,8 @@ fn resolve(spec: &str, passwd: &[u8], group: &[u8]) -> Result<User, Refusal> {
         None => (spec, None),
     };
     let name = if name.is_empty() { "0" } else { name };
+
+    // A name takes precedence over an id that is spelled the same.
     let number = id_without_entry(name);
     let entry = accounts(passwd)
         .find(|entry| entry.name == name.as_bytes())
@@ -147,11 +156,13 @@ fn resolve(spec: &str, passwd: &[u8], group: &[u8]) -> Result<User, Refusal> {
             )));
         }
     };
+
     match group_name {
         // As in Docker, an explicit group replaces the supplementary groups.
         Some(wanted) => user.gid = group_id(wanted, group)?,
         None => user.groups = member_of(&user.name, group),
     }
+
     // The primary group is also a supplementary one, so that a setgid program cannot drop it.
     user.groups.retain(|&gid| gid != user.gid);
     user.groups.insert(0, user.gid);
@@ -166,8 +177,8 @@ fn id_without_entry(name: &str) -> Option<u32> {
 }
 
 fn group_id(wanted: &str, group: &[u8]) -> Result<u32, Refusal> {
-    let found = groups(group).find(|(name, _, _)| *name == wanted.as_bytes());
-    match (found, id_without_entry(wanted)) {
+    let entry = groups(group).find(|(name, _, _)| *name == wanted.as_bytes());
+    match (entry, id_without_entry(wanted)) {
         (Some((_, gid, _)), _) | (None, Some(gid)) => Ok(gid),
         (None, None) => Err(Refusal::invalid(format!(
             "group `{wanted}` is not in the sandbox's /etc/group: use a name from it, or a GID"
@@ -176,8 +187,11 @@ fn group_id(wanted: &str, group: &[u8]) -> Result<u32, Refusal> {
 }
 
 fn member_of(name: &str, group: &[u8]) -> Vec<u32> {
+    if name.is_empty() {
+        return Vec::new();
+    }
+
     groups(group)
-        .filter(|_| !name.is_empty())
         .filter(|(_, _, members)| members.split(|&b| b == b',').any(|m| m == name.as_bytes()))
         .map(|(_, gid, _)| gid)
         .take(GROUPS_MAX)

@@ -47,7 +47,7 @@ impl Dialler {
     /// Connects to a port of the sandbox's loopback, IPv4 first.
     pub(crate) async fn dial(&self, port: u16) -> Result<TcpStream, Refusal> {
         let mut first_error = None;
-        let late = timeout(CONNECT_TIMEOUT, async {
+        let attempt = timeout(CONNECT_TIMEOUT, async {
             for ip in [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)] {
                 match self.connect(SocketAddr::new(ip, port)).await {
                     Ok(stream) => return Some(stream),
@@ -56,7 +56,8 @@ impl Dialler {
             }
             None
         });
-        match late.await {
+
+        match attempt.await {
             Ok(Some(stream)) => {
                 // Disable Nagle's algorithm so that small writes are not delayed.
                 let _ = stream.set_nodelay(true);
@@ -72,13 +73,15 @@ impl Dialler {
 
     async fn connect(&self, address: SocketAddr) -> io::Result<TcpStream> {
         let port_lock = self.port_lock(address.port());
-        let held = port_lock.lock().await;
+        let guard = port_lock.lock().await;
         wait_for_room(address).await;
+
+        // Let others try if this connect takes long, but keep waiting for it.
         let mut connecting = pin!(TcpStream::connect(address));
         match timeout(PORT_LOCK_TIMEOUT, &mut connecting).await {
             Ok(connected) => connected,
             Err(_) => {
-                drop(held);
+                drop(guard);
                 connecting.await
             }
         }
@@ -89,6 +92,7 @@ impl Dialler {
         if let Some(port_lock) = locks.get(&port).and_then(Weak::upgrade) {
             return port_lock;
         }
+
         locks.retain(|_, port_lock| port_lock.strong_count() > 0);
         let port_lock = Arc::default();
         locks.insert(port, Arc::downgrade(&port_lock));
@@ -101,6 +105,7 @@ pub(crate) async fn dial_unix(root: PathBuf, path: Vec<u8>) -> Result<UnixStream
     if !path.starts_with(b"/") || path.len() > PATH_MAX || path.contains(&0) {
         return Err(Refusal::invalid("a socket's path must be absolute, and at most 4095 bytes"));
     }
+
     let shown = String::from_utf8_lossy(&path).into_owned();
     let connecting = async {
         // The lookup may block on a remote image.
@@ -111,6 +116,8 @@ pub(crate) async fn dial_unix(root: PathBuf, path: Vec<u8>) -> Result<UnixStream
             rustix::fs::openat2(&root, &path[..], flags, Mode::empty(), resolve)
         });
         let socket = socket.await??;
+
+        // Connecting through the descriptor keeps the path from being resolved in the agent's root.
         loop {
             match UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd())).await {
                 // The accept queue is full.
@@ -121,6 +128,7 @@ pub(crate) async fn dial_unix(root: PathBuf, path: Vec<u8>) -> Result<UnixStream
             }
         }
     };
+
     let connected: io::Result<UnixStream> =
         timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|late| Err(late.into()));
     connected.map_err(|error| match error.kind() {

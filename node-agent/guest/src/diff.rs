@@ -58,6 +58,7 @@ where
         // The client sends nothing more, so it has disconnected or violated the protocol.
         _ = reader.next() => return,
     };
+
     let _ = match done {
         Ok(done) => writer.send_message(FrameKind::DiffDone, &done).await,
         Err(refusal) => writer.send_message(FrameKind::Error, &refusal.to_message()).await,
@@ -69,7 +70,7 @@ async fn stream_changes<W: AsyncWrite + Unpin>(
     trees: Trees,
     writer: &mut FrameWriter<W>,
 ) -> Result<DiffDone, Refusal> {
-    let (parts, mut waiting) = mpsc::channel(QUEUE_MAX);
+    let (parts, mut queued_parts) = mpsc::channel(QUEUE_MAX);
     let (ended, end) = oneshot::channel();
     std::thread::Builder::new()
         .name("diff".into())
@@ -77,15 +78,18 @@ async fn stream_changes<W: AsyncWrite + Unpin>(
             let _ = ended.send(trees.compare(parts));
         })
         .map_err(|error| Refusal::io("cannot start a thread for the comparison", &error))?;
-    while let Some(part) = waiting.recv().await {
+
+    while let Some(part) = queued_parts.recv().await {
         if writer.send(&part).await.is_err() {
             break;
         }
     }
+
     // Unblock the thread if it is still sending.
-    drop(waiting);
-    let died = || Refusal::new(StreamErrorCode::Internal, "the comparison's thread died");
-    end.await.unwrap_or_else(|_| Err(died()))
+    drop(queued_parts);
+    end.await.unwrap_or_else(|_| {
+        Err(Refusal::new(StreamErrorCode::Internal, "the comparison's thread died"))
+    })
 }
 
 impl Trees {
@@ -103,8 +107,10 @@ impl Trees {
         let upper = self.open(&self.upper)?;
         let below = self.open(&self.below)?;
         let own = self.agent_paths()?;
+
         let mut batcher = Batcher::new(parts);
         walk(&upper, &below, &own, &mut batcher).map_err(|error| refusal(&error))?;
+
         let before = RootFiles::beneath(below);
         let now = RootFiles::beneath(self.open(&self.root)?);
         let packages = packages_changed(&before, &now)
@@ -113,6 +119,7 @@ impl Trees {
             batcher.part.packages = packages.iter().map(package).collect();
             batcher.send().map_err(|error| refusal(&error))?;
         }
+
         batcher.send().map_err(|error| refusal(&error))?;
         Ok(batcher.done)
     }
@@ -146,20 +153,22 @@ struct Batcher {
     parts: mpsc::Sender<Frame>,
     part: DiffPart,
     paths_len: usize,
-    sent: Instant,
+    last_sent: Instant,
     done: DiffDone,
 }
 
 impl Batcher {
     fn new(parts: mpsc::Sender<Frame>) -> Self {
         let (part, done) = Default::default();
-        Self { parts, part, paths_len: 0, sent: Instant::now(), done }
+        Self { parts, part, paths_len: 0, last_sent: Instant::now(), done }
     }
 
     fn send(&mut self) -> Result<(), WalkError> {
         let mut part = std::mem::take(&mut self.part);
         part.looked_at = self.done.looked_at;
-        (self.paths_len, self.sent) = (0, Instant::now());
+        self.paths_len = 0;
+        self.last_sent = Instant::now();
+
         let frame = Frame::message(FrameKind::DiffPart, &part);
         self.parts.blocking_send(frame).map_err(|_| WalkError::Stopped)
     }
@@ -169,10 +178,9 @@ impl Visitor for Batcher {
     fn change(&mut self, change: Change, _: Option<&OpenFile>) -> Result<(), WalkError> {
         self.paths_len += change.path.len();
         self.part.changes.push(file(change));
-        match self.part.changes.len() >= CHANGES_MAX || self.paths_len >= PATHS_MAX {
-            true => self.send(),
-            false => Ok(()),
-        }
+
+        let is_full = self.part.changes.len() >= CHANGES_MAX || self.paths_len >= PATHS_MAX;
+        if is_full { self.send() } else { Ok(()) }
     }
 
     fn ancestor(&mut self, _: &[u8], _: &OpenFile) -> Result<(), WalkError> {
@@ -181,10 +189,7 @@ impl Visitor for Batcher {
 
     fn progress(&mut self, new: bool) -> Result<(), WalkError> {
         self.done.looked_at += u64::from(new);
-        match self.sent.elapsed() >= FLUSH_INTERVAL {
-            true => self.send(),
-            false => Ok(()),
-        }
+        if self.last_sent.elapsed() >= FLUSH_INTERVAL { self.send() } else { Ok(()) }
     }
 
     fn excluded(&mut self, why: Excluded) {

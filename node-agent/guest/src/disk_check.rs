@@ -51,29 +51,41 @@ impl Condition {
     }
 
     fn of(superblock: &[u8; 1024]) -> Self {
-        let word =
-            |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| superblock[at + byte]));
-        let magic = word(56) & 0xffff;
-        let state = word(56) >> 16;
-        let block_shift = word(24);
+        let magic = word(superblock, 56) & 0xffff;
+        let state = word(superblock, 56) >> 16;
+        let block_shift = word(superblock, 24);
         if magic != MAGIC || state & STATE_ERRORS != 0 || block_shift > 6 {
             return Self::Damaged;
         }
-        match (word(92) & HAS_JOURNAL != 0, state & STATE_VALID != 0) {
+
+        let has_journal = word(superblock, 92) & HAS_JOURNAL != 0;
+        let is_valid = state & STATE_VALID != 0;
+        match (has_journal, is_valid) {
             (true, true) => return Self::Sound,
             (true, false) => return Self::Damaged,
             (false, false) => return Self::Unchecked,
             (false, true) => {}
         }
-        let count = |low: usize, high: usize| u64::from(word(high)) << 32 | u64::from(word(low));
-        let blocks = count(4, 336);
-        let free_blocks = count(12, 344);
+
+        let blocks = block_count(superblock, 4, 336);
+        let free_blocks = block_count(superblock, 12, 344);
         let available = free_blocks.saturating_sub((blocks / 50).min(RESERVED_BLOCKS_MAX));
-        let mib = |blocks: u64| blocks >> (10 - block_shift);
+
         // The journal leaves at least half of the available space to the workload.
-        let room_mib = journal_mib(mib(blocks)).min(mib(available) / 2);
+        let blocks_per_mib = 1 << (10 - block_shift);
+        let room_mib = journal_mib(blocks / blocks_per_mib).min(available / blocks_per_mib / 2);
         if room_mib < JOURNAL_MIB_MIN { Self::Full } else { Self::NoJournal { room_mib } }
     }
+}
+
+/// Reads the 32-bit field at an offset of the superblock.
+fn word(superblock: &[u8; 1024], at: usize) -> u32 {
+    u32::from_le_bytes(std::array::from_fn(|byte| superblock[at + byte]))
+}
+
+/// Reads a 64-bit count, whose halves are at separate offsets of the superblock.
+fn block_count(superblock: &[u8; 1024], low: usize, high: usize) -> u64 {
+    u64::from(word(superblock, high)) << 32 | u64::from(word(superblock, low))
 }
 
 /// Records the condition of one of the disk's file systems.
@@ -98,6 +110,7 @@ pub(crate) fn check(configure: &GuestConfigure, kernel: Kernel) -> io::Result<()
             record(Condition::read(&disk, offset)?);
         }
     }
+
     match worst() {
         Condition::Damaged => Err(io::Error::other("its file system is damaged")),
         Condition::NoJournal { .. } | Condition::Unchecked if configure.require_journal => {

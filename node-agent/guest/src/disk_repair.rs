@@ -1,5 +1,5 @@
 //! Repairs a sandbox's disk with e2fsck and gives it a journal, in a guest that runs no workload.
-//! The disk is a copy, and the only layer holds the node's own e2fsprogs.
+//! The disk is a copy, and the only layer contains the node's own e2fsprogs.
 //!
 //! The next boot of the sandbox deals with the results: files that vanished or lost their names.
 
@@ -43,8 +43,11 @@ pub(crate) fn run(configure: &GuestConfigure, kernel: Kernel) -> io::Result<Disk
         Kernel::Shared => Disks::prepared(1)?,
     };
     disks.mount("layer0", Path::new(TOOLS), ("squashfs", MountFlags::RDONLY, ""))?;
+
     let mut report = DiskRepair::default();
     repair(disks.get("upper")?, "", &mut report)?;
+
+    // The Docker disk and the named disks are reached through loop devices, which need a module.
     if kernel == Kernel::Own && (configure.docker.is_some() || !configure.disks.is_empty()) {
         containers::enable_modules()?;
     }
@@ -52,6 +55,7 @@ pub(crate) fn run(configure: &GuestConfigure, kernel: Kernel) -> io::Result<Disk
         let device = containers::attach_disk(docker.disk_mib)?;
         repair(&device.path, "Docker disk: ", &mut report)?;
     }
+
     for (number, disk) in configure.disks.iter().enumerate() {
         let label = format!("disk at {}: ", disk.path);
         if kernel == Kernel::Own {
@@ -61,18 +65,22 @@ pub(crate) fn run(configure: &GuestConfigure, kernel: Kernel) -> io::Result<Disk
             repair(&device, &label, &mut report)?;
         }
     }
+
     Ok(report)
 }
 
 fn repair(device: &Path, label: &str, report: &mut DiskRepair) -> io::Result<()> {
+    // A read-only pass tells whether the file system is damaged at all.
     let (code, _) = run_tool("e2fsck", &["-fn"], device)?;
     if FOUND_ERRORS.contains(&code) {
         // If the repair fails, the node must not start the sandbox.
         disk_check::record(Condition::Damaged);
     }
+
     // Outdated totals of free blocks and inodes are no damage, and their correction is not reported.
     let mut unreported = DiskRepair::default();
     check_until_clean(device, label, if code == 0 { &mut unreported } else { report })?;
+
     if let Condition::NoJournal { room_mib } = Condition::read(&File::open(device)?, 0)? {
         let size = format!("size={room_mib}");
         let (code, output) = run_tool("tune2fs", &["-O", "has_journal", "-J", &size], device)?;
@@ -82,6 +90,7 @@ fn repair(device: &Path, label: &str, report: &mut DiskRepair) -> io::Result<()>
         report.journal_added = true;
         check_until_clean(device, label, report)?;
     }
+
     File::open(device)?.sync_all()
 }
 
@@ -92,10 +101,12 @@ fn check_until_clean(device: &Path, label: &str, report: &mut DiskRepair) -> io:
         if code == 0 {
             return Ok(());
         }
+
         passes += 1;
         if code & FAILED != 0 || passes == PASSES_MAX {
             return Err(failure("e2fsck", &output));
         }
+
         report.repaired = true;
         for problem in problems(&output) {
             report.problem_count = report.problem_count.saturating_add(1);
@@ -114,15 +125,20 @@ fn run_tool(name: &str, arguments: &[&str], device: &Path) -> io::Result<(i32, S
     if loader.exists() {
         command.args(["--library-path", TOOLS]).arg(&program);
     }
+
     let (mut reader, writer) = io::pipe()?;
     command.args(arguments).arg(device).env_clear().env("EXT2FS_NO_MTAB_OK", "1");
     let mut child =
         command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer).spawn()?;
-    // The command holds the writing end of the pipe.
+
+    // The command owns the writing end of the pipe, which must be closed for the reads to end.
     drop(command);
+
+    // Discard the output beyond the limit, so that the program does not block on a full pipe.
     let mut output = Vec::new();
     (&mut reader).take(OUTPUT_MAX).read_to_end(&mut output)?;
     io::copy(&mut reader, &mut io::sink())?;
+
     let status = child.wait()?;
     let code = status.code().ok_or_else(|| {
         io::Error::other(format!("{name} ended with {status}; it may need more memory"))
@@ -134,7 +150,6 @@ fn run_tool(name: &str, arguments: &[&str], device: &Path) -> io::Result<(i32, S
 fn problems(output: &str) -> Vec<String> {
     let mut problems = Vec::new();
     let mut words = Vec::new();
-    let is_heading = |line: &str| line.starts_with("Pass ") || line.starts_with("e2fsck 1.");
     for line in output.lines().filter(|line| !is_heading(line)) {
         words.extend(line.split_whitespace());
         if line.ends_with("? yes") {
@@ -142,6 +157,11 @@ fn problems(output: &str) -> Vec<String> {
         }
     }
     problems
+}
+
+/// Returns whether a line of e2fsck's output names its version or a pass.
+fn is_heading(line: &str) -> bool {
+    line.starts_with("Pass ") || line.starts_with("e2fsck 1.")
 }
 
 /// Returns an error with the end of a program's output.

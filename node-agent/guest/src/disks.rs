@@ -41,15 +41,18 @@ impl Disks {
                 "{layers} layers; at most {LAYERS_MAX} are supported"
             )));
         }
+
         let needed: Vec<_> = ["upper".to_owned()]
             .into_iter()
             .chain((0..layers).map(|index| format!("layer{index}")))
             .collect();
+
+        // After a warm start, the disks are hot-plugged and may not have appeared yet.
         let poll = Poll::new(HOTPLUG_TIMEOUT, POLL_INTERVAL);
         loop {
             let wanted = needed.iter().cloned().chain(["modules".to_owned()]).collect();
-            let bind = |device: &str| fs::write(BIND, device);
-            let disks = Self::attach_from(Path::new(DEVICES), wanted, bind)?;
+            let disks =
+                Self::attach_from(Path::new(DEVICES), wanted, |device| fs::write(BIND, device))?;
             if needed.iter().all(|serial| disks.has(serial)) || !poll.pause() {
                 return Ok(disks);
             }
@@ -69,9 +72,11 @@ impl Disks {
                 "{layers} layers; at most {LAYERS_MAX} are supported"
             )));
         }
-        let folder = |name: &str| Path::new(process::PREPARED).join(name);
-        let layers = (0..layers).map(|index| (format!("layer{index}"), folder(&index.to_string())));
-        let upper = ("upper".to_owned(), folder("upper"));
+
+        let folder = Path::new(process::PREPARED);
+        let layers =
+            (0..layers).map(|index| (format!("layer{index}"), folder.join(index.to_string())));
+        let upper = ("upper".to_owned(), folder.join("upper"));
         Ok(Self(layers.chain([upper]).collect()))
     }
 
@@ -104,26 +109,29 @@ impl Disks {
         mut wanted: Vec<String>,
         bind: impl Fn(&str) -> io::Result<()>,
     ) -> io::Result<Self> {
-        let mut found = BTreeMap::new();
+        let mut disks = BTreeMap::new();
         for device in self::devices(devices, BLOCK)? {
             if wanted.is_empty() {
                 break;
             }
+
             let folder = devices.join(&device).join("block");
-            // If the disk is bound already, or is being bound, a bind fails once the disk is complete.
+            // A disk's serial is only visible once it is bound. Binding fails for a disk that is bound
+            // already, or that another caller is binding. Its block device then exists, so carry on.
             if let Err(error) = bind(&device)
                 && !folder.exists()
             {
                 return Err(io::Error::new(error.kind(), format!("disk {device}: {error}")));
             }
+
             let Disk { serial, name, is_empty } = describe(&folder)?;
             let Some(at) = wanted.iter().position(|wanted| *wanted == serial) else { continue };
             wanted.swap_remove(at);
             if !is_empty {
-                found.insert(serial, Path::new("/dev").join(name));
+                disks.insert(serial, Path::new("/dev").join(name));
             }
         }
-        Ok(Self(found))
+        Ok(Self(disks))
     }
 }
 
@@ -141,6 +149,7 @@ pub(crate) fn devices(devices: &Path, wanted: &str) -> io::Result<Vec<String>> {
             numbers.push(number);
         }
     }
+
     numbers.sort_unstable();
     Ok(numbers.into_iter().map(|number: u32| format!("virtio{number}")).collect())
 }
@@ -148,15 +157,19 @@ pub(crate) fn devices(devices: &Path, wanted: &str) -> io::Result<Vec<String>> {
 struct Disk {
     serial: String,
     name: String,
-    /// Whether the slot holds no disk.
+    /// Whether the slot has no disk.
     is_empty: bool,
 }
 
 /// Reads the properties of a bound block device.
 fn describe(folder: &Path) -> io::Result<Disk> {
-    let missing =
-        || io::Error::new(io::ErrorKind::NotFound, "a bound virtio device has no block device");
-    let entry = fs::read_dir(folder)?.next().ok_or_else(missing)??;
+    let Some(entry) = fs::read_dir(folder)?.next().transpose()? else {
+        return Err(io::Error::new(
+            io::ErrorKind::NotFound,
+            "a bound virtio device has no block device",
+        ));
+    };
+
     let serial = fs::read_to_string(entry.path().join("serial"))?.trim_end().to_owned();
     let is_empty = fs::read_to_string(entry.path().join("size"))?.trim() == "0";
     Ok(Disk { serial, name: entry.file_name().to_string_lossy().into_owned(), is_empty })

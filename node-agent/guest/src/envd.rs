@@ -77,23 +77,28 @@ impl Envd {
 
     async fn respond(&self, request: Request) -> Response {
         self.startup.begin();
+
         let method = request.method().clone();
         let uri = request.uri().clone();
-        let route = (method.as_str(), uri.path());
-        let rpc = |service| uri.path().strip_prefix(service).filter(|_| method == "POST");
-        if let Some(name) = rpc("/process.Process/") {
-            return self.processes.call(name, request).await;
+
+        if method == "POST" {
+            if let Some(name) = uri.path().strip_prefix("/process.Process/") {
+                return self.processes.call(name, request).await;
+            }
+            if let Some(name) = uri.path().strip_prefix("/filesystem.Filesystem/") {
+                return self.files.call(name, request).await;
+            }
         }
-        if let Some(name) = rpc("/filesystem.Filesystem/") {
-            return self.files.call(name, request).await;
-        }
-        let no_content = || connect::empty(StatusCode::NO_CONTENT);
-        let response = match route {
-            ("GET", "/health") => Ok(no_content()),
+
+        let response = match (method.as_str(), uri.path()) {
+            ("GET", "/health") => Ok(connect::empty(StatusCode::NO_CONTENT)),
+
             ("GET", "/envs") => Ok(connect::json(StatusCode::OK, &serde_json::json!(self.envs()))),
             ("GET" | "HEAD", "/files") => self.files.download(request).await,
             ("POST", "/files") => self.files.upload(request).await,
-            ("POST", "/init") => self.init(request).await.map(|()| no_content()),
+            ("POST", "/init") => {
+                self.init(request).await.map(|()| connect::empty(StatusCode::NO_CONTENT))
+            }
             (method, path) => Err(Error::unsupported(format!("`{method} {path}`"))),
         };
         response.unwrap_or_else(|error| connect::json(error.status(), &error.to_rest()))
@@ -125,19 +130,24 @@ where
         let _ = writer.finish().await;
         return;
     };
+
     if writer.send_message(FrameKind::EgressOpened, &EgressOpened {}).await.is_err() {
         return;
     }
+
+    // The rest of the stream is HTTP, whose first bytes the frame reader may have buffered.
     let (reader, buffered) = reader.into_parts();
     let stream = tokio::io::join(Cursor::new(buffered).chain(reader), writer.into_inner());
-    let respond =
-        |request| Box::pin(async move { Ok::<_, Infallible>(envd.respond(request).await) });
+    let service = service_fn(|request| {
+        Box::pin(async move { Ok::<_, Infallible>(envd.respond(request).await) })
+    });
+
     // An error is the client's own, or means that it has left.
     let _ = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
         .max_buf_size(BUFFER_MAX)
         .auto_date_header(false)
-        .serve_connection(TokioIo::new(stream), service_fn(respond))
+        .serve_connection(TokioIo::new(stream), service)
         .await;
 }

@@ -94,31 +94,32 @@ pub(crate) struct Etc {
 impl Etc {
     /// Opens the trees. Without an `image`, nothing is inherited.
     pub(crate) fn open(root: &Path, upper: &Path, image: Option<&Path>) -> io::Result<Self> {
-        let open = |path: &Path| File::open(path).map(|tree| RootFiles::beneath(tree.into()));
         Ok(Self {
-            root: open(root)?,
-            upper: open(upper)?,
-            image: image.map(open).transpose()?.unwrap_or_default(),
+            root: open_tree(root)?,
+            upper: open_tree(upper)?,
+            image: image.map(open_tree).transpose()?.unwrap_or_default(),
         })
     }
 
     /// Puts the `generated` lines into a file, in place of those of an earlier call.
     pub(crate) fn install(&self, file: EtcFile, generated: &[u8]) -> io::Result<()> {
         let previous = fs::read(record(file.0)).unwrap_or_default();
+
         // A crash soon after the first boot leaves both the file and its record empty.
         if file.entry(&self.upper).is_none_or(|entry| entry.st_size == 0 && previous.is_empty()) {
             let inherited = file.inherited(&self.image).unwrap_or_default();
             create(&self.root, file, &[generated, &inherited].concat())?;
-        } else if let Some(now) = file.read(&self.root) {
+        } else if let Some(current) = file.read(&self.root) {
             let text = match file.1 {
-                Kind::List => with_lines(&now, &previous, generated),
-                _ if previous == generated && !now.trim_ascii().is_empty() => now.clone(),
+                Kind::List => with_lines(&current, &previous, generated),
+                _ if previous == generated && !current.trim_ascii().is_empty() => current.clone(),
                 _ => generated.to_vec(),
             };
-            if text != now {
+            if text != current {
                 self.rewrite(file, &text)?;
             }
         }
+
         if previous == generated { Ok(()) } else { fs::write(record(file.0), generated) }
     }
 
@@ -127,18 +128,28 @@ impl Etc {
         let (folder, name) = gitconfig::IDENTITY.rsplit_once('/').unwrap_or_default();
         let identity = gitconfig::with_identity(identity, b"");
         root::replace_file(descriptor(&self.root)?, folder.as_bytes(), name, &identity)?;
+
         let copied = fs::read(record(IMAGE_GITCONFIG)).unwrap_or_default();
         let Some(image) = GITCONFIG.inherited(&self.image) else { return Ok(()) };
+
         // A local image changes between boots, and a copy that nobody has edited follows it.
-        let is_outdated = |entry: Stat| {
-            let own = || GITCONFIG.read(&self.upper).map(|now| gitconfig::without_include(&now));
-            image != copied && is_regular(&entry) && own().as_ref() == Some(&copied)
-        };
-        if GITCONFIG.entry(&self.upper).is_some_and(|entry| !is_outdated(entry)) {
+        let is_up_to_date = GITCONFIG.entry(&self.upper).is_some_and(|entry| {
+            let is_outdated = image != copied
+                && is_regular(&entry)
+                && self.own_gitconfig().as_ref() == Some(&copied);
+            !is_outdated
+        });
+        if is_up_to_date {
             return restore_git_include(&self.root);
         }
+
         create(&self.root, GITCONFIG, &[gitconfig::include(), image.clone()].concat())?;
         if image == copied { Ok(()) } else { fs::write(record(IMAGE_GITCONFIG), image) }
+    }
+
+    /// Returns the sandbox's copy of git's configuration, without the generated include.
+    fn own_gitconfig(&self) -> Option<Vec<u8>> {
+        GITCONFIG.read(&self.upper).map(|text| gitconfig::without_include(&text))
     }
 
     /// Replaces a file's content. A regular file keeps its inode, which containers may have mounted.
@@ -149,7 +160,7 @@ impl Etc {
         }
     }
 
-    /// Returns what the workload has made of each file, by path.
+    /// Returns the workload's changes to each file, by path.
     pub(crate) fn changes(&self) -> BTreeMap<Vec<u8>, Generated> {
         let files = [HOSTNAME, HOSTS, MACHINE_ID, RESOLV_CONF, GITCONFIG];
         files.map(|file| (file.path().into_bytes(), self.change(file))).into()
@@ -158,20 +169,22 @@ impl Etc {
     fn change(&self, file: EtcFile) -> Generated {
         let inherited = file.inherited(&self.image);
         let entry = file.entry(&self.upper).filter(is_regular);
-        let Some((entry, now)) = entry.and_then(|entry| Some((entry, file.read(&self.upper)?)))
+        let Some((entry, current)) = entry.and_then(|entry| Some((entry, file.read(&self.upper)?)))
         else {
             // The next boot generates a deleted file again.
             let is_deleted = file.1 != Kind::Git && file.entry(&self.root).is_none();
             let is_unchanged = is_deleted && inherited.is_some_and(|text| text.is_empty());
             return if is_unchanged { Generated::Unchanged } else { Generated::Replaced };
         };
+
         let own = match file.1 {
-            Kind::Git => gitconfig::without_include(&now),
-            _ => without_lines(&now, &fs::read(record(file.0)).unwrap_or_default()),
+            Kind::Git => gitconfig::without_include(&current),
+            _ => without_lines(&current, &fs::read(record(file.0)).unwrap_or_default()),
         };
+
         let is_as_created = entry.st_mode & 0o7777 == MODE && entry.st_uid == 0;
         match file.1 {
-            Kind::Git if own == now => Generated::Replaced,
+            Kind::Git if own == current => Generated::Replaced,
             _ if is_as_created && inherited.as_ref() == Some(&own) => Generated::Unchanged,
             Kind::List if !is_saved(&own) => Generated::Edited([SAVED, &own].concat()),
             _ => Generated::Edited(own),
@@ -186,11 +199,11 @@ pub(crate) fn restore_git_include(files: &RootFiles) -> io::Result<()> {
     if !files.exists(gitconfig::IDENTITY) {
         return Ok(());
     }
+
     let _restoring = RESTORING.lock();
-    let lacks_include = || GITCONFIG.read(files).is_some_and(|now| !gitconfig::has_include(&now));
     match GITCONFIG.entry(files) {
         None => overwrite(&open_new(files, GITCONFIG)?, &gitconfig::include()),
-        Some(entry) if is_regular(&entry) && lacks_include() => {
+        Some(entry) if is_regular(&entry) && lacks_include(files) => {
             let file = open(files, GITCONFIG, OFlags::empty())?;
             let mut text = gitconfig::include();
             if lease(&file) && ((&file).take(FILE_MAX).read_to_end(&mut text)? as u64) < FILE_MAX {
@@ -202,6 +215,10 @@ pub(crate) fn restore_git_include(files: &RootFiles) -> io::Result<()> {
     }
 }
 
+fn lacks_include(files: &RootFiles) -> bool {
+    GITCONFIG.read(files).is_some_and(|text| !gitconfig::has_include(&text))
+}
+
 /// Makes other processes wait to open a file until it is closed. Returns `false` if one has it open
 /// already, and so may be writing it. PID 1 ignores the SIGIO that announces a waiting process.
 #[expect(unsafe_code, reason = "F_SETLEASE has no safe form")]
@@ -209,6 +226,10 @@ fn lease(file: &File) -> bool {
     // SAFETY: an open descriptor and an integer argument.
     let result = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_WRLCK) };
     result == 0 || io::Error::last_os_error().kind() != io::ErrorKind::WouldBlock
+}
+
+fn open_tree(path: &Path) -> io::Result<RootFiles> {
+    Ok(RootFiles::beneath(File::open(path)?.into()))
 }
 
 fn record(name: &str) -> PathBuf {

@@ -58,9 +58,11 @@ struct State {
 fn with_state<T>(change: impl FnOnce(&mut State) -> T) -> T {
     let mut state = STATE.lock();
     let before = state.queue.version();
+
     let State { sensors, tracker, queue, .. } = &mut *state;
     let lost = sensors.as_mut().map_or(0, |it| it.drain(|record| tracker.take(&record, queue)));
     queue.count_dropped(FeedKind::Unspecified, lost);
+
     let result = change(&mut state);
     if state.queue.version() != before {
         CHANGED.send_replace(());
@@ -83,6 +85,7 @@ pub fn start(kernel: crate::boot::Kernel, network: &Network) {
             .map_err(|error| format!("the guest kernel cannot run the sensors: {error}")),
         crate::boot::Kernel::Shared => Err("`process` isolation".to_owned()),
     };
+
     with_state(|state| {
         state.tracker.network = Some(network.clone());
         match attached {
@@ -132,8 +135,10 @@ impl Command {
     ) -> Self {
         process.exec_id = key.to_vec();
         process.truncated = truncate_argv(&mut process.argv);
+
         let cgroup = cgroup.and_then(|it| rustix::fs::fstat(it).ok()).map_or(0, |it| it.st_ino);
         with_state(|state| state.tracker.commands.insert(cgroup, key.to_vec()));
+
         let exec_id = key.to_vec();
         let argv = process.argv.clone();
         let truncated = process.truncated;

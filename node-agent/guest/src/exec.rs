@@ -2,7 +2,7 @@
 //!
 //! A process outlives its client. A client that reconnects (`ExecResume`) continues from the
 //! offsets that it names, with no loss or duplication. One task per direction owns each descriptor.
-//! These tasks and the client attachments share the exec's state under a briefly held lock, and
+//! These tasks and the client attachments share the exec's state under a short-lived lock, and
 //! signal changes through a watch channel.
 
 mod attach;
@@ -159,14 +159,14 @@ impl Exec {
         .await
     }
 
-    /// Waits until `found` returns `Some` for the state. Cancel-safe.
-    pub(crate) async fn until<T>(&self, mut found: impl FnMut(&mut State) -> Option<T>) -> T {
+    /// Waits until `probe` returns `Some` for the state. Cancel-safe.
+    pub(crate) async fn until<T>(&self, mut probe: impl FnMut(&mut State) -> Option<T>) -> T {
         let mut changes = self.changed.subscribe();
         loop {
-            if let Some(result) = found(&mut self.lock()) {
+            if let Some(result) = probe(&mut self.lock()) {
                 return result;
             }
-            // Cannot fail, because `self` holds the sender.
+            // Cannot fail, because `self` owns the sender.
             let _ = changes.changed().await;
         }
     }
@@ -188,12 +188,12 @@ impl State {
         self.client != 0 && self.client != client
     }
 
-    /// Removes an attachment. A client that `left` deliberately does not return, so the previous
+    /// Removes an attachment. A client that `has_left` deliberately does not return, so the previous
     /// owner may resume if nothing has changed since.
-    pub(crate) fn detach(&mut self, attachment: u64, left: bool) {
+    pub(crate) fn detach(&mut self, attachment: u64, has_left: bool) {
         if self.owner == Some(attachment) {
             self.owner = None;
-            if left {
+            if has_left {
                 self.client = self.changed_by;
             }
         }

@@ -2,11 +2,11 @@
 //! The client resolves all conflicts.
 //!
 //! A session is blocking code on its own thread between two bounded queues (`wire.rs`). This module
-//! connects those to the stream. Only one session at a time holds a tree's lock (`lock.rs`).
+//! connects those to the stream. Only one session at a time has a tree's lock (`lock.rs`).
 
 mod burst;
 mod clean_stop;
-mod command_hold;
+mod command_delay;
 mod group;
 mod ignored;
 mod index;
@@ -30,7 +30,7 @@ use towline_proto::v1::{FilesOpen, StreamErrorCode};
 use towline_streams::{FrameReader, FrameWriter};
 
 use crate::refusal::Refusal;
-pub(crate) use command_hold::commands_released;
+pub(crate) use command_delay::commands_released;
 pub(crate) use initial::adopt;
 use lock::TreeLock;
 pub use restored::open_tree;
@@ -68,24 +68,24 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Locks the folder against sync and deletes its partial files. Returns `None` if a session does
 /// not release it in time.
-pub(crate) async fn hold(root: &Path) -> Option<impl Drop + Send + use<>> {
+pub(crate) async fn pause(root: &Path) -> Option<impl Drop + Send + use<>> {
     lock(root).await
 }
 
-/// Holds the folder for the guest's shutdown, flushes it, and records that the stop was clean.
+/// Locks the folder for the guest's shutdown, flushes it, and records that the stop was clean.
 pub async fn close(root: &Path) -> Option<impl Drop + Send + use<>> {
-    let held = lock(root).await?;
+    let guard = lock(root).await?;
     let root = root.to_owned();
-    let index = held.state_at(held.sequence());
+    let index = guard.state_at(guard.sequence());
     // Without the marker, the stop counts as a crash.
     let _ = tokio::task::spawn_blocking(move || clean_stop::mark(&root, &index)).await;
-    Some(held)
+    Some(guard)
 }
 
 async fn lock(root: &Path) -> Option<OwnedMutexGuard<index::Index>> {
-    let mut held = tokio::time::timeout(LOCK_TIMEOUT, index::of(root).lock_owned()).await.ok()?;
-    held.parts = Parts::default();
-    Some(held)
+    let mut guard = tokio::time::timeout(LOCK_TIMEOUT, index::of(root).lock_owned()).await.ok()?;
+    guard.parts = Parts::default();
+    Some(guard)
 }
 
 fn prepare(open: &FilesOpen, root: &Path, uid: u32, gid: u32) -> Result<Session, Refusal> {
@@ -100,6 +100,7 @@ fn prepare(open: &FilesOpen, root: &Path, uid: u32, gid: u32) -> Result<Session,
         );
         return Err(Refusal::new(StreamErrorCode::Unsupported, text));
     }
+
     let tree_lock = TreeLock::new(index::of(root));
     let mut session = Session::new(root, uid, gid, tree_lock)
         .map_err(|error| Refusal::io("opening the folder", &error))?;
@@ -122,6 +123,9 @@ where
     let (outgoing, mut from_session) = mpsc::channel::<Frame>(QUEUE);
     let wire = Wire::new(incoming, to_session.downgrade(), outgoing);
     let work = tokio::task::spawn_blocking(move || session.run(wire));
+
+    // When the client's half ends, the session still has to send its last frames. So `feed` never
+    // completes, and only `drain` ends the stream.
     let feed = async {
         while let Ok(Some(frame)) = reader.next().await {
             if to_session.send(Input::Frame(frame)).await.is_err() {
@@ -142,6 +146,7 @@ where
         let ended = work.await.map_err(io::Error::other);
         ended.map_err(|error| Refusal::io("synchronising files", &error))?
     };
+
     tokio::select! {
         () = feed => Ok(()),
         ended = drain => ended,
@@ -174,7 +179,7 @@ mod tests {
     #[tokio::test]
     async fn holding_a_folder_deletes_partial_files() {
         let (scratch, kept) = folder().await;
-        assert!(hold(scratch.path()).await.is_some());
+        assert!(pause(scratch.path()).await.is_some());
         assert!(!kept.exists());
     }
 

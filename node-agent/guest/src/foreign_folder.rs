@@ -18,16 +18,19 @@ pub(crate) fn discard(checkpoint: &[u8]) -> io::Result<()> {
     if checkpoint.is_empty() || fs::read(&marker).is_ok_and(|emptied| emptied == checkpoint) {
         return Ok(());
     }
+
     for directory in [folder, Path::new(volumes::VOLUMES)].into_iter().filter(|path| path.exists())
     {
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
-            match entry.file_type()?.is_dir() {
-                true => fs::remove_dir_all(entry.path())?,
-                false => fs::remove_file(entry.path())?,
+            if entry.file_type()?.is_dir() {
+                fs::remove_dir_all(entry.path())?;
+            } else {
+                fs::remove_file(entry.path())?;
             }
         }
     }
+
     let mut file = File::create(marker)?;
     // The removals must be on the disk before the marker is.
     rustix::fs::syncfs(&file)?;

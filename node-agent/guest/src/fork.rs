@@ -5,7 +5,6 @@
 //! original sandbox and is replaced in each clone, which wakes watchers. In a clone of a start
 //! snapshot, `/run/towline/environment` has the variables that its running processes lack.
 
-use std::io;
 use std::path::Path;
 
 use towline_proto::v1::Become;
@@ -24,6 +23,7 @@ pub(crate) async fn freeze(services: &Services, kernel: Kernel) -> Result<(), Re
     if kernel == Kernel::Shared {
         return Err(Refusal::invalid("only a guest with its own kernel can be forked"));
     }
+
     trim::if_due().await;
     let frozen = async {
         blocking(balloon::suspend).await?;
@@ -57,6 +57,7 @@ pub(crate) async fn become_clone(services: &Services, command: &Become) -> Resul
     reseed(command)?;
     crate::events::become_clone();
     balloon::become_clone();
+
     let hostname = checked_hostname(&command.hostname)?;
     let fork = hex::encode(&command.fork_id);
     let announced = format!("{fork} {}\n", command.sandbox_id.escape_default());
@@ -66,22 +67,23 @@ pub(crate) async fn become_clone(services: &Services, command: &Become) -> Resul
         .set_hostname(&hostname)
         .await
         .map_err(|error| Refusal::io("cannot set the hostname", &error))?;
+
     let machine_id = command.machine_id.clone();
     let settings = command.own.as_ref().map(|own| {
         services.execs.set_own_settings(own);
         services.execs.settings()
     });
-    let renamed = move || -> io::Result<()> {
+
+    // Sandbox files may block on a remote image.
+    let renaming = blocking(move || {
         root::write_own_names(&hostname, &machine_id)?;
         if let Some(settings) = settings {
             root::announce_environment(&environment(&settings))?;
         }
         root::announce_fork(Path::new(root::ROOT), &announced)
-    };
-    // Sandbox files may block on a remote image.
-    let renamed = tokio::task::spawn_blocking(renamed).await.map_err(io::Error::other);
-    renamed
-        .and_then(|renamed| renamed)
+    });
+    renaming
+        .await
         .map_err(|error| Refusal::io("cannot write the clone's hostname and machine id", &error))
 }
 

@@ -96,10 +96,14 @@ struct Folder {
 impl Forwards {
     /// Claims an announced connection.
     pub(crate) fn take(&self, id: &[u8]) -> Result<Pending, Refusal> {
-        let gone =
-            || Refusal::new(StreamErrorCode::NotFound, "the connection is no longer pending");
-        let key = Key::try_from(id).map_err(|_| gone())?;
-        self.pending.lock().remove(&key).map(|(connection, _)| connection).ok_or_else(gone)
+        let pending = Key::try_from(id).ok().and_then(|key| self.pending.lock().remove(&key));
+        let Some((connection, _)) = pending else {
+            return Err(Refusal::new(
+                StreamErrorCode::NotFound,
+                "the connection is no longer pending",
+            ));
+        };
+        Ok(connection)
     }
 
     /// Returns the listener with this id, creating it if needed.
@@ -116,6 +120,7 @@ impl Forwards {
             let text = format!("the sandbox has {FORWARDS_MAX} forwarded sockets already");
             return Err(Refusal::new(StreamErrorCode::Limit, text));
         }
+
         let forward = Arc::new(Forward { listening: bind()?, stream: watch::Sender::new(0) });
         listeners.insert(key, Arc::clone(&forward));
         Ok(forward)
@@ -134,20 +139,25 @@ impl StreamListener {
     fn socket(run: &Path, user: &User) -> io::Result<Self> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let run = rustix::fs::open(run, flags, Mode::empty())?;
+
         // Use a random name, because the forward's id is the client's secret.
         let name = format!("ssh-{}", hex::encode(random::<8>()?));
         rustix::fs::mkdirat(&run, &name, Mode::from_raw_mode(0o700))?;
         let folder = Folder { run, name };
+
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let inside = rustix::fs::openat(&folder.run, &folder.name, flags, Mode::empty())?;
         let own = PathBuf::from(format!("/proc/self/fd/{}", inside.as_fd().as_raw_fd()));
         let listener = UnixListener::bind(own.join(SOCKET))?;
+
+        // The directory is handed over last, so that the user cannot replace the socket meanwhile.
         let uid = Uid::from_raw(user.uid);
         let gid = Gid::from_raw(user.gid);
         rustix::fs::chownat(&inside, SOCKET, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
         rustix::fs::chmodat(&inside, SOCKET, Mode::from_raw_mode(0o600), AtFlags::empty())?;
         let flags = AtFlags::SYMLINK_NOFOLLOW;
         rustix::fs::chownat(&folder.run, &folder.name, Some(uid), Some(gid), flags)?;
+
         let path = format!("/run/towline/{}/{SOCKET}", folder.name).into_bytes();
         Ok(Self::Socket { path, _folder: folder, listener })
     }
@@ -168,6 +178,7 @@ impl StreamListener {
                 accepted = second.accept() => accepted,
             },
         };
+
         let (connection, _) = accepted?;
         // Disable Nagle's algorithm so that small writes are not delayed.
         let _ = connection.set_nodelay(true);
@@ -248,11 +259,13 @@ where
     let key = Key::try_from(&open.forward_id[..])
         .map_err(|_| Refusal::invalid("a forward's id must be 16 bytes"))?;
     let forward = forwards.listen(key, || listen(open.listener.as_ref(), run, user))?;
+
     let mut stream = 0;
     forward.stream.send_modify(|newest| {
         *newest += 1;
         stream = *newest;
     });
+
     let path = match &forward.listening {
         Listening::Connections(StreamListener::Socket { path, .. }) => path.clone(),
         Listening::Connections(StreamListener::Port { .. }) | Listening::Datagrams(_) => Vec::new(),
@@ -265,14 +278,16 @@ where
             Listening::Datagrams(port) => port.carry(reader, writer).await,
         }
     };
+
     // Stop as soon as a newer stream takes over the listener.
     let mut newest = forward.stream.subscribe();
-    let left = tokio::select! {
+    let result = tokio::select! {
         biased;
         _ = newest.wait_for(|newest| *newest != stream) => Err(io::ErrorKind::ConnectionAborted.into()),
-        left = serving => left,
+        result = serving => result,
     };
-    if left.is_ok() {
+
+    if result.is_ok() {
         forwards.end(&key, stream);
     } else {
         // The link failed. Leave the listener open for the client to reconnect.
@@ -314,6 +329,8 @@ where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
+    // A connection keeps its permit until it is claimed or times out. Without a free permit, further
+    // connections wait in the kernel's backlog.
     let permits = Arc::new(Semaphore::new(PENDING_MAX));
     let accept = async {
         while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
@@ -324,18 +341,20 @@ where
         }
         Ok(())
     };
-    let left = async {
+
+    let departure = async {
         while reader.next().await?.is_some() {}
         Ok(())
     };
+
     tokio::select! {
         biased;
-        left = left => left,
-        broke = accept => broke,
+        result = departure => result,
+        result = accept => result,
     }
 }
 
-/// Holds a connection until it is claimed or times out.
+/// Retains a connection until it is claimed or times out.
 fn wait(
     forwards: &Arc<Forwards>,
     connection: Pending,

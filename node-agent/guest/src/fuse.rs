@@ -85,6 +85,7 @@ pub fn start() -> io::Result<(Device, Arc<Requests>)> {
         room: Notify::new(),
         device: Mutex::default(),
     });
+
     let (is_mounted, mut waits) = watch::channel(false);
     let own = fd.try_clone()?;
     let ours = Arc::clone(&requests);
@@ -94,6 +95,7 @@ pub fn start() -> io::Result<(Device, Arc<Requests>)> {
             return;
         }
         drop(waits);
+
         if let Ok(device) = NonBlocking::new(own) {
             let device = Arc::new(device);
             *ours.device.lock() = Some(Arc::clone(&device));
@@ -103,6 +105,7 @@ pub fn start() -> io::Result<(Device, Arc<Requests>)> {
             }
         }
     });
+
     Ok((Device { fd, is_mounted }, requests))
 }
 
@@ -113,10 +116,13 @@ impl Requests {
         let mut writer = FrameWriter::new(send);
         let open = StreamOpen { kind: Some(Kind::Fuse(FuseOpen {})), ..StreamOpen::default() };
         writer.send_message(FrameKind::Open, &open).await?;
+
+        // The previous session may have lost any request that has no answer yet.
         {
             let mut state = self.lock();
             state.unsent = state.outstanding.keys().copied().collect();
         }
+
         let mut reader = FrameReader::new(receive);
         tokio::select! {
             result = self.send(&mut writer) => result,
@@ -170,6 +176,8 @@ impl Requests {
         }
         self.room.notify_one();
         stale::observe(answer);
+
+        // If the kernel rejects the reply, fail the request, so that its process does not wait.
         let Some(device) = self.device.lock().clone() else { return };
         let refused = device.try_write(answer).is_err_and(|error| {
             // ENOENT: the requesting process has been killed.
@@ -229,12 +237,12 @@ impl Requests {
             tokio::time::sleep(Duration::from_secs(1)).await;
             let expired: Vec<u64> = {
                 let mut state = self.lock();
-                let is_old = |o: &Outstanding| o.since.elapsed() >= REQUEST_TIMEOUT;
-                let old: Vec<u64> =
-                    state.outstanding.iter().filter(|(_, o)| is_old(o)).map(|(&u, _)| u).collect();
-                old.iter().for_each(|unique| drop(state.outstanding.remove(unique)));
-                old
+                let old = state
+                    .outstanding
+                    .extract_if(.., |_, request| request.since.elapsed() >= REQUEST_TIMEOUT);
+                old.map(|(unique, _)| unique).collect()
             };
+
             for unique in expired {
                 let _ = device.try_write(&local::error(unique, Errno::IO));
                 self.room.notify_one();

@@ -30,6 +30,7 @@ pub(crate) fn without_include(text: &[u8]) -> Vec<u8> {
     let wanted = path_line();
     let Some(at) = all.iter().position(|line| *line == wanted) else { return text.to_vec() };
     all.remove(at);
+
     let mut initials = all[at..].iter().filter_map(|line| line.trim_ascii().first());
     let has_key = initials.find(|byte| !b"#;".contains(byte)).is_some_and(|byte| *byte != b'[');
     if !has_key && all[..at].last() == Some(&SECTION) {

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::fs;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use rustix::mount::MountFlags;
@@ -50,10 +50,12 @@ pub(crate) fn install(wanted: &GuestGpus, kernel: Kernel) -> io::Result<Gpus> {
         Disks::attach_one("gpu")?.mount("gpu", Path::new(DRIVER), ("squashfs", flags, ""))?;
         warning = load_driver()?;
     }
+
     if Path::new(DRIVER).exists() {
         let target = make_mount_point(MOUNT_POINT.as_bytes(), &User::default())?;
         rustix::mount::mount_bind_recursive(DRIVER, proc_fd_path(target.as_fd()))?;
     }
+
     let nodes = match kernel {
         Kernel::Own => nodes::discover(Path::new("/")),
         Kernel::Shared => nodes::given(&wanted.devices)?,
@@ -62,6 +64,7 @@ pub(crate) fn install(wanted: &GuestGpus, kernel: Kernel) -> io::Result<Gpus> {
     for (name, number) in &nodes {
         nodes::expose(&proc_fd_path(dev.as_fd()), name, *number, kernel)?;
     }
+
     write_cdi_spec(&nodes)?;
     Ok(Gpus { devices: nodes.into_values().collect(), warning })
 }
@@ -71,6 +74,7 @@ fn load_driver() -> io::Result<String> {
     fs::write("/sys/module/firmware_class/parameters/path", format!("{DRIVER}/firmware"))?;
     let modules = Path::new(DRIVER).join("modules");
     let command_line = fs::read_to_string("/proc/cmdline")?;
+
     for name in fs::read_to_string(modules.join("order"))?.lines() {
         let parameters = CString::new(parameters(name, &command_line))?;
         match boot::load_module(&modules.join(name), &parameters) {
@@ -101,16 +105,24 @@ fn parameters(file: &str, command_line: &str) -> String {
 
 /// Describes the GPUs to container engines in the sandbox.
 fn write_cdi_spec(nodes: &BTreeMap<String, u64>) -> io::Result<()> {
-    let mount_point = || make_mount_point(CDI.as_bytes(), &User::default());
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
-    boot::mount("tmpfs", &proc_fd_path(mount_point()?.as_fd()), "tmpfs", flags, "mode=755")?;
-    let names = |folder: &str| -> Vec<String> {
-        let entries = entries(&Path::new(DRIVER).join(folder));
-        entries.iter().filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).collect()
-    };
+    boot::mount("tmpfs", &proc_fd_path(open_cdi_folder()?.as_fd()), "tmpfs", flags, "mode=755")?;
+
     let nodes: Vec<&str> = nodes.keys().map(String::as_str).collect();
-    let spec = cdi::spec(&nodes, &names("lib"), &names("bin"));
-    fs::write(proc_fd_path(mount_point()?.as_fd()).join("towline-gpu.json"), spec)
+    let spec = cdi::spec(&nodes, &driver_files("lib"), &driver_files("bin"));
+
+    // The first descriptor would lead to the directory under the new mount.
+    fs::write(proc_fd_path(open_cdi_folder()?.as_fd()).join("towline-gpu.json"), spec)
+}
+
+fn open_cdi_folder() -> io::Result<OwnedFd> {
+    make_mount_point(CDI.as_bytes(), &User::default())
+}
+
+/// Returns the names in one of the driver's directories.
+fn driver_files(folder: &str) -> Vec<String> {
+    let entries = entries(&Path::new(DRIVER).join(folder));
+    entries.iter().filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).collect()
 }
 
 /// Adds the driver to a command's search paths. Its programs take precedence, because they must

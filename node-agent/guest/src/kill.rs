@@ -21,6 +21,7 @@ pub(crate) fn kill(execs: &ExecTable, open: KillOpen) -> Result<(), Refusal> {
     if !open.all {
         return signal_main(execs, open.signal);
     }
+
     execs.restarts().remove_all();
     let cgroups = execs.workload().cgroups();
     let cgroups = cgroups.ok_or_else(|| Refusal::invalid("this workload has no cgroup"))?;
@@ -38,6 +39,7 @@ pub(crate) async fn signal_command(
     if !(1..=SIGNAL_MAX).contains(&open.signal) {
         return Err(Refusal::invalid(format!("a signal is a number from 1 to {SIGNAL_MAX}")));
     }
+
     let exec = match execs.find(Some(key)) {
         Ok(exec) => Some(exec),
         // The table forgets an ended command sooner, and its descendants may still run.
@@ -49,31 +51,41 @@ pub(crate) async fn signal_command(
         let started = timeout(EXEC_TIMEOUT, exec.until_started()).await;
         started.map_err(|_| Refusal::new(StreamErrorCode::TimedOut, text))??;
     }
+
     let is_kill = open.signal == libc::SIGKILL;
     if is_kill {
         // Otherwise the record outlives the command for a moment, and a stop would keep it.
         execs.restarts().remove(&key).await;
     }
+
     if let Some(cgroups) = execs.workload().cgroups() {
         let sent = cgroups.signal_exec(&key, open.signal).await;
         sent.map_err(|error| Refusal::io("cannot end the command's processes", &error))?;
     } else if let Some(group) = exec.as_ref().and_then(|exec| Some(exec.lock().running()?.pid)) {
         signal_group(group, open.signal);
     }
-    if let Some(exec) = exec.filter(|_| is_kill) {
+
+    if is_kill && let Some(exec) = exec {
         let _ = timeout(EXEC_TIMEOUT, exec.until(|state| state.has_exited().then_some(()))).await;
     }
     Ok(())
 }
 
+fn no_main_command() -> Refusal {
+    Refusal::new(StreamErrorCode::UnknownExec, "no main command is running")
+}
+
 /// Signals only the command's own process, as Docker does. A server passes it on to its workers.
 fn signal_main(execs: &ExecTable, signal: i32) -> Result<(), Refusal> {
-    let none = || Refusal::new(StreamErrorCode::UnknownExec, "no main command is running");
     let mut newest_first = execs.list().execs.into_iter().rev();
-    let info = newest_first.find(|info| info.main && info.exited.is_none()).ok_or_else(none)?;
+    let info =
+        newest_first.find(|info| info.main && info.exited.is_none()).ok_or_else(no_main_command)?;
+
     let exec = execs.find(ExecKey::try_from(&info.exec_id[..]).ok())?;
     let state = exec.lock();
-    let running = state.running().filter(|running| running.exited.is_none()).ok_or_else(none)?;
+    let running =
+        state.running().filter(|running| running.exited.is_none()).ok_or_else(no_main_command)?;
+
     // SAFETY: kill has no memory effects, and the pid is positive, so it names one process.
     match unsafe { libc::kill(running.pid.as_raw_nonzero().get(), signal) } {
         0 => Ok(()),

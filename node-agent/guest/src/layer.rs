@@ -75,14 +75,16 @@ async fn stream_changes<W: AsyncWrite + Unpin>(
     writer: &mut FrameWriter<W>,
 ) -> Result<LayerDone, Refusal> {
     // Freezing the workload does not stop file sync or copies, so lock those too.
-    let held = match trees.project.as_ref().filter(|_| open.with_folder) {
-        Some((_, folder)) => Some(files::hold(folder).await),
-        None => None,
+    let folder_guard = match &trees.project {
+        Some((_, folder)) if open.with_folder => Some(files::pause(folder).await),
+        _ => None,
     };
-    let copies = copy::hold().await;
+    let copies = copy::pause().await;
     let frozen = Frozen::new(workload).await;
-    let holds = frozen.is_some() && copies.is_some() && held.as_ref().is_none_or(Option::is_some);
-    let (frames, mut waiting) = mpsc::channel(QUEUE_MAX);
+    let is_still =
+        frozen.is_some() && copies.is_some() && folder_guard.as_ref().is_none_or(Option::is_some);
+
+    let (frames, mut queued_frames) = mpsc::channel(QUEUE_MAX);
     let (ended, end) = oneshot::channel();
     std::thread::Builder::new()
         .name("layer".into())
@@ -90,31 +92,39 @@ async fn stream_changes<W: AsyncWrite + Unpin>(
             let _ = ended.send(trees.layer(&open, frames));
         })
         .map_err(|error| Refusal::io("cannot start a thread for the files", &error))?;
+
+    // Release the workload after the timeout even if the walk is not done. The layer is then
+    // completed from a running workload, and no longer shows one instant.
     let one_instant = {
-        let mut passed = std::pin::pin!(forward_frames(&mut waiting, writer));
+        let mut forwarding = std::pin::pin!(forward_frames(&mut queued_frames, writer));
         let in_time = tokio::select! {
-            () = &mut passed => true,
+            () = &mut forwarding => true,
             () = sleep(FREEZE_TIMEOUT), if frozen.is_some() => false,
         };
-        let one_instant = in_time && holds;
-        drop((frozen, copies, held));
+        let one_instant = in_time && is_still;
+        drop((frozen, copies, folder_guard));
         if !in_time {
-            passed.await;
+            forwarding.await;
         }
         one_instant
     };
+
     // Unblock the thread if it is still sending.
-    drop(waiting);
-    let died = || Refusal::new(StreamErrorCode::Internal, "the thread that reads the files died");
-    let done = end.await.unwrap_or_else(|_| Err(died()))?;
-    Ok(LayerDone { one_instant, ..done })
+    drop(queued_frames);
+    let Ok(done) = end.await else {
+        return Err(Refusal::new(
+            StreamErrorCode::Internal,
+            "the thread that reads the files died",
+        ));
+    };
+    Ok(LayerDone { one_instant, ..done? })
 }
 
 async fn forward_frames<W: AsyncWrite + Unpin>(
-    waiting: &mut mpsc::Receiver<Frame>,
+    queued_frames: &mut mpsc::Receiver<Frame>,
     writer: &mut FrameWriter<W>,
 ) {
-    while let Some(frame) = waiting.recv().await {
+    while let Some(frame) = queued_frames.recv().await {
         if writer.send(&frame).await.is_err() {
             return;
         }
@@ -148,7 +158,7 @@ impl Trees {
     fn layer(&self, open: &LayerOpen, frames: mpsc::Sender<Frame>) -> Result<LayerDone, Refusal> {
         let upper = self.open(&self.upper)?;
         let below = self.open(&self.below)?;
-        let project = open.with_folder.then(|| self.project()).transpose()?;
+        let project = if open.with_folder { Some(self.project()?) } else { None };
         let wanted = WalkOptions { whole: open.whole, project, bytecode: true };
         let mut own = self.agent_paths()?;
         if open.with_temporary {
@@ -162,31 +172,31 @@ impl Trees {
     }
 
     fn project(&self) -> Result<Project, Refusal> {
-        let none = || {
+        let Some((at, folder)) = &self.project else {
             let why = "the sandbox has no workspace folder (`--no-sync`): save it without \
                        `--with-folder`";
-            Refusal::invalid(why)
+            return Err(Refusal::invalid(why));
         };
-        let (at, folder) = self.project.as_ref().ok_or_else(none)?;
+
         let names = at.split(|&byte| byte == b'/').filter(|name| !matches!(*name, b"" | b"."));
         let path = names.collect::<Vec<_>>().join(&b'/');
-        let shown = || format!("/{}", String::from_utf8_lossy(&path));
+
+        let shown = format!("/{}", String::from_utf8_lossy(&path));
         if AgentPaths::is_beneath_volatile(&path) {
             let why = format!(
-                "the workspace folder {} is in a volatile directory, which images exclude; move the \
-                 folder elsewhere, or save without `--with-folder`",
-                shown()
+                "the workspace folder {shown} is in a volatile directory, which images exclude; move \
+                 the folder elsewhere, or save without `--with-folder`"
             );
             return Err(Refusal::invalid(why));
         }
         if !root::is_symlink_free(&self.root, &path) {
             let why = format!(
-                "the path to the workspace folder {} has a symlink or a non-directory in the image; \
-                 save without `--with-folder`",
-                shown()
+                "the path to the workspace folder {shown} has a symlink or a non-directory in the \
+                 image; save without `--with-folder`"
             );
             return Err(Refusal::invalid(why));
         }
+
         Ok(Project { folder: self.open(folder)?, path })
     }
 }
@@ -196,7 +206,7 @@ struct Batcher {
     frames: mpsc::Sender<Frame>,
     part: LayerPart,
     part_len: usize,
-    sent: Instant,
+    last_sent: Instant,
     /// The first path seen of each hard-linked file.
     names: BTreeMap<FileId, Vec<u8>>,
     done: LayerDone,
@@ -205,13 +215,15 @@ struct Batcher {
 impl Batcher {
     fn new(frames: mpsc::Sender<Frame>) -> Self {
         let (part, names, done) = Default::default();
-        Self { frames, part, part_len: 0, sent: Instant::now(), names, done }
+        Self { frames, part, part_len: 0, last_sent: Instant::now(), names, done }
     }
 
     fn send(&mut self) -> Result<(), WalkError> {
         let mut part = std::mem::take(&mut self.part);
         part.looked_at = self.done.looked_at;
-        (self.part_len, self.sent) = (0, Instant::now());
+        self.part_len = 0;
+        self.last_sent = Instant::now();
+
         self.frame(Frame::message(FrameKind::LayerPart, &part))
     }
 
@@ -222,10 +234,9 @@ impl Batcher {
     fn add(&mut self, entry: LayerEntry, len: usize) -> Result<(), WalkError> {
         self.part_len += len;
         self.part.entries.push(entry);
-        match self.part.entries.len() >= ENTRIES_MAX || self.part_len >= PART_MAX {
-            true => self.send(),
-            false => Ok(()),
-        }
+
+        let is_full = self.part.entries.len() >= ENTRIES_MAX || self.part_len >= PART_MAX;
+        if is_full { self.send() } else { Ok(()) }
     }
 
     fn file(&mut self, path: Vec<u8>, now: &OpenFile) -> Result<(), WalkError> {
@@ -239,6 +250,8 @@ impl Batcher {
             modified_s,
             ..LayerEntry::default()
         };
+
+        // Only the first name of a hard-linked file carries its content.
         if kind == Kind::Regular && links > 1 {
             if let Some(first) = self.names.get(&now.node) {
                 entry.hard_link = first.clone();
@@ -248,30 +261,36 @@ impl Batcher {
             self.names.insert(now.node, path.clone());
             entry.has_links = true;
         }
-        let at = |source| WalkError::At { path: path.clone(), source };
-        let xattrs = now.xattrs().map_err(at)?;
+
+        let xattrs = now.xattrs().map_err(|error| WalkError::at(&path, error))?;
         let mut len = path.len();
         for (name, value) in xattrs {
             len += name.len() + value.len();
             entry.xattrs.push(LayerXattr { name, value });
         }
+
         match kind {
             Kind::Symlink => {
-                entry.target = now.target().map_err(at)?;
+                entry.target = now.target().map_err(|error| WalkError::at(&path, error))?;
                 len += entry.target.len();
             }
             Kind::Character | Kind::Block => {
-                (entry.device_major, entry.device_minor) = (major(device), minor(device));
+                entry.device_major = major(device);
+                entry.device_minor = minor(device);
             }
             Kind::Regular => {
                 entry.size = size;
-                let mut file = now.content().map_err(at)?;
+                let mut file = now.content().map_err(|error| WalkError::at(&path, error))?;
                 if size > SMALL_MAX {
+                    // The content follows in frames of its own, so the entry must be sent first.
                     self.add(entry, len)?;
                     self.send()?;
                     return self.content(&path, &mut file, size);
                 }
-                file.take(size).read_to_end(&mut entry.content).map_err(at)?;
+
+                file.take(size)
+                    .read_to_end(&mut entry.content)
+                    .map_err(|error| WalkError::at(&path, error))?;
                 if entry.content.len() as u64 != size {
                     return Err(WalkError::Truncated { path });
                 }
@@ -284,26 +303,30 @@ impl Batcher {
 
     /// Sends exactly `size` bytes of a file, encoding holes by their length.
     fn content(&mut self, path: &[u8], file: &mut File, size: u64) -> Result<(), WalkError> {
-        let at = |source| WalkError::At { path: path.to_vec(), source };
-        let mut done = 0;
-        while done < size {
-            let data = seek_data(file, done, size).map_err(at)?;
-            if data > done {
-                let zeros = (data - done).to_le_bytes().to_vec();
+        let mut offset = 0;
+        while offset < size {
+            let data = seek_data(file, offset, size).map_err(|error| WalkError::at(path, error))?;
+            if data > offset {
+                let zeros = (data - offset).to_le_bytes().to_vec();
                 self.frame(Frame::raw(FrameKind::LayerHole, zeros))?;
-                done = data;
+                offset = data;
                 continue;
             }
-            let most = (size - done).min(DATA_MAX as u64);
+
+            let most = (size - offset).min(DATA_MAX as u64);
             let mut piece = Vec::with_capacity(usize::try_from(most).unwrap_or(DATA_MAX));
-            let len = file.take(most).read_to_end(&mut piece).map_err(at)?;
+            let len = file
+                .take(most)
+                .read_to_end(&mut piece)
+                .map_err(|error| WalkError::at(path, error))?;
             if len == 0 {
                 return Err(WalkError::Truncated { path: path.to_vec() });
             }
-            done += len as u64;
+            offset += len as u64;
             self.frame(Frame::raw(FrameKind::LayerData, Bytes::from(piece)))?;
         }
-        self.sent = Instant::now();
+
+        self.last_sent = Instant::now();
         Ok(())
     }
 }
@@ -350,10 +373,7 @@ impl Visitor for Batcher {
 
     fn progress(&mut self, new: bool) -> Result<(), WalkError> {
         self.done.looked_at += u64::from(new);
-        match self.sent.elapsed() >= FLUSH_INTERVAL {
-            true => self.send(),
-            false => Ok(()),
-        }
+        if self.last_sent.elapsed() >= FLUSH_INTERVAL { self.send() } else { Ok(()) }
     }
 
     fn excluded(&mut self, why: Excluded) {

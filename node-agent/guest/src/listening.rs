@@ -37,14 +37,16 @@ where
 {
     let mut reported = None;
     loop {
-        let found = tokio::task::spawn_blocking(|| sockets(Path::new(PROC))).await.ok();
-        if found != reported {
+        // Finding the processes is expensive, so do that only when the set of sockets changes.
+        let listeners = tokio::task::spawn_blocking(|| sockets(Path::new(PROC))).await.ok();
+        if listeners != reported {
             let Ok(list) = tokio::task::spawn_blocking(of_workload).await else { return };
             if writer.send(&Frame::message(FrameKind::PortList, &list)).await.is_err() {
                 return;
             }
-            reported = found;
+            reported = listeners;
         }
+
         tokio::select! {
             // The client sends nothing but the end of the stream.
             _ = reader.next() => return,
@@ -60,9 +62,9 @@ pub fn of_workload() -> PortList {
 
 /// Returns the workload's listening processes, with their ids in the guest agent's pid namespace.
 pub(crate) fn processes() -> BTreeSet<u32> {
-    let found = sockets(Path::new(PROC));
-    let owners = if found.is_empty() { BTreeMap::new() } else { owners(Path::new(PROC)) };
-    let pids = found.values().filter_map(|inode| Some(owners.get(inode)?.0));
+    let listeners = sockets(Path::new(PROC));
+    let owners = if listeners.is_empty() { BTreeMap::new() } else { owners(Path::new(PROC)) };
+    let pids = listeners.values().filter_map(|inode| Some(owners.get(inode)?.0));
     pids.filter(|pid| *pid != std::process::id()).collect()
 }
 
@@ -72,53 +74,65 @@ pub(crate) fn unix_processes() -> BTreeSet<u32> {
     const LISTENS: &str = "00010000";
     let table = fs::read(Path::new(PROC).join("net/unix")).unwrap_or_default();
     let owners = owners(Path::new(PROC));
-    let owner = |line: &str| {
+
+    let table = String::from_utf8_lossy(&table);
+    let mut pids = BTreeSet::new();
+    for line in table.lines() {
         let columns: Vec<&str> = line.split_whitespace().collect();
-        let [_, _, _, LISTENS, _, _, inode, ..] = columns[..] else { return None };
-        Some(owners.get(&inode.parse().ok()?)?.0)
-    };
-    String::from_utf8_lossy(&table).lines().filter_map(owner).collect()
+        if let [_, _, _, LISTENS, _, _, inode, ..] = columns[..]
+            && let Ok(inode) = inode.parse()
+            && let Some((pid, _)) = owners.get(&inode)
+        {
+            pids.insert(*pid);
+        }
+    }
+    pids
 }
 
 /// Lists listeners in port order, except those of one process. `proc` is the procfs mount point.
 fn list(proc: &Path, except: Option<u32>) -> PortList {
-    let found = sockets(proc);
-    let owners = if found.is_empty() { BTreeMap::new() } else { owners(proc) };
-    let port = |((port, address), inode): ((u16, Vec<u8>), u64)| {
+    let listeners = sockets(proc);
+    let owners = if listeners.is_empty() { BTreeMap::new() } else { owners(proc) };
+
+    let mut ports = Vec::new();
+    for ((port, address), inode) in listeners {
         let (pid, process) = owners.get(&inode).cloned().unwrap_or_default();
         if except == Some(pid) {
-            return None;
+            continue;
         }
         let pid = if pid == 0 { 0 } else { ns_pid(&proc.join(pid.to_string()), pid) };
-        Some(ListeningPort { port: port.into(), address, pid, process })
-    };
-    PortList { ports: found.into_iter().filter_map(port).collect() }
+        ports.push(ListeningPort { port: port.into(), address, pid, process });
+    }
+    PortList { ports }
 }
 
 /// Returns the inodes of listening sockets, by port and address.
 fn sockets(proc: &Path) -> BTreeMap<(u16, Vec<u8>), u64> {
-    let Ok(found) = sock_diag::listeners(PORTS_MAX) else { return in_tables(proc) };
-    let key = |address: SocketAddr| match address.ip() {
+    let Ok(listeners) = sock_diag::listeners(PORTS_MAX) else { return in_tables(proc) };
+    listeners.into_iter().map(|(address, inode)| (port_and_octets(address), inode)).collect()
+}
+
+fn port_and_octets(address: SocketAddr) -> (u16, Vec<u8>) {
+    match address.ip() {
         IpAddr::V4(ip) => (address.port(), ip.octets().to_vec()),
         IpAddr::V6(ip) => (address.port(), ip.octets().to_vec()),
-    };
-    found.into_iter().map(|(address, inode)| (key(address), inode)).collect()
+    }
 }
 
 /// The fallback for kernels without sock_diag. Reading these tables iterates over all connections.
 fn in_tables(proc: &Path) -> BTreeMap<(u16, Vec<u8>), u64> {
-    let mut found = BTreeMap::new();
+    let mut listeners = BTreeMap::new();
     for (table, len) in [("net/tcp", 4), ("net/tcp6", 16)] {
         // A kernel without IPv6 has no second table.
         if let Ok(text) = read_bounded(&proc.join(table)) {
             for (address, port, inode) in text.lines().skip(1).filter_map(|l| listener(l, len)) {
-                if found.len() < PORTS_MAX {
-                    found.insert((port, address), inode);
+                if listeners.len() < PORTS_MAX {
+                    listeners.insert((port, address), inode);
                 }
             }
         }
     }
-    found
+    listeners
 }
 
 fn read_bounded(path: &Path) -> io::Result<String> {
@@ -131,7 +145,10 @@ fn read_bounded(path: &Path) -> io::Result<String> {
 fn listener(line: &str, len: usize) -> Option<(Vec<u8>, u16, u64)> {
     let mut fields = line.split_ascii_whitespace();
     let local = fields.nth(1)?;
-    (fields.nth(1)? == LISTEN).then_some(())?;
+    if fields.nth(1)? != LISTEN {
+        return None;
+    }
+
     let inode = fields.nth(5)?.parse().ok()?;
     let (address, port) = local.split_once(':')?;
     Some((address_bytes(address, len)?, u16::from_str_radix(port, 16).ok()?, inode))
@@ -142,10 +159,12 @@ fn address_bytes(text: &str, len: usize) -> Option<Vec<u8>> {
     if text.len() != 2 * len || !text.is_ascii() {
         return None;
     }
+
     let words = (0..len / 4).map(|word| u32::from_str_radix(&text[word * 8..word * 8 + 8], 16));
     let bytes: Vec<[u8; 4]> =
         words.map(|word| word.map(u32::to_ne_bytes)).collect::<Result<_, _>>().ok()?;
     let bytes = bytes.concat();
+
     // Show IPv4-mapped addresses as IPv4, and dual-stack listeners as the kernel does.
     match <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from).map(|ip| ip.to_canonical()) {
         Ok(IpAddr::V4(ip)) => Some(ip.octets().to_vec()),
@@ -162,6 +181,7 @@ fn owners(proc: &Path) -> BTreeMap<u64, (u32, String)> {
         let Some(pid) = process.file_name().to_str().and_then(|name| name.parse().ok()) else {
             continue;
         };
+
         let mut name = None;
         for fd in fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten() {
             descriptors += 1;

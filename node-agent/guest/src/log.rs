@@ -70,7 +70,8 @@ impl Logs {
         self.wait(STORE_TIMEOUT, Table::is_stored).await;
     }
 
-    /// Returns what the node lacks. It needs no keepalive, and an idle guest should stay idle.
+    /// Returns the updates that the node lacks. The wait has no limit, because the node needs no
+    /// keepalive, and an idle guest should stay idle.
     pub(crate) async fn updates(&self, open: &CommandUpdatesOpen) -> CommandUpdates {
         self.0.send_modify(|table| table.acknowledge(open));
         if open.continues {
@@ -93,11 +94,11 @@ impl Logs {
 
     async fn read(&self, open: &CommandLogOpen) -> Option<LogPart> {
         if open.wait {
-            let has_news = |table: &Table| {
+            self.wait(LOG_WAIT_TIMEOUT, |table| {
                 let log = table.log(&open.exec_id);
                 log.is_none_or(|log| (log.end(), log.has_ended()) != (open.offset, open.ended))
-            };
-            self.wait(LOG_WAIT_TIMEOUT, has_news).await;
+            })
+            .await;
         }
         Some(self.0.borrow().log(&open.exec_id)?.after(&open.exec_id, open.offset))
     }
@@ -116,8 +117,9 @@ pub(crate) async fn read_newest(execs: &ExecTable, open: &LogOpen) -> LogPart {
 
 /// Answers a request for the log of one command.
 pub(crate) async fn read(execs: &ExecTable, open: &CommandLogOpen) -> Result<LogPart, Refusal> {
-    let missing = || Refusal::new(StreamErrorCode::UnknownExec, "the command has no log");
-    let part = execs.workload().logs().read(open).await.ok_or_else(missing)?;
+    let Some(part) = execs.workload().logs().read(open).await else {
+        return Err(Refusal::new(StreamErrorCode::UnknownExec, "the command has no log"));
+    };
     Ok(LogPart { attachable: !open.wait && execs.is_attachable(&part.exec_id), ..part })
 }
 

@@ -29,6 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 fn main() -> ExitCode {
     let mut args = std::env::args_os();
     let name = args.next().unwrap_or_default();
+
+    // The binary has several other roles, which its name selects.
     if name == workload::INIT_NAME {
         let Some(root) = args.next() else { return ExitCode::from(2) };
         // The error is reported to the parent through the pipe.
@@ -53,17 +55,21 @@ fn main() -> ExitCode {
         let _ = writeln!(std::io::stderr(), "towline: {}", containers::run_runtime());
         return ExitCode::FAILURE;
     }
+
     if std::process::id() != 1 {
         use std::io::Write;
         let message = "this program runs as PID 1 of a Towline microVM and cannot be run directly";
         let _ = writeln!(std::io::stderr(), "{message}");
         return ExitCode::from(2);
     }
+
     let kernel = if name == PROCESS_NAME { Kernel::Shared } else { Kernel::Own };
     let result = match kernel {
         Kernel::Own => start(),
         Kernel::Shared => start_on_shared_kernel(),
     };
+
+    // A guest agent that works never returns, so any result is a failure.
     let error = match result {
         Ok(()) => "the guest link is gone".to_owned(),
         Err(error) => error.to_string(),
@@ -90,7 +96,7 @@ fn link_port() -> std::io::Result<PathBuf> {
     loop {
         match Port::find(PORT_NAME) {
             Err(error) if error.kind() == ErrorKind::NotFound && poll.pause() => {}
-            found => return found,
+            result => return result,
         }
     }
 }
@@ -110,8 +116,10 @@ where
         .max_blocking_threads(BLOCKING_THREADS_MAX)
         .thread_keep_alive(THREAD_KEEP_ALIVE)
         .build()?;
+
     // Start one blocking thread now, because none can be started at the sandbox's process limit.
     let first = runtime.spawn_blocking(|| ());
+
     runtime.block_on(async {
         first.await?;
         let network = net::start()?;

@@ -63,10 +63,14 @@ pub(crate) fn mount(
     kernel: Kernel,
 ) -> io::Result<()> {
     let folder = Path::new(OsStr::from_bytes(&configure.folder));
-    let is_in_folder = |path: &str| folder.has_root() && Path::new(path).starts_with(folder);
     let mut disks: Vec<_> = configure.disks.iter().enumerate().collect();
-    disks.retain(|(_, disk)| is_in_folder(&disk.path) == in_folder);
+    disks.retain(|(_, disk)| {
+        let is_in_folder = folder.has_root() && Path::new(&disk.path).starts_with(folder);
+        is_in_folder == in_folder
+    });
+    // A disk may be mounted inside another, which must then come first.
     disks.sort_by_key(|(_, disk)| Path::new(&disk.path).components().count());
+
     // New directories belong to the user if they are under this path.
     let home = if in_folder { &configure.folder } else { &owner.home };
     let owner = User { home: home.clone(), ..owner.clone() };
@@ -79,28 +83,30 @@ pub(crate) fn mount(
 
 fn mount_one(number: usize, disk: &GuestDisk, owner: &User, kernel: Kernel) -> io::Result<()> {
     let target = root::make_mount_point(disk.path.as_bytes(), owner)?;
-    let found = rustix::fs::fstat(&target)?;
+    let stat = rustix::fs::fstat(&target)?;
     let top = rustix::fs::stat(root::ROOT)?;
-    if (found.st_dev, found.st_ino) == (top.st_dev, top.st_ino) {
+    if (stat.st_dev, stat.st_ino) == (top.st_dev, top.st_ino) {
         return Err(io::Error::other("it leads to the root directory; choose another path"));
     }
-    let mounted = Path::new(DISKS).join(number.to_string());
-    fs::create_dir_all(&mounted)?;
+
+    let own_path = Path::new(DISKS).join(number.to_string());
+    fs::create_dir_all(&own_path)?;
     match kernel {
         Kernel::Own => {
             let device = attach(disk)?;
             let flags = MountFlags::NOATIME | MountFlags::NODEV;
-            boot::mount(&device.path.to_string_lossy(), &mounted, "ext4", flags, "noinit_itable")
+            boot::mount(&device.path.to_string_lossy(), &own_path, "ext4", flags, "noinit_itable")
                 .inspect_err(|_| disk_check::record(Condition::Damaged))?;
         }
         Kernel::Shared => {
-            mount_bind(Path::new(process::PREPARED).join(prepared_name(number)), &mounted)?;
+            mount_bind(Path::new(process::PREPARED).join(prepared_name(number)), &own_path)?;
         }
     }
+
     // Programs such as initdb want an empty directory, and e2fsck creates this one if it needs it.
-    let _ = fs::remove_dir(mounted.join("lost+found"));
-    hand_over(&mounted, owner)?;
-    root::bind(&mounted, &target)
+    let _ = fs::remove_dir(own_path.join("lost+found"));
+    hand_over(&own_path, owner)?;
+    root::bind(&own_path, &target)
 }
 
 /// Gives the user the files of the disk's previous user, if that was another one. The user is
@@ -111,6 +117,7 @@ fn hand_over(disk: &Path, owner: &User) -> io::Result<()> {
     // A disk that is new, or that only an older guest agent has mounted, belongs to its last user.
     let previous =
         if is_recorded { u32::from_le_bytes(recorded) } else { fs::metadata(disk)?.uid() };
+
     if previous != owner.uid {
         give_files(disk, previous, owner)?;
     }
@@ -123,19 +130,25 @@ fn hand_over(disk: &Path, owner: &User) -> io::Result<()> {
 
 /// Changes the owner of one user's files, and of the root last. Nothing else may use the disk.
 fn give_files(disk: &Path, previous: u32, owner: &User) -> io::Result<()> {
-    let give = |path: &Path| lchown(path, Some(owner.uid), Some(owner.gid));
     let mut directories = vec![disk.to_owned()];
+
     while let Some(directory) = directories.pop() {
         // A file that is immutable or nested too deeply keeps its owner.
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let Ok(metadata) = entry.metadata() else { continue };
             if metadata.uid() == previous {
-                let _ = give(&entry.path());
+                let _ = lchown(entry.path(), Some(owner.uid), Some(owner.gid));
             }
-            directories.extend(metadata.is_dir().then(|| entry.path()));
+            if metadata.is_dir() {
+                directories.push(entry.path());
+            }
         }
     }
-    if fs::metadata(disk)?.uid() == previous { give(disk) } else { Ok(()) }
+
+    if fs::metadata(disk)?.uid() == previous {
+        lchown(disk, Some(owner.uid), Some(owner.gid))?;
+    }
+    Ok(())
 }
 
 /// Records the condition of each disk.
@@ -148,7 +161,7 @@ pub(crate) fn check(whole: &File, disks: &[GuestDisk]) -> io::Result<()> {
 
 /// Leaves the disks clean for a power-off.
 pub(crate) fn close() {
-    for mounted in mount_points() {
-        let _ = mount_remount(mounted, MountFlags::RDONLY, c"");
+    for path in mount_points() {
+        let _ = mount_remount(path, MountFlags::RDONLY, c"");
     }
 }

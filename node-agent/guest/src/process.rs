@@ -64,6 +64,7 @@ pub fn prepare() -> io::Result<UnixListener> {
     let setup = receive()?;
     let link: UnixListener = inherited(LINK_FD)?.into();
     let root_dir = Path::new(std::ffi::OsStr::from_bytes(&setup.place));
+
     rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
         .map_err(context("cannot make mounts private"))?;
     let sources = Sources::open(&setup)?;
@@ -73,19 +74,25 @@ pub fn prepare() -> io::Result<UnixListener> {
         ids::become_root()?;
         own_namespaces(UnshareFlags::empty())?;
     }
+
+    // Build the new root while the node's files are still reachable.
     make_root(root_dir, by_root)?;
     gpus::add(root_dir, &setup)
         .map_err(|error| io::Error::other(format!("cannot add the GPUs: {error}")))?;
     let users =
         setup.first_id.map(|first| ids::namespace(&root_dir.join("proc"), first)).transpose()?;
     sources.mount(&root_dir.join(&PREPARED[1..]), users.as_ref())?;
+
     leave_host(root_dir)?;
     protect_from_oom();
+
+    // A node agent that runs as root has kept its privileges for the mounts above. Give them up now.
     if let Some(users) = users {
         ids::enter(&users)?;
         own_namespaces(UnshareFlags::NEWNS)?;
         ids::become_root()?;
     }
+
     mount_own()?;
     take_standard_descriptors()?;
     drop_capabilities()?;
@@ -133,23 +140,27 @@ fn make_root(root_dir: &Path, by_root: bool) -> io::Result<()> {
     for folder in ["proc", "sys", "dev", "dev/net", "run", "tmp", &PREPARED[1..]] {
         std::fs::create_dir(root_dir.join(folder))?;
     }
+
     let hard = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     mount("proc", &root_dir.join("proc"), "proc", hard, "")?;
     // In a user namespace, sysfs can be mounted only if an instance is already visible.
     mount("sysfs", &root_dir.join("sys"), "sysfs", hard, "")?;
-    DEVICES.iter().try_for_each(|device| make_device(&root_dir.join("dev"), device, by_root))
+    for device in &DEVICES {
+        make_device(&root_dir.join("dev"), device, by_root)
+            .map_err(|error| io::Error::new(error.kind(), format!("/dev/{}: {error}", device.0)))?;
+    }
+    Ok(())
 }
 
 fn make_device(folder: &Path, device: &(&str, u32, u32), by_root: bool) -> io::Result<()> {
     let (name, major, minor) = *device;
     let path = folder.join(name);
-    let at = |error: io::Error| io::Error::new(error.kind(), format!("/dev/{name}: {error}"));
+
     if by_root {
         let mode = Mode::from_raw_mode(0o666);
         let number = rustix::fs::makedev(major, minor);
-        rustix::fs::mknodat(rustix::fs::CWD, &path, FileType::CharacterDevice, mode, number)
-            .and_then(|()| rustix::fs::chmod(&path, mode))
-            .map_err(|error| at(error.into()))
+        rustix::fs::mknodat(rustix::fs::CWD, &path, FileType::CharacterDevice, mode, number)?;
+        Ok(rustix::fs::chmod(&path, mode)?)
     } else {
         let hosts = Path::new("/dev").join(name);
         // Without FUSE, local images are unavailable. Without TUN, the guest agent later exits with
@@ -157,8 +168,8 @@ fn make_device(folder: &Path, device: &(&str, u32, u32), by_root: bool) -> io::R
         if !hosts.exists() {
             return Ok(());
         }
-        File::create(&path).map_err(at)?;
-        rustix::mount::mount_bind(&hosts, &path).map_err(|error| at(error.into()))
+        File::create(&path)?;
+        Ok(rustix::mount::mount_bind(&hosts, &path)?)
     }
 }
 
@@ -209,6 +220,7 @@ fn drop_capabilities() -> io::Result<()> {
             Err(error) => return Err(context("cannot drop capabilities")(error)),
         }
     }
+
     let mut sets = rustix::thread::capabilities(None)?;
     sets.effective -= dropped;
     sets.permitted -= dropped;
@@ -226,6 +238,7 @@ fn filter_system_calls(filter: &[u8]) -> io::Result<()> {
             k: u32::from_ne_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]),
         })
         .collect();
+
     let program = libc::sock_fprog {
         len: u16::try_from(instructions.len()).map_err(io::Error::other)?,
         filter: instructions.as_mut_ptr(),
@@ -234,6 +247,7 @@ fn filter_system_calls(filter: &[u8]) -> io::Result<()> {
     let result = unsafe {
         libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program, 0, 0)
     };
+
     if result == 0 {
         return Ok(());
     }

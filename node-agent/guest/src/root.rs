@@ -82,6 +82,7 @@ pub fn mount_root(spec: &RootSpec) -> io::Result<Mounted> {
         Kernel::Shared => Disks::prepared(spec.layers)?,
     };
     mount_upper(&disks)?;
+
     let lower = match &spec.fuse {
         Some(device) => mount_local(device, spec.kernel)?,
         None => mount_layers(&disks, spec.layers)?,
@@ -93,6 +94,7 @@ pub fn mount_root(spec: &RootSpec) -> io::Result<Mounted> {
         mount_overlay(&lower, spec.kernel)?;
     }
     let below = mount_below(&lower, spec.kernel)?;
+
     let root = open_root()?;
     mount_system(&root, spec.kernel)?;
     mount_run(&root, spec.fuse.is_some())?;
@@ -101,6 +103,7 @@ pub fn mount_root(spec: &RootSpec) -> io::Result<Mounted> {
     if !spec.cwd.is_empty() {
         make_folders(&root, &spec.cwd, None)?;
     }
+
     Ok(Mounted { descriptor: root, below })
 }
 
@@ -110,9 +113,11 @@ fn mount_upper(disks: &Disks) -> io::Result<()> {
     let kind = ("ext4", MountFlags::NOATIME, "noinit_itable");
     let upper = Path::new(UPPER);
     disks.mount("upper", upper, kind).inspect_err(|_| disk_check::record(Condition::Damaged))?;
+
     for folder in ["overlay/upper", "overlay/work", "folder", "spool", "names", "empty"] {
         fs::create_dir_all(upper.join(folder))?;
     }
+
     // Spools of an earlier boot belong to execs that no longer exist.
     for old in fs::read_dir(SPOOL)?.flatten() {
         let _ = fs::remove_file(old.path());
@@ -127,11 +132,12 @@ pub(crate) fn mount_layers(disks: &Disks, layers: u32) -> io::Result<String> {
     if layers == 0 {
         return Ok(format!("{UPPER}/empty"));
     }
+
     let mut lower = Vec::new();
     for index in (0..layers).rev() {
         let target = format!("{LAYERS}/{index}");
         let kind = ("squashfs", MountFlags::RDONLY | MountFlags::NODEV, "");
-        if !rustix::fs::statfs(&target).is_ok_and(|found| found.f_type == SQUASHFS_MAGIC) {
+        if !rustix::fs::statfs(&target).is_ok_and(|stats| stats.f_type == SQUASHFS_MAGIC) {
             disks.mount(&format!("layer{index}"), Path::new(&target), kind)?;
         }
         lower.push(target);
@@ -146,6 +152,7 @@ fn mount_local(device: &fuse::Device, kernel: Kernel) -> io::Result<String> {
     );
     mount("towline", Path::new(LOCAL), "fuse", MountFlags::RDONLY | MountFlags::NODEV, &options)?;
     device.mounted();
+
     // Find the mount's device number in mountinfo, which avoids a FUSE request, and set its
     // read-ahead.
     for line in fs::read_to_string("/proc/self/mountinfo")?.lines() {
@@ -203,9 +210,11 @@ fn mount_system(root: &OwnedFd, kernel: Kernel) -> io::Result<()> {
         ensure_folder(root, path, mode)?;
     }
     ensure_folder(root, "tmp", 0o1777)?;
+
     let hard = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     mount_at(root, "sys", "sysfs", hard | MountFlags::RDONLY, "")?;
     mount_at(root, "dev", "tmpfs", MountFlags::NOSUID, "mode=755,size=1m")?;
+
     for folder in ["dev/pts", "dev/shm", "dev/mqueue"] {
         ensure_folder(root, folder, 0o755)?;
     }
@@ -233,10 +242,12 @@ fn mount_modules(root: &OwnedFd, disks: &Disks) -> io::Result<()> {
         return Ok(());
     }
     crate::containers::enable_modules()?;
+
     let libraries = open_beneath(root, b"lib", OFlags::PATH | OFlags::DIRECTORY);
     if libraries.is_err() {
         return Ok(());
     }
+
     ensure_folder(root, MODULES, 0o755)?;
     let target = open_beneath(root, MODULES.as_bytes(), OFlags::PATH | OFlags::DIRECTORY)?;
     let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
@@ -254,6 +265,7 @@ fn make_devices(root: &OwnedFd, kernel: Kernel) -> io::Result<()> {
         ("tty", 5, 0),
     ] {
         let mode = Mode::from_raw_mode(0o666);
+        // A shared kernel does not allow creating a node, so mount the guest agent's own.
         if kernel == Kernel::Shared {
             let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
             let file = rustix::fs::openat(&dev, name, flags, mode)?;
@@ -264,9 +276,11 @@ fn make_devices(root: &OwnedFd, kernel: Kernel) -> io::Result<()> {
         rustix::fs::mknodat(&dev, name, FileType::CharacterDevice, mode, number)?;
         rustix::fs::chmodat(&dev, name, mode, AtFlags::empty())?;
     }
+
     if kernel == Kernel::Own {
         make_loop_devices(&dev)?;
     }
+
     for (name, target) in [
         ("ptmx", "pts/ptmx"),
         ("fd", "/proc/self/fd"),
@@ -281,12 +295,13 @@ fn make_devices(root: &OwnedFd, kernel: Kernel) -> io::Result<()> {
 
 /// Creates the nodes of loop devices. The kernel loads their driver when one is first opened.
 fn make_loop_devices(dev: &OwnedFd) -> io::Result<()> {
-    let make = |name: &str, kind, number| {
-        rustix::fs::mknodat(dev, name, kind, Mode::from_raw_mode(0o600), number)
-    };
-    make("loop-control", FileType::CharacterDevice, rustix::fs::makedev(10, 237))?;
+    let mode = Mode::from_raw_mode(0o600);
+    let control = rustix::fs::makedev(10, 237);
+    rustix::fs::mknodat(dev, "loop-control", FileType::CharacterDevice, mode, control)?;
+
     for minor in 0..LOOP_DEVICES {
-        make(&format!("loop{minor}"), FileType::BlockDevice, rustix::fs::makedev(7, minor))?;
+        let number = rustix::fs::makedev(7, minor);
+        rustix::fs::mknodat(dev, format!("loop{minor}"), FileType::BlockDevice, mode, number)?;
     }
     Ok(())
 }
@@ -298,6 +313,7 @@ fn write_names(image: &Path, spec: &RootSpec) -> io::Result<()> {
     let resolv = format!("nameserver {resolver}\noptions edns0\n");
     let mut files = own_names(&spec.hostname, &spec.machine_id);
     files.push((etc::RESOLV_CONF, resolv.into()));
+
     let etc = Etc::open(Path::new(ROOT), Path::new(CHANGES), Some(image))?;
     let installed = files.into_iter().map(|(file, lines)| etc.install(file, &lines));
     let installed = installed.chain(spec.git.iter().map(|identity| etc.install_git(identity)));
@@ -373,6 +389,7 @@ pub(crate) fn target_file(etc: &OwnedFd, name: &str) -> io::Result<OwnedFd> {
         Err(Errno::NOENT) => {}
         Err(error) => return Err(error.into()),
     }
+
     let make = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
     rustix::fs::openat(etc, name, make, Mode::from_raw_mode(0o644))?;
     Ok(rustix::fs::openat(etc, name, look, Mode::empty())?)
@@ -439,7 +456,7 @@ pub(crate) fn make_folders(
     path: &[u8],
     owner: Option<&User>,
 ) -> io::Result<OwnedFd> {
-    let mut made = Vec::new();
+    let mut prefix = Vec::new();
     let flags = OFlags::PATH | OFlags::DIRECTORY;
     let mut current = open_beneath(root, b".", flags)?;
     let names = path.split(|&b| b == b'/').filter(|name| !name.is_empty() && *name != b".");
@@ -448,24 +465,27 @@ pub(crate) fn make_folders(
             let path = String::from_utf8_lossy(path);
             return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("`{path}`: bad path")));
         }
-        made.push(b'/');
-        made.extend_from_slice(name);
-        let next = match open_beneath(root, &made[1..], flags) {
+
+        // Each prefix is resolved from the root again, so that an absolute symlink stays inside it.
+        prefix.push(b'/');
+        prefix.extend_from_slice(name);
+        let next = match open_beneath(root, &prefix[1..], flags) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 rustix::fs::mkdirat(&current, name, Mode::from_raw_mode(0o755))?;
-                let owner = owner.filter(|owner| is_within(&made, &owner.home));
+                let owner = owner.filter(|owner| is_within(&prefix, &owner.home));
                 if let Some(owner) = owner {
                     let uid = Uid::from_raw(owner.uid);
                     let gid = Gid::from_raw(owner.gid);
                     let flags = AtFlags::SYMLINK_NOFOLLOW;
                     rustix::fs::chownat(&current, name, Some(uid), Some(gid), flags)?;
                 }
-                open_beneath(root, &made[1..], flags)
+                open_beneath(root, &prefix[1..], flags)
             }
             result => result,
         };
+
         current = next.map_err(|error| {
-            io::Error::new(error.kind(), format!("{}: {error}", String::from_utf8_lossy(&made)))
+            io::Error::new(error.kind(), format!("{}: {error}", String::from_utf8_lossy(&prefix)))
         })?;
     }
     Ok(current)

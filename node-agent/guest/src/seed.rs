@@ -13,10 +13,13 @@ pub(crate) fn copy_once(from: &Path, to: &Path, marker: &Path) -> io::Result<()>
     if marker.try_exists()? {
         return Ok(());
     }
+
     // An earlier copy may have been cut short.
     fs::remove_dir_all(to)?;
     fs::create_dir(to)?;
     copy_entries(from, to)?;
+
+    // The marker must not reach the disk before the files do.
     rustix::fs::syncfs(fs::File::open(to)?)?;
     fs::File::create(marker)?.sync_all()
 }

@@ -116,6 +116,8 @@ where
 {
     let mut reader = FrameReader::new(reader);
     let mut writer = FrameWriter::new(writer);
+
+    // An arm that serves its stream returns. The others yield the reason for refusing it.
     let refusal = match read_open(&mut reader).await {
         Ok(Kind::Exec(open)) => {
             files::commands_released().await;
@@ -130,8 +132,9 @@ where
         Ok(Kind::Activity(_)) => {
             let execs = Arc::clone(&services.execs);
             match tokio::task::spawn_blocking(move || crate::activity::measure(&execs)).await {
-                Ok(found) => {
-                    return answer(&mut writer, &Frame::message(FrameKind::Activity, &found)).await;
+                Ok(activity) => {
+                    return answer(&mut writer, &Frame::message(FrameKind::Activity, &activity))
+                        .await;
                 }
                 Err(_) => Refusal::new(StreamErrorCode::Internal, "could not measure the activity"),
             }
@@ -181,15 +184,18 @@ where
         Ok(Kind::Stats(open)) => {
             let execs = Arc::clone(&services.execs);
             let root = services.root.clone();
-            let gpus = match services.gpus.clone().filter(|_| open.gpus) {
-                Some(gpus) => Some((gpus, execs.workload().enter().await.ok())),
-                None => None,
+            let gpus = match &services.gpus {
+                Some(gpus) if open.gpus => {
+                    Some((gpus.clone(), execs.workload().enter().await.ok()))
+                }
+                _ => None,
             };
-            let measure = move || Stats {
+
+            let measurement = tokio::task::spawn_blocking(move || Stats {
                 gpus: gpus.map(|(gpus, entry)| gpu::measure(&gpus, entry.and_then(|it| it.init))),
                 ..stats::measure(&execs, &root, open.processes)
-            };
-            match tokio::task::spawn_blocking(measure).await {
+            });
+            match measurement.await {
                 Ok(stats) => {
                     return answer(&mut writer, &Frame::message(FrameKind::Stats, &stats)).await;
                 }
@@ -265,6 +271,7 @@ where
         ) => Refusal::new(StreamErrorCode::Unsupported, "the guest does not serve this stream"),
         Err(refusal) => refusal,
     };
+
     answer(&mut writer, &Frame::message(FrameKind::Error, &refusal.to_message())).await;
 }
 
@@ -283,6 +290,7 @@ async fn read_open<R: AsyncRead + Unpin>(reader: &mut FrameReader<R>) -> Result<
         Ok(None) => return Err(Refusal::invalid("the stream ended before its OPEN frame")),
         Err(error) => return Err(Refusal::invalid(error.to_string())),
     };
+
     let open: StreamOpen = frame.decode().map_err(|error| Refusal::invalid(error.to_string()))?;
     let kind = open.kind.ok_or_else(|| {
         Refusal::new(

@@ -40,8 +40,10 @@ pub struct Settings {
 impl Settings {
     /// Extracts the command defaults from a configuration.
     pub fn new(configure: &GuestConfigure, files: RootFiles) -> Self {
-        // A user whose only group is the invalid id is a name that replaces the image's user.
+        // The invalid group id marks a user of which only the name is known. That name replaces the
+        // image's user, and is looked up in the sandbox.
         let named = configure.user.as_ref().filter(|user| user.groups == [u32::MAX]);
+
         Self {
             env: configure
                 .gpus
@@ -55,7 +57,7 @@ impl Settings {
             folder: configure.folder.clone(),
             entrypoint: configure.entrypoint.clone(),
             cmd: configure.cmd.clone(),
-            user: configure.user.clone().filter(|_| named.is_none()),
+            user: if named.is_some() { None } else { configure.user.clone() },
             image_user: named.map_or(&configure.image_user, |user| &user.name).clone(),
             stop_signal: Some(configure.stop_signal).filter(|&signal| signal > 0),
             files,
@@ -72,6 +74,7 @@ impl Settings {
             Some(own) if own.name == spec => Some(own),
             _ => return credentials::lookup(spec, &self.files),
         };
+
         match user {
             Some(user) => credentials::complete(user.clone(), &self.files)
                 .map_err(|error| Refusal::io("cannot read the sandbox's /etc/passwd", &error)),

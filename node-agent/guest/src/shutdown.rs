@@ -38,12 +38,14 @@ pub async fn shut_down(workload: Option<&Workload>, grace: Duration, kernel: Ker
         tokio::join!(workload.logs().flush(), crate::events::flush());
         crate::reclaim::trim::if_due().await;
     }
+
     // Open files in the folder, including partial transfers, would keep the disk busy.
-    let _held = files::close(Path::new(crate::root::FOLDER)).await;
-    let mut held_volumes = Vec::new();
+    let _folder_guard = files::close(Path::new(crate::root::FOLDER)).await;
+    let mut volume_guards = Vec::new();
     for folder in crate::volumes::folders() {
-        held_volumes.push(files::close(&folder).await);
+        volume_guards.push(files::close(&folder).await);
     }
+
     // Do not block the runtime, which may still have to serve the FUSE file system.
     let _ = tokio::task::spawn_blocking(move || power_off(kernel)).await;
 }
@@ -52,6 +54,7 @@ pub async fn shut_down(workload: Option<&Workload>, grace: Duration, kernel: Ker
 /// processes in the sandbox.
 pub fn power_off(kernel: Kernel) {
     sync(kernel);
+
     crate::containers::close_disk();
     crate::named_disks::close();
     for mount in [crate::root::ROOT, crate::root::UPPER] {
@@ -60,6 +63,7 @@ pub fn power_off(kernel: Kernel) {
         let _ = rustix::mount::unmount(mount, UnmountFlags::empty());
     }
     sync(kernel);
+
     if kernel == Kernel::Shared {
         // SAFETY: exits immediately; no cleanup is needed.
         unsafe { libc::_exit(0) };

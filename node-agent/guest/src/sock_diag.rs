@@ -63,22 +63,22 @@ pub(crate) fn accept_queue(address: SocketAddr) -> io::Result<Option<AcceptQueue
 /// Returns up to `max` listeners of this network namespace with their inodes. Fails if the kernel
 /// does not support the query.
 pub(crate) fn listeners(max: usize) -> io::Result<Vec<(SocketAddr, u64)>> {
-    let mut found = Vec::new();
+    let mut listeners = Vec::new();
     let mut answer = vec![0; DUMP_LEN];
     for any in [IpAddr::from([0u8; 4]), IpAddr::from([0u8; 16])] {
         let socket = send_request(&request(SocketAddr::new(any, 0), NLM_F_REQUEST | NLM_F_DUMP))?;
         let mut more = true;
-        while more && found.len() < max {
+        while more && listeners.len() < max {
             let (len, _) = rustix::net::recv(&socket, &mut answer[..], RecvFlags::empty())?;
-            more = read_listeners(&answer[..len], &mut found)?;
+            more = read_listeners(&answer[..len], &mut listeners)?;
         }
     }
-    found.truncate(max);
-    Ok(found)
+    listeners.truncate(max);
+    Ok(listeners)
 }
 
 /// Parses one part of a dump. Returns false after the last.
-fn read_listeners(mut answer: &[u8], found: &mut Vec<(SocketAddr, u64)>) -> io::Result<bool> {
+fn read_listeners(mut answer: &[u8], listeners: &mut Vec<(SocketAddr, u64)>) -> io::Result<bool> {
     loop {
         let len = (u32::from_ne_bytes(field(answer, 0)?) as usize).next_multiple_of(4);
         let message = answer.split_off(..len).ok_or_else(unexpected_response)?;
@@ -87,12 +87,13 @@ fn read_listeners(mut answer: &[u8], found: &mut Vec<(SocketAddr, u64)>) -> io::
             NLMSG_DONE if field(message, ERROR_AT)? == [0; 4] => return Ok(false),
             _ => return Err(unexpected_response()),
         }
+
         let ip = match field(message, FAMILY_AT)? {
             [INET] => IpAddr::from(field::<4>(message, ADDRESS_AT)?),
             _ => IpAddr::from(field::<16>(message, ADDRESS_AT)?).to_canonical(),
         };
         let port = u16::from_be_bytes(field(message, PORT_AT)?);
-        found.push(((ip, port).into(), u32::from_ne_bytes(field(message, INODE_AT)?).into()));
+        listeners.push(((ip, port).into(), u32::from_ne_bytes(field(message, INODE_AT)?).into()));
         if answer.is_empty() {
             return Ok(true);
         }
@@ -126,15 +127,18 @@ fn request(address: SocketAddr, flags: u16) -> Vec<u8> {
         IpAddr::V4(ip) => (INET, ip.octets().to_vec()),
         IpAddr::V6(ip) => (INET6, ip.octets().to_vec()),
     };
+
     let mut message = Vec::with_capacity(REQUEST_LEN);
     message.extend(u32::try_from(REQUEST_LEN).unwrap_or(0).to_ne_bytes());
     message.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     message.extend(flags.to_ne_bytes());
     // Sequence number and port id are zero: there is only one request.
     message.extend([0; 8]);
+
     // No extensions, and the state filter for dumps.
     message.extend([family, IPPROTO_TCP, 0, 0]);
     message.extend((1u32 << TCP_LISTEN).to_ne_bytes());
+
     // The socket: its ports in network order, its addresses, any device, any cookie.
     message.extend(address.port().to_be_bytes());
     message.extend([0; 2]);
@@ -146,15 +150,16 @@ fn request(address: SocketAddr, flags: u16) -> Vec<u8> {
 }
 
 fn read(answer: &[u8]) -> io::Result<Option<AcceptQueue>> {
-    let number = |at| field(answer, at).map(u32::from_ne_bytes);
     match u16::from_ne_bytes(field(answer, KIND_AT)?) {
         SOCK_DIAG_BY_FAMILY if answer.get(STATE_AT) == Some(&TCP_LISTEN) => {
-            Ok(Some(AcceptQueue { waiting: number(RQUEUE_AT)?, len: number(WQUEUE_AT)? }))
+            let waiting = u32::from_ne_bytes(field(answer, RQUEUE_AT)?);
+            let len = u32::from_ne_bytes(field(answer, WQUEUE_AT)?);
+            Ok(Some(AcceptQueue { waiting, len }))
         }
         SOCK_DIAG_BY_FAMILY => Ok(None),
         NLMSG_ERROR => {
-            let error =
-                number(ERROR_AT)?.cast_signed().checked_neg().ok_or_else(unexpected_response)?;
+            let error = i32::from_ne_bytes(field(answer, ERROR_AT)?);
+            let error = error.checked_neg().ok_or_else(unexpected_response)?;
             match Errno::from_raw_os_error(error) {
                 Errno::NOENT => Ok(None),
                 errno => Err(errno.into()),

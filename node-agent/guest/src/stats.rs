@@ -22,7 +22,7 @@ const LIST_BYTES_MAX: usize = 900 << 10;
 
 /// A process, with its ids in the guest agent's pid namespace.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct ScannedProcess {
     pub(crate) pid: u32,
     pub(crate) parent: u32,
     pub(crate) uid: u32,
@@ -36,20 +36,20 @@ pub(crate) struct Found {
 /// Measures the workload, whose root file system is mounted at `root`.
 pub(crate) fn measure(execs: &ExecTable, root: &Path, with_processes: bool) -> Stats {
     let now = clock_gettime(ClockId::Boottime);
-    let micros = |value: i64| u64::try_from(value).unwrap_or(0);
-    let clock_us = micros(now.tv_sec) * 1_000_000 + micros(now.tv_nsec) / 1000;
+    let clock_us = u64::try_from(now.tv_sec).unwrap_or(0) * 1_000_000
+        + u64::try_from(now.tv_nsec).unwrap_or(0) / 1000;
     let cgroups = execs.workload().cgroups();
-    let read = |name: &str| fs::read_to_string(cgroups?.workload().join(name)).ok();
-    let field = |name: &str, key: &str| number(&read(name)?, key, 0);
-    let cpu_us = field("cpu.stat", "usage_usec").unwrap_or(0);
-    let found = scan(clock_us);
+    let cpu_us = cgroup_value(execs, "cpu.stat", "usage_usec").unwrap_or(0);
+    let processes = scan(clock_us);
+
     // Like Docker, leave out the page cache that the kernel would reclaim first. Without the memory
     // controller, only the processes' sizes are known.
-    let cached = field("memory.stat", "inactive_file").unwrap_or(0);
-    let memory_bytes = match field("memory.current", "") {
+    let cached = cgroup_value(execs, "memory.stat", "inactive_file").unwrap_or(0);
+    let memory_bytes = match cgroup_value(execs, "memory.current", "") {
         Some(current) => current.saturating_sub(cached),
-        None => found.iter().map(|found| found.process.rss_bytes).sum(),
+        None => processes.iter().map(|entry| entry.process.rss_bytes).sum(),
     };
+
     let disk = rustix::fs::statvfs(root).ok();
     let mut stats = Stats {
         clock_us,
@@ -57,54 +57,67 @@ pub(crate) fn measure(execs: &ExecTable, root: &Path, with_processes: bool) -> S
         memory_bytes,
         memory_limit_bytes: cgroups.map_or(0, |cgroups| cgroups.limits().memory),
         disk_bytes: disk.map_or(0, |it| it.f_blocks.saturating_sub(it.f_bfree) * it.f_frsize),
-        threads: found.iter().map(|found| found.threads).sum(),
+        threads: processes.iter().map(|entry| entry.threads).sum(),
         ..Stats::default()
     };
+
     if with_processes {
-        let total = found.len();
-        stats.processes = list(found, execs);
+        let total = processes.len();
+        stats.processes = list(processes, execs);
         stats.omitted = u32::try_from(total - stats.processes.len()).unwrap_or(u32::MAX);
     }
     stats
 }
 
-/// Returns the processes of the workload's pid namespace, without its init.
-pub(crate) fn scan(clock_us: u64) -> Vec<Found> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let found = entries.filter_map(|entry| {
-        let pid = entry.file_name().to_str()?.parse().ok()?;
-        let read = |name| fs::read(entry.path().join(name)).ok();
-        let status = read("status")?;
-        let stat = read("stat")?;
-        parse(pid, &String::from_utf8_lossy(&status), &String::from_utf8_lossy(&stat), clock_us)
-    });
-    found.collect()
+/// Returns the number after `key` in a file of the workload's cgroup.
+fn cgroup_value(execs: &ExecTable, file: &str, key: &str) -> Option<u64> {
+    let path = execs.workload().cgroups()?.workload().join(file);
+    number(&fs::read_to_string(path).ok()?, key, 0)
 }
 
-fn parse(pid: u32, status: &str, stat: &str, clock_us: u64) -> Option<Found> {
-    let small = |key, index| u32::try_from(number(status, key, index)?).ok();
-    let inner_pid = small("NSpid:", 1).filter(|pid| *pid != 1)?;
+/// Returns the processes of the workload's pid namespace, without its init.
+pub(crate) fn scan(clock_us: u64) -> Vec<ScannedProcess> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let processes = entries.filter_map(|entry| {
+        let pid = entry.file_name().to_str()?.parse().ok()?;
+        let status = fs::read(entry.path().join("status")).ok()?;
+        let stat = fs::read(entry.path().join("stat")).ok()?;
+        parse(pid, &String::from_utf8_lossy(&status), &String::from_utf8_lossy(&stat), clock_us)
+    });
+    processes.collect()
+}
+
+fn parse(pid: u32, status: &str, stat: &str, clock_us: u64) -> Option<ScannedProcess> {
+    let inner_pid = small_number(status, "NSpid:", 1).filter(|pid| *pid != 1)?;
+
     // The name may contain spaces and parentheses.
     let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
     let fields: Vec<&str> = fields.split_ascii_whitespace().collect();
-    // Numbered as in proc_pid_stat(5), where the state is field 3.
-    let micros = |field: usize| {
-        let ticks: u64 = fields.get(field - 3)?.parse().ok()?;
-        Some(ticks.saturating_mul(1_000_000 / rustix::param::clock_ticks_per_second()))
-    };
     let process = Process {
         pid: inner_pid,
         state: (*fields.first()?).to_owned(),
-        cpu_us: micros(14)?.saturating_add(micros(15)?),
-        elapsed_us: clock_us.saturating_sub(micros(22)?),
+        cpu_us: stat_micros(&fields, 14)?.saturating_add(stat_micros(&fields, 15)?),
+        elapsed_us: clock_us.saturating_sub(stat_micros(&fields, 22)?),
         rss_bytes: number(status, "VmRSS:", 0).unwrap_or(0) << 10,
         ..Process::default()
     };
-    let parent = small("PPid:", 0)?;
-    let uid = small("Uid:", 1)?;
-    let threads = small("Threads:", 0)?;
+
+    let parent = small_number(status, "PPid:", 0)?;
+    let uid = small_number(status, "Uid:", 1)?;
+    let threads = small_number(status, "Threads:", 0)?;
     let is_copy = fields.get(9 - 3)?.parse::<i64>().ok()? & i64::from(libc::PF_FORKNOEXEC) != 0;
-    Some(Found { pid, parent, uid, threads, name: name.to_owned(), is_copy, process })
+    Some(ScannedProcess { pid, parent, uid, threads, name: name.to_owned(), is_copy, process })
+}
+
+/// Converts a time in clock ticks. `field` is numbered as in proc_pid_stat(5), and `fields` begins
+/// with the state, which is field 3.
+fn stat_micros(fields: &[&str], field: usize) -> Option<u64> {
+    let ticks: u64 = fields.get(field - 3)?.parse().ok()?;
+    Some(ticks.saturating_mul(1_000_000 / rustix::param::clock_ticks_per_second()))
+}
+
+fn small_number(text: &str, key: &str, index: usize) -> Option<u32> {
+    u32::try_from(number(text, key, index)?).ok()
 }
 
 /// Returns the number at `index` after `key`, in the first line that starts with `key`.
@@ -114,31 +127,42 @@ fn number(text: &str, key: &str, index: usize) -> Option<u64> {
 }
 
 /// Adds the parents, users and command lines, for as many processes as fit.
-fn list(mut found: Vec<Found>, execs: &ExecTable) -> Vec<Process> {
-    found.sort_by_key(|found| found.process.pid);
-    let inner: BTreeMap<u32, u32> = found.iter().map(|it| (it.pid, it.process.pid)).collect();
+fn list(mut entries: Vec<ScannedProcess>, execs: &ExecTable) -> Vec<Process> {
+    entries.sort_by_key(|entry| entry.process.pid);
+    let inner: BTreeMap<u32, u32> = entries.iter().map(|it| (it.pid, it.process.pid)).collect();
     let settings = execs.settings();
-    let user_name = |uid| {
-        let own = settings.user.clone().filter(|user| user.uid == uid);
-        let user = own.unwrap_or_else(|| User { uid, ..User::default() });
-        let name = credentials::complete(user, &settings.files).map(|user| user.name);
-        name.unwrap_or_else(|_| uid.to_string()).chars().take(USER_MAX).collect::<String>()
-    };
+
     let mut users = BTreeMap::new();
+    let mut processes = Vec::new();
     let mut size = 0;
-    let processes = found.into_iter().map(|found| Process {
-        // An orphan belongs to the init, and a command to the guest agent outside the namespace.
-        parent_pid: inner.get(&found.parent).copied().unwrap_or(u32::from(found.parent != 1)),
-        uid: found.uid,
-        user: users.entry(found.uid).or_insert_with(|| user_name(found.uid)).clone(),
-        argv: argv(found.pid).unwrap_or_else(|| vec![format!("[{}]", found.name).into()]),
-        ..found.process
-    });
-    let fits = |process: &Process| {
+    for entry in entries {
+        let process = Process {
+            // An orphan belongs to the init, and a command to the guest agent outside the namespace.
+            parent_pid: inner.get(&entry.parent).copied().unwrap_or(u32::from(entry.parent != 1)),
+            uid: entry.uid,
+            user: users
+                .entry(entry.uid)
+                .or_insert_with(|| user_name(entry.uid, settings.user.as_ref(), &settings.files))
+                .clone(),
+            argv: argv(entry.pid).unwrap_or_else(|| vec![format!("[{}]", entry.name).into()]),
+            ..entry.process
+        };
+
         size += process.encoded_len() + 4;
-        size <= LIST_BYTES_MAX
-    };
-    processes.take_while(fits).collect()
+        if size > LIST_BYTES_MAX {
+            break;
+        }
+        processes.push(process);
+    }
+    processes
+}
+
+/// Returns the name of a user, or else the number. `own` is the sandbox's user.
+fn user_name(uid: u32, own: Option<&User>, files: &credentials::RootFiles) -> String {
+    let own = own.filter(|user| user.uid == uid).cloned();
+    let user = own.unwrap_or_else(|| User { uid, ..User::default() });
+    let name = credentials::complete(user, files).map(|user| user.name);
+    name.unwrap_or_else(|_| uid.to_string()).chars().take(USER_MAX).collect()
 }
 
 /// Returns the start of a process's command line. A zombie has none.
@@ -162,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_process_is_described_as_the_workload_sees_it() {
-        let Found { parent, uid, threads, name, process, .. } =
+        let ScannedProcess { parent, uid, threads, name, process, .. } =
             parse(90, &status("90\t7\t1"), STAT, 12_000_000).unwrap();
         assert_eq!((parent, uid, threads, &name[..]), (80, 33, 3, "a) Z (b"));
         assert_eq!((process.pid, &process.state[..], process.rss_bytes), (7, "S", 2 << 20));

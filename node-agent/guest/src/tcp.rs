@@ -93,10 +93,11 @@ impl TcpTable {
         if let Some(entry) = entries.get(&key) {
             return Ok((Arc::clone(entry), false));
         }
+
         if entries.len() >= TCP_STREAMS_MAX {
             // Evict a detached connection, but not one that has never been attached.
-            let is_lost = |entry: &Entry| matches!(entry.pipe.attached(), (false, 1..));
-            let lost = entries.iter().find(|(_, entry)| is_lost(entry));
+            let lost =
+                entries.iter().find(|(_, entry)| matches!(entry.pipe.attached(), (false, 1..)));
             let Some(lost) = lost.map(|(key, _)| *key) else {
                 return Err(Refusal::new(
                     StreamErrorCode::Limit,
@@ -107,6 +108,7 @@ impl TcpTable {
                 lost.pipe.abandon();
             }
         }
+
         let pipe = Pipe::new(&self.memory);
         let connected = watch::Sender::new(None);
         let entry = Arc::new(Entry { pipe, connected, streams: Mutex::new(0) });
@@ -125,7 +127,7 @@ impl TcpTable {
 
     fn forget(&self, key: &Key, entry: &Arc<Entry>) {
         let mut entries = self.lock();
-        if entries.get(key).is_some_and(|found| Arc::ptr_eq(found, entry)) {
+        if entries.get(key).is_some_and(|current| Arc::ptr_eq(current, entry)) {
             entries.remove(key);
         }
     }
@@ -201,6 +203,7 @@ where
     let key = Key::try_from(&open.stream_id[..])
         .map_err(|_| Refusal::invalid("a connection's id must be 16 bytes"))?;
     let (entry, peer_received) = find_or_create(table, key, open.how)?;
+
     let stream = {
         let mut streams = entry.streams();
         *streams += 1;
@@ -208,8 +211,8 @@ where
     };
     // Data that follows the OPEN frame stays in the stream until the socket is connected.
     connected(&entry).await?;
-    let protocol =
-        |error: towline_proto::durable::DurableError| Refusal::invalid(error.to_string());
+
+    // A newer stream of the client may have arrived during that wait, and must not be displaced.
     let attached = {
         let newest = entry.streams();
         if *newest != stream {
@@ -220,10 +223,11 @@ where
     let attachment = attached.map_err(|error| {
         table.forget(&key, &entry);
         entry.pipe.abandon();
-        protocol(error)
+        Refusal::invalid(error.to_string())
     })?;
-    let over = carry(&entry, attachment, reader, writer).await;
-    match over {
+
+    let reason = carry(&entry, attachment, reader, writer).await;
+    match reason {
         DetachReason::Complete | DetachReason::Reset => table.forget(&key, &entry),
         DetachReason::TakenOver => {}
         DetachReason::Cut => table.expire(key, &entry),
@@ -232,8 +236,9 @@ where
             entry.pipe.abandon();
         }
     }
-    match over {
-        DetachReason::Broken(error) => Err(protocol(error)),
+
+    match reason {
+        DetachReason::Broken(error) => Err(Refusal::invalid(error.to_string())),
         DetachReason::TakenOver => Err(taken_over()),
         DetachReason::Complete
         | DetachReason::Reset
@@ -279,17 +284,20 @@ fn find_or_create(
             if connect.first.len() > TCP_FIRST_BYTES_MAX {
                 return Err(Refusal::invalid("too many first bytes"));
             }
+
+            // A client may repeat the request after a broken link. Only the first one dials.
             let (entry, is_new) = table.insert(key)?;
             if is_new {
                 let first = entry.pipe.on_first(Bytes::from(connect.first));
                 first.map_err(|error| Refusal::invalid(error.to_string()))?;
                 let dialler = Arc::clone(&table.dialler);
                 let path = connect.unix_path;
-                match port.filter(|_| path.is_empty()) {
-                    Some(port) => {
-                        table.spawn_local(key, &entry, async move { dialler.dial(port).await });
-                    }
-                    None => table.spawn_local(key, &entry, dial_unix(table.root.clone(), path)),
+                if path.is_empty()
+                    && let Some(port) = port
+                {
+                    table.spawn_local(key, &entry, async move { dialler.dial(port).await });
+                } else {
+                    table.spawn_local(key, &entry, dial_unix(table.root.clone(), path));
                 }
             }
             Ok((entry, 0))
@@ -299,10 +307,13 @@ fn find_or_create(
             let (entry, is_new) = table.insert(key)?;
             if is_new {
                 match table.forwards.take(&id) {
-                    Ok(Pending::Socket(taken)) => {
-                        table.spawn_local(key, &entry, async { Ok(taken) });
+                    Ok(Pending::Socket(socket)) => {
+                        table.spawn_local(key, &entry, async { Ok(socket) });
                     }
-                    Ok(Pending::Port(taken)) => table.spawn_local(key, &entry, async { Ok(taken) }),
+                    Ok(Pending::Port(socket)) => {
+                        table.spawn_local(key, &entry, async { Ok(socket) });
+                    }
+                    // The refusal takes the path of a failed connect, which also removes the entry.
                     Err(refusal) => {
                         table.spawn_local::<UnixStream>(key, &entry, async { Err(refusal) });
                     }
@@ -316,9 +327,12 @@ fn find_or_create(
 
 async fn connected(entry: &Entry) -> Result<(), Refusal> {
     let mut connected = entry.connected.subscribe();
-    let gone = || Refusal::new(StreamErrorCode::Internal, "the connection's task died");
-    let connected = connected.wait_for(Option::is_some).await.map_err(|_| gone())?;
-    connected.clone().unwrap_or_else(|| Err(gone()))
+    let connected = connected.wait_for(Option::is_some).await.map_err(|_| task_died())?;
+    connected.clone().unwrap_or_else(|| Err(task_died()))
+}
+
+fn task_died() -> Refusal {
+    Refusal::new(StreamErrorCode::Internal, "the connection's task died")
 }
 
 #[cfg(test)]

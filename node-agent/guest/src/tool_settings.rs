@@ -28,26 +28,38 @@ struct SettingsFile {
     text: String,
 }
 
+impl SettingsFile {
+    fn new(home: &str, tool: &str, name: &'static str, settings: &str) -> Self {
+        Self {
+            directory: format!("{home}/.config/{tool}"),
+            name,
+            text: format!("{HEADER}{settings}"),
+        }
+    }
+}
+
 /// Returns the files of a home directory; none if its path would need quoting in them.
 fn files(home: &[u8]) -> Vec<SettingsFile> {
-    let is_plain = |letter: char| letter.is_alphanumeric() || "/._-@+".contains(letter);
     let home = str::from_utf8(home).unwrap_or_default().trim_end_matches('/');
-    if !home.starts_with('/') || !home.chars().all(is_plain) {
+    let is_plain = home.chars().all(|letter| letter.is_alphanumeric() || "/._-@+".contains(letter));
+    if !home.starts_with('/') || !is_plain {
         return Vec::new();
     }
-    let file = |tool: &str, name, settings: &str| SettingsFile {
-        directory: format!("{home}/.config/{tool}"),
-        name,
-        text: format!("{HEADER}{settings}"),
-    };
+
     let store = format!("{home}/.local/share/pnpm/store");
     // The client sets this variable if the uploaded `node_modules` names another store. From version
     // 11 on, pnpm reads the variable itself, and reads `config.yaml` instead of `rc`.
     let rc = format!("store-dir=${{pnpm_config_store_dir:-{store}}}\npackage-import-method=copy\n");
+
     vec![
-        file("pnpm", "rc", &rc),
-        file("pnpm", "config.yaml", &format!("storeDir: {store}\npackageImportMethod: copy\n")),
-        file("uv", "uv.toml", "link-mode = \"copy\"\n"),
+        SettingsFile::new(home, "pnpm", "rc", &rc),
+        SettingsFile::new(
+            home,
+            "pnpm",
+            "config.yaml",
+            &format!("storeDir: {store}\npackageImportMethod: copy\n"),
+        ),
+        SettingsFile::new(home, "uv", "uv.toml", "link-mode = \"copy\"\n"),
     ]
 }
 
@@ -61,11 +73,13 @@ pub(crate) fn install(root: &OwnedFd, user: &User) -> io::Result<()> {
     let create = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
     for file in files(&user.home) {
         let directory = root::make_folders(root, file.directory.as_bytes(), Some(user))?;
+
         // A crash soon after the first boot leaves the file empty.
-        let found = rustix::fs::statat(&directory, file.name, AtFlags::SYMLINK_NOFOLLOW);
-        if found.is_ok_and(|found| found.st_size == 0) {
+        let stat = rustix::fs::statat(&directory, file.name, AtFlags::SYMLINK_NOFOLLOW);
+        if stat.is_ok_and(|stat| stat.st_size == 0) {
             rustix::fs::unlinkat(&directory, file.name, AtFlags::empty())?;
         }
+
         let created =
             match rustix::fs::openat(&directory, file.name, create, Mode::from_raw_mode(0o644)) {
                 Err(Errno::EXIST) => continue,
@@ -78,15 +92,19 @@ pub(crate) fn install(root: &OwnedFd, user: &User) -> io::Result<()> {
 }
 
 /// Returns the generated files that the workload has not edited, by their paths relative to the root.
-/// `made` has the directories that the guest agent may have created.
-pub(crate) fn unchanged(root: &RootFiles, made: &[Vec<u8>]) -> BTreeMap<Vec<u8>, Generated> {
-    let homes = made.iter().filter_map(|directory| directory.strip_suffix(b"/.config/uv"));
-    let unedited_path = |file: SettingsFile| {
+/// `agent_paths` has the directories that the guest agent may have created.
+pub(crate) fn unchanged(root: &RootFiles, agent_paths: &[Vec<u8>]) -> BTreeMap<Vec<u8>, Generated> {
+    let homes = agent_paths.iter().filter_map(|directory| directory.strip_suffix(b"/.config/uv"));
+
+    let mut unchanged = BTreeMap::new();
+    for file in homes.flat_map(files) {
         let path = format!("{}/{}", file.directory.trim_start_matches('/'), file.name);
-        let now = root.read_up_to(&path, file.text.len() as u64 + 1).ok()?;
-        (now == file.text.as_bytes()).then(|| (path.into_bytes(), Generated::Unchanged))
-    };
-    homes.flat_map(files).filter_map(unedited_path).collect()
+        let content = root.read_up_to(&path, file.text.len() as u64 + 1);
+        if content.is_ok_and(|content| content == file.text.as_bytes()) {
+            unchanged.insert(path.into_bytes(), Generated::Unchanged);
+        }
+    }
+    unchanged
 }
 
 #[cfg(test)]

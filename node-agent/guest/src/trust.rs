@@ -88,6 +88,8 @@ impl Trust {
         let mut bundle = system
             .find(|text| formats::is_pem(text))
             .unwrap_or_else(|| formats::pem(formats::der_sequence(&self.fallback)));
+
+        // A variable that names the command's own roots gets a copy of them with the CA added.
         let mut sources = Vec::new();
         for name in REPLACING.into_iter().chain(EXTENDING).chain(OPTIONAL) {
             let Some(path) = get(env, name) else { continue };
@@ -95,16 +97,20 @@ impl Trust {
             if !formats::is_pem(&own) {
                 continue;
             }
+
             // Programs fall back from one variable to another, such as pip to REQUESTS_CA_BUNDLE.
             if REPLACING.contains(&name) && !sources.contains(&path) {
                 bundle = [&bundle[..], b"\n", &own].concat();
                 sources.push(path.clone());
             }
+
             let merged = [&own[..], b"\n", &self.authority].concat();
             if let Some(path) = self.write(files, &file_name("roots", &[path], "pem"), &merged) {
                 env.insert(name.into(), path.into());
             }
         }
+
+        // The variables that are not set get the whole bundle, or only the CA if they extend the roots.
         bundle = [&bundle[..], b"\n", &self.authority].concat();
         if let Some(path) = self.write(files, "ca.pem", &self.authority) {
             set_defaults(env, &EXTENDING, &path);
@@ -164,16 +170,17 @@ impl Trust {
             let mut stores = stores.iter().map(|path| read(files, path));
             stores.find(|store| !store.is_empty()).unwrap_or_default()
         };
+
         let name = file_name("truststore", &sources, "p12");
-        let store = || {
+        let path = self.write_with(files, &name, hash((bundle, &own)), || {
             let merged = formats::from_pem(bundle);
             let mut all = formats::embedded_certificates(&own);
             all.extend(merged.iter().map(Vec::as_slice));
             all.sort_unstable();
             all.dedup();
             formats::pkcs12(&all)
-        };
-        if let Some(path) = self.write_with(files, &name, hash((bundle, &own)), store) {
+        });
+        if let Some(path) = path {
             // The last of two options counts.
             let options = format!("{options} {JAVA_STORE}{path}");
             env.insert(JAVA_OPTIONS.into(), options.trim_start().into());
@@ -196,6 +203,7 @@ impl Trust {
             crate::root::replace_file(store.root()?, b"", name, &content()).ok()?;
             return Some(format!("{folder}/{name}"));
         }
+
         let path = format!("{FOLDER}/{name}");
         let mut written = self.written.lock();
         if written.get(&path) != Some(&input) || !files.exists(&path) {
@@ -222,8 +230,10 @@ fn set_defaults(env: &mut Environment, names: &[&str], value: &str) {
 
 /// Reads a file of the sandbox. A relative path or an unreadable file reads as empty.
 fn read(files: &RootFiles, path: &str) -> Vec<u8> {
-    let content = path.starts_with('/').then(|| files.read_up_to(path, ROOTS_MAX).ok());
-    content.flatten().unwrap_or_default()
+    if !path.starts_with('/') {
+        return Vec::new();
+    }
+    files.read_up_to(path, ROOTS_MAX).unwrap_or_default()
 }
 
 /// Returns a name that differs between commands that name different roots of their own.

@@ -63,10 +63,12 @@ where
         let text = format!("the sandbox has {FLOWS_MAX} forwarded UDP flows already");
         Refusal::new(StreamErrorCode::Limit, text)
     })?;
+
     let mut local = Loopback::connect(port)
         .map_err(|error| Refusal::io(format!("cannot reach UDP port {port}"), &error))?;
     // A disconnected client is detected below.
     let _ = writer.send_message(FrameKind::EgressOpened, &EgressOpened {}).await;
+
     let mut deadline = Instant::now() + IDLE_TIMEOUT;
     loop {
         tokio::select! {

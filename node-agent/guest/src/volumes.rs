@@ -22,7 +22,7 @@ use crate::refusal::Refusal;
 use crate::workload::Workload;
 use crate::{files, root};
 
-/// The parent of each volume's directory, which holds [`FOLDER`] and [`RECORD`].
+/// The parent of each volume's directory, which contains [`FOLDER`] and [`RECORD`].
 pub(crate) const VOLUMES: &str = "/run/towline/upper/volumes";
 const FOLDER: &str = "folder";
 /// The encoded [`Volume`].
@@ -42,6 +42,8 @@ pub(crate) async fn open(
     if volume.id.len() != 16 || volume.path.first() != Some(&b'/') || volume.path == b"/" {
         return Err(Refusal::invalid("a volume needs an id and an absolute path below `/`"));
     }
+
+    // The lock is kept during the mount, so that two streams cannot both add the volume.
     let mut mounted = MOUNTED.lock().await;
     if !mounted.contains(&volume.id) {
         if mounted.len() >= VOLUMES_MAX {
@@ -50,10 +52,11 @@ pub(crate) async fn open(
         let Some(init) = workload.enter().await?.init else {
             return Err(Refusal::new(StreamErrorCode::Unsupported, "this sandbox has no mounts"));
         };
+
         let added = volume.clone();
         let owner = owner.clone();
-        let done = tokio::task::spawn_blocking(move || add(&added, &owner, &init)).await;
-        done.map_err(io::Error::other).and_then(|done| done).map_err(|error| {
+        let result = tokio::task::spawn_blocking(move || add(&added, &owner, &init)).await;
+        result.map_err(io::Error::other).and_then(|result| result).map_err(|error| {
             let path = String::from_utf8_lossy(&volume.path);
             Refusal::invalid(format!("cannot mount the volume at `{path}`: {error}"))
         })?;
@@ -101,9 +104,11 @@ fn add(volume: &Volume, owner: &User, init: &OwnedFd) -> io::Result<()> {
     let uid = Uid::from_raw(owner.uid);
     let gid = Gid::from_raw(owner.gid);
     rustix::fs::chown(directory.join(FOLDER), Some(uid), Some(gid))?;
+
     let mut record = fs::File::create(directory.join(RECORD))?;
     record.write_all(&volume.encode_to_vec())?;
     record.sync_all()?;
+
     let mounted = mount(volume, owner)?;
     let flags = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
@@ -119,6 +124,8 @@ fn mount(volume: &Volume, owner: &User) -> io::Result<OwnedFd> {
     files::open_tree(&directory(volume).join(FOLDER), RESTORED_MS.load(Relaxed));
     let target = root::make_mount_point(&volume.path, owner)?;
     rustix::mount::mount_bind(directory(volume).join(FOLDER), root::proc_fd_path(target.as_fd()))?;
+
+    // Open the path again, because `target` still refers to the directory under the new mount.
     let mounted = root::make_mount_point(&volume.path, owner)?;
     if volume.read_only {
         let flags = MountFlags::BIND | MountFlags::RDONLY;

@@ -35,7 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Does the requested work. After a failure, the node ends the guest.
 pub(crate) async fn run(request: GuestConfigure) -> Result<(), Refusal> {
     set_entropy_and_clock(&request)?;
-    let work = move || {
+
+    let work = blocking(move || {
         let disks = Disks::attach(request.layers)?;
         root::mount_layers(&disks, request.layers)?;
         if request.warm_up() == WarmUp::Rehearsal {
@@ -45,12 +46,13 @@ pub(crate) async fn run(request: GuestConfigure) -> Result<(), Refusal> {
             events::discard();
         }
         Ok(())
-    };
-    blocking(work).await.map_err(|error| Refusal::io("cannot warm up", &error))
+    });
+    work.await.map_err(|error| Refusal::io("cannot warm up", &error))
 }
 
 fn rehearse(request: &GuestConfigure) -> io::Result<()> {
     fs::create_dir(CGROUP)?;
+
     // Before version 8, QEMU reuses a translation only at the same address.
     boot::randomise_addresses(false)?;
     let mut command = Command::new("/proc/self/exe");
@@ -59,6 +61,7 @@ fn rehearse(request: &GuestConfigure) -> io::Result<()> {
     child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?.write_all(&request.encode_to_vec())?;
     let output = child.wait_with_output()?;
     boot::randomise_addresses(true)?;
+
     // The rehearsal has created this link if the kernel has modules.
     let _ = fs::remove_file(containers::MODPROBE);
     if !output.status.success() {

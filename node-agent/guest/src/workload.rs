@@ -68,12 +68,10 @@ impl Workload {
 
     /// Creates the workload of a sandbox whose root is mounted at `root`.
     pub async fn sandbox(root: &Path, spool: &Path, cgroups: Cgroups) -> Result<Self, Refusal> {
-        let refuse = |error: rustix::io::Errno| {
-            Refusal::io("cannot open the sandbox's terminals", &error.into())
-        };
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let terminals =
-            rustix::fs::open(root.join("dev/pts"), flags, Mode::empty()).map_err(refuse)?;
+        let terminals = rustix::fs::open(root.join("dev/pts"), flags, Mode::empty())
+            .map_err(|error| Refusal::io("cannot open the sandbox's terminals", &error.into()))?;
+
         let sandbox = Sandbox {
             root: root.to_owned(),
             terminals,
@@ -136,21 +134,21 @@ impl Workload {
             }
             Kind::Sandbox(sandbox) => sandbox,
         };
+
         let mut init = sandbox.init.lock().await;
         if let Some((alive, entry)) = &*init
             && alive.is_alive()
         {
             return Ok(entry.clone());
         }
-        let refuse = |error: io::Error| {
-            Refusal::new(
-                StreamErrorCode::NotRunning,
-                format!("cannot create the workload's namespaces: {error}"),
-            )
-        };
-        let new = Init::start(&sandbox.root, sandbox.cgroups.of_init()).await.map_err(refuse)?;
+
+        let new = Init::start(&sandbox.root, sandbox.cgroups.of_init())
+            .await
+            .map_err(|error| no_namespaces(&error))?;
         let pidfd = new.pidfd();
-        let spawner = Arc::new(Spawner::start(Some(Arc::clone(&pidfd))).map_err(refuse)?);
+        let spawner =
+            Spawner::start(Some(Arc::clone(&pidfd))).map_err(|error| no_namespaces(&error))?;
+        let spawner = Arc::new(spawner);
         let entry = Entry { spawner, init: Some(pidfd) };
         *init = Some((new, entry.clone()));
         Ok(entry)
@@ -207,6 +205,7 @@ impl Workload {
         let Kind::Sandbox(sandbox) = &self.kind else { return Ok(()) };
         let init = sandbox.init.lock().await.as_ref().map(|(init, _)| init.pidfd());
         let Some(init) = init else { return Ok(()) };
+
         let name = name.to_owned();
         // Use a throwaway thread, because it stays in the namespace that it joins.
         let renamed = std::thread::spawn(move || {
@@ -230,6 +229,11 @@ impl Workload {
             }
         }
     }
+}
+
+fn no_namespaces(error: &io::Error) -> Refusal {
+    let message = format!("cannot create the workload's namespaces: {error}");
+    Refusal::new(StreamErrorCode::NotRunning, message)
 }
 
 /// Creates the cgroups and the init of a workload whose root is not mounted yet, so that a template

@@ -19,12 +19,16 @@ pub(super) fn run(arguments: &[OsString]) -> io::Result<()> {
     let socket = File::from(connect(arguments)?);
     let mut input = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+
     let mut writer = socket.try_clone()?;
     let sending = std::thread::Builder::new().spawn(move || {
         // The reading side reports a broken connection.
         let _ = io::copy(&mut input, &mut writer);
         let _ = shutdown(&writer, Shutdown::Write);
     })?;
+
+    // Each chunk of the output follows its length. An empty chunk comes first, to confirm the
+    // connection, and another one marks its end.
     output.write_all(&[0; HEADER])?;
     let mut chunk = vec![0; DATA_CHUNK_MAX];
     loop {
@@ -39,8 +43,11 @@ pub(super) fn run(arguments: &[OsString]) -> io::Result<()> {
     }
 }
 
+fn usage() -> io::Error {
+    io::Error::other("expected a host and a port, or the path of a socket")
+}
+
 fn connect(arguments: &[OsString]) -> io::Result<OwnedFd> {
-    let usage = || io::Error::other("expected a host and a port, or the path of a socket");
     match arguments {
         [path] => Ok(UnixStream::connect(path)?.into()),
         [host, port] => {

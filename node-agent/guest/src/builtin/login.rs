@@ -12,11 +12,13 @@ pub(super) fn run(arguments: &[OsString]) -> io::Result<()> {
     };
     let shell = Path::new(shell);
     let has_terminal = io::stdin().is_terminal();
+
     // A person at a terminal stays in the workspace folder. A home directory may be missing.
-    if let Some(home) = std::env::var_os("HOME").filter(|_| !arguments.is_empty() || !has_terminal)
-    {
+    let is_interactive = arguments.is_empty() && has_terminal;
+    if !is_interactive && let Some(home) = std::env::var_os("HOME") {
         let _ = std::env::set_current_dir(home);
     }
+
     // A leading hyphen makes any shell a login shell.
     let mut name = OsString::from(if arguments.is_empty() { "-" } else { "" });
     name.push(shell.file_name().unwrap_or_default());
@@ -25,6 +27,7 @@ pub(super) fn run(arguments: &[OsString]) -> io::Result<()> {
         let number = rustix::fs::minor(rustix::fs::fstat(io::stdin())?.st_rdev);
         command.env("SSH_TTY", format!("/dev/pts/{number}"));
     }
+
     let error = command.arg0(name).args(arguments).exec();
     Err(io::Error::new(error.kind(), format!("{}: {error}", shell.display())))
 }

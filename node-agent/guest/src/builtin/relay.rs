@@ -12,26 +12,30 @@ use std::time::Duration;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) fn run(arguments: &[OsString]) -> io::Result<()> {
-    let usage = || io::Error::other("expected a host, and pairs of ports such as 8080:80");
     let (host, pairs) = arguments.split_first().ok_or_else(usage)?;
     let host = host.to_str().ok_or_else(usage)?;
+
     super::connect::use_built_in_resolvers();
     let address = (host, 0).to_socket_addrs()?.next().ok_or_else(usage)?.ip();
+
     let mut listeners = Vec::new();
     for pair in pairs {
-        let (here, there) = parse_pair(pair).ok_or_else(usage)?;
-        match TcpListener::bind((Ipv4Addr::LOCALHOST, here)) {
-            Ok(listener) => listeners.push((listener, there)),
-            Err(error) => writeln!(io::stderr(), "cannot listen on port {here}: {error}")?,
+        let (local_port, remote_port) = parse_pair(pair).ok_or_else(usage)?;
+        match TcpListener::bind((Ipv4Addr::LOCALHOST, local_port)) {
+            Ok(listener) => listeners.push((listener, remote_port)),
+            Err(error) => writeln!(io::stderr(), "cannot listen on port {local_port}: {error}")?,
         }
         // Not every kernel has IPv6.
-        let over_ipv6 = TcpListener::bind((Ipv6Addr::LOCALHOST, here));
-        listeners.extend(over_ipv6.ok().map(|listener| (listener, there)));
+        if let Ok(listener) = TcpListener::bind((Ipv6Addr::LOCALHOST, local_port)) {
+            listeners.push((listener, remote_port));
+        }
     }
+
     writeln!(io::stdout(), "{address}")?;
     if !listeners.is_empty() {
         detach()?;
     }
+
     thread::scope(|scope| {
         for (listener, port) in &listeners {
             scope.spawn(move || serve(listener, address, *port));
@@ -40,9 +44,13 @@ pub(super) fn run(arguments: &[OsString]) -> io::Result<()> {
     Ok(())
 }
 
+fn usage() -> io::Error {
+    io::Error::other("expected a host, and pairs of ports such as 8080:80")
+}
+
 fn parse_pair(pair: &OsString) -> Option<(u16, u16)> {
-    let (here, there) = pair.to_str()?.split_once(':')?;
-    here.parse().ok().zip(there.parse().ok())
+    let (local_port, remote_port) = pair.to_str()?.split_once(':')?;
+    Some((local_port.parse().ok()?, remote_port.parse().ok()?))
 }
 
 /// Continues in the background, without the standard streams.

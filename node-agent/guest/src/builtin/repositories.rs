@@ -59,43 +59,56 @@ fn examine(directory: &Path) -> io::Result<WorkingTrees> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(WorkingTrees::default()),
         root => root?,
     };
-    let found = find(&root)?;
-    let name =
-        |path: &Path| path.strip_prefix(&root).unwrap_or(path).as_os_str().as_bytes().to_vec();
-    let trees = found.iter().take(TREES_MAX).map(|(top, repository)| {
-        let unreadable = || WorkingTree { unreadable: true, ..WorkingTree::default() };
-        let state = read(top, *top == root, top == repository).unwrap_or_else(unreadable);
-        WorkingTree { path: name(top), repository: name(repository), ..state }
-    });
-    Ok(WorkingTrees { trees: trees.collect(), truncated: found.len() > TREES_MAX, files: None })
+    let tops = find(&root)?;
+
+    let mut trees = Vec::new();
+    for (top, repository) in tops.iter().take(TREES_MAX) {
+        let state = read(top, *top == root, top == repository)
+            .unwrap_or_else(|| WorkingTree { unreadable: true, ..WorkingTree::default() });
+        let path = relative_name(top, &root);
+        trees.push(WorkingTree { path, repository: relative_name(repository, &root), ..state });
+    }
+    Ok(WorkingTrees { trees, truncated: tops.len() > TREES_MAX, files: None })
 }
 
-/// Returns the top of each working tree, with that of the tree that holds its repository. Follows no
+/// Returns a path relative to `root`, or the whole path if it is outside.
+fn relative_name(path: &Path, root: &Path) -> Vec<u8> {
+    path.strip_prefix(root).unwrap_or(path).as_os_str().as_bytes().to_vec()
+}
+
+/// Maps the top of each working tree to the top of the tree that contains its repository. Follows no
 /// symlink, and crosses no mount point.
 fn find(root: &Path) -> io::Result<BTreeMap<PathBuf, PathBuf>> {
     let device = fs::metadata(root)?.dev();
-    let mut found = BTreeMap::new();
+    let mut tops = BTreeMap::new();
     let mut pending = vec![root.to_owned()];
     while let Some(directory) = pending.pop() {
         if !fs::metadata(&directory).is_ok_and(|metadata| metadata.dev() == device) {
             continue;
         }
+
         let entries: Vec<_> = fs::read_dir(&directory).into_iter().flatten().flatten().collect();
-        let has = |name: &str| entries.iter().any(|entry| entry.file_name() == name);
-        if has(".git") {
-            found.entry(directory.clone()).or_insert_with(|| directory.clone());
-            found.extend(linked_worktrees(&directory).map(|top| (top, directory.clone())));
-        } else if directory != root && CACHE_MARKERS.into_iter().any(has) {
+        if has_entry(&entries, ".git") {
+            tops.entry(directory.clone()).or_insert_with(|| directory.clone());
+            tops.extend(linked_worktrees(&directory).map(|top| (top, directory.clone())));
+        } else if directory != root && CACHE_MARKERS.iter().any(|name| has_entry(&entries, name)) {
             continue;
         }
-        let is_searched = |entry: &&fs::DirEntry| {
-            entry.file_type().is_ok_and(|kind| kind.is_dir())
-                && entry.file_name() != ".git"
-                && entry.file_name() != "node_modules"
-        };
-        pending.extend(entries.iter().filter(is_searched).map(fs::DirEntry::path));
+
+        pending.extend(entries.iter().filter(|entry| is_searched(entry)).map(fs::DirEntry::path));
     }
-    Ok(found)
+    Ok(tops)
+}
+
+fn has_entry(entries: &[fs::DirEntry], name: &str) -> bool {
+    entries.iter().any(|entry| entry.file_name() == name)
+}
+
+/// Returns whether an entry is a directory that may contain the user's repositories.
+fn is_searched(entry: &fs::DirEntry) -> bool {
+    entry.file_type().is_ok_and(|kind| kind.is_dir())
+        && entry.file_name() != ".git"
+        && entry.file_name() != "node_modules"
 }
 
 /// Returns the tops of a repository's linked worktrees that exist, wherever they are.
@@ -109,8 +122,8 @@ fn linked_worktrees(top: &Path) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Reads the state of a working tree; `None` if git fails. Linked worktrees share their branches, so
-/// only the tree that `holds_repository` reports them.
-fn read(top: &Path, is_root: bool, holds_repository: bool) -> Option<WorkingTree> {
+/// they are only reported for the tree that `has_repository`.
+fn read(top: &Path, is_root: bool, has_repository: bool) -> Option<WorkingTree> {
     let count = format!("--count={TIPS_MAX}");
     let format = "--format=%(objectname)";
     let listing =
@@ -121,6 +134,7 @@ fn read(top: &Path, is_root: bool, holds_repository: bool) -> Option<WorkingTree
         git(top, &["rev-parse", "HEAD", "--symbolic-full-name", "HEAD"]).unwrap_or_default();
     let (commit, branch) = current.trim_end().split_once('\n').unwrap_or_default();
 
+    // Report the current commit only if no remote branch contains it.
     let mut head = String::new();
     if !commit.is_empty() {
         let mut arguments =
@@ -133,13 +147,17 @@ fn read(top: &Path, is_root: bool, holds_repository: bool) -> Option<WorkingTree
         git(top, &arguments)?.trim_end().clone_into(&mut head);
     }
 
+    // Report the other branches and the stash if neither a remote branch nor the current commit
+    // contains them.
     let others: BTreeSet<&str> = refs.lines().filter(|tip| *tip != commit).collect();
     let mut tips = Vec::new();
-    if holds_repository && !others.is_empty() {
+    if has_repository && !others.is_empty() {
         let mut arguments = vec!["rev-list"];
         arguments.extend(&others);
         arguments.extend(["--not", "--remotes"]);
-        arguments.extend(Some(commit).filter(|commit| !commit.is_empty()));
+        if !commit.is_empty() {
+            arguments.push(commit);
+        }
         arguments.push("--");
         let unreached = git(top, &arguments)?;
         tips = unreached.lines().filter(|id| others.contains(id)).map(str::to_owned).collect();

@@ -34,11 +34,13 @@ pub(super) fn run(_: &[OsString]) -> io::Result<()> {
         // A user without a home directory stays in the working directory.
         let _ = std::env::set_current_dir(home);
     }
+
     tokio::runtime::Builder::new_current_thread().enable_io().build()?.block_on(async {
         let input = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
         let output = pipe::Sender::from_owned_fd(io::stdout().as_fd().try_clone_to_owned()?)?;
+
         let (alive, ended) = oneshot::channel();
-        let server = Server { handles: BTreeMap::new(), opened: 0, _alive: alive };
+        let server = Server { handles: BTreeMap::new(), last_handle: 0, _alive: alive };
         let config = Config { max_client_packet_len: PACKET_MAX };
         russh_sftp::server::run_with_config(tokio::io::join(input, output), server, config).await;
         let _ = ended.await;
@@ -49,7 +51,7 @@ pub(super) fn run(_: &[OsString]) -> io::Result<()> {
 /// The state of one client.
 struct Server {
     handles: BTreeMap<String, Open>,
-    opened: u64,
+    last_handle: u64,
     /// Dropped with the server, at the end of the input.
     _alive: oneshot::Sender<()>,
 }
@@ -123,8 +125,8 @@ impl Server {
         if self.handles.len() >= HANDLES_MAX {
             return Err(failure("too many open files"));
         }
-        self.opened += 1;
-        let handle = self.opened.to_string();
+        self.last_handle += 1;
+        let handle = self.last_handle.to_string();
         self.handles.insert(handle.clone(), open()?);
         Ok(Handle { id, handle })
     }
@@ -223,6 +225,7 @@ impl Handler for Server {
         let Some(Open::Directory(entries)) = self.handles.get_mut(&handle) else {
             return Err(failure("not an open directory"));
         };
+
         let mut files = Vec::new();
         while files.len() < ENTRIES_MAX
             && let Some(entry) = entries.next().transpose()?

@@ -25,7 +25,8 @@ pub(super) fn run(arguments: &[OsString]) -> io::Result<()> {
     let (program, arguments) =
         arguments.split_first().ok_or_else(|| io::Error::other("expected a command"))?;
     let file = OpenOptions::new().create(true).append(true).open(LOG)?;
-    let mut log = Log { file, seen: HashSet::new(), bytes: 0 };
+    let mut log = Log { file, logged_paths: HashSet::new(), bytes: 0 };
+
     let code = ptrace::run(program, arguments, |pid, path, is_exec| {
         log.add(path)?;
         if is_exec { log.add_interpreters(pid, path) } else { Ok(()) }
@@ -41,14 +42,14 @@ pub(super) fn print_log(_: &[OsString]) -> io::Result<()> {
 
 struct Log {
     file: File,
-    seen: HashSet<OsString>,
+    logged_paths: HashSet<OsString>,
     bytes: usize,
 }
 
 impl Log {
     /// Logs a path and its target. The client cannot follow symlinks that are not in the image.
     fn add(&mut self, path: &Path) -> io::Result<()> {
-        if self.seen.contains(path.as_os_str()) {
+        if self.logged_paths.contains(path.as_os_str()) {
             return Ok(());
         }
         let Ok(target) = fs::canonicalize(path) else {
@@ -60,9 +61,10 @@ impl Log {
     }
 
     fn write(&mut self, path: &Path) -> io::Result<()> {
-        if !self.seen.insert(path.as_os_str().to_owned()) {
+        if !self.logged_paths.insert(path.as_os_str().to_owned()) {
             return Ok(());
         }
+
         let record = [path.as_os_str().as_bytes(), b"\0"].concat();
         self.bytes += record.len();
         if self.bytes > LOG_MAX {
@@ -86,9 +88,12 @@ impl Log {
 }
 
 fn interpreter(script: &Path) -> Option<PathBuf> {
-    let mut head = Vec::new();
     // Opening a FIFO would block.
-    script.is_file().then_some(())?;
+    if !script.is_file() {
+        return None;
+    }
+
+    let mut head = Vec::new();
     File::open(script).ok()?.take(SHEBANG_MAX).read_to_end(&mut head).ok()?;
     let mut words = head.strip_prefix(b"#!")?.split(|byte| b" \t\n".contains(byte));
     words.find(|word| !word.is_empty()).map(|word| OsStr::from_bytes(word).into())

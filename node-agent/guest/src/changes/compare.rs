@@ -55,6 +55,7 @@ pub(super) fn lookup(folder: &OwnedFd, name: &[u8]) -> io::Result<Lookup> {
         Err(Errno::NOENT) => return Ok(Lookup::Nothing),
         Err(error) => return Err(error.into()),
     };
+
     let stat = rustix::fs::fstat(&fd)?;
     let kind = match FileType::from_raw_mode(stat.st_mode) {
         FileType::RegularFile => Kind::Regular,
@@ -66,6 +67,7 @@ pub(super) fn lookup(folder: &OwnedFd, name: &[u8]) -> io::Result<Lookup> {
         FileType::Fifo => Kind::Fifo,
         FileType::Socket | FileType::Unknown => return Ok(Lookup::Socket),
     };
+
     let mut size = 0;
     let mut device = 0;
     match kind {
@@ -73,6 +75,7 @@ pub(super) fn lookup(folder: &OwnedFd, name: &[u8]) -> io::Result<Lookup> {
         Kind::Character | Kind::Block => device = stat.st_rdev,
         Kind::Directory | Kind::Fifo => {}
     }
+
     // A symlink's mode is meaningless.
     let mode = if kind == Kind::Symlink { 0o777 } else { stat.st_mode & 0o7777 };
     let uid = stat.st_uid;
@@ -138,6 +141,7 @@ impl OpenFile {
         if now.kind != before.kind {
             return Ok(Differences { kind: true, ..Differences::default() });
         }
+
         let content = match now.kind {
             Kind::Regular => {
                 now.size != before.size || !self.has_same_bytes(below, now.size, progress)?
@@ -165,10 +169,11 @@ impl OpenFile {
         if size == 0 {
             return Ok(true);
         }
+
         // Limit both reads to the original size, in case a file keeps growing.
-        let open = |file: &Self| io::Result::Ok(file.content()?.take(size));
-        let mut one = open(self)?;
-        let mut other = open(below)?;
+        let mut one = self.content()?.take(size);
+        let mut other = below.content()?.take(size);
+
         let mut now = Vec::new();
         let mut before = Vec::new();
         loop {
@@ -200,18 +205,19 @@ impl OpenFile {
             Err(Errno::OPNOTSUPP | Errno::NODATA | Errno::PERM) => {}
             Err(error) => return Err(error.into()),
         }
-        let mut found = BTreeMap::new();
+
+        let mut attributes = BTreeMap::new();
         let names = names.split(|&byte| byte == 0).filter(|name| !name.is_empty());
         for name in names.filter(|name| !OVERLAY.iter().any(|own| name.starts_with(own))) {
             let mut value = Vec::with_capacity(XATTR_MAX);
             match rustix::fs::getxattr(&path, name, spare_capacity(&mut value)) {
-                Ok(_) => found.insert(name.to_vec(), value.as_slice().to_vec()),
+                Ok(_) => attributes.insert(name.to_vec(), value.as_slice().to_vec()),
                 // Removed since it was listed.
                 Err(Errno::NODATA) => continue,
                 Err(error) => return Err(error.into()),
             };
         }
-        Ok(found)
+        Ok(attributes)
     }
 }
 

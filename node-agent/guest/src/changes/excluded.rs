@@ -43,13 +43,13 @@ const VOLATILE: [&[u8]; 10] = [
 const TEMPORARY: [&[u8]; 2] = [b"run", b"tmp"];
 const RUN_TOWLINE: &[u8] = b"run/towline";
 /// Other mount points that the guest agent creates.
-const MADE: [&[u8]; 6] =
+const MOUNT_POINTS: [&[u8]; 6] =
     [b"etc", b"etc/gitconfig", b"lib", b"lib/modules", b"usr/lib", b"usr/lib/modules"];
 
 /// Paths that the guest agent, rather than the workload, may have created.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AgentPaths {
-    made: BTreeSet<Vec<u8>>,
+    mount_points: BTreeSet<Vec<u8>>,
     generated: BTreeMap<Vec<u8>, Generated>,
     keeps_temporary: bool,
 }
@@ -58,7 +58,8 @@ impl AgentPaths {
     /// Creates the set from the fixed mount points and `folders` with their parents: the
     /// workspace folder, the user's home and the working directory.
     pub(crate) fn new<'a>(folders: impl IntoIterator<Item = &'a [u8]>) -> Self {
-        let mut made: BTreeSet<Vec<u8>> = MADE.iter().map(|path| path.to_vec()).collect();
+        let mut mount_points: BTreeSet<Vec<u8>> =
+            MOUNT_POINTS.iter().map(|path| path.to_vec()).collect();
         for folder in folders {
             let mut path = Vec::new();
             for name in folder.split(|&byte| byte == b'/').filter(|name| !name.is_empty()) {
@@ -66,10 +67,10 @@ impl AgentPaths {
                     path.push(b'/');
                 }
                 path.extend_from_slice(name);
-                made.insert(path.clone());
+                mount_points.insert(path.clone());
             }
         }
-        Self { made, generated: BTreeMap::new(), keeps_temporary: false }
+        Self { mount_points, generated: BTreeMap::new(), keeps_temporary: false }
     }
 
     /// Adds the states of generated files, by path.
@@ -80,7 +81,7 @@ impl AgentPaths {
     /// Makes `/tmp` and `/run` count like other directories.
     pub(crate) fn keep_temporary(&mut self) {
         self.keeps_temporary = true;
-        self.made.insert(b"run".to_vec());
+        self.mount_points.insert(b"run".to_vec());
     }
 
     /// Returns whether this path is volatile, or a generated file without changes.
@@ -89,8 +90,10 @@ impl AgentPaths {
             return path == RUN_TOWLINE;
         }
 
-        let state = self.generated.get(path);
-        state.map_or_else(|| Self::is_volatile(path), |state| *state == Generated::Unchanged)
+        match self.generated.get(path) {
+            Some(state) => *state == Generated::Unchanged,
+            None => Self::is_volatile(path),
+        }
     }
 
     /// Returns the workload's part of a generated file that it has edited.
@@ -115,12 +118,12 @@ impl AgentPaths {
     /// Returns whether the guest agent could have created this file as it is. The caller must check
     /// a directory's content.
     pub(crate) fn could_have_created(&self, path: &[u8], meta: &Meta) -> bool {
-        let as_made = match meta.kind {
+        let is_pristine = match meta.kind {
             Kind::Directory => meta.mode == 0o755,
             Kind::Regular => meta.mode == 0o644 && meta.size == 0,
             Kind::Symlink | Kind::Character | Kind::Block | Kind::Fifo => false,
         };
-        as_made && self.made.contains(path)
+        is_pristine && self.mount_points.contains(path)
     }
 }
 

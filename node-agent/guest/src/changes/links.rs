@@ -30,18 +30,20 @@ impl<'a> Links<'a> {
     pub(super) fn differ(
         &mut self,
         path: &[u8],
-        found: &OpenFile,
+        file: &OpenFile,
         below: &OpenFile,
     ) -> Result<bool, WalkError> {
-        if found.meta.kind != Kind::Regular || found.meta.links < 2 {
+        if file.meta.kind != Kind::Regular || file.meta.links < 2 {
             return Ok(false);
         }
+
         if self.names.is_none() {
             let mut names = BTreeMap::new();
             collect(self.upper, &mut Vec::new(), 0, &mut names)?;
             self.names = Some(names);
         }
-        let all = self.names.as_ref().and_then(|names| names.get(&found.node));
+
+        let all = self.names.as_ref().and_then(|names| names.get(&file.node));
         for other in all.into_iter().flatten().filter(|other| *other != path) {
             if self.node_below(other)? != Some(below.node) {
                 return Ok(true);
@@ -51,7 +53,6 @@ impl<'a> Links<'a> {
     }
 
     fn node_below(&self, path: &[u8]) -> Result<Option<FileId>, WalkError> {
-        let at = |error: Errno| WalkError::At { path: path.to_vec(), source: error.into() };
         let (folder, name) = match path.iter().rposition(|&byte| byte == b'/') {
             None => (None, path),
             Some(slash) => {
@@ -61,13 +62,14 @@ impl<'a> Links<'a> {
                 match rustix::fs::openat2(self.below, folder, flags, Mode::empty(), beneath) {
                     Ok(folder) => (Some(folder), &path[slash + 1..]),
                     Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(None),
-                    Err(error) => return Err(at(error)),
+                    Err(error) => return Err(WalkError::at(path, error)),
                 }
             }
         };
+
         let entry = lookup(folder.as_ref().unwrap_or(self.below), name);
-        match entry.map_err(|source| WalkError::At { path: path.to_vec(), source })? {
-            Lookup::File(found) => Ok(Some(found.node)),
+        match entry.map_err(|error| WalkError::at(path, error))? {
+            Lookup::File(file) => Ok(Some(file.node)),
             Lookup::Socket | Lookup::Whiteout | Lookup::Nothing => Ok(None),
         }
     }
@@ -83,26 +85,30 @@ fn collect(
     if depth > PATH_DEPTH_MAX {
         return Err(WalkError::TooDeep { path: path.clone(), max: PATH_DEPTH_MAX });
     }
+
     for name in names(folder, path)? {
         let len = path.len();
         if len > 0 {
             path.push(b'/');
         }
         path.extend_from_slice(&name);
-        let at = |source| WalkError::At { path: path.clone(), source };
+
         if !AgentPaths::is_volatile(path)
-            && let Lookup::File(found) = lookup(folder, &name).map_err(at)?
+            && let Lookup::File(file) =
+                lookup(folder, &name).map_err(|error| WalkError::at(path, error))?
         {
-            match found.meta.kind {
+            match file.meta.kind {
                 Kind::Directory => {
-                    collect(&found.folder().map_err(at)?, path, depth + 1, into)?;
+                    let inner = file.folder().map_err(|error| WalkError::at(path, error))?;
+                    collect(&inner, path, depth + 1, into)?;
                 }
-                Kind::Regular if found.meta.links > 1 => {
-                    into.entry(found.node).or_default().push(path.clone());
+                Kind::Regular if file.meta.links > 1 => {
+                    into.entry(file.node).or_default().push(path.clone());
                 }
                 _ => {}
             }
         }
+
         path.truncate(len);
     }
     Ok(())

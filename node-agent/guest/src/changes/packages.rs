@@ -82,6 +82,8 @@ fn differences(
             all.insert(key, (was, Some(version)));
         }
     }
+
+    // The packages that remain in `before` have been removed.
     all.extend(before.into_iter().map(|(key, version)| (key, (Some(version), None))));
     all.into_iter().map(move |((name, architecture), (before, now))| PackageChange {
         manager,
@@ -90,6 +92,12 @@ fn differences(
         before,
         now,
     })
+}
+
+/// Returns a field's value, unless it is empty or too long.
+fn field_text(value: &[u8]) -> Option<String> {
+    let text = String::from_utf8_lossy(value).into_owned();
+    if text.is_empty() || text.len() > TEXT_MAX { None } else { Some(text) }
 }
 
 impl Manager {
@@ -104,11 +112,13 @@ impl Manager {
         let mut version = None;
         let mut architecture = None;
         let mut installed = self.status.is_none();
+
+        // An empty line ends a package's paragraph. The extra one ends the last paragraph.
         for line in list.split(|&byte| byte == b'\n').chain([&b""[..]]) {
             if line.is_empty() {
-                let found = (name.take(), version.take(), architecture.take());
+                let fields = (name.take(), version.take(), architecture.take());
                 let was_installed = std::mem::replace(&mut installed, self.status.is_none());
-                if let (Some(name), Some(version), architecture) = found
+                if let (Some(name), Some(version), architecture) = fields
                     && was_installed
                     && packages.len() < PACKAGES_MAX
                 {
@@ -116,19 +126,16 @@ impl Manager {
                 }
                 continue;
             }
+
             let Some(colon) = line.iter().position(|&byte| byte == b':') else { continue };
             let field = &line[..colon];
             let value = line[colon + 1..].trim_ascii();
-            let value_text = || {
-                let text = String::from_utf8_lossy(value).into_owned();
-                (text.len() <= TEXT_MAX && !text.is_empty()).then_some(text)
-            };
             if field == self.package {
-                name = value_text();
+                name = field_text(value);
             } else if field == self.version {
-                version = value_text();
+                version = field_text(value);
             } else if field == self.architecture {
-                architecture = value_text();
+                architecture = field_text(value);
             } else if let Some((status, end)) = self.status
                 && field == status
             {

@@ -90,9 +90,12 @@ impl Walk<'_> {
         hides: bool,
     ) -> Result<(), WalkError> {
         let mut hides = hides;
-        if let Some(upper) = upper.filter(|_| !hides) {
+        if !hides && let Some(upper) = upper {
             hides = is_opaque(upper.as_fd()).map_err(|error| self.at(error))?;
         }
+
+        // An action on a directory adds the descent into it as another action. The map places that
+        // after siblings such as `a-b`, which sort between `a` and `a/`.
         let mut actions = self.actions(upper, below, hides)?;
         while let Some((name, action)) = actions.pop_first() {
             let len = self.path.len();
@@ -100,6 +103,7 @@ impl Walk<'_> {
                 self.path.push(b'/');
             }
             self.path.extend_from_slice(name.strip_suffix(b"/").unwrap_or(&name));
+
             match action {
                 Action::Entry if !self.in_image && self.own.is_excluded(&self.path) => {
                     self.visitor.excluded(Excluded::Volatile);
@@ -111,8 +115,8 @@ impl Walk<'_> {
                 }
                 Action::Hidden if self.own.is_excluded(&self.path) => {}
                 Action::Hidden => {
-                    let found = self.below(below, &name)?;
-                    self.removed(found.as_ref())?;
+                    let hidden = self.below(below, &name)?;
+                    self.removed(hidden.as_ref())?;
                 }
                 Action::Descend(visited) => {
                     self.descend(upper, below, &name[..name.len() - 1], hides, visited)?;
@@ -127,6 +131,7 @@ impl Walk<'_> {
                     self.in_image(|walk| walk.descend(below, None, name, false, Visited::Yes))?;
                 }
             }
+
             self.path.truncate(len);
         }
         Ok(())
@@ -141,19 +146,33 @@ impl Walk<'_> {
     ) -> Result<BTreeMap<Vec<u8>, Action>, WalkError> {
         let names = upper.map(|upper| self.names(upper)).transpose()?.unwrap_or_default();
         let mut actions = BTreeMap::new();
-        if let Some(below) = below.filter(|_| hides && !self.options.whole) {
+
+        // Under an opaque directory, the image's entries are removed. Those that the upper directory
+        // also has are overwritten with `Action::Entry` below.
+        if hides
+            && !self.options.whole
+            && let Some(below) = below
+        {
             let hidden = self.names(below)?;
             actions.extend(hidden.into_iter().map(|name| (name, Action::Hidden)));
         }
-        let on_the_way = self.to_project().filter(|(name, _)| !names.contains(*name));
-        if let Some((name, is_last)) = on_the_way {
-            match is_last || self.options.whole {
-                true => actions.insert(name.to_vec(), Action::Entry),
-                false => actions.insert([name, b"/"].concat(), Action::Descend(Visited::No)),
-            };
+
+        // The way to the workspace folder must be walked even if the upper directory lacks it.
+        if let Some((name, is_last)) = self.to_project()
+            && !names.contains(name)
+        {
+            if is_last || self.options.whole {
+                actions.insert(name.to_vec(), Action::Entry);
+            } else {
+                actions.insert([name, b"/"].concat(), Action::Descend(Visited::No));
+            }
         }
         actions.extend(names.into_iter().map(|name| (name, Action::Entry)));
-        if let Some(below) = below.filter(|_| self.options.whole) {
+
+        // The whole tree also has the image's entries that the workload has left alone.
+        if self.options.whole
+            && let Some(below) = below
+        {
             for name in self.names(below)? {
                 let is_volatile = self.own.is_excluded(&self.join(&name));
                 if is_volatile || (!hides && !actions.contains_key(&name)) {
@@ -179,8 +198,9 @@ impl Walk<'_> {
         };
         let entry = entry.map_err(|error| self.at(error))?;
         let before = self.below(below, name)?;
-        let found = match entry {
-            Lookup::File(found) => found,
+
+        let file = match entry {
+            Lookup::File(file) => file,
             // Renamed or removed concurrently, or only an ancestor of the workspace folder.
             Lookup::Nothing => return self.unchanged(before.as_ref()),
             Lookup::Socket => {
@@ -193,35 +213,46 @@ impl Walk<'_> {
                 return Ok(None);
             }
         };
-        let found = match self.own.edited(&self.path).filter(|_| !self.in_image) {
-            Some(content) => found.with_content(content).map_err(|error| self.at(error))?,
-            None => found,
+
+        // A generated file counts without the lines that the guest agent has added.
+        let file = match self.own.edited(&self.path) {
+            Some(content) if !self.in_image => {
+                file.with_content(content).map_err(|error| self.at(error))?
+            }
+            _ => file,
         };
-        let now = found.meta;
+
+        let now = file.meta;
         let what = match before {
-            None if self.is_agent_made(&found)? => return Ok(None),
+            None if self.is_agent_made(&file)? => return Ok(None),
             None => ChangeKind::Added(now),
             Some(before) => {
                 let path = &self.path;
                 let visitor = &mut *self.visitor;
-                let mut differs = found
+                let mut differs = file
                     .differs(&before, &mut || visitor.progress(false).map_err(CompareError::Walk))
                     .map_err(|stop| stop.at(path))?;
                 if differs == Differences::default() {
-                    differs.links = self.links.differ(path, &found, &before)?;
+                    differs.links = self.links.differ(path, &file, &before)?;
                 }
+
                 let is_recompiled = self.options.bytecode
                     && name.ends_with(b".py")
                     && now.modified_s != before.meta.modified_s
                     && upper.map_or(Ok(None), |upper| self.open(upper, b"__pycache__"))?.is_some();
-                match differs == Differences::default() && !is_recompiled {
-                    true => return self.unchanged(Some(&before)),
-                    false if self.options.whole => ChangeKind::Added(now),
-                    false => ChangeKind::Changed { before: before.meta, now, differs },
+                if differs == Differences::default() && !is_recompiled {
+                    return self.unchanged(Some(&before));
+                }
+
+                if self.options.whole {
+                    ChangeKind::Added(now)
+                } else {
+                    ChangeKind::Changed { before: before.meta, now, differs }
                 }
             }
         };
-        self.emit(what, Some(&found))?;
+
+        self.emit(what, Some(&file))?;
         Ok((now.kind == Kind::Directory).then_some(Visited::Yes))
     }
 
@@ -254,6 +285,7 @@ impl Walk<'_> {
         if self.depth == PATH_DEPTH_MAX {
             return Err(WalkError::TooDeep { path: self.path.clone(), max: PATH_DEPTH_MAX });
         }
+
         // The workspace folder hides everything under its mount point.
         let (folder, hides) = match self.project() {
             Some(folder) => (self.open(folder, b".")?, true),
@@ -262,15 +294,23 @@ impl Walk<'_> {
         if folder.is_none() && self.to_project().is_none() {
             return Ok(());
         }
+
         let image = self.below(below, name)?.filter(|image| image.meta.kind == Kind::Directory);
         let below =
             image.as_ref().map(OpenFile::folder).transpose().map_err(|error| self.at(error))?;
+
+        // An unchanged directory is only reported if a change turns up inside it.
         let ancestors = self.ancestors.len();
-        self.ancestors
-            .extend(image.filter(|_| visited == Visited::No).map(|image| (self.path.len(), image)));
+        if visited == Visited::No
+            && let Some(image) = image
+        {
+            self.ancestors.push((self.path.len(), image));
+        }
+
         self.depth += 1;
         self.folder(folder.as_ref(), below.as_ref(), hides)?;
         self.depth -= 1;
+
         // Drop this directory, unless a change inside it has already flushed it.
         self.ancestors.truncate(ancestors);
         Ok(())
@@ -279,8 +319,8 @@ impl Walk<'_> {
     /// Opens a subdirectory for reading. Returns `None` if the name is not a directory.
     fn open(&self, parent: &OwnedFd, name: &[u8]) -> Result<Option<OwnedFd>, WalkError> {
         match lookup(parent, name).map_err(|error| self.at(error))? {
-            Lookup::File(found) if found.meta.kind == Kind::Directory => {
-                found.folder().map(Some).map_err(|error| self.at(error))
+            Lookup::File(file) if file.meta.kind == Kind::Directory => {
+                file.folder().map(Some).map_err(|error| self.at(error))
             }
             Lookup::File(_) | Lookup::Socket | Lookup::Whiteout | Lookup::Nothing => Ok(None),
         }
@@ -289,14 +329,18 @@ impl Walk<'_> {
     fn below(&self, below: Option<&OwnedFd>, name: &[u8]) -> Result<Option<OpenFile>, WalkError> {
         let Some(below) = below else { return Ok(None) };
         match lookup(below, name).map_err(|error| self.at(error))? {
-            Lookup::File(found) => Ok(Some(found)),
+            Lookup::File(file) => Ok(Some(file)),
             Lookup::Socket | Lookup::Whiteout | Lookup::Nothing => Ok(None),
         }
     }
 
     fn removed(&mut self, before: Option<&OpenFile>) -> Result<(), WalkError> {
-        let Some(before) = before.filter(|_| !self.options.whole) else { return Ok(()) };
-        self.emit(ChangeKind::Removed(before.meta), None)
+        match before {
+            Some(before) if !self.options.whole => {
+                self.emit(ChangeKind::Removed(before.meta), None)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Runs a closure in the mode that emits the image's files.
@@ -317,48 +361,47 @@ impl Walk<'_> {
     /// component towards it and whether that is the last one.
     fn to_project(&self) -> Option<(&[u8], bool)> {
         let path = &self.options.project.as_ref()?.path[..];
-        let rest = match self.path.is_empty() {
-            true => path,
-            false => path.strip_prefix(&self.path[..])?.strip_prefix(b"/")?,
+        let rest = if self.path.is_empty() {
+            path
+        } else {
+            path.strip_prefix(&self.path[..])?.strip_prefix(b"/")?
         };
         let name = rest.split(|&byte| byte == b'/').next()?;
         Some((name, name.len() == rest.len()))
     }
 
     fn join(&self, name: &[u8]) -> Vec<u8> {
-        match self.path.is_empty() {
-            true => name.to_vec(),
-            false => [&self.path, &b"/"[..], name].concat(),
-        }
+        if self.path.is_empty() { name.to_vec() } else { [&self.path, &b"/"[..], name].concat() }
     }
 
     /// Returns whether the guest agent created this entry and it contains nothing to report.
-    fn is_agent_made(&self, found: &OpenFile) -> Result<bool, WalkError> {
+    fn is_agent_made(&self, file: &OpenFile) -> Result<bool, WalkError> {
         if self.in_image || self.project().is_some() || self.to_project().is_some() {
             return Ok(false);
         }
-        self.is_agent_made_at(&self.path, found)
+        self.is_agent_made_at(&self.path, file)
     }
 
-    fn is_agent_made_at(&self, path: &[u8], found: &OpenFile) -> Result<bool, WalkError> {
-        if !self.own.could_have_created(path, &found.meta) {
+    fn is_agent_made_at(&self, path: &[u8], file: &OpenFile) -> Result<bool, WalkError> {
+        if !self.own.could_have_created(path, &file.meta) {
             return Ok(false);
         }
-        if found.meta.kind != Kind::Directory {
+        if file.meta.kind != Kind::Directory {
             return Ok(true);
         }
-        let at = |source| WalkError::At { path: path.to_vec(), source };
-        let folder = found.folder().map_err(at)?;
+
+        let folder = file.folder().map_err(|error| WalkError::at(path, error))?;
         for name in self.names(&folder)? {
             let inside = [path, b"/", &name].concat();
             if self.own.is_excluded(&inside) {
                 continue;
             }
-            let is_agent_made = match lookup(&folder, &name).map_err(at)? {
-                // The recursion is limited by the depth of the guest agent's own paths.
-                Lookup::File(found) => self.is_agent_made_at(&inside, &found)?,
-                Lookup::Socket | Lookup::Whiteout | Lookup::Nothing => true,
-            };
+            let is_agent_made =
+                match lookup(&folder, &name).map_err(|error| WalkError::at(path, error))? {
+                    // The recursion is limited by the depth of the guest agent's own paths.
+                    Lookup::File(file) => self.is_agent_made_at(&inside, &file)?,
+                    Lookup::Socket | Lookup::Whiteout | Lookup::Nothing => true,
+                };
             if !is_agent_made {
                 return Ok(false);
             }
@@ -371,16 +414,15 @@ impl Walk<'_> {
     }
 
     fn at(&self, source: io::Error) -> WalkError {
-        WalkError::At { path: self.path.clone(), source }
+        WalkError::at(&self.path, source)
     }
 }
 
 /// Lists a directory. `path` is used for errors.
 pub(super) fn names(folder: &OwnedFd, path: &[u8]) -> Result<BTreeSet<Vec<u8>>, WalkError> {
-    let at = |source| WalkError::At { path: path.to_vec(), source };
     let mut names = BTreeSet::new();
-    for entry in Dir::read_from(folder).map_err(|error| at(error.into()))? {
-        let entry = entry.map_err(|error| at(error.into()))?;
+    for entry in Dir::read_from(folder).map_err(|error| WalkError::at(path, error))? {
+        let entry = entry.map_err(|error| WalkError::at(path, error))?;
         let name = entry.file_name().to_bytes();
         if name == b"." || name == b".." {
             continue;

@@ -44,6 +44,7 @@ fn for_dockerd(image: &[u8]) -> Option<Value> {
     let mut settings: Map<String, Value> =
         if image.is_empty() { Map::new() } else { serde_json::from_slice(image).ok()? };
     settings.retain(|key, _| !DROPPED.contains(&key.as_str()));
+
     let features = settings.entry("features").or_insert_with(|| json!({})).as_object_mut()?;
     features.entry("cdi").or_insert(true.into());
     if features.get("containerd-snapshotter") == Some(&Value::Bool(true)) {
@@ -51,6 +52,7 @@ fn for_dockerd(image: &[u8]) -> Option<Value> {
     } else {
         settings.insert("storage-driver".into(), "overlay2".into());
     }
+
     for (key, value) in [
         ("data-root", json!("/var/lib/docker")),
         ("exec-root", json!("/run/docker")),

@@ -1,4 +1,4 @@
-//! The engine's data disk: a second ext4 file system on the sandbox's disk. It can hold
+//! The engine's data disk: a second ext4 file system on the sandbox's disk. It supports
 //! overlays, which the root file system cannot, and filling it leaves the sandbox's files writable.
 
 use std::fs::{self, File};

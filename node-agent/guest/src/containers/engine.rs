@@ -1,5 +1,5 @@
-//! Supervises the daemon that serves the Docker API: starts it at boot and after each exit, holds
-//! commands back until it answers, and explains its faults to the commands that fail.
+//! Supervises the daemon that serves the Docker API: starts it at boot and after each exit, delays
+//! commands until it answers, and explains its faults to the commands that fail.
 
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -32,7 +32,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RESTART_DELAY_MIN: Duration = Duration::from_millis(500);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
 /// A start that fails after this long may only have been too slow: on a busy machine, dockerd gives
-/// up on containerd. Commands wait for some further attempts, which find the programs in the cache.
+/// up on containerd. Commands then wait for a few more attempts, which are faster because the programs
+/// are in the page cache.
 const SLOW_START: Duration = Duration::from_secs(10);
 const SLOW_RETRIES: u32 = 2;
 
@@ -76,6 +77,7 @@ impl Engine {
             stopping: watch::Sender::new(false),
             last_exit: Mutex::default(),
         });
+
         execs.workload().set_engine(Arc::clone(&engine));
         let execs = Arc::clone(execs);
         tokio::spawn(async move { tokio::join!(engine.log.pump(), engine.supervise(&execs)) });
@@ -90,6 +92,7 @@ impl Engine {
             let seconds = READY_TIMEOUT.as_secs();
             self.state.send_replace(State::Down(format!("{name} did not answer in {seconds} s")));
         }
+
         let now = state.borrow().clone();
         match now {
             State::Down(cause) => Err(Refusal::new(StreamErrorCode::NotRunning, with_log(&cause))),
@@ -112,9 +115,11 @@ impl Engine {
                  create a sandbox with a larger `--disk`"
             ));
         }
+
         if let State::Down(cause) = &*self.state.borrow() {
             return Some(with_log(cause));
         }
+
         let last_exit = self.last_exit.lock();
         let (_, cause) = last_exit.as_ref().filter(|(at, _)| *at >= since)?;
         Some(with_log(&format!("{cause}, and was started again: repeat the command")))
@@ -140,10 +145,14 @@ impl Engine {
                 Err(refusal) => format!("cannot start {name}: {refusal}"),
             };
             self.log.note(&cause);
+
+            // Retry a slow start at once. The state stays `Starting`, so commands keep waiting.
             let is_awaited = *self.state.borrow() == State::Starting;
             if is_awaited && began.elapsed() >= SLOW_START && slow_retries.next().is_some() {
                 continue;
             }
+
+            // Commands wait for an engine that has worked before, but not for one that failed to start.
             let exit = Some((Instant::now(), cause.clone()));
             *self.last_exit.lock() = exit;
             let was_ready = *self.state.borrow() == State::Ready;
@@ -171,6 +180,8 @@ impl Engine {
         let arguments =
             arguments.await.map_err(|error| Refusal::io("cannot write its settings", &error))?;
         let daemon = self.spawn(execs, &arguments).await?;
+
+        // Neither of these two futures completes, so only the daemon's exit ends the run.
         let serve = async {
             while self.answers().await.is_err() {
                 sleep(POLL_INTERVAL).await;
@@ -180,12 +191,14 @@ impl Engine {
             self.for_podman(execs, "start --all --filter restart-policy=always").await;
             std::future::pending::<()>().await;
         };
+
         let stop = async {
             let _ = self.stopping.subscribe().wait_for(|stopping| *stopping).await;
             self.for_podman(execs, "stop --all").await;
             daemon.terminate();
             std::future::pending::<()>().await;
         };
+
         tokio::select! {
             how = daemon.exit() => how.map_err(|error| Refusal::io("cannot wait for it", &error)),
             _ = async { tokio::join!(serve, stop) } => Ok(How::Code(0)),
@@ -224,12 +237,14 @@ impl Engine {
         let socket = blocking(move || std::os::unix::net::UnixStream::connect(path)).await?;
         socket.set_nonblocking(true)?;
         let mut socket = UnixStream::from_std(socket)?;
+
         socket.write_all(b"GET /_ping HTTP/1.0\r\n\r\n").await?;
         let mut status = [0; 12];
         socket.read_exact(&mut status).await?;
         if !status.ends_with(b" 200") {
             return Err(io::ErrorKind::InvalidData.into());
         }
+
         let folder = Arc::clone(&self.socket_folder);
         let (uid, gid) = self.owner;
         let flags = AtFlags::SYMLINK_NOFOLLOW;

@@ -15,7 +15,7 @@ use crate::nonblocking::NonBlocking;
 pub(super) const NAME: &str = "engine.log";
 /// The file is in memory, and starts again at this size.
 const FILE_MAX: usize = 1 << 20;
-/// Bytes kept of the end of the output.
+/// Bytes retained of the end of the output.
 const TAIL_MAX: usize = 4096;
 /// Maximum characters of the output in a message.
 const QUOTE_MAX: usize = 300;
@@ -34,11 +34,11 @@ pub(super) fn create() -> io::Result<File> {
 pub(super) struct Log {
     reader: NonBlocking,
     pub(super) writer: OwnedFd,
-    kept: Mutex<Kept>,
+    output: Mutex<Output>,
 }
 
 #[derive(Debug)]
-struct Kept {
+struct Output {
     file: File,
     size: usize,
     tail: Vec<u8>,
@@ -48,8 +48,8 @@ struct Kept {
 impl Log {
     pub(super) fn new(file: File) -> io::Result<Self> {
         let (reader, writer) = pipe_with(PipeFlags::CLOEXEC)?;
-        let kept = Mutex::new(Kept { file, size: 0, tail: Vec::new(), no_space: None });
-        Ok(Self { reader: NonBlocking::new(reader)?, writer, kept })
+        let output = Mutex::new(Output { file, size: 0, tail: Vec::new(), no_space: None });
+        Ok(Self { reader: NonBlocking::new(reader)?, writer, output })
     }
 
     /// Copies the output to the file, for ever.
@@ -63,9 +63,9 @@ impl Log {
 
     /// Adds a line of the guest agent's.
     pub(super) fn note(&self, text: &str) {
-        let mut kept = self.current();
-        kept.append(format!("towline: {text}\n").as_bytes());
-        kept.tail.clear();
+        let mut output = self.current();
+        output.append(format!("towline: {text}\n").as_bytes());
+        output.tail.clear();
     }
 
     /// Returns the line that best explains why the engine has exited.
@@ -79,39 +79,41 @@ impl Log {
     }
 
     /// Returns the state, with the output that is still in the pipe.
-    fn current(&self) -> MutexGuard<'_, Kept> {
-        let mut kept = self.lock();
+    fn current(&self) -> MutexGuard<'_, Output> {
+        let mut output = self.lock();
         let mut buffer = vec![0; 64 << 10];
         if let Ok(len) = self.reader.try_read(&mut buffer) {
-            kept.append(&buffer[..len]);
+            output.append(&buffer[..len]);
         }
-        kept
+        output
     }
 
-    fn lock(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock()
+    fn lock(&self) -> MutexGuard<'_, Output> {
+        self.output.lock()
     }
 }
 
-impl Kept {
+impl Output {
     fn append(&mut self, bytes: &[u8]) {
         if self.size >= FILE_MAX && self.file.set_len(0).is_ok() {
             self.size = 0;
         }
         self.size += bytes.len();
         let _ = self.file.write_all(bytes);
+
         if String::from_utf8_lossy(bytes).contains("no space left on device") {
             self.no_space = Some(Instant::now());
         }
+
         self.tail.extend_from_slice(bytes);
         self.tail.drain(..self.tail.len().saturating_sub(TAIL_MAX));
     }
 }
 
 fn last_words(output: &str) -> String {
-    let lines = || output.lines().rev().map(str::trim).filter(|line| !line.is_empty());
-    let fatal = lines().find(|line| FATAL.iter().any(|start| line.starts_with(start)));
-    fatal.or_else(|| lines().next()).unwrap_or("no output").chars().take(QUOTE_MAX).collect()
+    let mut lines = output.lines().rev().map(str::trim).filter(|line| !line.is_empty());
+    let fatal = lines.clone().find(|line| FATAL.iter().any(|start| line.starts_with(start)));
+    fatal.or_else(|| lines.next()).unwrap_or("no output").chars().take(QUOTE_MAX).collect()
 }
 
 #[cfg(test)]
@@ -130,11 +132,11 @@ mod tests {
     fn the_file_and_the_tail_are_bounded() {
         let folder = tempfile::tempdir().unwrap();
         let file = File::options().append(true).create(true).open(folder.path().join(NAME));
-        let mut kept = Kept { file: file.unwrap(), size: 0, tail: Vec::new(), no_space: None };
-        (0..5).for_each(|_| kept.append(&vec![b'x'; FILE_MAX / 2]));
-        assert_eq!(kept.file.metadata().unwrap().len(), FILE_MAX as u64 / 2);
-        assert_eq!((kept.tail.len(), kept.no_space), (TAIL_MAX, None));
-        kept.append(b"write /var/lib/docker/x: no space left on device\n");
-        assert!(kept.no_space.is_some());
+        let mut output = Output { file: file.unwrap(), size: 0, tail: Vec::new(), no_space: None };
+        (0..5).for_each(|_| output.append(&vec![b'x'; FILE_MAX / 2]));
+        assert_eq!(output.file.metadata().unwrap().len(), FILE_MAX as u64 / 2);
+        assert_eq!((output.tail.len(), output.no_space), (TAIL_MAX, None));
+        output.append(b"write /var/lib/docker/x: no space left on device\n");
+        assert!(output.no_space.is_some());
     }
 }

@@ -42,18 +42,22 @@ const HARDENED: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV).union(M
 pub(crate) fn delegate_cgroups(base: &Path) -> io::Result<()> {
     let workload = base.join("workload");
     fs::create_dir(&workload)?;
-    // The root of a new namespace is the caller's cgroup.
+
+    // The root of a new namespace is the caller's cgroup. So enter the workload's cgroup for the
+    // call, and leave it again even if the call fails.
     fs::write(workload.join("cgroup.procs"), "0")?;
     // SAFETY: the descriptor table is not unshared.
     let unshared = unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWCGROUP) };
     fs::write(base.join("cgroup.procs"), "0")?;
     unshared?;
+
     let available = fs::read_to_string(base.join("cgroup.controllers"))?;
     let wanted = available.split_whitespace().filter(|name| CONTROLLERS.contains(name));
     let wanted: Vec<String> = wanted.map(|name| format!("+{name}")).collect();
     for cgroup in [base, &workload] {
         fs::write(cgroup.join("cgroup.subtree_control"), wanted.join(" "))?;
     }
+
     boot::mount("cgroup2", Path::new(CGROUPS), "cgroup2", HARDENED, "")
 }
 

@@ -31,6 +31,7 @@ fn folder() -> io::Result<PathBuf> {
     if folder.exists() {
         return Ok(folder);
     }
+
     let disks = Disks::attach_one("modules")?;
     if disks.has("modules") {
         let flags =
@@ -65,13 +66,13 @@ pub fn run_modprobe() -> io::Result<()> {
 /// error, because the kernel may have the code built in.
 pub(crate) fn load(name: &str, parameters: &CStr) -> io::Result<()> {
     let folder = folder()?;
-    let read = |index: &str| fs::read_to_string(folder.join(index)).unwrap_or_default();
-    let dependencies = read("modules.dep");
+    let dependencies = fs::read_to_string(folder.join("modules.dep")).unwrap_or_default();
     let mut files = load_order(&dependencies, name);
     if files.is_empty() {
-        let aliases = read("modules.alias");
+        let aliases = fs::read_to_string(folder.join("modules.alias")).unwrap_or_default();
         files = resolve(&aliases, name).flat_map(|it| load_order(&dependencies, it)).collect();
     }
+
     for file in files.into_iter().filter(|file| !is_loaded(file)) {
         let parameters = if same(stem(file), name) { parameters } else { c"" };
         load_module(&folder.join(file), parameters)?;
@@ -87,21 +88,24 @@ fn is_loaded(file: &str) -> bool {
 /// Returns the files of a module and its dependencies from `modules.dep`, the module last.
 fn load_order<'a>(dependencies: &'a str, name: &str) -> Vec<&'a str> {
     let mut entries = dependencies.lines().filter_map(|line| line.split_once(':'));
-    let found = entries.find(|(file, _)| same(stem(file), name));
-    found.map_or_else(Vec::new, |(file, needed)| {
-        needed.split_whitespace().rev().chain([file]).collect()
-    })
+    match entries.find(|(file, _)| same(stem(file), name)) {
+        Some((file, needed)) => needed.split_whitespace().rev().chain([file]).collect(),
+        None => Vec::new(),
+    }
 }
 
 /// Returns the modules that have this alias in `modules.alias`. Of the patterns, only those of a
 /// device number, such as `block-major-7-*`, are matched. The others describe hardware.
 fn resolve<'a>(aliases: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
     let entries = aliases.lines().filter_map(|line| line.strip_prefix("alias ")?.rsplit_once(' '));
-    let matches = move |alias: &str| match alias.strip_suffix('*') {
+    entries.filter(move |(alias, _)| alias_matches(alias, name)).map(|(_, module)| module)
+}
+
+fn alias_matches(alias: &str, name: &str) -> bool {
+    match alias.strip_suffix('*') {
         Some(start) => start.ends_with('-') && name.starts_with(start),
         None => same(alias, name),
-    };
-    entries.filter(move |(alias, _)| matches(alias)).map(|(_, module)| module)
+    }
 }
 
 fn stem(file: &str) -> &str {
@@ -110,8 +114,11 @@ fn stem(file: &str) -> &str {
 
 /// Compares names as the kernel does, for which `-` and `_` are the same.
 fn same(one: &str, other: &str) -> bool {
-    let normal = |byte: u8| if byte == b'-' { b'_' } else { byte };
-    one.len() == other.len() && one.bytes().map(normal).eq(other.bytes().map(normal))
+    one.len() == other.len() && one.bytes().map(normalise).eq(other.bytes().map(normalise))
+}
+
+fn normalise(byte: u8) -> u8 {
+    if byte == b'-' { b'_' } else { byte }
 }
 
 #[cfg(test)]

@@ -39,11 +39,13 @@ pub(super) fn install(
     if certificates.is_empty() {
         return Ok(Vec::new());
     }
+
     in_folder(FOLDER, |folder| {
         fs::copy("/proc/self/exe", folder.join("wrapper"))?;
         fs::write(folder.join(CERTIFICATES), certificates)
     })?;
     in_folder(BUNDLES, |_| Ok(()))?;
+
     let mut wrapped = Vec::new();
     for name in RUNTIMES {
         let Some(real) = find(name) else { continue };
@@ -73,7 +75,9 @@ pub fn run_runtime() -> io::Error {
 fn add_trust(arguments: &[OsString]) -> io::Result<()> {
     let id = arguments.last().and_then(|id| Path::new(id).file_name()).unwrap_or_default();
     let link = Path::new(BUNDLES).join(id);
+
     if let Some(bundle) = option(arguments, "--bundle") {
+        // A new container needs both the mount and the variables.
         let bundle = bundle.canonicalize()?;
         let mut spec = read(&bundle.join("config.json"))?;
         let mut process = spec["process"].take();
@@ -83,11 +87,13 @@ fn add_trust(arguments: &[OsString]) -> io::Result<()> {
             mounts.retain(|other| other["destination"] != mount["destination"]);
             mounts.push(mount);
         }
+
         remember(&link, &bundle);
         fs::write(bundle.join("config.json"), spec.to_string())
     } else if let Some(file) = option(arguments, "--process")
         && let Ok(bundle) = fs::read_link(link)
     {
+        // Another process in an existing container needs only the variables.
         let mut process = read(&file)?;
         trust_process(&bundle, &read(&bundle.join("config.json"))?, &mut process)?;
         fs::write(file, process.to_string())
@@ -96,7 +102,8 @@ fn add_trust(arguments: &[OsString]) -> io::Result<()> {
     }
 }
 
-/// Records a container's bundle, and forgets those that are gone. A rootless engine may not.
+/// Records a container's bundle, and forgets those that are gone. Errors are ignored, because a
+/// rootless engine may lack the permission.
 fn remember(link: &Path, bundle: &Path) {
     let links = fs::read_dir(BUNDLES).into_iter().flatten().flatten().map(|entry| entry.path());
     for stale in links.filter(|other| other == link || !other.exists()) {
@@ -115,12 +122,14 @@ fn trust_process(bundle: &Path, spec: &Value, process: &mut Value) -> io::Result
     let store = File::open(&source)?;
     // Processes may be started in one container at the same time.
     rustix::fs::flock(&store, rustix::fs::FlockOperation::LockExclusive)?;
+
     let certificates = fs::read(Path::new(FOLDER).join(CERTIFICATES))?;
     let trust = Trust::for_container(&certificates, destination, RootFiles::beneath(store.into()));
     let trust = trust.ok_or(io::ErrorKind::InvalidData)?;
     let root = File::open(bundle.join(spec["root"]["path"].as_str().unwrap_or("rootfs")))?;
     let root = RootFiles::beneath(root.into());
     edit_environment(process, |env| trust.apply(&root, env));
+
     let options = ["bind", "ro", "nosuid", "nodev", "noexec"];
     let source = source.to_string_lossy();
     Ok(json!({"type": "bind", "source": source, "destination": destination, "options": options}))
@@ -145,6 +154,7 @@ fn edit_environment(process: &mut Value, edit: impl FnOnce(&mut BTreeMap<Vec<u8>
         .map(|(name, value)| (name.into(), value.into()))
         .collect();
     edit(&mut env);
+
     let joined = env.into_iter().map(|(name, value)| [name, value].join(&b'='));
     process
         .insert("env".into(), joined.map(|it| String::from_utf8_lossy(&it).into_owned()).collect());

@@ -21,7 +21,7 @@ use crate::configure::blocking;
 
 /// Time without a read after which a stream counts as unread.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum size of the waiting messages of one stream. They hold three quarters of that as output.
+/// Maximum size of the waiting messages of one stream. In base64, three quarters of that are output.
 const BYTES_MAX: u64 = 64 << 20;
 
 /// Returns the same messages, which it also takes from `source` while nobody reads them. They then
@@ -49,6 +49,7 @@ async fn forward(
 ) {
     let mut is_stalled = false;
     let failure = loop {
+        // Wait for the reader to have room. While it is stalled, move messages to the backlog.
         let permit = if is_stalled {
             tokio::select! {
                 biased;
@@ -69,6 +70,8 @@ async fn forward(
         };
         is_stalled = false;
         let Ok(permit) = permit else { return };
+
+        // The backlog has the older messages, so it is emptied first.
         let next = match backlog.pop().await {
             None => source.next().await.map(Ok),
             waiting => waiting,
@@ -76,7 +79,8 @@ async fn forward(
         let Some(next) = next else { return };
         permit.send(next);
     };
-    // The command no longer waits for this stream.
+
+    // The source has ended, or the backlog has failed. Release the command, then send the rest.
     drop(source);
     while let Some(waiting) = backlog.pop().await {
         if sender.send(waiting).await.is_err() {
@@ -100,28 +104,27 @@ struct Backlog {
 
 impl Backlog {
     async fn push(&mut self, message: Bytes) -> Result<()> {
-        let lost = |cause: String| {
-            Error::limit(format!(
-                "this stream was not read, and {cause}: the command still runs, so connect to it \
-                 again, or write its output to a file"
-            ))
-        };
         let record = [&message.len().to_ne_bytes()[..], &message].concat();
         let end = self.end + record.len() as u64;
         if end > self.bytes_max {
-            return Err(lost(format!("over {} MiB of it were waiting", self.bytes_max >> 20)));
+            return Err(lost(&format!("over {} MiB of it were waiting", self.bytes_max >> 20)));
         }
+
         let existing = self.file.clone();
         let folder = self.folder.clone();
         let offset = self.end;
         let written = blocking(move || {
             let mut options = OpenOptions::new();
             options.read(true).write(true).mode(0o600).custom_flags(libc::O_TMPFILE);
-            let file = existing.map_or_else(|| options.open(folder).map(Arc::new), Ok)?;
+            let file = match existing {
+                Some(file) => file,
+                None => Arc::new(options.open(folder)?),
+            };
             file.write_all_at(&record, offset).map(|()| file)
         });
+
         self.file =
-            Some(written.await.map_err(|error| lost(format!("could not be stored ({error})")))?);
+            Some(written.await.map_err(|error| lost(&format!("could not be stored ({error})")))?);
         self.end = end;
         Ok(())
     }
@@ -134,6 +137,7 @@ impl Backlog {
             Ok(message) => message,
             Err(error) => return Some(Err(Error::io("cannot read the waiting output", &error))),
         };
+
         self.start += (size_of::<usize>() + message.len()) as u64;
         if self.start < self.end {
             self.file = Some(file);
@@ -143,6 +147,14 @@ impl Backlog {
         }
         Some(Ok(message.into()))
     }
+}
+
+/// Returns the error that ends a stream whose messages cannot be retained.
+fn lost(cause: &str) -> Error {
+    Error::limit(format!(
+        "this stream was not read, and {cause}: the command still runs, so connect to it \
+         again, or write its output to a file"
+    ))
 }
 
 fn read_message(file: &File, offset: u64) -> io::Result<Vec<u8>> {

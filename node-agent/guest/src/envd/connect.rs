@@ -75,6 +75,7 @@ impl Options {
                 return Err(Error::unsupported("compressed messages"));
             }
         }
+
         let limit = number(headers, "connect-timeout-ms")?.map(Duration::from_millis);
         let keepalive = number(headers, "keepalive-ping-interval")?.map(Duration::from_secs);
         Ok(Self {
@@ -117,12 +118,14 @@ impl Call {
                 None => Ok(message),
             };
         }
+
         let mut message = Vec::new();
         while let Some(data) = next_data(&mut self.body).await? {
             let len = message.len() + data.len();
             if len > MESSAGE_MAX {
                 return Err(Error::too_large("a message", MESSAGE_MAX));
             }
+            // Return the previous reservation first, so that its bytes do not count twice.
             self.reserved = None;
             self.reserved = Some(reserve(len.saturating_sub(CHUNK))?);
             message.extend_from_slice(&data);
@@ -156,11 +159,11 @@ pub(super) async fn serve<F>(
 where
     F: Future<Output = Result<Reply>>,
 {
-    let failed = |error: Error| json(error.status(), &error.to_connect());
     let options = match Options::parse(request.headers(), streams) {
         Ok(options) => options,
-        Err(error) => return failed(error),
+        Err(error) => return error_response(&error),
     };
+
     let decoder = streams.then(|| Decoder::new(MESSAGE_MAX));
     let call =
         Call { options: options.clone(), body: request.into_body(), decoder, reserved: None };
@@ -168,9 +171,11 @@ where
         reply = method(call) => reply,
         error = expiry(options.deadline) => Err(error),
     };
+
+    // A stream reports its errors in its end message, and a unary method in its status.
     let (messages, keepalive) = match reply {
         Ok(Reply::Message(pieces)) if !streams => return streamed(UNARY, pieces),
-        Err(error) if !streams => return failed(error),
+        Err(error) if !streams => return error_response(&error),
         Ok(Reply::Message(message)) => (message, "{}"),
         Ok(Reply::Stream(messages, keepalive)) => (messages, keepalive),
         Err(error) => (stream::iter([Err(error)]).boxed(), "{}"),
@@ -178,11 +183,17 @@ where
     streamed(STREAMING, enveloped(messages, keepalive, &options))
 }
 
+fn error_response(error: &Error) -> Response {
+    json(error.status(), &error.to_connect())
+}
+
 /// Frames messages, fills silences with keepalives, and appends the end message.
 fn enveloped(messages: Pieces, keepalive: &'static str, options: &Options) -> Pieces {
     let deadline = options.deadline;
     let interval = options.keepalive;
-    let next = move |messages: Option<Pieces>| async move {
+
+    // The state becomes `None` after the end message.
+    let frames = stream::unfold(Some(messages), move |messages| async move {
         let mut messages = messages?;
         let next = tokio::select! {
             // The deadline also kills a process, whose exit must not be reported instead.
@@ -191,14 +202,15 @@ fn enveloped(messages: Pieces, keepalive: &'static str, options: &Options) -> Pi
             next = messages.next() => next,
             () = sleep(interval) => Some(Ok(Bytes::from_static(keepalive.as_bytes()))),
         };
+
         let end = match next {
             Some(Ok(it)) => return Some((Ok(envelope::encode(MESSAGE, &it)), Some(messages))),
             Some(Err(error)) => json!({ "error": error.to_connect() }),
             None => json!({}),
         };
         Some((Ok(envelope::encode(END, end.to_string().as_bytes())), None))
-    };
-    stream::unfold(Some(messages), next).boxed()
+    });
+    frames.boxed()
 }
 
 /// Waits for the deadline, if there is one, and returns its error.
@@ -232,8 +244,8 @@ pub(super) fn parse<T: DeserializeOwned>(message: &[u8]) -> Result<T> {
 pub(super) fn decode_base64(text: &str) -> Option<Vec<u8>> {
     let config =
         GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
-    let decode = |alphabet| GeneralPurpose::new(alphabet, config).decode(text).ok();
-    decode(&alphabet::STANDARD).or_else(|| decode(&alphabet::URL_SAFE))
+    let standard = GeneralPurpose::new(&alphabet::STANDARD, config).decode(text);
+    standard.or_else(|_| GeneralPurpose::new(&alphabet::URL_SAFE, config).decode(text)).ok()
 }
 
 pub(super) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>> {

@@ -72,22 +72,26 @@ impl Decoder {
 
     /// Returns the flag and the message of the next complete envelope.
     pub(super) fn next(&mut self) -> Result<Option<(u8, Bytes)>> {
+        // The caller is done with the previous message, so its part of the budget is free again.
         if !self.is_partial {
             self.reserved = None;
         }
+
         let Some(first) = self.buffer.first_chunk() else { return Ok(None) };
         let (flag, len) = head(*first, self.max)?;
         if self.reserved.is_none() {
             self.reserved = Some(reserve(len.saturating_sub(CHUNK))?);
         }
+
         self.is_partial = self.buffer.len() < HEAD_LEN + len;
         if self.is_partial {
             return Ok(None);
         }
+
         self.buffer.advance(HEAD_LEN);
         let message = self.buffer.split_to(len).freeze();
         if len > CHUNK {
-            // The rest would keep the large allocation alive.
+            // Copy the remaining bytes, which would otherwise keep the large allocation alive.
             self.buffer = BytesMut::from(&self.buffer[..]);
         }
         Ok(Some((flag, message)))

@@ -73,6 +73,7 @@ impl Error {
             _ if error.raw_os_error() == Some(libc::ELOOP) => StatusCode::BAD_REQUEST,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
+
         let cause = match error.kind() {
             ErrorKind::PermissionDenied => "permission denied; try the user `root`".to_owned(),
             _ => error.to_string(),

@@ -56,7 +56,7 @@ pub(super) struct Files {
 #[derive(Debug)]
 struct Watcher {
     worker: Worker,
-    /// Whether an answer is outstanding. The next poll gets that of an abandoned one.
+    /// Whether an answer is outstanding. If a poll is abandoned, the next one takes over its answer.
     is_asked: bool,
 }
 
@@ -92,6 +92,7 @@ impl Files {
             }
             _ => return Err(Error::unsupported(format!("the method `Filesystem/{name}`"))),
         };
+
         let worker = self.start(&call.options.user, task).await?;
         match name {
             "WatchDir" => Ok(Reply::Stream(worker.rest(), r#"{"keepalive":{}}"#)),
@@ -110,11 +111,13 @@ impl Files {
 
     async fn add_watcher(&self, mut worker: Worker) -> Result<Reply> {
         worker.expect().await?;
-        // A random id means nothing to the next boot.
+
+        // The id is random, so that an id from an earlier boot cannot select another watcher.
         let mut id = [0; 12];
         getrandom(&mut id, GetRandomFlags::INSECURE)
             .map_err(|error| Error::io("cannot choose an id for the watcher", &error.into()))?;
         let id = hex::encode(id);
+
         let mut watchers = self.watchers.lock();
         if watchers.len() >= WATCHERS_MAX {
             return Err(too_many_watchers());
@@ -127,10 +130,12 @@ impl Files {
         let watcher = self.watchers.lock().get(&watcher_id).cloned();
         let watcher = watcher.ok_or_else(|| no_watcher(&watcher_id))?;
         let mut watcher = watcher.lock().await;
+
         if !watcher.is_asked {
             watcher.worker.send(MESSAGE, b"").await;
             watcher.is_asked = true;
         }
+
         let events = watcher.worker.expect().await;
         watcher.is_asked = false;
         if events.is_err() {
@@ -146,10 +151,12 @@ impl Files {
         let name =
             utf8_percent_encode(path.rsplit('/').next().unwrap_or_default(), NON_ALPHANUMERIC);
         let disposition = format!("inline; filename*=UTF-8''{name}");
+
         let range = range(request.headers())?;
         let gzip = range.is_none() && wants_gzip(request.headers())?;
         let mut worker = self.start(&user, Task::Download(Download { path, gzip, range })).await?;
         let head: Head = serde_json::from_slice(&worker.expect().await?).map_err(|_| garbled())?;
+
         let mut response = connect::streamed(OCTET_STREAM, worker.rest());
         if head.range.is_some() {
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
@@ -179,6 +186,7 @@ impl Files {
     async fn store(&self, uri: &Uri, headers: &HeaderMap, body: &mut Incoming) -> Result<Response> {
         let (path, user) = query(uri)?;
         let mut worker = self.start(&user, Task::Upload(upload(path, headers)?)).await?;
+
         let mut data = Bytes::new();
         // A worker that gets no end message takes the upload as failed.
         while data.is_empty() || worker.send(MESSAGE, &data.split_to(data.len().min(CHUNK))).await {
@@ -190,6 +198,7 @@ impl Files {
                 data = next;
             }
         }
+
         Ok(connect::streamed("application/json", worker.answer().await?))
     }
 }
@@ -213,6 +222,7 @@ fn query(uri: &Uri) -> Result<(Option<String>, String)> {
             "username" => &mut user,
             _ => return Err(Error::invalid(format!("unknown query parameter `{name}`"))),
         };
+
         let value = value.replace('+', " ");
         let value = percent_decode_str(&value).decode_utf8();
         let value = value.map_err(|_| Error::invalid(format!("`{name}` is not UTF-8")))?;
@@ -225,12 +235,23 @@ fn query(uri: &Uri) -> Result<(Option<String>, String)> {
 
 /// Returns a request's only byte range. HTTP lets a server answer any other with the whole file.
 fn range(headers: &HeaderMap) -> Result<Option<(Option<u64>, Option<u64>)>> {
-    let number = |text: &str| (!text.is_empty()).then(|| text.parse()).transpose().ok();
-    let parse = |text: &str| {
-        let (first, last) = text.strip_prefix("bytes=")?.split_once('-')?;
-        Some((number(first)?, number(last)?)).filter(|range| *range != (None, None))
-    };
-    Ok(header(headers, "range")?.filter(|_| !headers.contains_key("if-range")).and_then(parse))
+    let Some(text) = header(headers, "range")? else { return Ok(None) };
+    if headers.contains_key("if-range") {
+        return Ok(None);
+    }
+    Ok(parse_range(text))
+}
+
+/// Parses `bytes=FIRST-LAST`, in which one of the numbers may be missing.
+fn parse_range(text: &str) -> Option<(Option<u64>, Option<u64>)> {
+    let (first, last) = text.strip_prefix("bytes=")?.split_once('-')?;
+    if first.is_empty() && last.is_empty() {
+        return None;
+    }
+
+    let first = if first.is_empty() { None } else { Some(first.parse().ok()?) };
+    let last = if last.is_empty() { None } else { Some(last.parse().ok()?) };
+    Some((first, last))
 }
 
 /// Returns whether a client asks for gzip in particular. Most merely list it among their defaults,
@@ -241,11 +262,13 @@ fn wants_gzip(headers: &HeaderMap) -> Result<bool> {
     for item in header(headers, "accept-encoding")?.unwrap_or_default().split(',') {
         let item = item.replace(' ', "").to_ascii_lowercase();
         let (name, weight) = item.split_once(";q=").unwrap_or((&item, "1"));
-        match weight.parse::<f32>().is_ok_and(|weight| weight <= 0.0) {
-            true => refuses_identity |= name == "identity",
-            false => accepted.push(name.to_owned()),
+        if weight.parse::<f32>().is_ok_and(|weight| weight <= 0.0) {
+            refuses_identity |= name == "identity";
+        } else {
+            accepted.push(name.to_owned());
         }
     }
+
     if refuses_identity && !accepted.iter().any(|name| name == "gzip" || name == "*") {
         let message = "the only encodings are `identity` and `gzip`";
         return Err(Error::new(StatusCode::NOT_ACCEPTABLE, message));
@@ -267,6 +290,7 @@ fn upload(path: Option<String>, headers: &HeaderMap) -> Result<Upload> {
             return Err(Error::invalid(message));
         }
     };
+
     let gzip = match header(headers, "content-encoding")?.map(str::to_ascii_lowercase).as_deref() {
         None | Some("" | "identity") => false,
         Some("gzip") => true,
@@ -288,6 +312,7 @@ fn metadata(headers: &HeaderMap) -> Result<Metadata> {
         size += METADATA_PREFIX.len() + key.len() + value.len();
         metadata.insert(key.to_owned(), value.to_owned());
     }
+
     if size > METADATA_MAX {
         return Err(Error::invalid(format!("the metadata exceeds {METADATA_MAX} bytes")));
     }

@@ -19,8 +19,10 @@ pub fn request(bytes: &[u8]) {
         assert!(message.len() <= MESSAGE_MAX);
         process::parse_all(&message);
     }
+
     process::parse_all(bytes);
     drop(connect::parse::<Job>(bytes));
+
     if let Ok(value) = HeaderValue::from_bytes(bytes) {
         for name in [AUTHORIZATION.as_str(), "connect-timeout-ms", "keepalive-ping-interval"] {
             let mut headers = HeaderMap::new();
@@ -29,10 +31,12 @@ pub fn request(bytes: &[u8]) {
             drop(Options::parse(&headers, false));
         }
     }
+
     let places = Places { home: "/home/user".into(), workdir: "~".into() };
     if let Ok(path) = places.resolve(&String::from_utf8_lossy(bytes)) {
         assert!(path.is_absolute());
     }
+
     let mut stored = 0;
     drop(program::read_form(&mut &*bytes, "boundary", &mut |_, content| {
         stored += std::io::copy(content, &mut std::io::sink()).unwrap_or_default();

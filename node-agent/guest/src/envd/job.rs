@@ -15,7 +15,7 @@ use super::error::{Error, Result};
 pub(super) const MESSAGE_MAX: usize = 1 << 20;
 /// Maximum path length, as in Linux.
 const PATH_MAX: usize = 4095;
-/// The namespace of the extended attributes that hold a file's metadata.
+/// The namespace of the extended attributes that store a file's metadata.
 pub(super) const METADATA_PREFIX: &str = "user.e2b.";
 
 pub(super) type Metadata = BTreeMap<String, String>;
@@ -115,6 +115,7 @@ impl Places {
             let message = format!("a path has at most {PATH_MAX} bytes, and no NUL byte");
             return Err(Error::invalid(message));
         }
+
         let path = if path.is_empty() { &self.workdir } else { path };
         let relative = match path.strip_prefix('~') {
             None if path.starts_with('/') => return Ok(Path::new(path).components().collect()),
@@ -125,6 +126,7 @@ impl Places {
                 return Err(Error::invalid(message));
             }
         };
+
         let mut resolved = PathBuf::from("/");
         for component in Path::new(&self.home).components().chain(Path::new(relative).components())
         {

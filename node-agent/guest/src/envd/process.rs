@@ -130,7 +130,7 @@ enum StreamInput {
 #[derive(Debug)]
 pub(super) struct Processes {
     execs: Arc<ExecTable>,
-    started: Mutex<Vec<Process>>,
+    entries: Mutex<Vec<Process>>,
 }
 
 #[derive(Debug)]
@@ -199,13 +199,14 @@ impl Start {
         if let Some(name) = envs.keys().find(|name| name.is_empty() || name.contains('=')) {
             return Err(Error::invalid(format!("`{name}` is not a valid name for a variable")));
         }
+
         let texts =
-            || [cmd].into_iter().chain(args).chain(cwd).chain(envs.keys()).chain(envs.values());
-        let size: usize = texts().map(String::len).sum();
+            [cmd].into_iter().chain(args).chain(cwd).chain(envs.keys()).chain(envs.values());
+        let size: usize = texts.clone().map(String::len).sum();
         if size > ARGV_ENV_MAX {
             return Err(Error::too_large("the command with its environment", ARGV_ENV_MAX));
         }
-        Ok(size + texts().count() * ITEM_COST)
+        Ok(size + texts.count() * ITEM_COST)
     }
 
     /// Resolves the user and the directory.
@@ -213,22 +214,24 @@ impl Start {
         let Config { cmd, args, envs, cwd } = &self.process;
         let (user, places) = account(execs, user).await?;
         let cwd = places.resolve(cwd.as_deref().unwrap_or_default())?;
-        let terminal = |Pty { size }: &Pty| Terminal {
+        let terminal = self.pty.as_ref().map(|Pty { size }| Terminal {
             rows: size.rows,
             columns: size.cols,
             term: String::new(),
-        };
+        });
+
         let mut env: Vec<_> = envs.iter().map(|(name, value)| format!("{name}={value}")).collect();
         if cmd == BASH && args.iter().any(|argument| argument == "-l") {
             // A login shell would otherwise lose the image's PATH.
             env.push(format!("{PATH_VARIABLE}="));
         }
+
         Ok(ExecStart {
             argv: self.process.argv(),
             env: env.into_iter().map(String::into_bytes).collect(),
             cwd: cwd.into_os_string().into_encoded_bytes(),
             user: Some(user),
-            terminal: self.pty.as_ref().map(terminal),
+            terminal,
             stdin_closed: self.stdin == Some(false),
             no_entrypoint: true,
             ..ExecStart::default()
@@ -258,7 +261,7 @@ impl Start {
 
 impl Processes {
     pub(super) fn new(execs: Arc<ExecTable>) -> Arc<Self> {
-        Arc::new(Self { execs, started: Mutex::default() })
+        Arc::new(Self { execs, entries: Mutex::default() })
     }
 
     /// Serves a call of the named method.
@@ -311,6 +314,7 @@ impl Processes {
     ) -> Result<Follower> {
         let reserved = reserve(start.cost()?)?;
         let request = start.to_exec(&self.execs, user).await?;
+
         let processes = Arc::clone(self);
         let (sender, receiver) = oneshot::channel();
         // A separate task, so that a process is listed and timed even if its client leaves.
@@ -320,16 +324,22 @@ impl Processes {
                 Ok(follower) => follower,
                 Err(refusal) => return drop(sender.send(Err(start.explain(refusal)))),
             };
+
             let exec = Arc::clone(&follower.exec);
             processes.add(&exec, start);
             drop(sender.send(Ok(follower)));
+
             tokio::select! {
                 () = exec.until(|state| state.has_exited().then_some(())) => {}
                 _ = connect::expiry(deadline) => exec.terminate(processes.execs.workload(), libc::SIGKILL).await,
             }
+
+            // The entry stays for later requests, but its listing can be large and is no longer needed.
             until_ended(&exec).await;
-            let is_same = |process: &&mut Process| process.exec.as_ptr() == Arc::as_ptr(&exec);
-            if let Some(process) = processes.started.lock().iter_mut().find(is_same) {
+            let mut entries = processes.entries.lock();
+            if let Some(process) =
+                entries.iter_mut().find(|process| process.exec.as_ptr() == Arc::as_ptr(&exec))
+            {
                 process.listed = Bytes::new();
             }
         });
@@ -340,25 +350,26 @@ impl Processes {
         let pid = exec.lock().ns_pid;
         let exec = Arc::downgrade(exec);
         let listed = start.listed(pid);
-        let mut started = self.started.lock();
-        started.retain(|process| process.exec.strong_count() > 0);
-        started.push(Process { exec, pid, tag: start.tag, listed, writing: Arc::default() });
+
+        let mut entries = self.entries.lock();
+        entries.retain(|process| process.exec.strong_count() > 0);
+        entries.push(Process { exec, pid, tag: start.tag, listed, writing: Arc::default() });
     }
 
     /// Returns the newest running process that matches, or with `or_ended` an ended one.
     fn select(&self, selector: &Selector, or_ended: bool) -> Result<Selected> {
-        let started = self.started.lock();
-        let matches = |process: &&Process| match selector {
-            Selector::Pid(pid) => process.pid == *pid,
-            Selector::Tag(tag) => process.tag.as_ref() == Some(tag),
-        };
-        let candidates = started.iter().filter(matches).filter(|it| or_ended || it.is_running());
-        let found = candidates.max_by_key(|process| process.is_running()).and_then(|process| {
-            let pid = process.pid;
-            let writing = Arc::clone(&process.writing);
-            Some(Selected { exec: process.exec.upgrade()?, pid, writing })
-        });
-        found.ok_or_else(|| match selector {
+        let entries = self.entries.lock();
+        let candidates =
+            entries.iter().filter(|it| it.matches(selector) && (or_ended || it.is_running()));
+
+        // Among equal keys, `max_by_key` returns the last, which is the newest.
+        if let Some(process) = candidates.max_by_key(|process| process.is_running())
+            && let Some(exec) = process.exec.upgrade()
+        {
+            return Ok(Selected { exec, pid: process.pid, writing: Arc::clone(&process.writing) });
+        }
+
+        Err(match selector {
             Selector::Pid(pid) => Error::not_found(format!("process with pid {pid} not found")),
             Selector::Tag(tag) => Error::not_found(format!("process with tag {tag} not found")),
         })
@@ -371,8 +382,10 @@ impl Processes {
 
     fn list(&self) -> Reply {
         let mut pieces = vec![Bytes::from_static(br#"{"processes":["#)];
-        for process in self.started.lock().iter().filter(|process| process.is_running()) {
-            pieces.extend((pieces.len() > 1).then_some(Bytes::from_static(b",")));
+        for process in self.entries.lock().iter().filter(|process| process.is_running()) {
+            if pieces.len() > 1 {
+                pieces.push(Bytes::from_static(b","));
+            }
             pieces.push(process.listed.clone());
         }
         pieces.push(Bytes::from_static(b"]}"));
@@ -398,6 +411,13 @@ impl Processes {
 }
 
 impl Process {
+    fn matches(&self, selector: &Selector) -> bool {
+        match selector {
+            Selector::Pid(pid) => self.pid == *pid,
+            Selector::Tag(tag) => self.tag.as_ref() == Some(tag),
+        }
+    }
+
     fn is_running(&self) -> bool {
         self.exec.upgrade().is_some_and(|exec| exec.lock().running().is_some())
     }
@@ -416,13 +436,16 @@ impl Selected {
                 return Err(self.refuse("has no terminal: send `stdin` input"));
             }
         };
+
         let bytes = connect::decode_base64(&text);
         let bytes = bytes.ok_or_else(|| Error::invalid("the input is not base64"))?;
         drop(text);
+
         let _writing = self.writing.lock().await;
-        match self.exec.write(bytes.into()).await {
-            true => Ok(()),
-            false => Err(self.refuse("was started without `stdin`, or its input is closed")),
+        if self.exec.write(bytes.into()).await {
+            Ok(())
+        } else {
+            Err(self.refuse("was started without `stdin`, or its input is closed"))
         }
     }
 
@@ -462,9 +485,9 @@ async fn until_ended(exec: &Exec) {
 
 /// Returns the stream of a process: its pid, its output and its end.
 fn events(follower: Follower) -> BoxStream<'static, Bytes> {
-    let event = |event: Value| Bytes::from(json!({ "event": event }).to_string());
-    let start = event(json!({ "start": { "pid": follower.exec.lock().ns_pid } }));
-    let next = move |follower: Option<Follower>| async move {
+    let start = event(&json!({ "start": { "pid": follower.exec.lock().ns_pid } }));
+
+    let rest = stream::unfold(Some(follower), |follower| async move {
         let mut follower = follower?;
         let (name, bytes) = match follower.next().await {
             Followed::Output(_, bytes) if follower.exec.info.terminal => ("pty", bytes),
@@ -472,14 +495,20 @@ fn events(follower: Follower) -> BoxStream<'static, Bytes> {
             Followed::Output(OutputKind::Stderr, bytes) => ("stderr", bytes),
             Followed::Ended(status) => {
                 let end = end(&status, follower.exec.lock().is_terminated);
-                return Some((event(json!({ "end": end })), None));
+                return Some((event(&json!({ "end": end })), None));
             }
         };
+
         let text = BASE64_STANDARD.encode(bytes);
         let data = format!(r#"{{"event":{{"data":{{"{name}":"{text}"}}}}}}"#);
         Some((data.into(), Some(follower)))
-    };
-    stream::iter([start]).chain(stream::unfold(Some(follower), next)).boxed()
+    });
+    stream::iter([start]).chain(rest).boxed()
+}
+
+/// Encodes one message of a process's stream.
+fn event(event: &Value) -> Bytes {
+    Bytes::from(json!({ "event": event }).to_string())
 }
 
 /// Returns the last event of a process. As in E2B, the exit code of a killed process is -1. After
@@ -490,6 +519,7 @@ fn end(status: &ExitStatus, is_terminated: bool) -> Value {
         Some(How::Signal(number)) if number != libc::SIGKILL && !is_terminated => 128 + number,
         Some(How::Signal(_)) | None => -1,
     };
+
     let has_exited = matches!(status.how, Some(How::Code(_)));
     let text = describe(status.how);
     let mut end = json!({ "exitCode": code, "exited": has_exited, "status": text });

@@ -13,7 +13,7 @@ use std::io::{self, ErrorKind};
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Output};
 
 use http::StatusCode;
 use serde_json::json;
@@ -38,24 +38,16 @@ pub(super) fn serve(socket: &UnixStream) -> io::Result<()> {
 }
 
 fn work(Job { places, task }: Job, socket: Socket<'_>) -> Result<()> {
-    let entry = |path: &Path| {
-        let entry = Entries::new().describe(path).map_err(|error| match error.kind() {
-            // Clients test for existence with this.
-            ErrorKind::NotADirectory => cannot("find", path, &ErrorKind::NotFound.into()),
-            _ => cannot("find", path, &error),
-        })?;
-        Ok::<_, Error>(json!({ "entry": entry }).to_string())
-    };
     let answer = match task {
-        Task::Stat(target) => entry(&places.resolve(&target.path)?)?,
+        Task::Stat(target) => describe(&places.resolve(&target.path)?)?,
         Task::MakeDir(target) => {
             let path = places.resolve(&target.path)?;
             make_directory(&path)?;
-            entry(&path)?
+            describe(&path)?
         }
         Task::Move(request) => {
             rename(&places, &request)?;
-            entry(&places.resolve(&request.destination)?)?
+            describe(&places.resolve(&request.destination)?)?
         }
         Task::Remove(target) => remove(&places, &target.path).map(|()| "{}".to_owned())?,
         Task::ListDir(list) => Entries::new().list(&places.resolve(&list.path)?, list.depth)?,
@@ -65,6 +57,16 @@ fn work(Job { places, task }: Job, socket: Socket<'_>) -> Result<()> {
         Task::Poll(request) => return watch::serve(&places, &request, socket, true),
     };
     socket.send_all(answer.as_bytes())
+}
+
+/// Returns the answer that describes one file.
+fn describe(path: &Path) -> Result<String> {
+    let entry = Entries::new().describe(path).map_err(|error| match error.kind() {
+        // Clients use this request to test for existence, and expect "not found".
+        ErrorKind::NotADirectory => cannot("find", path, &ErrorKind::NotFound.into()),
+        _ => cannot("find", path, &error),
+    })?;
+    Ok(json!({ "entry": entry }).to_string())
 }
 
 fn make_directory(path: &Path) -> Result<()> {
@@ -80,12 +82,12 @@ fn remove(places: &Places, path: &str) -> Result<()> {
     if path.is_empty() {
         return Err(Error::invalid("the path to remove is empty"));
     }
+
     let path = places.resolve(path)?;
-    let removed = fs::symlink_metadata(&path).and_then(|found| match found.is_dir() {
-        true => fs::remove_dir_all(&path),
-        false => fs::remove_file(&path),
+    let result = fs::symlink_metadata(&path).and_then(|metadata| {
+        if metadata.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) }
     });
-    match removed {
+    match result {
         Err(error) if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             Err(cannot("remove", &path, &error))
         }
@@ -97,19 +99,32 @@ fn rename(places: &Places, request: &Move) -> Result<()> {
     if request.source.is_empty() || request.destination.is_empty() {
         return Err(Error::invalid("the source or the destination is empty"));
     }
+
     let from = places.resolve(&request.source)?;
     let to = places.resolve(&request.destination)?;
-    let failed = |error| cannot(&format!("move `{}` to", from.display()), &to, &error);
-    fs::symlink_metadata(&from).map_err(failed)?;
-    to.parent().map_or(Ok(()), fs::create_dir_all).map_err(failed)?;
-    match fs::rename(&from, &to) {
+    let result = move_path(&from, &to);
+    match result.map_err(|error| cannot(&format!("move `{}` to", from.display()), &to, &error))? {
+        Some(output) if !output.status.success() => {
+            Err(Error::invalid(String::from_utf8_lossy(&output.stderr).trim()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Moves a file or a tree, and creates the destination's parents. Returns the output of `mv` if the
+/// move needed that program.
+fn move_path(from: &Path, to: &Path) -> io::Result<Option<Output>> {
+    // A missing source must not leave new directories behind.
+    fs::symlink_metadata(from)?;
+    if let Some(parent) = to.parent() {
+        fs::create_dir_all(parent)?;
+    }
+
+    match fs::rename(from, to) {
         // The workspace folder is its own mount, and the overlay cannot always rename a directory.
         Err(error) if error.kind() == ErrorKind::CrossesDevices => {
-            let moved = Command::new("mv").arg("-fT").args([&from, &to]).output();
-            let moved = moved.map_err(|_| failed(error))?;
-            let message = String::from_utf8_lossy(&moved.stderr);
-            moved.status.success().then_some(()).ok_or_else(|| Error::invalid(message.trim()))
+            Command::new("mv").arg("-fT").args([from, to]).output().map(Some).map_err(|_| error)
         }
-        result => result.map_err(failed),
+        result => result.map(|()| None),
     }
 }

@@ -14,7 +14,7 @@ use towline_proto::v1::exit_status::How;
 use super::error::{Error, Result};
 use super::process::{Processes, Start, describe};
 use super::worker;
-use crate::exec::{Exec, ExecTable, Phase, State};
+use crate::exec::{Exec, ExecTable, Phase};
 use crate::settings::Settings;
 
 /// Time allowed until the ready command succeeds.
@@ -48,13 +48,16 @@ impl Startup {
             let Some(command) = self.command(START_VARIABLE) else {
                 return watch::channel(Some(Ok(None))).1;
             };
+
             let processes = Arc::clone(&self.processes);
             let (sender, receiver) = watch::channel(None);
             tokio::spawn(async move {
                 let started = processes.start(command, "", None).await;
-                let explain = |error| failed(format!("cannot run the start command: {error}"));
-                let exec = started.map(|follower| Some(Arc::clone(&follower.exec)));
-                sender.send_replace(Some(exec.map_err(explain)));
+                let exec = match started {
+                    Ok(follower) => Ok(Some(Arc::clone(&follower.exec))),
+                    Err(error) => Err(failed(format!("cannot run the start command: {error}"))),
+                };
+                sender.send_replace(Some(exec));
             });
             receiver
         })
@@ -66,15 +69,21 @@ impl Startup {
         let started = started.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
         let exec =
             started.ok_or_else(|| Error::internal("the start command was interrupted"))??;
+
         let Some(ready) = self.command(READY_VARIABLE) else { return Ok(()) };
         let mut is_ready = self.is_ready.lock().await;
         if !*is_ready {
             let seconds = READY_TIMEOUT.as_secs();
-            let late = || failed(format!("the ready command did not succeed within {seconds} s"));
-            tokio::select! {
-                result = timeout(READY_TIMEOUT, self.probe(&ready)) => result.map_err(|_| late())??,
+            let outcome = tokio::select! {
+                outcome = timeout(READY_TIMEOUT, self.probe(&ready)) => outcome,
                 error = failure(exec.as_deref()) => return Err(error),
-            }
+            };
+            let Ok(result) = outcome else {
+                return Err(failed(format!(
+                    "the ready command did not succeed within {seconds} s"
+                )));
+            };
+            result?;
             *is_ready = true;
         }
         Ok(())
@@ -84,6 +93,7 @@ impl Startup {
     /// listings.
     async fn probe(&self, ready: &Start) -> Result<()> {
         let start = ready.to_exec(&self.execs, "").await?;
+
         let mut interval = FIRST_INTERVAL;
         loop {
             let output = File::options().write(true).open("/dev/null");
@@ -121,11 +131,13 @@ pub(super) fn variables(settings: &Settings) -> BTreeMap<String, String> {
 /// Waits until the start command has failed, and returns its error.
 async fn failure(exec: Option<&Exec>) -> Error {
     let Some(exec) = exec else { return std::future::pending().await };
-    let has_failed = |state: &mut State| match &state.phase {
-        Phase::Ended(status) if status.how != Some(How::Code(0)) => Some(describe(status.how)),
-        _ => None,
-    };
-    let how = exec.until(has_failed).await;
+    let how = exec
+        .until(|state| match &state.phase {
+            Phase::Ended(status) if status.how != Some(How::Code(0)) => Some(describe(status.how)),
+            _ => None,
+        })
+        .await;
+
     let output = String::from_utf8_lossy(&exec.tail(TAIL_MAX)).trim().to_owned();
     failed(format!("the start command ended with {how}; its last output: {output}"))
 }

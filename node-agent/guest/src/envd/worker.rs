@@ -45,7 +45,7 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    /// Starts a task as a user. The permit is held until the process has gone.
+    /// Starts a task as a user. The permit is retained until the process has gone.
     pub(super) async fn start(
         execs: &Arc<ExecTable>,
         user: &str,
@@ -53,15 +53,15 @@ impl Worker {
         permit: OwnedSemaphorePermit,
     ) -> Result<Self> {
         let (user, places) = account(execs, user).await?;
-        let failed = |error: io::Error| Error::io("cannot start the file operation", &error);
-        let job =
-            serde_json::to_vec(&Job { places, task }).map_err(|error| failed(error.into()))?;
+        let job = serde_json::to_vec(&Job { places, task }).map_err(cannot_start)?;
         if job.len() > MESSAGE_MAX {
             return Err(Error::too_large("the request", MESSAGE_MAX));
         }
-        let (near, far) = std::os::unix::net::UnixStream::pair().map_err(failed)?;
-        near.set_nonblocking(true).map_err(failed)?;
-        let socket = UnixStream::from_std(near).map_err(failed)?;
+
+        let (near, far) = std::os::unix::net::UnixStream::pair().map_err(cannot_start)?;
+        near.set_nonblocking(true).map_err(cannot_start)?;
+        let socket = UnixStream::from_std(near).map_err(cannot_start)?;
+
         let exit = if execs.workload().becomes_users() {
             let builtin = ENVD_FILES.into();
             let cwd = b"/".to_vec();
@@ -70,10 +70,12 @@ impl Worker {
             Some(spawn(execs, start, far.into(), GRACE_TIMEOUT, Some(permit)))
         } else {
             // The binary of a host test has no built-in programs.
-            let run = move || drop((program::serve(&far), permit));
-            std::thread::Builder::new().spawn(run).map_err(failed)?;
+            let thread =
+                std::thread::Builder::new().spawn(move || drop((program::serve(&far), permit)));
+            thread.map_err(cannot_start)?;
             None
         };
+
         let mut worker = Self { socket, decoder: Decoder::new(MESSAGE_MAX), exit };
         worker.send(MESSAGE, &job).await;
         Ok(worker)
@@ -96,7 +98,9 @@ impl Worker {
                 }
                 None => {}
             }
-            // An idle watcher needs no buffer.
+
+            // Allocate the buffer only once there is something to read, because a watcher can be idle
+            // for a long time.
             let _ = self.socket.readable().await;
             let mut buffer = Vec::with_capacity(HEAD_LEN + CHUNK);
             match self.socket.try_read_buf(&mut buffer) {
@@ -120,9 +124,10 @@ impl Worker {
 
     /// Returns the remaining pieces.
     pub(super) fn rest(self) -> Pieces {
-        let next =
-            |mut worker: Self| async { Ok(worker.next().await?.map(|piece| (piece, worker))) };
-        stream::try_unfold(self, next).boxed()
+        stream::try_unfold(self, |mut worker| async {
+            Ok(worker.next().await?.map(|piece| (piece, worker)))
+        })
+        .boxed()
     }
 
     async fn cause(&mut self) -> Error {
@@ -133,6 +138,10 @@ impl Worker {
         }
         Error::internal("the process for this file operation was killed in the sandbox: try again")
     }
+}
+
+fn cannot_start(error: impl Into<io::Error>) -> Error {
+    Error::io("cannot start the file operation", &error.into())
 }
 
 pub(super) fn garbled() -> Error {
@@ -149,6 +158,7 @@ pub(super) fn spawn(
 ) -> Exit {
     let execs = Arc::clone(execs);
     let (mut sender, receiver) = oneshot::channel();
+
     // A separate task, so that the process is always reaped.
     tokio::spawn(async move {
         let _permit = permit;
@@ -158,6 +168,7 @@ pub(super) fn spawn(
             Ok(daemon) => daemon,
             Err(refusal) => return drop(sender.send(Err(refusal.into()))),
         };
+
         let abandoned = async {
             sender.closed().await;
             tokio::time::sleep(grace).await;
@@ -182,12 +193,14 @@ pub(super) async fn account(execs: &ExecTable, name: &str) -> Result<(User, Plac
         None => "~".to_owned(),
         Some(path) => String::from_utf8_lossy(path).into_owned(),
     };
+
     let user = blocking(move || Ok(settings.resolve_user(&name, None))).await;
     let user = user.map_err(|error| Error::io("cannot look up the user", &error))?;
     let user = user.map_err(|refusal| match refusal.code {
         StreamErrorCode::Invalid => Error::new(StatusCode::UNAUTHORIZED, refusal.message),
         _ => refusal.into(),
     })?;
+
     let home = String::from_utf8_lossy(&user.home).into_owned();
     Ok((user, Places { home, workdir }))
 }

@@ -39,28 +39,19 @@ pub(super) struct Sensors {
 impl Sensors {
     /// Attaches all programs, or none.
     pub(super) fn attach() -> io::Result<Self> {
-        let context = |what: &str, error: io::Error| io::Error::other(format!("{what}: {error}"));
-        let bytes = std::fs::read(BTF_PATH).map_err(|error| context(BTF_PATH, error))?;
+        let bytes = std::fs::read(BTF_PATH).map_err(|error| with_context(BTF_PATH, &error))?;
         let btf = Btf::parse(&bytes).ok_or_else(|| io::Error::other("its BTF is malformed"))?;
+
         let ring = Ring::new(RING_BYTES)?;
         let lost = system::counter()?;
         let types = system::function_types()?;
+
         let mut links = Vec::new();
-        for (hook, name, write) in PROGRAMS {
-            let attach = || {
-                // One program can interrupt another, so each has its own space for a record.
-                let scratch = system::scratch(record::BYTES_MAX)?;
-                let function =
-                    (hook != Hook::Tracepoint).then(|| btf.function(name)).transpose()?;
-                let arguments = function.map_or(0, |function| function.arguments);
-                let maps = [ring.as_fd(), lost.as_fd(), scratch.as_fd()];
-                let mut builder = Builder::new(&btf, maps, arguments);
-                write(&mut builder)?;
-                let id = function.map_or(0, |function| function.id);
-                system::attach(&builder.finish()?, types.as_fd(), hook, name, id)
-            };
-            links.push(attach().map_err(|error| context(name, error))?);
+        for program @ (_, name, _) in PROGRAMS {
+            let link = attach_program(program, &btf, &ring, lost.as_fd(), types.as_fd());
+            links.push(link.map_err(|error| with_context(name, &error))?);
         }
+
         Ok(Self { ring, lost, lost_before: 0, _links: links })
     }
 
@@ -70,6 +61,30 @@ impl Sensors {
         let lost = system::read_counter(self.lost.as_fd()).unwrap_or(self.lost_before);
         lost.saturating_sub(std::mem::replace(&mut self.lost_before, lost))
     }
+}
+
+/// Assembles one program and attaches it. It stays attached until the returned descriptor is closed.
+fn attach_program(
+    (hook, name, write): (Hook, &str, programs::Write),
+    btf: &Btf<'_>,
+    ring: &Ring,
+    lost: BorrowedFd<'_>,
+    types: BorrowedFd<'_>,
+) -> io::Result<OwnedFd> {
+    // One program can interrupt another, so each has its own space for a record.
+    let scratch = system::scratch(record::BYTES_MAX)?;
+    let function = if hook == Hook::Tracepoint { None } else { Some(btf.function(name)?) };
+
+    let arguments = function.map_or(0, |function| function.arguments);
+    let mut builder = Builder::new(btf, [ring.as_fd(), lost, scratch.as_fd()], arguments);
+    write(&mut builder)?;
+
+    let id = function.map_or(0, |function| function.id);
+    system::attach(&builder.finish()?, types, hook, name, id)
+}
+
+fn with_context(what: &str, error: &io::Error) -> io::Error {
+    io::Error::other(format!("{what}: {error}"))
 }
 
 impl AsFd for Sensors {

@@ -62,7 +62,10 @@ impl Queue {
     ) {
         self.syncs_due.get_or_insert(now + SYNC_INTERVAL);
         match self.syncs.iter_mut().find(|it| it.path == path && it.upload == upload) {
-            Some(sum) => (sum.files, sum.bytes) = (sum.files + files, sum.bytes + bytes),
+            Some(sum) => {
+                sum.files += files;
+                sum.bytes += bytes;
+            }
             None => {
                 let path = path.to_vec();
                 self.syncs.push(SyncEvent { upload, path, files, bytes, ..SyncEvent::default() });
@@ -87,6 +90,8 @@ impl Queue {
         while let Some(entry) = self.entries.pop_front_if(|it| it.sequence <= open.received) {
             self.cost -= cost(&entry);
         }
+
+        // The sums of sync become events when they are due, or if the node wants an answer at once.
         if self.syncs_due.take_if(|due| *due <= now || !open.wait).is_some() {
             for mut sum in std::mem::take(&mut self.syncs) {
                 if sum.path.is_empty() {
@@ -95,18 +100,24 @@ impl Queue {
                 self.push(now, What::Sync(sum));
             }
         }
+
+        // Reports of dropped events are exempt from the limit, or they would be dropped too.
         for (kind, count) in std::mem::take(&mut self.dropped) {
             let reason = "guest buffer full".to_owned();
             let what = Some(What::Dropped(DroppedEvents { kind: kind.into(), count, reason }));
             self.append(FeedEntry { unix_ms: millis(now), what, ..FeedEntry::default() });
         }
+
+        let mut entries = Vec::new();
         let mut total = 0;
-        let fits = |entry: &&FeedEntry| {
-            let before = total;
+        for entry in &self.entries {
+            if total >= BATCH_COST {
+                break;
+            }
             total += cost(entry);
-            before < BATCH_COST
-        };
-        let entries: Vec<FeedEntry> = self.entries.iter().take_while(fits).cloned().collect();
+            entries.push(entry.clone());
+        }
+
         self.sent = Some(entries.last().map_or(self.newest, |entry| entry.sequence));
         let more = entries.len() < self.entries.len();
         let due = self.syncs_due.map(|due| due.saturating_sub(now));

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File};
 use std::io::Read as _;
 use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -27,12 +28,15 @@ pub(super) async fn run() {
             // A stream of commands must not postpone the sample.
             tokio::time::sleep(BUSY_INTERVAL).await;
         }
+
         // Reading a process's memory may wait for a remote image, which this thread serves.
         let Ok((has_changed, is_empty)) = tokio::task::spawn_blocking(sample).await else { return };
-        interval = match (has_changed, is_empty) {
-            (_, true) => Duration::MAX,
-            (true, false) => BUSY_INTERVAL,
-            (false, false) => interval.saturating_mul(2).min(IDLE_INTERVAL),
+        interval = if is_empty {
+            Duration::MAX
+        } else if has_changed {
+            BUSY_INTERVAL
+        } else {
+            interval.saturating_mul(2).min(IDLE_INTERVAL)
         };
     }
 }
@@ -41,12 +45,13 @@ pub(super) async fn run() {
 /// is left.
 fn sample() -> (bool, bool) {
     let began = now();
-    let found: BTreeMap<u32, _> = stats::scan(0).into_iter().map(|it| (it.pid, it)).collect();
+    let processes: BTreeMap<u32, _> = stats::scan(0).into_iter().map(|it| (it.pid, it)).collect();
     let mut has_changed = false;
+
     // The guest agent's children are commands, which report themselves.
-    for process in found.values().filter(|it| it.parent != 1) {
+    for process in processes.values().filter(|it| it.parent != 1) {
         let pid = process.process.pid;
-        let parent = found.get(&process.parent).map_or(0, |parent| parent.process.pid);
+        let parent = processes.get(&process.parent).map_or(0, |parent| parent.process.pid);
         let is_new = with_state(|state| {
             if !state.tracker.processes.contains_key(&pid) {
                 state.tracker.fork(began, parent, pid);
@@ -61,7 +66,9 @@ fn sample() -> (bool, bool) {
             has_changed = true;
         }
     }
-    let alive: HashSet<u32> = found.values().map(|it| it.process.pid).collect();
+
+    // A process that was recorded after the scan began may be missing from it, but is not gone.
+    let alive: HashSet<u32> = processes.values().map(|it| it.process.pid).collect();
     with_state(|state| {
         let known = state.tracker.processes.iter();
         let gone = known.filter(|(pid, it)| it.since < began && !alive.contains(*pid));
@@ -74,19 +81,25 @@ fn sample() -> (bool, bool) {
 }
 
 /// Reads a process's program and arguments. A zombie has none.
-fn describe(process: &stats::Found) -> Option<ProcessEvent> {
-    let path = |name: &str| format!("/proc/{}/{name}", process.pid);
-    let link = |name| fs::read_link(path(name)).unwrap_or_default().into_os_string().into_vec();
+fn describe(process: &stats::ScannedProcess) -> Option<ProcessEvent> {
+    let folder = PathBuf::from(format!("/proc/{}", process.pid));
     let mut bytes = Vec::new();
-    File::open(path("cmdline")).ok()?.take(ARGV_MAX as u64 + 1).read_to_end(&mut bytes).ok()?;
+    File::open(folder.join("cmdline"))
+        .ok()?
+        .take(ARGV_MAX as u64 + 1)
+        .read_to_end(&mut bytes)
+        .ok()?;
+
     let mut argv = split_arguments(&bytes);
     if bytes.is_empty() || argv == [crate::exec::HELPER_NAME.to_bytes()] {
         return None;
     }
+
     let truncated = truncate_argv(&mut argv);
     let pid = process.process.pid;
     let uid = process.uid;
-    let executable = link("exe");
-    let cwd = link("cwd");
+    let executable =
+        fs::read_link(folder.join("exe")).unwrap_or_default().into_os_string().into_vec();
+    let cwd = fs::read_link(folder.join("cwd")).unwrap_or_default().into_os_string().into_vec();
     Some(ProcessEvent { pid, argv, truncated, executable, cwd, uid, ..ProcessEvent::default() })
 }

@@ -58,13 +58,7 @@ impl Tracker {
         let time = Duration::from_nanos(record.time_ns);
         let pid = self.owner(record.pid);
         let number = u32::try_from(record.value).unwrap_or_default();
-        let change = |action: FileAction, old_path| FileEvent {
-            action: action.into(),
-            path: record.path(),
-            old_path,
-            pid,
-            count: 1,
-        };
+
         match record.kind {
             Kind::Fork => self.fork(time, record.pid, number),
             Kind::Arguments => {
@@ -76,27 +70,34 @@ impl Tracker {
             Kind::Exec => self.take_exec(time, record, queue),
             Kind::Exit => {
                 let status = number.cast_signed();
-                let how = match libc::WIFSIGNALED(status) {
-                    true => How::Signal(libc::WTERMSIG(status)),
-                    false => How::Code(libc::WEXITSTATUS(status)),
+                let how = if libc::WIFSIGNALED(status) {
+                    How::Signal(libc::WTERMSIG(status))
+                } else {
+                    How::Code(libc::WEXITSTATUS(status))
                 };
                 self.parts.remove(&record.thread);
                 self.exit(time, record.pid, Some(how), queue);
             }
             // An overlay writes to its layers on behalf of the process, outside its root.
             Kind::Write if record.value == u64::from(PATH_UNREACHABLE) => {}
-            Kind::Write => push_change(time, change(FileAction::Write, Vec::new()), queue),
+            Kind::Write => push_change(time, file_event(FileAction::Write, record, pid), queue),
             Kind::Delete => {
-                self.parts(record).change = Some(change(FileAction::Delete, Vec::new()));
+                self.parts(record).change = Some(file_event(FileAction::Delete, record, pid));
             }
-            Kind::Link => self.parts(record).change = Some(change(FileAction::Link, Vec::new())),
+            Kind::Link => {
+                self.parts(record).change = Some(file_event(FileAction::Link, record, pid));
+            }
             Kind::Rename => {
                 let parts = self.parts(record);
-                parts.change = Some(change(FileAction::Rename, std::mem::take(&mut parts.path)));
+                let old_path = std::mem::take(&mut parts.path);
+                parts.change =
+                    Some(FileEvent { old_path, ..file_event(FileAction::Rename, record, pid) });
             }
             Kind::Result => {
                 let change = self.parts.remove(&record.thread).and_then(|parts| parts.change);
-                if let Some(change) = change.filter(|_| record.value == 0) {
+                if record.value == 0
+                    && let Some(change) = change
+                {
                     push_change(time, change, queue);
                 }
             }
@@ -118,8 +119,8 @@ impl Tracker {
 
     pub(super) fn fork(&mut self, since: Duration, parent: u32, child: u32) {
         self.processes.remove(&child);
-        if let Some(known) =
-            self.processes.get(&parent).filter(|_| self.processes.len() < TRACKED_MAX)
+        if self.processes.len() < TRACKED_MAX
+            && let Some(known) = self.processes.get(&parent)
         {
             let exec_id = known.exec_id.clone();
             let parent = self.owner(parent);
@@ -130,8 +131,10 @@ impl Tracker {
     /// Records that a process executed a program. A known process has its own command and parent.
     pub(super) fn exec(&mut self, since: Duration, mut event: ProcessEvent, queue: &mut Queue) {
         if let Some(known) = self.processes.remove(&event.pid) {
-            (event.exec_id, event.parent_pid) = (known.exec_id, known.parent);
+            event.exec_id = known.exec_id;
+            event.parent_pid = known.parent;
         }
+
         if self.processes.len() < TRACKED_MAX {
             let exec_id = event.exec_id.clone();
             let parent = event.parent_pid;
@@ -159,11 +162,13 @@ impl Tracker {
     fn take_exec(&mut self, time: Duration, record: &Record<'_>, queue: &mut Queue) {
         let Parts { arguments, arguments_len, path: cwd, .. } = std::mem::take(self.parts(record));
         self.parts.remove(&record.thread);
+
         let argv = split_arguments(&arguments);
         let is_helper = argv == [crate::exec::HELPER_NAME.to_bytes()];
         if record.pid == INIT || is_helper && !self.processes.contains_key(&record.pid) {
             return;
         }
+
         let event = ProcessEvent {
             pid: record.pid,
             exec_id: self.commands.get(&record.cgroup).cloned().unwrap_or_default(),
@@ -201,13 +206,18 @@ pub(super) fn split_arguments(bytes: &[u8]) -> Vec<Vec<u8>> {
     bytes.split(|byte| *byte == 0).map(<[u8]>::to_vec).collect()
 }
 
+/// Returns the event for a change that `pid` has made to the record's path.
+fn file_event(action: FileAction, record: &Record<'_>, pid: u32) -> FileEvent {
+    FileEvent { action: action.into(), path: record.path(), old_path: Vec::new(), pid, count: 1 }
+}
+
 fn push_change(time: Duration, change: FileEvent, queue: &mut Queue) {
     if !NOT_FILES.iter().any(|directory| change.path.starts_with(directory)) {
         queue.push(time, What::File(change));
     }
 }
 
-/// Parses a socket address, unless it is of this machine or not of IP.
+/// Parses a socket address. Returns `None` if it is of this machine, or not an IP address.
 fn destination(bytes: &[u8]) -> Option<(IpAddr, u16)> {
     let (family, rest) = bytes.split_first_chunk()?;
     let (port, rest) = rest.split_first_chunk()?;

@@ -71,17 +71,21 @@ where
 {
     let resumed = matches!(open.how, Some(How::Resume(_)));
     let (exec, resume) = find_or_start(table, open).await?;
+
     // A spooled exec may have readers besides its owner. Any other has one client, the newest.
     let own = resume.take_stdin || (!exec.info.detached && !resume.no_follow);
     let mut attachment = Attachment::new(&exec, resume, own, resumed)?;
     let end_reason = attachment.run(reader, writer).await;
-    let left = matches!(end_reason, Ok(EndReason::Left));
+
+    // A client that has left for good cannot continue a suspended command, so do that for it.
+    let has_left = matches!(end_reason, Ok(EndReason::Left));
     exec.change(|state| {
-        if left && state.is_owned_by(attachment.id) {
+        if has_left && state.is_owned_by(attachment.id) {
             state.continue_job();
         }
-        state.detach(attachment.id, left);
+        state.detach(attachment.id, has_left);
     });
+
     match end_reason? {
         EndReason::Finished if attachment.own => {
             let closed = tokio::time::timeout(CLOSE_TIMEOUT, attachment.drain(reader)).await;
@@ -175,6 +179,8 @@ impl Attachment {
                     )));
                 }
             }
+
+            // Output that is no longer retained is skipped.
             let from = [wanted[0].max(state.stdout.first()), wanted[1].max(state.stderr.first())];
             let started = ExecStarted {
                 exec_id: exec.key.to_vec(),
@@ -188,16 +194,19 @@ impl Attachment {
                 stdin_received: state.stdin.accepted(),
                 stdin_ended: state.stdin.has_ended(),
             };
+
             let consumed = [resume.stdout_consumed, resume.stderr_consumed];
             let acked = std::array::from_fn(|which| {
                 consumed[which].map_or(from[which], |consumed| consumed.min(from[which]))
             });
+
             if own && resumed {
                 state.continue_job();
             }
             let id = state.attach(own, resume.client);
             Ok((id, started, Progress { sent: from, acked }))
         });
+
         let (id, started, progress) = attached?;
         Ok(Self {
             exec: Arc::clone(exec),
@@ -253,8 +262,9 @@ impl Attachment {
     where
         R: AsyncRead + Unpin + Send,
     {
-        let failed = |error| Refusal::io("cannot read the final ACK", &error);
-        while let Some(frame) = reader.next().await.map_err(failed)? {
+        while let Some(frame) =
+            reader.next().await.map_err(|error| Refusal::io("cannot read the final ACK", &error))?
+        {
             if frame.is(FrameKind::Ack) {
                 self.handle_ack(decode(&frame)?)?;
             }
@@ -269,9 +279,11 @@ impl Attachment {
         if writer.send_message(FrameKind::Started, &self.started).await.is_err() {
             return Ok(EndReason::Broken);
         }
+
         let mut acked_stdin = self.started.stdin_offset;
         let mut last = OutputKind::Stderr;
         loop {
+            // The next action is chosen under the exec's lock, and performed without it.
             let next = self.exec.until(|state| self.next(state, acked_stdin, last)).await;
             let sent = match next {
                 Next::Ack(stdin_offset) => {
@@ -292,6 +304,7 @@ impl Attachment {
                 Next::Broken => return Ok(EndReason::Broken),
                 Next::TakenOver => return Err(taken_over()),
             };
+
             if sent.is_err() {
                 return Ok(EndReason::Broken);
             }
@@ -304,11 +317,15 @@ impl Attachment {
             let is_same = self.client != 0 && self.client == state.client;
             return Some(if is_same { Next::Broken } else { Next::TakenOver });
         }
+
         let consumed = state.stdin.consumed;
-        let all = consumed == state.stdin.accepted();
-        if self.own && consumed > acked_stdin && (all || consumed - acked_stdin >= ACK_STEP) {
+        let is_drained = consumed == state.stdin.accepted();
+        if self.own && consumed > acked_stdin && (is_drained || consumed - acked_stdin >= ACK_STEP)
+        {
             return Some(Next::Ack(consumed));
         }
+
+        // The outputs take turns, so that a busy one cannot starve the other.
         let order = match last {
             OutputKind::Stdout => [OutputKind::Stderr, OutputKind::Stdout],
             OutputKind::Stderr => [OutputKind::Stdout, OutputKind::Stderr],
@@ -339,10 +356,12 @@ impl Attachment {
         if !all_sent {
             return None;
         }
+
         if self.own && state.job == Job::Stopped {
             state.job = Job::Reported;
             return Some(Next::Stopped);
         }
+
         match &state.phase {
             Phase::Ended(status) => Some(Next::Exit(ExecExit {
                 status: Some(status.clone()),
@@ -382,12 +401,14 @@ impl Attachment {
                 (offset, bytes)
             }
         };
+
         let kind = match which {
             OutputKind::Stdout => FrameKind::Stdout,
             OutputKind::Stderr => FrameKind::Stderr,
         };
         {
             let mut progress = self.progress();
+            // Skipped bytes were never sent, so they must not use up the window.
             let skipped = offset - progress.sent[which as usize];
             progress.acked[which as usize] += skipped;
             progress.sent[which as usize] = offset + bytes.len() as u64;
@@ -397,18 +418,18 @@ impl Attachment {
 
     /// Handles one frame from the client.
     fn handle_frame(&self, frame: &Frame) -> Result<(), Refusal> {
-        let is = |kind| frame.is(kind);
-        if is(FrameKind::Ack) {
+        if frame.is(FrameKind::Ack) {
             self.handle_ack(decode(frame)?)
-        } else if is(FrameKind::Signal) {
+        } else if frame.is(FrameKind::Signal) {
             let ExecSignal { signal } = decode(frame)?;
             self.signal(signal)
-        } else if is(FrameKind::Resize) {
+        } else if frame.is(FrameKind::Resize) {
             self.resize(decode(frame)?)
-        } else if is(FrameKind::Stdin) || is(FrameKind::StdinEof) {
+        } else if frame.is(FrameKind::Stdin) || frame.is(FrameKind::StdinEof) {
             let (offset, bytes) =
                 frame.split_data().map_err(|error| Refusal::invalid(error.to_string()))?;
-            let eof = is(FrameKind::StdinEof);
+            let eof = frame.is(FrameKind::StdinEof);
+
             self.exec.change(|state| {
                 if !state.is_owned_by(self.id) {
                     // The frame is from a reader, or was sent before the client saw a takeover.
@@ -435,13 +456,13 @@ impl Attachment {
                 progress.acked[index] = progress.acked[index].max(offset);
             }
         }
+
         self.exec.change(|state| {
             if state.is_owned_by(self.id) {
-                let first = |state: &State| [state.stdout.first(), state.stderr.first()];
-                let before = first(state);
+                let before = [state.stdout.first(), state.stderr.first()];
                 state.with_output(OutputKind::Stdout, |output| output.acknowledge(offsets[0]));
                 state.with_output(OutputKind::Stderr, |output| output.acknowledge(offsets[1]));
-                if first(state) != before {
+                if [state.stdout.first(), state.stderr.first()] != before {
                     state.changed_by = self.client;
                 }
             }
@@ -455,10 +476,12 @@ impl Attachment {
         if !(1..=SIGNAL_MAX).contains(&number) {
             return Err(Refusal::invalid(format!("invalid signal {number}")));
         }
+
         let state = self.exec.lock();
         let Some(running) = state.running().filter(|running| running.exited.is_none()) else {
             return Ok(());
         };
+
         let foreground = running
             .terminal
             .as_ref()

@@ -67,6 +67,11 @@ pub(crate) struct Child {
 // SAFETY: the pointers refer to heap data of `plan`, which is owned and never modified.
 unsafe impl Send for Child {}
 
+/// Returns a NULL-terminated array of the strings' addresses.
+fn pointers(strings: &[CString]) -> Vec<*const c_char> {
+    strings.iter().map(|string| string.as_ptr()).chain([ptr::null()]).collect()
+}
+
 impl Child {
     /// Allocates everything that the child needs.
     pub(crate) fn new(
@@ -76,13 +81,13 @@ impl Child {
         namespaces: Option<Arc<OwnedFd>>,
         cgroup: Option<OwnedFd>,
     ) -> Self {
-        let pointers = |all: &[CString]| -> Vec<*const c_char> {
-            all.iter().map(|s| s.as_ptr()).chain([ptr::null()]).collect()
-        };
         let argv = pointers(&plan.argv);
         let env = pointers(&plan.env);
+
+        // The null is a slot for the script's path, which the child fills in without allocating.
         let mut shell_argv = vec![plan.shell.as_ptr(), ptr::null()];
         shell_argv.extend(argv.iter().skip(1));
+
         let report_number = report.as_raw_fd();
         Self { argv, env, shell_argv, plan, stdio, report, report_number, namespaces, cgroup }
     }
@@ -97,6 +102,7 @@ impl Child {
             flags |= CLONE_INTO_CGROUP;
             cgroup = u64::from(fd.as_raw_fd().cast_unsigned());
         }
+
         let args = CloneArgs {
             flags,
             pidfd: ptr::from_mut(&mut pidfd) as u64,
@@ -104,6 +110,7 @@ impl Child {
             cgroup,
             ..CloneArgs::default()
         };
+
         // SAFETY: without CLONE_VM this is fork(2): the child has its own copy of the memory, and
         // `run` only makes system calls. `args` and `pidfd` outlive the call.
         let pid = unsafe {
@@ -126,6 +133,7 @@ impl Child {
         // workload's pid namespace, so this is the pid that the workload sees.
         let pid = unsafe { libc::getpid() };
         self.report(Stage::Pid, pid);
+
         let (stage, errno) = self.try_run();
         self.report(stage, errno);
         // SAFETY: exits without running the guest agent's destructors.
@@ -165,6 +173,7 @@ impl Child {
             if fd >= 0 {
                 libc::write(fd, c"0".as_ptr().cast(), 1);
             }
+
             libc::setsid();
             if let Some(init) = &self.namespaces {
                 let kinds = libc::CLONE_NEWNS | libc::CLONE_NEWUTS | libc::CLONE_NEWIPC;
@@ -184,7 +193,7 @@ impl Child {
     /// execve.
     ///
     /// The program lookup may block on a local image. The kernel aborts FUSE requests only when the
-    /// device's last descriptor is closed, so a child that held a copy would hang, unkillable, if
+    /// device's last descriptor is closed, so a child that kept a copy would hang, unkillable, if
     /// the guest agent died.
     fn take_stdio(&mut self) -> bool {
         const REPORT: RawFd = 3;
@@ -196,15 +205,18 @@ impl Child {
                     return false;
                 }
             }
+
             let report = self.report.as_raw_fd();
             let moved = report == REPORT || libc::dup3(report, REPORT, libc::O_CLOEXEC) == REPORT;
             if !moved || libc::syscall(libc::SYS_close_range, REPORT + 1, u32::MAX, 0) != 0 {
                 return false;
             }
             self.report_number = REPORT;
+
             if self.plan.terminal.is_some() && libc::ioctl(0, libc::TIOCSCTTY, 0) != 0 {
                 return false;
             }
+
             reset_signals();
             // Only a sandbox runs the guest agent's binary, which the helpers execute.
             if self.plan.job_control && self.namespaces.is_some() {
@@ -255,14 +267,16 @@ impl Child {
     fn execute_script(&mut self, file: *const c_char) -> (Stage, i32) {
         let mut head = [0u8; 128];
         // SAFETY: a valid C string, and a buffer valid for its length.
-        let got = unsafe {
+        let len = unsafe {
             let fd = libc::open(file, libc::O_RDONLY | libc::O_CLOEXEC);
             libc::read(fd, head.as_mut_ptr().cast(), head.len())
         };
-        let head = &head[..usize::try_from(got).unwrap_or(0).min(128)];
+
+        let head = &head[..usize::try_from(len).unwrap_or(0).min(128)];
         if head.is_empty() || head.contains(&0) {
             return (Stage::Interpreter, libc::ENOEXEC);
         }
+
         self.shell_argv[1] = file;
         // SAFETY: NULL-terminated arrays of valid C strings.
         unsafe {

@@ -24,6 +24,10 @@ pub(crate) struct Daemon {
     pidfd: NonBlocking,
 }
 
+fn cannot_create(error: &io::Error) -> Refusal {
+    Refusal::io("cannot create a process", error)
+}
+
 impl Daemon {
     /// Starts a process in the workload's child cgroup of this name, with both outputs on `output`.
     pub(crate) async fn spawn(
@@ -32,27 +36,32 @@ impl Daemon {
         cgroup: &str,
         output: BorrowedFd<'_>,
     ) -> Result<Self, Refusal> {
-        let failed = |error: io::Error| Refusal::io("cannot create a process", &error);
         let workload = table.workload();
         let settings = table.settings();
         let become_user = workload.becomes_users();
         let plan = blocking(move || Ok(plan(&start, &settings, become_user)));
-        let plan = plan.await.map_err(failed)??;
+        let plan = plan.await.map_err(|error| cannot_create(&error))??;
         let description = describe(&plan);
+
         let entry = workload.enter().await?;
         let spawn = async {
             let cgroup = workload.cgroups().map(|cgroups| {
                 let path = cgroups.workload().join(cgroup);
                 fs::create_dir_all(&path).and_then(|()| File::open(path)).map(OwnedFd::from)
             });
-            let copy = || output.try_clone_to_owned();
-            let stdio = [File::open("/dev/null")?.into(), copy()?, copy()?];
+            let stdio = [
+                File::open("/dev/null")?.into(),
+                output.try_clone_to_owned()?,
+                output.try_clone_to_owned()?,
+            ];
             let (report, child_report) = pipe_with(PipeFlags::CLOEXEC)?;
             let child = Child::new(plan, stdio, child_report, entry.init, cgroup.transpose()?);
             let (pid, pidfd) = entry.spawner.spawn(child).await?;
             io::Result::Ok((Self { pid, pidfd: NonBlocking::new(pidfd)? }, report))
         };
-        let (daemon, report) = spawn.await.map_err(failed)?;
+        let (daemon, report) = spawn.await.map_err(|error| cannot_create(&error))?;
+
+        // A child that could not execute its program must still be reaped.
         if let Err(refusal) = child_result(report, &description).await {
             let _ = daemon.exit().await;
             return Err(refusal);

@@ -36,10 +36,13 @@ pub(crate) async fn wait_for_exit(
             usage: None,
         },
     };
+
     let wall = exec.started.elapsed().as_micros();
     if let Some(usage) = &mut status.usage {
         usage.wall_us = u64::try_from(wall).unwrap_or(u64::MAX);
     }
+
+    // Find a reason for the exit. A later one replaces an earlier one.
     if matches!(status.how, Some(How::Code(1..)))
         && let Some(fault) = engine.and_then(|engine| engine.fault_since(exec.started))
     {
@@ -53,6 +56,7 @@ pub(crate) async fn wait_for_exit(
         status.reason = reason;
         is_stale = false;
     }
+
     exec.change(|state| {
         if let Phase::Running(running) = &mut state.phase {
             running.exited = Some(status.clone());
@@ -66,10 +70,11 @@ pub(super) fn wait4(pid: Pid) -> io::Result<ExitStatus> {
     // SAFETY: an all-zero rusage is a valid value.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
     // SAFETY: both pointers are valid for writing.
-    let got = unsafe {
+    let result = unsafe {
         libc::wait4(pid.as_raw_nonzero().get(), &raw mut status, libc::WNOHANG, &raw mut usage)
     };
-    match got {
+
+    match result {
         -1 => Err(io::Error::last_os_error()),
         0 => Err(io::Error::other("the pidfd became readable before the process exited")),
         _ => Ok(ExitStatus {

@@ -55,7 +55,9 @@ impl Follower {
     pub(crate) fn join(exec: Arc<Exec>) -> Self {
         let id = exec.change(|state| {
             let id = state.attach(false, 0);
-            OUTPUTS.into_iter().for_each(|which| state.output(which).follow(id));
+            for which in OUTPUTS {
+                state.output(which).follow(id);
+            }
             id
         });
         Self { exec, id, turns: OUTPUTS }
@@ -81,6 +83,7 @@ impl Follower {
                 return Some(Followed::Output(which, bytes));
             }
         }
+
         let Phase::Ended(status) = &state.phase else { return None };
         state.delivered = true;
         Some(Followed::Ended(status.clone()))
@@ -102,23 +105,27 @@ impl Drop for Follower {
 
 impl Exec {
     /// Queues input, and waits while the process is behind. An attached client loses its
-    /// attachment, because its offsets no longer hold. Returns false if the input is closed.
+    /// attachment, because its offsets are no longer valid. Returns false if the input is closed.
     pub(crate) async fn write(&self, mut bytes: Bytes) -> bool {
         loop {
             let chunk = bytes.split_to(bytes.len().min(DATA_CHUNK_MAX));
             // A copy, so that the queue does not keep the whole request in memory.
             let chunk = Bytes::copy_from_slice(&chunk);
-            let push = |state: &mut State| {
-                if !state.stdin.is_open() {
-                    return Some(false);
-                }
-                if state.stdin.buffered() >= DATA_CHUNK_MAX {
-                    return None;
-                }
-                state.take_input();
-                Some(state.with_stdin(|stdin| stdin.push(stdin.accepted(), &chunk)).is_ok())
-            };
-            let is_queued = self.until(push).await;
+
+            let is_queued = self
+                .until(|state| {
+                    if !state.stdin.is_open() {
+                        return Some(false);
+                    }
+                    if state.stdin.buffered() >= DATA_CHUNK_MAX {
+                        return None;
+                    }
+                    state.take_input();
+                    Some(state.with_stdin(|stdin| stdin.push(stdin.accepted(), &chunk)).is_ok())
+                })
+                .await;
+
+            // `until` does not notify, so wake the input pump.
             self.change(|_| ());
             if !is_queued || bytes.is_empty() {
                 return is_queued;
@@ -159,13 +166,14 @@ impl Exec {
     /// Returns up to `max` of the newest bytes of each output.
     pub(crate) fn tail(&self, max: usize) -> Vec<u8> {
         let state = self.lock();
-        let chunks = [&state.stdout, &state.stderr]
-            .map(|output| output.at(output.end().saturating_sub(max as u64), max));
-        let bytes = |chunk| match chunk {
-            Some(Chunk::Bytes(_, bytes)) => bytes,
-            Some(Chunk::Spooled(..)) | None => Vec::new(),
-        };
-        chunks.map(bytes).concat()
+        let mut tail = Vec::new();
+        for output in [&state.stdout, &state.stderr] {
+            let from = output.end().saturating_sub(max as u64);
+            if let Some(Chunk::Bytes(_, bytes)) = output.at(from, max) {
+                tail.extend(bytes);
+            }
+        }
+        tail
     }
 }
 

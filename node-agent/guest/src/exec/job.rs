@@ -24,7 +24,7 @@ pub const HELPER_NAME: &CStr = c"towline-tty";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Job {
     Running,
-    /// Suspended. The terminal may hold unread output.
+    /// Suspended. The terminal may contain unread output.
     Stopping,
     /// Suspended, and all output has been read.
     Stopped,
@@ -48,20 +48,23 @@ pub(crate) fn watch(exec: Arc<Exec>, pid: Pid) -> io::Result<()> {
     let changes = WaitIdOptions::STOPPED | WaitIdOptions::CONTINUED;
     // NOWAIT leaves the exit status for `end::wait_for_exit`.
     let peek = changes | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-    let watch = move || {
+
+    let thread = std::thread::Builder::new().name("job".into()).spawn(move || {
         loop {
             match waitid(WaitId::Pid(pid), peek) {
                 Ok(Some(status)) if status.stopped() || status.continued() => {}
                 Err(Errno::INTR) => continue,
                 Ok(_) | Err(_) => return,
             }
+
+            // Consume the change, so that the next wait blocks again.
             if let Ok(Some(status)) = waitid(WaitId::Pid(pid), changes | WaitIdOptions::NOHANG) {
                 let job = if status.stopped() { Job::Stopping } else { Job::Running };
                 exec.change(|state| state.job = job);
             }
         }
-    };
-    std::thread::Builder::new().name("job".into()).spawn(watch).map(drop)
+    });
+    thread.map(drop)
 }
 
 /// Starts the two helpers. If that fails, the command runs but cannot be suspended.
@@ -71,11 +74,11 @@ pub(crate) fn watch(exec: Arc<Exec>, pid: Pid) -> io::Result<()> {
 pub(super) unsafe fn start_helpers() {
     let argv = [HELPER_NAME.as_ptr(), ptr::null()];
     let env = [ptr::null()];
+
     // SAFETY: plain system calls on local values; the arrays end with NULL. Without CLONE_VM each
     // clone has its own memory. CLONE_VFORK makes its parent wait until it executes or exits, so
     // both helpers are in place when this function returns.
     unsafe {
-        let fork = || libc::syscall(libc::SYS_clone, libc::CLONE_VFORK | libc::SIGCHLD, 0, 0, 0, 0);
         let command = libc::getpid();
         match fork() {
             0 => {}
@@ -85,6 +88,7 @@ pub(super) unsafe fn start_helpers() {
                 return;
             }
         }
+
         // This intermediate process exits, so that the command has no child that it did not create.
         let pidfd = i32::try_from(libc::syscall(libc::SYS_pidfd_open, command, 0)).unwrap_or(-1);
         if libc::dup2(pidfd, 0) == 0 && fork() == 0 {
@@ -93,15 +97,27 @@ pub(super) unsafe fn start_helpers() {
             libc::sigprocmask(libc::SIG_SETMASK, &raw const all, ptr::null_mut());
             libc::close(1);
             libc::close(2);
+
+            // The first helper leads a group of its own, and its child joins the command's group.
             libc::setpgid(0, 0);
             if fork() == 0 {
                 libc::setpgid(0, command);
             }
+
             // Executing discards the copy of the guest agent's memory.
             libc::execve(c"/proc/self/exe".as_ptr(), argv.as_ptr(), env.as_ptr());
         }
         libc::_exit(0);
     }
+}
+
+/// Forks, and suspends the parent until the child executes a program or exits.
+///
+/// # Safety
+/// The child may only make system calls.
+unsafe fn fork() -> libc::c_long {
+    // SAFETY: without CLONE_VM the child has its own memory. The caller vouches for what it runs.
+    unsafe { libc::syscall(libc::SYS_clone, libc::CLONE_VFORK | libc::SIGCHLD, 0, 0, 0, 0) }
 }
 
 /// Runs a helper: waits for the command, whose pidfd is standard input, to exit.

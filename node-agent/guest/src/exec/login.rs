@@ -50,8 +50,9 @@ pub(super) fn shell(start: &ExecStart, user: &User, files: &RootFiles) -> Result
         shells.retain(|shell| !shell.ends_with(b"/nologin") && !shell.ends_with(b"/false"));
         shells.extend(FALLBACKS.map(str::as_bytes));
     }
-    let found = shells.into_iter().find(|shell| files.is_executable(shell));
-    found.map(Vec::from).ok_or_else(|| {
+
+    let shell = shells.into_iter().find(|shell| files.is_executable(shell));
+    shell.map(Vec::from).ok_or_else(|| {
         Refusal::invalid(format!(
             "the shell of user `{}`, {}, is missing or not executable: install it, or change it \
              in the sandbox's /etc/passwd",
@@ -70,13 +71,18 @@ pub(super) fn account_variables(start: &ExecStart) -> &'static [&'static str] {
 /// Makes a login shell keep the sandbox's PATH, which the /etc/profile of Debian and Alpine would
 /// replace. Both read /etc/profile.d afterwards.
 pub(super) fn keep_path(files: &RootFiles, env: &mut Environment) {
-    let Some(root) = files.root().filter(|_| files.exists(PROFILES)) else { return };
+    let Some(root) = files.root() else { return };
+    if !files.exists(PROFILES) {
+        return;
+    }
+
     if files.read(&format!("{PROFILES}/{PROFILE_NAME}")).ok().as_deref() != Some(PROFILE.as_bytes())
     {
         // A full disk must not prevent the login.
         let _ =
             crate::root::replace_file(root, PROFILES.as_bytes(), PROFILE_NAME, PROFILE.as_bytes());
     }
+
     if let Some(path) = env.get(&b"PATH"[..]).cloned() {
         env.insert(PATH_VARIABLE.into(), path);
     }

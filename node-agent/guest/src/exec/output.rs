@@ -152,11 +152,13 @@ impl Output {
         if offset >= self.end() {
             return None;
         }
+
         let spooled = self.spool.as_ref().filter(|spool| offset < spool.end.min(self.base));
         if let Some(spool) = spooled {
             let len = (spool.end - offset).min(max as u64);
             return Some(Chunk::Spooled(offset, spool.file(), usize::try_from(len).unwrap_or(max)));
         }
+
         // There may be a gap between a failed spool and the bytes in memory.
         let offset = offset.max(self.base);
         let from = usize::try_from(offset - self.base).ok()?;

@@ -49,23 +49,31 @@ pub(crate) fn plan(
         user.shell = login::shell(start, &user, &settings.files)?;
         argv = [&[program_name(LOGIN).into_bytes(), user.shell.clone()], arguments].concat();
     }
+
     // A read-only or full file system must not prevent the command.
     let _ = crate::etc::restore_git_include(&settings.files);
+
     let env = environment(start, settings, &user)?;
+    // Each string also takes a NUL and a pointer.
     let size: usize = argv.iter().chain(&env).map(|bytes| bytes.len() + 9).sum();
     if size > ARGV_ENV_MAX {
         return Err(Refusal::invalid(format!(
             "arguments and environment total {size} bytes; the limit is {ARGV_ENV_MAX}"
         )));
     }
+
     let cwd = if start.cwd.is_empty() { settings.default_cwd() } else { &start.cwd };
     if cwd.first() != Some(&b'/') || cwd.len() >= PATH_MAX {
         return Err(Refusal::invalid("the working directory must be an absolute path"));
     }
-    let candidates = match start.builtin.is_empty() && login.is_none() {
-        true => candidates(&argv[0], &env)?,
-        false => vec![c"/proc/self/exe".into()],
+
+    // The guest agent's own binary runs the built-in programs, including the login.
+    let candidates = if start.builtin.is_empty() && login.is_none() {
+        candidates(&argv[0], &env)?
+    } else {
+        vec![c"/proc/self/exe".into()]
     };
+
     Ok(Plan {
         argv: c_strings(argv, "an argument")?,
         env: c_strings(env, "the environment")?,
@@ -87,11 +95,14 @@ fn argv(start: &ExecStart, settings: &Settings) -> Result<Vec<Vec<u8>>, Refusal>
         let name = program_name(&start.builtin).into_bytes();
         return Ok([name].into_iter().chain(start.argv.iter().skip(1).cloned()).collect());
     }
+
     let rest = if start.argv.is_empty() { &settings.cmd } else { &start.argv };
-    let argv = match start.no_entrypoint {
-        true => start.argv.clone(),
-        false => settings.entrypoint.iter().chain(rest).cloned().collect(),
+    let argv = if start.no_entrypoint {
+        start.argv.clone()
+    } else {
+        settings.entrypoint.iter().chain(rest).cloned().collect()
     };
+
     match argv.first() {
         None => Err(Refusal::invalid("the image has no default command: give one after `--`")),
         Some(first) if first.is_empty() => Err(Refusal::new(
@@ -117,20 +128,24 @@ fn environment(
         ("SHELL", &user.shell),
     ];
     let mut env = Environment::from(defaults.map(|(name, value)| (name.into(), value.to_vec())));
+
+    // The sandbox's variables override the defaults, and the request's override both. In an SSH
+    // session, some of the sandbox's are left out, so that the account's defaults stay.
     let login = login::arguments(start);
     let is_ssh = login.is_some() || start.builtin == SFTP_SERVER;
     let of_account = if is_ssh { login::account_variables(start) } else { &[] };
-    let applies = |variable: &&Vec<u8>| {
+    let inherited = settings.env.iter().filter(|variable| {
         let name = variable.split(|&byte| byte == b'=').next();
         !of_account.iter().any(|own| name == Some(own.as_bytes()))
-    };
-    for variable in settings.env.iter().filter(applies).chain(&start.env) {
+    });
+    for variable in inherited.chain(&start.env) {
         let Some(at) = variable.iter().position(|&b| b == b'=').filter(|&at| at > 0) else {
             let text = String::from_utf8_lossy(variable);
             return Err(Refusal::invalid(format!("`{text}` is not NAME=value")));
         };
         env.insert(variable[..at].to_vec(), variable[at + 1..].to_vec());
     }
+
     if settings.has_gpus {
         crate::gpu::extend_paths(&mut env);
     }
@@ -148,6 +163,7 @@ fn environment(
     if login.is_some_and(<[_]>::is_empty) || env.contains_key(login::PATH_VARIABLE.as_bytes()) {
         login::keep_path(&settings.files, &mut env);
     }
+
     Ok(env.into_iter().map(|(name, value)| [name, value].join(&b'=')).collect())
 }
 
@@ -157,6 +173,7 @@ fn candidates(name: &[u8], env: &[Vec<u8>]) -> Result<Vec<CString>, Refusal> {
     if name.contains(&b'/') {
         return Ok(vec![c_string(name.to_vec(), "the command")?]);
     }
+
     let path = env.iter().find_map(|variable| variable.strip_prefix(b"PATH=")).unwrap_or_default();
     path.split(|&b| b == b':')
         .take(PATH_FOLDERS_MAX)

@@ -19,7 +19,7 @@ const C_UTF8: &str = "C.UTF-8";
 const LOCALE_VARIABLES_MAX: usize = 32;
 const LOCALES: &str = "usr/lib/locale";
 const LOCALE_ARCHIVE: &str = "usr/lib/locale/locale-archive";
-/// The start of a locale archive that holds its names, even with all of glibc's locales.
+/// The start of a locale archive that contains its names, even with all of glibc's locales.
 const ARCHIVE_HEAD_MAX: u64 = 128 << 10;
 const ARCHIVE_MAGIC: usize = 0xde02_0109;
 /// glibc's program loader. Other C libraries support [`C_UTF8`] without any files.
@@ -46,6 +46,7 @@ pub(super) fn apply(
     if terminal {
         defaults.push(("COLORTERM", &wanted.color_term));
     }
+
     for (name, value) in defaults.into_iter().filter(|(_, value)| !value.is_empty()) {
         env.entry(name.into()).or_insert_with(|| value.into());
     }
@@ -60,31 +61,44 @@ fn locale<'a>(
     if env.contains_key(&b"LANG"[..]) || env.contains_key(&b"LC_ALL"[..]) {
         return Vec::new();
     }
+
     let has_category = env.keys().any(|name| name.starts_with(b"LC_"));
     let archive =
         LazyCell::new(|| files.read_up_to(LOCALE_ARCHIVE, ARCHIVE_HEAD_MAX).unwrap_or_default());
-    let is_installed = |locale: &str| {
-        let normal = normalized(locale);
-        let has_folder = |name: &str| files.exists(&format!("{LOCALES}/{name}/LC_CTYPE"));
-        matches!(locale, "C" | "POSIX")
-            || has_folder(&normal)
-            || has_folder(locale)
-            || is_in_archive(&archive, &normal)
-    };
-    let fit = |variable: &'a String| {
-        let (name, locale) = variable.split_once('=')?;
-        let sets_encoding = matches!(name, "LANG" | "LC_ALL" | "LC_CTYPE");
+
+    let mut variables = Vec::new();
+    for variable in wanted.iter().take(LOCALE_VARIABLES_MAX) {
+        let Some((name, locale)) = variable.split_once('=') else { continue };
+        // `LC_ALL` would override the category that `env` sets.
         if name == "LC_ALL" && has_category {
-            None
-        } else if name == "LANGUAGE" || is_installed(locale) {
-            Some((name, locale))
-        } else if sets_encoding && normalized(locale).contains(".utf8") {
-            (is_installed(C_UTF8) || !files.exists(GLIBC_LOADER)).then_some((name, C_UTF8))
-        } else {
-            None
+            continue;
         }
-    };
-    wanted.iter().take(LOCALE_VARIABLES_MAX).filter_map(fit).collect()
+
+        let sets_encoding = matches!(name, "LANG" | "LC_ALL" | "LC_CTYPE");
+        if name == "LANGUAGE" || is_installed(locale, files, &archive) {
+            variables.push((name, locale));
+        } else if sets_encoding
+            && normalized(locale).contains(".utf8")
+            && (is_installed(C_UTF8, files, &archive) || !files.exists(GLIBC_LOADER))
+        {
+            // The image lacks the language, but the encoding can still be kept.
+            variables.push((name, C_UTF8));
+        }
+    }
+    variables
+}
+
+/// Returns whether the image has a locale. `archive` is only read if no directory has it.
+fn is_installed(
+    locale: &str,
+    files: &RootFiles,
+    archive: &LazyCell<Vec<u8>, impl FnOnce() -> Vec<u8>>,
+) -> bool {
+    let normal = normalized(locale);
+    matches!(locale, "C" | "POSIX")
+        || files.exists(&format!("{LOCALES}/{normal}/LC_CTYPE"))
+        || files.exists(&format!("{LOCALES}/{locale}/LC_CTYPE"))
+        || is_in_archive(archive, &normal)
 }
 
 /// Returns a locale's name as glibc stores it: `de_DE.UTF-8@euro` becomes `de_DE.utf8@euro`.
@@ -97,33 +111,47 @@ fn normalized(locale: &str) -> String {
 
 /// Returns whether the string table of a glibc locale archive (`struct locarhead`) has this name.
 fn is_in_archive(archive: &[u8], name: &str) -> bool {
-    let word = |index: usize| {
-        let bytes = archive.get(index * 4..)?.first_chunk()?;
-        usize::try_from(u32::from_ne_bytes(*bytes)).ok()
-    };
-    let names = || archive.get(word(5)?..)?.get(..word(6)?);
-    word(0) == Some(ARCHIVE_MAGIC)
-        && names().is_some_and(|names| names.split(|&b| b == 0).any(|it| it == name.as_bytes()))
+    archive_word(archive, 0) == Some(ARCHIVE_MAGIC)
+        && archive_names(archive)
+            .is_some_and(|names| names.split(|&b| b == 0).any(|it| it == name.as_bytes()))
+}
+
+/// Returns the string table, whose offset and length are in the archive's header.
+fn archive_names(archive: &[u8]) -> Option<&[u8]> {
+    archive.get(archive_word(archive, 5)?..)?.get(..archive_word(archive, 6)?)
+}
+
+fn archive_word(archive: &[u8], index: usize) -> Option<usize> {
+    let bytes = archive.get(index * 4..)?.first_chunk()?;
+    usize::try_from(u32::from_ne_bytes(*bytes)).ok()
+}
+
+/// Returns a variable's value, if it is set and is UTF-8.
+fn text_of<'a>(env: &'a Environment, name: &[u8]) -> Option<&'a str> {
+    str::from_utf8(env.get(name)?).ok()
 }
 
 /// Returns `wanted` if the image describes that terminal type, and otherwise the closest one that
 /// it does describe.
 pub(super) fn terminal_type<'a>(wanted: &'a str, files: &RootFiles, env: &Environment) -> &'a str {
-    let variable = |name: &[u8]| env.get(name).and_then(|value| str::from_utf8(value).ok());
-    let home = variable(b"HOME").map(|home| format!("{home}/.terminfo"));
-    let own = [variable(b"TERMINFO"), variable(b"TERMINFO_DIRS"), home.as_deref()];
+    let home = text_of(env, b"HOME").map(|home| format!("{home}/.terminfo"));
+    let own = [text_of(env, b"TERMINFO"), text_of(env, b"TERMINFO_DIRS"), home.as_deref()];
     let own = own.into_iter().flatten().flat_map(|list| list.split(':'));
     let folders: Vec<&str> = TERMINFO.into_iter().chain(own).take(32).collect();
-    let is_described = |name: &&str| {
-        let initial = name.get(..1).unwrap_or_default();
-        folders.iter().any(|folder| files.exists(&format!("{folder}/{initial}/{name}")))
-    };
+
     let similar: &[&str] = match wanted.split(['-', '.']).next() {
         Some("dumb") => &[],
         Some("tmux" | "screen") => &["screen-256color", "screen", "xterm-256color", "xterm"],
         _ => &["xterm-256color", "xterm"],
     };
-    [wanted].into_iter().chain(similar.iter().copied()).find(is_described).unwrap_or(wanted)
+
+    for name in [wanted].into_iter().chain(similar.iter().copied()) {
+        let initial = name.get(..1).unwrap_or_default();
+        if folders.iter().any(|folder| files.exists(&format!("{folder}/{initial}/{name}"))) {
+            return name;
+        }
+    }
+    wanted
 }
 
 #[cfg(test)]

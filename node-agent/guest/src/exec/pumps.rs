@@ -52,6 +52,7 @@ impl State {
             (false, true) => UNACKED_MAX,
             (false, false) => DETACHED_OUTPUT_MAX,
         };
+
         let output = self.output(which);
         if output.is_followed() {
             retained_max().saturating_sub(output.unread())
@@ -132,7 +133,10 @@ pub(crate) async fn pump_output(
     let mut buffer = vec![0; DATA_CHUNK_MAX];
     let is_followed = exec.lock().stdout.is_followed();
     let is_stderr = which == OutputKind::Stderr;
+
     loop {
+        // Read no more than there is room for. The process then blocks on its full pipe until a
+        // client catches up.
         let room = exec
             .until(|state| Some(state.room(which)).filter(|&room| room > 0))
             .await
@@ -148,6 +152,7 @@ pub(crate) async fn pump_output(
             }
         }
     }
+
     exec.change(|state| state.output(which).closed = true);
 }
 
@@ -175,6 +180,8 @@ async fn read_some(exec: &Exec, from: &NonBlocking, into: &mut [u8]) -> io::Resu
             }
             result => return result,
         }
+
+        // Nothing is available. Wait for output, or for an exit or a stop.
         tokio::select! {
             result = from.read(into) => match result {
                 // No process has the terminal open, but one in the session may reopen it.
@@ -205,6 +212,7 @@ async fn keep(exec: &Exec, which: OutputKind, bytes: &[u8]) {
         let end = state.output(which).end();
         state.output(which).spool().map(|spool| (spool.file(), spool.excess(bytes.len()), end))
     };
+
     if let Some((file, hole, end)) = target {
         let copy = bytes.to_vec();
         let written =
@@ -217,10 +225,11 @@ async fn keep(exec: &Exec, which: OutputKind, bytes: &[u8]) {
             spool.broken = true;
         }
     }
+
     exec.change(|state| {
         let keep = if under_pressure() { PRESSURE_LIMIT } else { DETACHED_OUTPUT_MAX };
         state.with_output(which, |output| {
-            let keep = (!output.has_backpressure()).then_some(keep);
+            let keep = if output.has_backpressure() { None } else { Some(keep) };
             output.push(bytes, keep);
             output.trim(retained_max());
         });
@@ -230,6 +239,7 @@ async fn keep(exec: &Exec, which: OutputKind, bytes: &[u8]) {
 /// Writes the input to the process until its end, then closes it.
 pub(crate) async fn pump_stdin(exec: Arc<Exec>, to: Arc<NonBlocking>, terminal: bool) {
     let mut last = b'\n';
+
     loop {
         let next = tokio::select! {
             next = exec.until(|state| state.stdin.next(DATA_CHUNK_MAX)) => next,
@@ -258,11 +268,14 @@ pub(crate) async fn pump_stdin(exec: Arc<Exec>, to: Arc<NonBlocking>, terminal: 
             Next::Close | Next::Dead => break,
         }
     }
+
+    // Record how much of the input the process has read, which is less than was written to it if
+    // some is still in the pipe or terminal.
     exec.change(|state| {
         if state.has_exited() {
             let written = state.stdin.consumed;
-            let left = if written == 0 { Ok(0) } else { unread::count(&*to, terminal) };
-            state.stdin.read = left.ok().map(|left| written.saturating_sub(left));
+            let remaining = if written == 0 { Ok(0) } else { unread::count(&*to, terminal) };
+            state.stdin.read = remaining.ok().map(|remaining| written.saturating_sub(remaining));
         }
         state.with_stdin(Stdin::kill);
     });
@@ -289,8 +302,11 @@ pub(crate) async fn settle(exec: &Exec) {
         (closed && state.has_exited()).then_some(())
     })
     .await;
-    // The exit has also woken the input pump, whose count of the input that was read belongs in EXIT.
+
+    // The exit has also woken the input pump. Let it run first, because the EXIT frame includes
+    // its count of the input that was read.
     tokio::task::yield_now().await;
+
     exec.change(|state| {
         if let Phase::Running(running) = &mut state.phase {
             let status = running.exited.take().unwrap_or_default();

@@ -59,12 +59,14 @@ impl Restarts {
         if self.file(key).exists() {
             return Ok(());
         }
+
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
         let new = self.file(key).with_extension("new");
         let mut file = File::create(&new)?;
         file.write_all(&start.encode_to_vec())?;
         file.sync_all()?;
         fs::rename(new, self.file(key))?;
+
         self.has_changed.notify_one();
         File::open(&self.directory)?.sync_all()
     }
@@ -74,10 +76,13 @@ impl Restarts {
         if self.is_stopping.load(Relaxed) {
             return;
         }
+
         let file = self.file(key);
         let directory = self.directory.clone();
-        let remove = move || fs::remove_file(file).and_then(|()| File::open(directory)?.sync_all());
-        if blocking(remove).await.is_ok() {
+        let removal = blocking(move || {
+            fs::remove_file(file).and_then(|()| File::open(directory)?.sync_all())
+        });
+        if removal.await.is_ok() {
             self.has_changed.notify_one();
         }
     }
@@ -87,6 +92,7 @@ impl Restarts {
         if status.how != Some(How::Signal(libc::SIGKILL)) {
             return self.remove(&key).await;
         }
+
         let restarts = self.clone();
         tokio::spawn(async move {
             tokio::time::sleep(KILLED_DELAY).await;
@@ -116,7 +122,10 @@ impl Restarts {
         let mut files: Vec<_> =
             fs::read_dir(&self.directory).into_iter().flatten().flatten().collect();
         files.retain(|file| file.path().extension().is_none());
-        files.sort_by_cached_key(|file| file.metadata().and_then(|found| found.modified()).ok());
+        files.sort_by_cached_key(|file| {
+            file.metadata().and_then(|metadata| metadata.modified()).ok()
+        });
+
         let mut records = Vec::new();
         for file in files {
             let start = ExecStart::decode(&fs::read(file.path())?[..]);
@@ -139,12 +148,14 @@ impl Restarts {
 
     /// Returns the recorded commands for the node, which keeps them across a restore. Blocks.
     fn report(&self) -> RestartingCommands {
-        let listed = self.list().ok().map(|records| RestartingCommands {
-            commands: records.into_iter().map(|(_, start)| start).collect(),
-            unknown: false,
-        });
-        let listed = listed.filter(|listed| listed.encoded_len() <= RESTARTING_BYTES_MAX);
-        listed.unwrap_or(RestartingCommands { commands: Vec::new(), unknown: true })
+        if let Ok(records) = self.list() {
+            let commands = records.into_iter().map(|(_, start)| start).collect();
+            let report = RestartingCommands { commands, unknown: false };
+            if report.encoded_len() <= RESTARTING_BYTES_MAX {
+                return report;
+            }
+        }
+        RestartingCommands { commands: Vec::new(), unknown: true }
     }
 }
 
@@ -162,6 +173,7 @@ impl ExecTable {
             crate::agent::log(&format!("cannot read the commands to restart: {error}"));
             Vec::new()
         });
+
         for (key, start) in commands {
             let table = Arc::clone(self);
             let launched = self.launch(key, start);

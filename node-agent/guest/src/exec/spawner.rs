@@ -24,6 +24,10 @@ pub(crate) struct Spawner {
     jobs: mpsc::Sender<(Child, oneshot::Sender<SpawnResult>)>,
 }
 
+fn died() -> io::Error {
+    io::Error::other("the spawner thread died")
+}
+
 impl Spawner {
     /// Starts the thread. Its children are created in the pid namespace of `init`, if given.
     pub(crate) fn start(init: Option<Arc<OwnedFd>>) -> io::Result<Self> {
@@ -36,18 +40,19 @@ impl Spawner {
             });
             let usable = entered.is_ok();
             let _ = ready.send(entered);
+
             while usable && let Some((child, answer)) = inbox.blocking_recv() {
                 let _ = answer.send(child.spawn());
             }
         })?;
-        is_ready.recv().map_err(|_| io::Error::other("the spawner thread died"))??;
+
+        is_ready.recv().map_err(|_| died())??;
         Ok(Self { jobs })
     }
 
     /// Clones the child.
     pub(crate) async fn spawn(&self, child: Child) -> SpawnResult {
         let (answer, answered) = oneshot::channel();
-        let died = || io::Error::other("the spawner thread died");
         self.jobs.send((child, answer)).await.map_err(|_| died())?;
         answered.await.map_err(|_| died())?
     }

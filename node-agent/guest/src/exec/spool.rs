@@ -68,7 +68,7 @@ impl Spool {
 
 impl Drop for Spool {
     fn drop(&mut self) {
-        // Active readers still hold the file open.
+        // Active readers still have the file open.
         let _ = std::fs::remove_file(&self.path);
     }
 }

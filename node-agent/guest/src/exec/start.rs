@@ -40,12 +40,15 @@ pub(crate) fn outputs(
     if !start.detached {
         return Ok([Output::in_memory(), Output::in_memory()]);
     }
+
     let name = hex::encode(key);
-    let spool = |kind: &str| match Spool::create(&workload.spool().join(format!("{name}.{kind}"))) {
-        Ok(spool) => Ok(Output::spooled(spool)),
-        Err(error) => Err(Refusal::io("cannot create the spool for the command's output", &error)),
-    };
-    Ok([spool("out")?, spool("err")?])
+    Ok([spooled_output(workload, &name, "out")?, spooled_output(workload, &name, "err")?])
+}
+
+fn spooled_output(workload: &Workload, name: &str, extension: &str) -> Result<Output, Refusal> {
+    let spool = Spool::create(&workload.spool().join(format!("{name}.{extension}")))
+        .map_err(|error| Refusal::io("cannot create the spool for the command's output", &error))?;
+    Ok(Output::spooled(spool))
 }
 
 /// Starts the process and the tasks that serve it. On success the exec is `Running`.
@@ -63,14 +66,18 @@ pub(crate) async fn start(
     if is_followed {
         events::requested(&exec.key, &start);
     }
+
     // Reads sandbox files, which may block on a remote image.
     let plan =
         tokio::task::spawn_blocking(move || plan(&start, &settings, become_user)).await.map_err(
             |_| Refusal::new(StreamErrorCode::Internal, "could not prepare the command"),
         )??;
     let plan = with_engine(workload, plan).await;
+
+    // Create everything that the child needs.
     let (ends, stdio) = match &plan.terminal {
-        Some(terminal) => terminal_ends(workload, terminal, &plan)?,
+        Some(terminal) => terminal_ends(workload, terminal, &plan)
+            .map_err(|error| Refusal::io("cannot create a terminal", &error))?,
         None => pipe_ends(no_stdin, plan.user.as_ref())
             .map_err(|error| Refusal::io("cannot create pipes for the command", &error))?,
     };
@@ -78,12 +85,14 @@ pub(crate) async fn start(
     let cgroup = workload.exec_cgroup(&exec.key)?;
     let (report, child_report) = pipe_with(PipeFlags::CLOEXEC)
         .map_err(|error| Refusal::io("cannot create a pipe for the command", &error.into()))?;
+
     let description = describe(&plan);
     let job_control = plan.job_control;
-    let into = cgroup.as_ref().map(ExecCgroup::open).transpose()?;
-    let command = announce(exec, &plan, into.as_ref());
-    let child = Child::new(plan, stdio, child_report, entry.init.clone(), into);
+    let cgroup_folder = cgroup.as_ref().map(ExecCgroup::open).transpose()?;
+    let command = announce(exec, &plan, cgroup_folder.as_ref());
+    let child = Child::new(plan, stdio, child_report, entry.init.clone(), cgroup_folder);
     let (pid, pidfd) = entry.spawner.spawn(child).await.map_err(|error| no_process(&error))?;
+
     match child_result(report, &description).await {
         Ok(ns_pid) => {
             if job_control && let Err(error) = job::watch(Arc::clone(exec), pid) {
@@ -179,6 +188,7 @@ fn run(
         (None, None) => None,
     };
     let is_terminal = terminal.is_some();
+
     let logs = table.workload().logs().clone();
     if exec.keeps_log {
         logs.begin(ExecInfo { pid: ns_pid, ..exec.info.clone() });
@@ -186,6 +196,8 @@ fn run(
     if exec.lock().stdout.is_followed() {
         logs.begin_shared();
     }
+
+    // Publish the running state before any task can act on it.
     exec.change(|state| {
         if stdin.is_none() {
             state.stdin.kill();
@@ -194,6 +206,7 @@ fn run(
         state.ns_pid = ns_pid;
         state.phase = Phase::Running(Running { pid, terminal, exited: None });
     });
+
     if let Some(stdin) = stdin {
         tokio::spawn(pump_stdin(Arc::clone(exec), stdin, is_terminal));
     }
@@ -201,6 +214,7 @@ fn run(
     if let Some(stderr) = stderr {
         tokio::spawn(pump_output(Arc::clone(exec), OutputKind::Stderr, stderr, logs.clone()));
     }
+
     let table = Arc::clone(table);
     let exec = Arc::clone(exec);
     tokio::spawn(async move {
@@ -227,6 +241,7 @@ pub(super) async fn child_result(
     let bytes = read_report(report)
         .await
         .map_err(|error| Refusal::io("cannot read the command's start report", &error))?;
+
     let mut pid = None;
     let mut failure = None;
     for chunk in bytes.chunks_exact(REPORT_LEN) {
@@ -237,6 +252,7 @@ pub(super) async fn child_result(
             None => {}
         }
     }
+
     match (failure, pid) {
         (Some((stage, errno)), _) => Err(explain(stage, errno, description)),
         (None, Some(pid)) => Ok(pid),
@@ -254,14 +270,19 @@ async fn read_report(report: OwnedFd) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+fn cannot_execute(message: String) -> Refusal {
+    Refusal::new(StreamErrorCode::CannotExecute, message)
+}
+
 fn explain(stage: Stage, errno: i32, description: &Description) -> Refusal {
     let error = io::Error::from_raw_os_error(errno);
     let Description { command, cwd, user } = description;
-    let cannot = |message: String| Refusal::new(StreamErrorCode::CannotExecute, message);
+    // These errors can mean that the program's file has changed on the client, under a local image.
     let is_stale = [libc::ESTALE, libc::EIO].contains(&errno) && stale::latest().is_some();
+
     match stage {
         Stage::Execute | Stage::Interpreter if is_stale => {
-            cannot(format!("cannot execute `{command}`: {}", stale::EXPLANATION))
+            cannot_execute(format!("cannot execute `{command}`: {}", stale::EXPLANATION))
         }
         Stage::Execute if errno == libc::ENOENT => Refusal::new(
             StreamErrorCode::CommandNotFound,
@@ -271,23 +292,23 @@ fn explain(stage: Stage, errno: i32, description: &Description) -> Refusal {
                 format!("`{command}`: command not found")
             },
         ),
-        Stage::Execute => cannot(format!("cannot execute `{command}`: {error}")),
-        Stage::Interpreter if errno == libc::ENOENT => {
-            cannot(format!("cannot execute `{command}`: its interpreter or loader does not exist"))
-        }
-        Stage::Interpreter => {
-            cannot(format!("cannot execute `{command}`: exec format error; check its architecture"))
-        }
-        Stage::WorkingDirectory => {
-            cannot(format!("cannot enter the working directory `{cwd}` as `{user}`: {error}"))
-        }
-        Stage::User => cannot(format!("cannot become user `{user}`: {error}")),
+        Stage::Execute => cannot_execute(format!("cannot execute `{command}`: {error}")),
+        Stage::Interpreter if errno == libc::ENOENT => cannot_execute(format!(
+            "cannot execute `{command}`: its interpreter or loader does not exist"
+        )),
+        Stage::Interpreter => cannot_execute(format!(
+            "cannot execute `{command}`: exec format error; check its architecture"
+        )),
+        Stage::WorkingDirectory => cannot_execute(format!(
+            "cannot enter the working directory `{cwd}` as `{user}`: {error}"
+        )),
+        Stage::User => cannot_execute(format!("cannot become user `{user}`: {error}")),
         Stage::Namespaces => Refusal::io("cannot enter the workload", &error),
         Stage::Terminal | Stage::Pid => Refusal::io("cannot set up the terminal", &error),
     }
 }
 
-/// Capacity of a command's pipes. Moderate, because the guest agent may hold hundreds.
+/// Capacity of a command's pipes. Moderate, because the guest agent may have hundreds.
 const PIPE_BYTES: usize = 256 << 10;
 
 fn pipe_ends(no_stdin: bool, user: Option<&User>) -> io::Result<(ParentStdio, [OwnedFd; 3])> {
@@ -299,6 +320,7 @@ fn pipe_ends(no_stdin: bool, user: Option<&User>) -> io::Result<(ParentStdio, [O
         let (read, write) = pipe_with(PipeFlags::CLOEXEC)?;
         (read, Some(write))
     };
+
     if let Some(user) = user {
         // Opening /dev/stdout and the like checks the pipe's owner.
         let owner = rustix::fs::Uid::from_raw(user.uid);
@@ -306,10 +328,12 @@ fn pipe_ends(no_stdin: bool, user: Option<&User>) -> io::Result<(ParentStdio, [O
             rustix::fs::fchown(pipe, Some(owner), None)?;
         }
     }
+
     for pipe in stdin.iter().chain([&stdout]) {
         // Larger pipes mean fewer context switches on an emulated CPU. Failure is harmless.
         let _ = fcntl_setpipe_size(pipe, PIPE_BYTES);
     }
+
     let ends = ParentStdio { stdin, stdout, stderr: Some(stderr), terminal: false };
     Ok((ends, [child_stdin, child_stdout, child_stderr]))
 }
@@ -318,26 +342,23 @@ fn terminal_ends(
     workload: &Workload,
     terminal: &Terminal,
     plan: &Plan,
-) -> Result<(ParentStdio, [OwnedFd; 3]), Refusal> {
-    let refuse = |error: io::Error| Refusal::io("cannot create a terminal", &error);
-    let (master, slave) = workload.open_terminal().map_err(refuse)?;
-    let size = window(terminal.rows, terminal.columns);
-    rustix::termios::tcsetwinsize(&master, size).map_err(|error| refuse(error.into()))?;
+) -> io::Result<(ParentStdio, [OwnedFd; 3])> {
+    let (master, slave) = workload.open_terminal()?;
+    rustix::termios::tcsetwinsize(&master, window(terminal.rows, terminal.columns))?;
     if let Some(user) = &plan.user {
         let owner = rustix::fs::Uid::from_raw(user.uid);
-        rustix::fs::fchown(&slave, Some(owner), None).map_err(|error| refuse(error.into()))?;
+        rustix::fs::fchown(&slave, Some(owner), None)?;
     }
-    let copy = || slave.try_clone().map_err(refuse);
-    let stdio = [copy()?, copy()?, slave.try_clone().map_err(refuse)?];
+
+    let stdio = [slave.try_clone()?, slave.try_clone()?, slave.try_clone()?];
     Ok((ParentStdio { stdin: None, stdout: master, stderr: None, terminal: true }, stdio))
 }
 
 /// Returns a window size, saturating each dimension at 65535.
 pub(crate) fn window(rows: u32, columns: u32) -> rustix::termios::Winsize {
-    let short = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
     rustix::termios::Winsize {
-        ws_row: short(rows),
-        ws_col: short(columns),
+        ws_row: u16::try_from(rows).unwrap_or(u16::MAX),
+        ws_col: u16::try_from(columns).unwrap_or(u16::MAX),
         ws_xpixel: 0,
         ws_ypixel: 0,
     }

@@ -68,11 +68,14 @@ impl Stdin {
                 "standard input continues at {offset}, but only {accepted} bytes were received"
             )));
         }
+
+        // A client that reconnects may send bytes again. Only those after `accepted` are new.
         let known = usize::try_from(accepted - offset).unwrap_or(usize::MAX).min(bytes.len());
         let new = bytes.slice(known..);
         if self.eof.is_some_and(|eof| accepted + new.len() as u64 > eof) {
             return Err(Refusal::invalid("standard input continues after its end"));
         }
+
         if self.dead {
             self.consumed += new.len() as u64;
             return Ok(());
@@ -82,6 +85,7 @@ impl Stdin {
                 "more than {UNACKED_MAX} bytes of standard input were sent without waiting for an ACK"
             )));
         }
+
         self.queued += new.len();
         match self.queue.back_mut() {
             // Small chunks cost more to store separately than to copy.
@@ -119,15 +123,16 @@ impl Stdin {
 
     /// Records that `len` bytes were written to the process.
     pub(crate) fn advance(&mut self, len: usize) {
-        let mut left = len.min(self.queued);
-        self.queued -= left;
-        self.consumed += left as u64;
-        while left > 0
+        let mut remaining = len.min(self.queued);
+        self.queued -= remaining;
+        self.consumed += remaining as u64;
+
+        while remaining > 0
             && let Some(first) = self.queue.front_mut()
         {
-            let taken = left.min(first.len());
+            let taken = remaining.min(first.len());
             drop(first.split_to(taken));
-            left -= taken;
+            remaining -= taken;
             if first.is_empty() {
                 self.queue.pop_front();
             }

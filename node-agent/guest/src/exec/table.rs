@@ -96,11 +96,12 @@ impl ExecTable {
     /// Returns the exec with this id or, without an id, the newest main exec.
     pub(crate) fn find(&self, key: Option<ExecKey>) -> Result<Arc<Exec>, Refusal> {
         let execs = self.lock();
-        let found = match key {
+        let exec = match key {
             Some(key) => execs.by_key.get(&key),
             None => execs.in_order().rev().find(|exec| exec.info.main),
         };
-        found.cloned().ok_or_else(|| {
+
+        exec.cloned().ok_or_else(|| {
             let message = match key {
                 Some(_) => {
                     "unknown command: the sandbox has restarted, or the command ended long ago"
@@ -162,12 +163,14 @@ impl ExecTable {
         if !restart::is_wanted(&request) {
             return start(self, exec, request).await;
         }
+
         let restarts = self.restarts.clone();
         let key = exec.key;
         let recorded = request.clone();
         blocking(move || restarts.add(&key, &recorded))
             .await
             .map_err(|error| Refusal::io("cannot record the command for restarts", &error))?;
+
         let started = start(self, exec, request).await;
         if started.is_err() {
             self.restarts.remove(&key).await;
@@ -181,15 +184,19 @@ impl ExecTable {
         request: &ExecStart,
         is_followed: bool,
     ) -> Result<(Arc<Exec>, bool), Refusal> {
+        // The lock covers both the lookup and the insertion, so a repeated request starts nothing.
         let mut execs = self.lock();
         if let Some(exec) = execs.by_key.get(&key) {
             return Ok((Arc::clone(exec), false));
         }
+
         execs.make_room()?;
-        let [stdout, stderr] = match is_followed {
-            true => [Output::followed(), Output::followed()],
-            false => outputs(request, &key, &self.workload)?,
+        let [stdout, stderr] = if is_followed {
+            [Output::followed(), Output::followed()]
+        } else {
+            outputs(request, &key, &self.workload)?
         };
+
         let info = ExecInfo {
             exec_id: key.to_vec(),
             argv: listed(&request.argv),
@@ -201,6 +208,7 @@ impl ExecTable {
         };
         let keeps_log = request.main || request.detached || request.keep_log;
         let exec = Arc::new(Exec { keeps_log, ..Exec::new(key, info, stdout, stderr) });
+
         execs.by_key.insert(key, Arc::clone(&exec));
         execs.order.push_back(key);
         Ok((exec, true))
@@ -267,12 +275,14 @@ impl ExecTable {
     pub(crate) async fn stop_main_commands(&self) {
         let Some(signal) = self.settings.stop_signal else { return };
         let main: Vec<_> = self.lock().in_order().filter(|exec| exec.info.main).cloned().collect();
+
         for exec in &main {
             if let Some(running) = exec.lock().running().filter(|it| it.exited.is_none()) {
                 signal_process(running.pid, signal);
                 signal_group(running.pid, libc::SIGCONT);
             }
         }
+
         for exec in &main {
             exec.until(|state| (state.running().is_none() || state.has_exited()).then_some(()))
                 .await;
@@ -310,19 +320,23 @@ impl Execs {
     /// Evicts ended execs to make room, preferring those whose exit status was delivered.
     fn make_room(&mut self) -> Result<(), Refusal> {
         for (is_followed, max) in [(false, SPOOLS_MAX), (true, FOLLOWED_MAX)] {
-            let is_kept = |exec: &&Arc<Exec>| {
+            // Ended commands keep their output on the disk or in memory, so only the newest stay.
+            let retained = self.in_order().rev().filter(|exec| {
                 exec.info.detached && ended(exec) && exec.lock().stdout.is_followed() == is_followed
-            };
-            let oldest = self.in_order().rev().filter(is_kept).skip(max - 1);
-            let oldest: Vec<_> = oldest.map(|exec| exec.key).collect();
-            oldest.iter().for_each(|key| self.remove(key));
+            });
+            let oldest: Vec<_> = retained.skip(max - 1).map(|exec| exec.key).collect();
+            for key in &oldest {
+                self.remove(key);
+            }
         }
+
         if self.by_key.len() < EXECS_MAX {
             return Ok(());
         }
+
         let delivered = self.in_order().find(|exec| ended(exec) && exec.lock().delivered);
-        let forgotten = delivered.or_else(|| self.in_order().find(|exec| ended(exec)));
-        let Some(key) = forgotten.map(|exec| exec.key) else {
+        let evicted = delivered.or_else(|| self.in_order().find(|exec| ended(exec)));
+        let Some(key) = evicted.map(|exec| exec.key) else {
             return Err(Refusal::new(
                 StreamErrorCode::Limit,
                 format!("{EXECS_MAX} commands are already running in this sandbox: stop one first"),
@@ -362,13 +376,13 @@ fn info(exec: &Exec) -> ExecInfo {
 
 /// Truncates argv so that a list of many execs fits in one frame.
 fn listed(argv: &[Vec<u8>]) -> Vec<Vec<u8>> {
-    let mut left = LISTED_ARGV_MAX;
+    let mut room = LISTED_ARGV_MAX;
     let mut listed = Vec::new();
     for argument in argv {
-        let len = argument.len().min(left);
-        left -= len;
+        let len = argument.len().min(room);
+        room -= len;
         listed.push(argument[..len].to_vec());
-        if left == 0 || listed.len() == 32 {
+        if room == 0 || listed.len() == 32 {
             break;
         }
     }

@@ -19,10 +19,16 @@ pub(super) fn resize(exec: &Arc<Exec>, size: Winsize, redraw: bool) -> Result<()
         return Ok(());
     };
     state.window = Some(size);
-    let is_same = |now: Winsize| (now.ws_row, now.ws_col) == (size.ws_row, size.ws_col);
-    if !redraw || size.ws_row < 2 || !tcgetwinsize(&*terminal).is_ok_and(is_same) {
+
+    // A changed size causes a redraw by itself, and a single row cannot be made smaller.
+    let needs_detour = redraw
+        && size.ws_row >= 2
+        && tcgetwinsize(&*terminal)
+            .is_ok_and(|current| (current.ws_row, current.ws_col) == (size.ws_row, size.ws_col));
+    if !needs_detour {
         return tcsetwinsize(&*terminal, size);
     }
+
     tcsetwinsize(&*terminal, Winsize { ws_row: size.ws_row - 1, ..size })?;
     let exec = Arc::clone(exec);
     tokio::spawn(async move {

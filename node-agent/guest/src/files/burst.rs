@@ -1,4 +1,4 @@
-//! Decides when a live session holds its changes back, because a command such as `npm install` is
+//! Decides when a live session delays its changes, because a command such as `npm install` is
 //! creating or deleting many files. Syncing them meanwhile would slow that command, and send
 //! temporary files. A barrier never waits for a burst.
 //!
@@ -16,8 +16,8 @@ const WINDOW: Duration = Duration::from_secs(1);
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A burst lasts while the number of files changes by this much between two checks.
 const INODES_MIN: u64 = 20;
-/// The longest time for which changes are held back.
-const HOLD_MAX: Duration = Duration::from_secs(10);
+/// The longest time for which changes are delayed.
+const DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// The recent activity in a tree.
 #[derive(Debug, Default)]
@@ -28,36 +28,37 @@ pub(super) enum Burst {
         since: Instant,
         changes: usize,
     },
-    Holding {
+    Delaying {
         since: Instant,
         free_inodes: u64,
     },
-    /// The changes of the next scan have been held back already.
+    /// The changes of the next scan have been delayed already.
     Ended,
 }
 
 impl Burst {
     /// Returns whether the next scan has to wait for a further check.
     pub(super) fn continues(&mut self, now: Instant, free_inodes: u64) -> bool {
-        let Self::Holding { since, free_inodes: before } = *self else { return false };
-        let continues = before.abs_diff(free_inodes) >= INODES_MIN && now < since + HOLD_MAX;
-        *self = if continues { Self::Holding { since, free_inodes } } else { Self::Ended };
+        let Self::Delaying { since, free_inodes: before } = *self else { return false };
+        let continues = before.abs_diff(free_inodes) >= INODES_MIN && now < since + DELAY_MAX;
+        *self = if continues { Self::Delaying { since, free_inodes } } else { Self::Ended };
         continues
     }
 
-    /// Counts the changes that a scan has found, and returns whether to hold them back.
-    pub(super) fn begins(&mut self, now: Instant, free_inodes: u64, found: usize) -> bool {
-        let found = if found > EDIT_MAX { found } else { 0 };
+    /// Counts the changes that a scan has found, and returns whether to delay them.
+    pub(super) fn begins(&mut self, now: Instant, free_inodes: u64, new_changes: usize) -> bool {
+        let new_changes = if new_changes > EDIT_MAX { new_changes } else { 0 };
         *self = match *self {
             Self::Ended => Self::Quiet,
             Self::Counting { since, changes } if now < since + WINDOW => {
-                Self::Counting { since, changes: changes + found }
+                Self::Counting { since, changes: changes + new_changes }
             }
-            _ => Self::Counting { since: now, changes: found },
+            _ => Self::Counting { since: now, changes: new_changes },
         };
+
         let begins = matches!(self, Self::Counting { changes: CHANGES_MIN.., .. });
         if begins {
-            *self = Self::Holding { since: now, free_inodes };
+            *self = Self::Delaying { since: now, free_inodes };
         }
         begins
     }
@@ -102,7 +103,7 @@ mod tests {
         #[test]
         fn no_change_waits_beyond_the_limit(created in prop::collection::vec(0..5000usize, 0..300)) {
             for held in pushes(&created).split(|is_pushed| *is_pushed) {
-                prop_assert!(CHECK_INTERVAL * u32::try_from(held.len()).unwrap() <= HOLD_MAX);
+                prop_assert!(CHECK_INTERVAL * u32::try_from(held.len()).unwrap() <= DELAY_MAX);
             }
         }
     }

@@ -51,6 +51,7 @@ impl Group {
         if !self.awaited.is_empty() {
             return Ok(Vec::new());
         }
+
         let expected: Vec<_> =
             self.members.iter().map(|(op, _)| (&op.path, op.expected.as_ref())).collect();
         let is_ready = self.members.iter().all(|(_, staged)| staged.is_ok())
@@ -91,6 +92,8 @@ impl Group {
                     Ok(Outcome::Changed(op.expected.clone()))
                 }
             };
+
+            // Once one op has failed, the rest of the group is refused.
             applies &= matches!(outcome, Ok(Outcome::Done(_)));
             results.push(answer(session, &op.path, outcome, was_linked)?);
         }
@@ -109,8 +112,12 @@ pub(super) fn refuse_alone(
     if session.version < GROUPS_VERSION || !replaces_file {
         return Ok(None);
     }
-    let log = session.root.logs_of(&op.path).next();
-    let Some(log) = log.filter(|_| session.root.may_be_database(&op.path)) else { return Ok(None) };
+
+    let Some(log) = session.root.logs_of(&op.path).next() else { return Ok(None) };
+    if !session.root.may_be_database(&op.path) {
+        return Ok(None);
+    }
+
     if session.root.is_group_open(&op.path) || session.refresh()?.entries.contains_key(&log) {
         return Ok(Some(Ok(Outcome::Changed(op.expected.clone()))));
     }

@@ -48,7 +48,7 @@ pub(super) fn of(root: &Path) -> Arc<tokio::sync::Mutex<Index>> {
         Mutex::new(BTreeMap::new());
     let mut trees = TREES.lock();
     if !trees.contains_key(root) {
-        // Each holds an inotify instance, of which a user has 128 on most systems.
+        // Each index has an inotify instance, of which a user gets 128 on most systems.
         trees.retain(|root, _| root.exists());
     }
     let tree = trees.entry(root.to_owned()).or_insert_with(|| Arc::new(Index::open(root).into()));
@@ -63,7 +63,8 @@ impl Index {
         if let Some(before) = super::clean_stop::take(root)
             && let Ok(id) = before.id.try_into()
         {
-            (index.id, index.sequence) = (id, before.sequence);
+            index.id = id;
+            index.sequence = before.sequence;
             index.forget();
         }
         index
@@ -71,8 +72,10 @@ impl Index {
 
     /// Continues the index of the node, which wrote the tree that `listing` describes.
     pub(super) fn adopt(&mut self, id: [u8; 16], listing: Listing) {
-        (self.id, self.listing) = (id, listing);
-        (self.sequence, self.forgotten) = (initial::SEQUENCE, initial::SEQUENCE);
+        self.id = id;
+        self.listing = listing;
+        self.sequence = initial::SEQUENCE;
+        self.forgotten = initial::SEQUENCE;
     }
 
     fn fresh(records: Records) -> Self {
@@ -141,11 +144,14 @@ impl Index {
         if thorough {
             self.listing.invalidate();
         }
+
         let changed = self.listing.refresh(root, options, &|_| true)?;
         if changed.len() > CHANGES_MAX {
             self.forget();
         } else {
-            changed.into_iter().for_each(|path| self.note(path));
+            for path in changed {
+                self.note(path);
+            }
         }
         Ok(())
     }
@@ -165,11 +171,13 @@ impl Index {
 
     /// Returns the paths changed since a state, or `None` if the journal does not cover it.
     pub(super) fn since(&self, known: Option<&FilesIndex>) -> Option<Vec<&TreePath>> {
-        let known = known.filter(|known| self.id != [0; 16] && known.id == self.id)?.sequence;
-        let remembered = self.forgotten..=self.sequence;
-        remembered
-            .contains(&known)
-            .then(|| self.journal.range(known + 1..).map(|(_, p)| p).collect())
+        let known = known?;
+        let is_same_index = self.id != [0; 16] && known.id == self.id;
+        if !is_same_index || !(self.forgotten..=self.sequence).contains(&known.sequence) {
+            return None;
+        }
+
+        Some(self.journal.range(known.sequence + 1..).map(|(_, path)| path).collect())
     }
 
     /// Marks a path as changed.

@@ -15,18 +15,21 @@ pub(crate) fn adopt(folder: &Path, id: [u8; 16], owner: &User) -> io::Result<()>
     let listing = folder.with_file_name(initial::LISTING);
     let entries = initial::decode(&fs::read(&listing)?).ok_or(io::ErrorKind::InvalidData)?;
     fs::remove_file(listing)?;
+
     if !entries.is_empty() {
         let bytes = entries.values().map(|entry| entry.stamp.size).fold(0, u64::saturating_add);
         crate::events::uploaded_initially(entries.len() as u64, bytes);
     }
-    let written = fs::metadata(folder)?;
-    if (written.uid(), written.gid()) != (owner.uid, owner.gid) {
+
+    let metadata = fs::metadata(folder)?;
+    if (metadata.uid(), metadata.gid()) != (owner.uid, owner.gid) {
         // The node does not resolve the names of users. Changing the owner changes every stamp, so
         // the index keeps its own id, and the client verifies the files as it does after a crash.
         let uid = Some(owner.uid);
         let gid = Some(owner.gid);
         return entries.keys().try_for_each(|path| lchown(folder.join(path.as_path()), uid, gid));
     }
+
     let listing = Listing::adopt(&Root::open_with(folder, Calls::Linux)?, entries)?;
     super::index::of(folder).blocking_lock().adopt(id, listing);
     Ok(())

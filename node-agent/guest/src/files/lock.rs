@@ -1,4 +1,4 @@
-//! The lock on a synced tree. One session at a time modifies the tree, and a save holds the lock to
+//! The lock on a synced tree. One session at a time modifies the tree, and a save takes the lock to
 //! keep it unchanged.
 
 use std::sync::Arc;
@@ -16,22 +16,22 @@ use crate::refusal::Refusal;
 /// Time for which a session waits for the lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A lazily acquired lock on a tree's index, held while the session has work.
+/// A lazily acquired lock on a tree's index, retained while the session has work.
 #[derive(Debug)]
 pub(super) struct TreeLock {
     tree: Arc<Mutex<Index>>,
-    held: Option<OwnedMutexGuard<Index>>,
+    guard: Option<OwnedMutexGuard<Index>>,
 }
 
 impl TreeLock {
     pub(super) fn new(tree: Arc<Mutex<Index>>) -> Self {
-        Self { tree, held: None }
+        Self { tree, guard: None }
     }
 
     /// Returns the index, blocking until the lock is acquired.
     pub(super) fn index(&mut self) -> Result<&mut Index, Refusal> {
-        let held = match self.held.take() {
-            Some(held) => held,
+        let guard = match self.guard.take() {
+            Some(guard) => guard,
             None => {
                 let tree_lock =
                     tokio::time::timeout(LOCK_TIMEOUT, Arc::clone(&self.tree).lock_owned());
@@ -43,7 +43,7 @@ impl TreeLock {
                 })?
             }
         };
-        Ok(self.held.insert(held))
+        Ok(self.guard.insert(guard))
     }
 
     /// Retains the partial file of an interrupted transfer for a limited time.
@@ -51,6 +51,7 @@ impl TreeLock {
         let tree = Arc::clone(&self.tree);
         let Ok(index) = self.index() else { return };
         index.parts.keep(path, stamp, part, stage);
+
         let forget = Handle::current().spawn(async move {
             tokio::time::sleep(PARTIAL_FILE_TIMEOUT).await;
             tree.lock().await.parts = Parts::default();
@@ -62,6 +63,6 @@ impl TreeLock {
 
     /// Releases the lock.
     pub(super) fn release(&mut self) {
-        self.held = None;
+        self.guard = None;
     }
 }

@@ -64,6 +64,7 @@ impl Ops {
         if self.streaming.is_some() {
             return Err(unexpected(frame, "DATA or OP_END"));
         }
+
         let mut results = v1::FilesResults::default();
         if wire::is(frame, FilesKind::Group) {
             let group: v1::FilesLookup = wire::expect(frame, FilesKind::Group, "GROUP")?;
@@ -71,6 +72,7 @@ impl Ops {
             self.group = Group::new(wire::paths(group.paths)?)?;
             return send(wire, &results);
         }
+
         let message: v1::FilesOps = wire::expect(frame, FilesKind::Ops, "OPS")?;
         let last = message.last;
         let mut ops = wire::ops(message)?.into_iter();
@@ -78,6 +80,9 @@ impl Ops {
             if self.streaming.is_some() {
                 return Err(Refusal::invalid("an op follows a streamed one in its frame").into());
             }
+
+            // An op outside the pending group ends that group. It may also begin a new directory,
+            // whose ops can be applied together.
             let mut subtree = None;
             if !self.group.awaits(op) {
                 results.results.extend(self.abort_group(session)?);
@@ -92,6 +97,7 @@ impl Ops {
                 results.results.extend(self.op(session, op)?);
             }
         }
+
         debug_assert!(results.results.len() <= PAGE_ENTRIES_MAX + GROUP_MAX, "ops are bounded");
         if last {
             results.results.extend(self.abort_group(session)?);
@@ -137,7 +143,10 @@ impl Ops {
     fn op(&mut self, session: &mut Session, op: Op) -> Result<Vec<v1::FilesResult>, Fault> {
         let (stage, group) = self.stage(session)?;
         let expected = op.expected.as_ref();
+
         let outcome = match &op.change {
+            // The blocks follow in DATA frames, and `end` applies the op. A failure is only stored
+            // here, because those frames must still be consumed.
             Change::Put(new, Payload::Streamed(from)) => {
                 let file = match session.resume_part(&op.path, new.stamp, *from, stage)? {
                     Some(part) => Ok(part),
@@ -148,6 +157,7 @@ impl Ops {
                 self.streaming = Some((op, new, file));
                 return Ok(Vec::new());
             }
+            // A member of a group is only staged. The group applies all of its ops together.
             Change::Put(new, Payload::Inline(bytes)) if group.awaits(&op) => {
                 let staged = retry_if_full(session, |_| inline(stage, new, bytes))?;
                 return group.add((op, staged.map(Some)), stage, session);
@@ -165,6 +175,7 @@ impl Ops {
             },
             Change::Remove => remove(stage, session, &op.path, expected, Removal::Deleted)?,
         };
+
         Ok(vec![answer(session, &op.path, outcome, false)?])
     }
 
@@ -186,6 +197,7 @@ impl Ops {
         let Some((op, new, file)) = self.streaming.take() else {
             return Err(unexpected(frame, "OPS"));
         };
+
         let (stage, group) = self.stage(session)?;
         let staged = match file {
             Ok(file) if !end.whole => {
@@ -195,6 +207,7 @@ impl Ops {
             Ok(file) => stage.finish(file.into_file().0, new.mode, new.stamp.mtime_ns),
             Err(error) => Err(error),
         };
+
         let results = match staged {
             staged if group.awaits(&op) => group.add((op, staged.map(Some)), stage, session)?,
             Ok(staged) => {
@@ -224,9 +237,9 @@ pub(super) fn retry_if_full<T>(
     session: &mut Session,
     mut act: impl FnMut(&Session) -> io::Result<T>,
 ) -> Result<io::Result<T>, Fault> {
-    let done = act(session);
-    if !done.as_ref().is_err_and(is_full) {
-        return Ok(done);
+    let result = act(session);
+    if !result.as_ref().is_err_and(is_full) {
+        return Ok(result);
     }
     session.drop_parts()?;
     Ok(act(session))
@@ -273,6 +286,7 @@ fn replace(
     let expected = op.expected.as_ref();
     let replaces_directory = expected.is_some_and(|old| old.kind == Kind::Directory)
         && matches!(&op.change, Change::Put(new, _) if new.kind != Kind::Directory);
+
     let outcome = match refuse_alone(session, op)? {
         Some(refusal) => refusal,
         None if replaces_directory => {
@@ -304,6 +318,7 @@ pub(super) fn answer(
         Ok(Outcome::Changed(now)) => (WireOutcome::Changed, now, String::new()),
         Ok(Outcome::NotEmpty) => (WireOutcome::NotEmpty, None, String::new()),
         Err(error) => {
+            // A full disk ends the session. Any other error concerns only this path.
             if is_full(&error) {
                 session.drop_parts()?;
                 return Err(Refusal::io(format!("writing `{path}` in the sandbox"), &error).into());
@@ -311,6 +326,7 @@ pub(super) fn answer(
             (WireOutcome::Failed, None, error.to_string())
         }
     };
+
     Ok(v1::FilesResult {
         outcome: outcome_code.into(),
         entry: Some(entry::to_wire(path, now.as_ref())),

@@ -45,14 +45,13 @@ pub(super) struct Records {
 
 impl Records {
     pub(super) fn load(root: &Path) -> Self {
-        let read = |name| fs::read(root.with_file_name(name)).unwrap_or_default();
         Self {
             restored_ctime_ns: fs::metadata(root.with_file_name(RESTORATION))
                 .map_or(0, |file| ctime_ns(&file)),
             is_restored_whole: root.with_file_name(WHOLE).exists(),
             booted_ns: None,
-            restoration: Restoration::decode(&read(RESTORATION)),
-            reported: Reported::decode(&read(REPORTED)).unwrap_or_default(),
+            restoration: Restoration::decode(&read_beside(root, RESTORATION)),
+            reported: Reported::decode(&read_beside(root, REPORTED)).unwrap_or_default(),
             reported_file: root.with_file_name(REPORTED),
         }
     }
@@ -73,19 +72,27 @@ impl Records {
     }
 }
 
+/// Reads a file beside the tree. One that cannot be read counts as empty.
+fn read_beside(root: &Path, name: &str) -> Vec<u8> {
+    fs::read(root.with_file_name(name)).unwrap_or_default()
+}
+
 /// Prepares a tree for its first session since the boot. `restored_ms` is as in `GuestConfigure`.
 /// Returns whether this is the first boot since that restore. Blocks.
 pub fn open_tree(root: &Path, restored_ms: u64) -> bool {
     let _ = File::create_new(root.with_file_name(REPORTED));
     let Records { restoration, reported, .. } = Records::load(root);
+
     let is_new = restored_ms != 0 && restoration.is_none_or(|last| last.restored_ms != restored_ms);
     let restoration =
         if is_new { Some(Restoration { restored_ms, reported }) } else { restoration };
-    if let Some(restoration) = restoration.filter(|_| is_new)
+    if is_new
+        && let Some(restoration) = restoration
         && let Err(error) = save(root, &restoration)
     {
         crate::agent::log(&format!("cannot record the disk's restoration: {error}"));
     }
+
     // No client has synced with a copy of another sandbox's tree, so none would ask for its listing.
     if is_new && restored_ms & COPIED == 0 {
         let (done, listed) = mpsc::channel();
@@ -93,6 +100,7 @@ pub fn open_tree(root: &Path, restored_ms: u64) -> bool {
         let _ = std::thread::Builder::new().spawn(move || done.send(save_listing(&root)));
         let _ = listed.recv_timeout(LISTING_TIMEOUT);
     }
+
     let booted_ns = i64::try_from(unix_time().as_nanos()).ok();
     index::of(root).blocking_lock().records =
         Records { restoration, booted_ns, ..Records::load(root) };
@@ -103,7 +111,9 @@ fn save_listing(root: &Path) -> io::Result<()> {
     let options = ScanOptions { git: true, secrets_stay: false, excludes: &[] };
     let scanned = scan(&Root::open_with(root, Calls::Linux)?, options, &|_| true)?;
     let mut listing = Vec::new();
-    scanned.entries.iter().for_each(|(path, entry)| initial::push(&mut listing, path, entry));
+    for (path, entry) in &scanned.entries {
+        initial::push(&mut listing, path, entry);
+    }
     fs::write(root.with_file_name(LISTING), listing)
 }
 
@@ -114,10 +124,13 @@ pub(super) fn ctime_ns(file: &fs::Metadata) -> i64 {
 fn save(root: &Path, restoration: &Restoration) -> io::Result<()> {
     let _ = fs::remove_file(root.with_file_name(WHOLE));
     let _ = fs::remove_file(root.with_file_name(LISTING));
-    // The index of that stop has been continued since, with other changes, so it is of no more use.
+
+    // The checkpoint may have the marker of a clean stop. Its source has continued that index with
+    // other changes since, so the index is discarded. Only the fact of the clean stop is recorded.
     if clean_stop::take(root).is_some() {
         File::create(root.with_file_name(WHOLE))?;
     }
+
     let mut file = File::create(root.with_file_name(RESTORATION))?;
     file.write_all(&restoration.encode())?;
     file.sync_all()

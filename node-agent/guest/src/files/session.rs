@@ -16,6 +16,7 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{Gid, Uid};
+use towline_filesync::caches::is_cache;
 use towline_filesync::compression::WINDOW_LOG;
 use towline_filesync::layout::{self, GitLayout};
 use towline_filesync::restoration::Restoration;
@@ -32,7 +33,7 @@ use towline_proto::v1::{self, StreamErrorCode};
 use self::download::{Signatures, content, no_stream};
 use self::page::Page;
 use super::burst::{self, Burst};
-use super::command_hold::CommandHold;
+use super::command_delay::CommandDelay;
 use super::ignored;
 use super::index::Index;
 use super::lock::TreeLock;
@@ -88,11 +89,11 @@ pub(super) struct Session {
     reported: u64,
     /// The sequence number at the hello.
     hello_sequence: u64,
-    /// Whether the client was last notified that git holds a lock.
+    /// Whether the client was last notified that git has a lock.
     reported_locked: bool,
     flushed: bool,
     burst: Burst,
-    command_hold: Option<CommandHold>,
+    command_delay: Option<CommandDelay>,
     /// The tree's entries at its latest restoration, once the client has asked for them.
     restored_entries: Option<BTreeMap<TreePath, Entry>>,
     /// The negotiated protocol version.
@@ -126,7 +127,7 @@ impl Session {
             reported_locked: false,
             flushed: false,
             burst: Burst::default(),
-            command_hold: None,
+            command_delay: None,
             restored_entries: None,
             version: GUEST_PROTOCOL,
             mount: Vec::new(),
@@ -170,11 +171,12 @@ impl Session {
             if self.live && ops.are_finished() && wire.is_idle() {
                 self.tree_lock.release();
             }
+
             match wire.next()? {
                 None => return Ok(()),
                 Some(Input::Changed) => has_changed = true,
                 Some(Input::Frame(frame)) if ops.takes(&frame) => {
-                    // Wait for the lock, whose holder may rely on the folder not changing.
+                    // Wait for the lock, whose owner may rely on the folder not changing.
                     self.tree_lock.index()?;
                     ops.take(self, wire, &frame)?;
                 }
@@ -194,7 +196,7 @@ impl Session {
             kind if kind == FilesKind::Lookup as u8 => self.lookup(wire, frame),
             kind if kind == FilesKind::Writers as u8 => self.writers(wire, frame),
             kind if kind == FilesKind::ReleaseCommands as u8 => {
-                self.command_hold = None;
+                self.command_delay = None;
                 Ok(())
             }
             kind if kind == FilesKind::Get as u8 => {
@@ -222,8 +224,9 @@ impl Session {
         self.excludes = hello.excludes;
         self.set_layout(&hello.git_layout)?;
         self.live = hello.live;
-        self.command_hold = hello.hold_commands.then(CommandHold::new);
+        self.command_delay = hello.hold_commands.then(CommandDelay::new);
         self.version = hello.protocol.clamp(GUEST_PROTOCOL, wire::GROUPS_VERSION);
+
         let birth =
             self.root.birth().map_err(|error| Refusal::io("inspecting the folder", &error))?;
         let index = self.tree_lock.index()?;
@@ -231,6 +234,7 @@ impl Session {
         // A client with a different state requests a scan first.
         self.hello_sequence = index.sequence();
         self.reported = self.hello_sequence;
+
         let mut incarnation = crate::disk_repair::incarnation(&birth);
         incarnation.extend(index.records.restoration.iter().flat_map(Restoration::encode));
         let ready = v1::FilesReady {
@@ -251,6 +255,7 @@ impl Session {
             sends_deltas: true,
             ..v1::FilesReady::default()
         };
+
         wire.send(FilesKind::Ready, &ready)?;
         if hello.packed {
             wire.pack(hello.window_log)?;
@@ -270,23 +275,24 @@ impl Session {
         let request: v1::FilesScan = wire::expect(frame, FilesKind::Scan, "SCAN")?;
         self.set_layout(&request.git_layout)?;
         self.rescan(Some(&*wire))?;
-        let verification = request.verify.then(|| self.verify(wire)).transpose()?;
+        let verification = if request.verify { Some(self.verify(wire)?) } else { None };
+
         let index = self.tree_lock.index()?;
         let reported = index.state_at(self.reported);
-        let hello_sequence = self.hello_sequence;
+
         // Omit the client's own changes if it has received their results on this stream.
-        let is_reported =
-            |known: &v1::FilesIndex| known.id == reported.id && known.sequence >= hello_sequence;
         let known = request.known.as_ref();
-        let since =
-            index.since(if known.is_some_and(is_reported) { Some(&reported) } else { known });
+        let is_reported = known
+            .is_some_and(|known| known.id == reported.id && known.sequence >= self.hello_sequence);
+        let since = index.since(if is_reported { Some(&reported) } else { known });
         let complete = since.is_none();
-        let listed = || index.scan().entries.keys().cloned().collect();
-        let changed: Vec<TreePath> =
-            since.map_or_else(listed, |paths| paths.into_iter().cloned().collect());
+        let changed: Vec<TreePath> = match since {
+            Some(paths) => paths.into_iter().cloned().collect(),
+            None => index.scan().entries.keys().cloned().collect(),
+        };
         self.reported = index.sequence();
-        let send_page = |page| wire.send(FilesKind::Entries, &page);
-        self.send_entries(changed, !complete, send_page)?;
+
+        self.send_entries(changed, !complete, |page| wire.send(FilesKind::Entries, &page))?;
         let scanned = v1::FilesScanned { verification, ..self.scanned(complete)? };
         wire.send(FilesKind::Scanned, &scanned)?;
         self.watch(wire)
@@ -307,9 +313,11 @@ impl Session {
         if !self.live || wire.is_watching() {
             return Ok(());
         }
-        let tree = self.tree_lock.index()?.descriptor();
-        let watched = tree.map_or(Ok(()), |tree| wire.watch(tree));
-        Ok(watched.map_err(|error| Refusal::io("watching the sandbox's folder", &error))?)
+        if let Some(tree) = self.tree_lock.index()?.descriptor() {
+            wire.watch(tree)
+                .map_err(|error| Refusal::io("watching the sandbox's folder", &error))?;
+        }
+        Ok(())
     }
 
     /// Pushes changes to the client. Files that are still open for writing are deferred.
@@ -317,8 +325,9 @@ impl Session {
         let began = Instant::now();
         let free_inodes = self.root.free_inodes().unwrap_or_default();
         if self.burst.continues(began, free_inodes) {
-            return self.hold_changes(wire);
+            return self.delay_changes(wire);
         }
+
         self.rescan(None)?;
         let took = began.elapsed();
         let index = self.tree_lock.index()?;
@@ -328,9 +337,12 @@ impl Session {
             let text = "too many changes in the sandbox; a full scan is needed";
             return Err(Refusal::new(StreamErrorCode::Internal, text).into());
         };
+
         if self.burst.begins(began, free_inodes, changed.len()) {
-            return self.hold_changes(wire);
+            return self.delay_changes(wire);
         }
+
+        // A file that is still open is noted again after `upto`, so that a later push includes it.
         let changed: Vec<TreePath> = changed.into_iter().cloned().collect();
         let upto = index.sequence();
         let (unfinished, changed): (Vec<_>, Vec<_>) =
@@ -338,23 +350,26 @@ impl Session {
         if !unfinished.is_empty() {
             wire.schedule_rescan();
         }
-        unfinished.into_iter().for_each(|path| index.note(path));
+        for path in unfinished {
+            index.note(path);
+        }
         self.reported = upto;
+
         wire.scan_done(took, changed.is_empty());
         if changed.is_empty() && index.scan().git_locked() == self.reported_locked {
             return Ok(());
         }
-        let news = |entries, scanned| v1::FilesNews { entries, scanned };
+
         self.send_entries(changed, true, |page| {
-            wire.send(FilesKind::News, &news(Some(page), None))
+            wire.send(FilesKind::News, &v1::FilesNews { entries: Some(page), scanned: None })
         })?;
         let scanned = self.scanned(false)?;
-        wire.send(FilesKind::News, &news(None, Some(scanned)))
+        wire.send(FilesKind::News, &v1::FilesNews { entries: None, scanned: Some(scanned) })
     }
 
     /// Tells the client only that the folder is busy. In an idle folder it would apply the deletions
     /// that it knows, which may be the start of a mass deletion.
-    fn hold_changes(&mut self, wire: &Wire) -> Result<(), Fault> {
+    fn delay_changes(&mut self, wire: &Wire) -> Result<(), Fault> {
         wire.notify_after(burst::CHECK_INTERVAL);
         let was_locked = self.reported_locked;
         let mut scanned = self.scanned(false)?;
@@ -384,6 +399,8 @@ impl Session {
                 small.push(path);
             }
         }
+
+        // Pushing the contents of a few small files saves the client a round trip.
         if self.live && small.len() <= PUSHED_CONTENTS_MAX {
             for path in small {
                 let reading = FileReader::open(&self.root, &path);
@@ -407,28 +424,28 @@ impl Session {
         if !self.is_review {
             index.note_reported();
         }
-        let found = index.scan();
-        self.reported_locked = found.git_locked();
-        let skipped = |(path, reason): (&TreePath, &str)| v1::FilesSkipped {
-            path: path.to_wire(),
-            reason: reason.to_owned(),
-        };
+
+        let scan = index.scan();
+        self.reported_locked = scan.git_locked();
+        let skipped = scan.unfit().take(LISTED_MAX.min(100)).map(|(path, reason)| {
+            v1::FilesSkipped { path: path.to_wire(), reason: reason.to_owned() }
+        });
+
         // Caches come last, so that many of them hide no other path.
-        let is_cache = |path: &&TreePath| towline_filesync::caches::is_cache(path.as_bytes());
-        let others = found.ignored().filter(|path| !is_cache(path));
-        let ignored = others.chain(found.ignored().filter(is_cache));
-        let losing = |metadata| found.losing(metadata).take(100).map(wire::path).collect();
+        let others = scan.ignored().filter(|path| !is_cache(path.as_bytes()));
+        let ignored = others.chain(scan.ignored().filter(|path| is_cache(path.as_bytes())));
+
         Ok(v1::FilesScanned {
             index: Some(index.state_at(reported)),
             complete,
-            ignored: found.ignored().count() as u64,
+            ignored: scan.ignored().count() as u64,
             ignored_paths: ignored.take(100).map(wire::path).collect(),
-            skipped: found.unfit().take(LISTED_MAX.min(100)).map(skipped).collect(),
+            skipped: skipped.collect(),
             git_locked: self.reported_locked,
             unwatched: index.is_watcher_degraded(),
             verification: None,
-            hard_linked: losing(LostMetadata::HardLinks),
-            special_modes: losing(LostMetadata::SpecialMode),
+            hard_linked: paths_losing(scan, LostMetadata::HardLinks),
+            special_modes: paths_losing(scan, LostMetadata::SpecialMode),
         })
     }
 
@@ -448,11 +465,12 @@ impl Session {
         let index = self.tree_lock.index()?;
         for _ in 0..SCANS_MAX {
             let before = index.state_at(index.sequence());
-            let looked = index.refresh(&self.root, options, self.layout.clone(), thorough);
-            looked.map_err(|error| Refusal::io("listing the sandbox's folder", &error))?;
+            let result = index.refresh(&self.root, options, self.layout.clone(), thorough);
+            result.map_err(|error| Refusal::io("listing the sandbox's folder", &error))?;
             if stale_locks::remove(&self.root, index.scan(), index.records.booted_ns) {
                 continue;
             }
+
             // A scan is not atomic: it can see a checkout's new `HEAD` but miss its files. The client
             // would then leave those that it still ignores out of git's index.
             if !index.since(Some(&before)).into_iter().flatten().any(guard::waits_for_git) {
@@ -481,7 +499,7 @@ impl Session {
     /// The client believes the answer. If that version is gone before the next scan, the index sees
     /// no change, and the client would never learn of the deletion.
     fn note_answer(&mut self, path: &TreePath, answered: Option<&Entry>) -> Result<(), Fault> {
-        // The client takes no answer on a second stream for the state of the tree.
+        // The client does not treat an answer on a background stream as the state of the tree.
         if self.is_background {
             return Ok(());
         }
@@ -516,41 +534,50 @@ impl Session {
 
     fn lookup(&mut self, wire: &Wire, frame: &Frame) -> Result<(), Fault> {
         let request: v1::FilesLookup = wire::expect(frame, FilesKind::Lookup, "LOOKUP")?;
-        let mut found = v1::FilesFound::default();
+        let mut reply = v1::FilesFound::default();
         for path in wire::paths(request.paths)? {
-            let looked = self.root.stat(&path);
+            let stat = self.root.stat(&path);
             let mut entry =
-                looked.map_err(|error| Refusal::io(format!("inspecting `{path}`"), &error))?;
+                stat.map_err(|error| Refusal::io(format!("inspecting `{path}`"), &error))?;
             if request.deleted_since_restore {
                 let records = &self.tree_lock.index()?.records;
-                let then = self.restored_entries.get_or_insert_with(|| records.restored_entries());
-                entry = then.get(&path).filter(|_| entry.is_none()).cloned();
-            } else if let Some(entry) =
-                entry.as_mut().filter(|entry| request.contents && entry.kind == Kind::File)
+                // The client asks which entries the tree had at its restoration and has lost since.
+                let restored =
+                    self.restored_entries.get_or_insert_with(|| records.restored_entries());
+                entry = if entry.is_none() { restored.get(&path).cloned() } else { None };
+            } else if request.contents
+                && let Some(entry) = &mut entry
+                && entry.kind == Kind::File
             {
                 let waiting = (self.live && entry.stamp.size > LARGE_FILE_BYTES).then_some(wire);
                 let read =
                     with_keepalive(waiting, FilesKind::News, || content_of(&self.root, &path));
-                entry.learn(read.ok().flatten().filter(|_| self.root.is_unchanged(&path, entry)));
+
+                // A content only describes the entry if the file has not changed while it was read.
+                let content = match read {
+                    Ok(Some(content)) if self.root.is_unchanged(&path, entry) => Some(content),
+                    _ => None,
+                };
+                entry.learn(content);
             }
 
             if request.contents && !request.deleted_since_restore {
                 self.note_answer(&path, entry.as_ref())?;
             }
-            found.entries.push(entry::to_wire(&path, entry.as_ref()));
+            reply.entries.push(entry::to_wire(&path, entry.as_ref()));
         }
-        wire.send(FilesKind::Found, &found)
+        wire.send(FilesKind::Found, &reply)
     }
 
     fn writers(&self, wire: &Wire, frame: &Frame) -> Result<(), Fault> {
         let request: v1::FilesLookup = wire::expect(frame, FilesKind::Writers, "WRITERS")?;
-        let mut found = v1::FilesFound::default();
+        let mut reply = v1::FilesFound::default();
         for path in wire::paths(request.paths)? {
             let is_open = self.root.is_open_for_writing(&path);
-            let entry = is_open.then(|| self.root.stat(&path).ok().flatten()).flatten();
-            found.entries.push(entry::to_wire(&path, entry.as_ref()));
+            let entry = if is_open { self.root.stat(&path).ok().flatten() } else { None };
+            reply.entries.push(entry::to_wire(&path, entry.as_ref()));
         }
-        wire.send(FilesKind::Found, &found)
+        wire.send(FilesKind::Found, &reply)
     }
 
     fn barrier(&mut self, wire: &Wire, frame: &Frame) -> Result<(), Fault> {
@@ -560,6 +587,11 @@ impl Session {
         let index = Some(self.tree_lock.index()?.state_at(self.reported));
         wire.send(FilesKind::BarrierDone, &v1::FilesBarrierDone { id: barrier.id, index })
     }
+}
+
+/// Returns the first paths of a scan that have metadata of a kind that sync does not carry.
+fn paths_losing(scan: &Scan, metadata: LostMetadata) -> Vec<v1::FilesPath> {
+    scan.losing(metadata).take(100).map(wire::path).collect()
 }
 
 /// Runs slow work. If a client is waiting, periodically sends it an empty frame of this kind.
@@ -575,9 +607,10 @@ fn with_keepalive<T>(waiting: Option<&Wire>, kind: FilesKind, work: impl FnOnce(
                 }
             });
         }
-        let worked = work();
+
+        let result = work();
         drop(done);
-        worked
+        result
     })
 }
 

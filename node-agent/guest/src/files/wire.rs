@@ -46,7 +46,7 @@ pub(super) struct Wire {
     alarm: Option<ReadinessNotifier>,
     unfinished: Unfinished,
     /// Duration of the last scan.
-    took: Duration,
+    last_scan_time: Duration,
 }
 
 /// The time of the last scan that found only files open for writing.
@@ -69,7 +69,7 @@ impl Wire {
             packer: Mutex::default(),
             alarm: None,
             unfinished: Unfinished::default(),
-            took: Duration::ZERO,
+            last_scan_time: Duration::ZERO,
         }
     }
 
@@ -156,7 +156,7 @@ impl Wire {
     /// time, without stalling for seconds after a single scan of a large tree.
     pub(super) fn scan_done(&mut self, took: Duration, unfinished: bool) {
         let rest = if unfinished { self.unfinished.found(Instant::now()) } else { Duration::ZERO };
-        let usual = std::mem::replace(&mut self.took, took).min(took);
+        let usual = std::mem::replace(&mut self.last_scan_time, took).min(took);
         if let Some(alarm) = &self.alarm {
             alarm.rearm(usual.max(rest));
         }

@@ -38,8 +38,8 @@ impl Datagrams {
     ) -> io::Result<()> {
         tokio::select! {
             biased;
-            left = self.relay_in(reader) => left,
-            broke = self.relay_out(writer) => broke,
+            result = self.relay_in(reader) => result,
+            result = self.relay_out(writer) => result,
         }
     }
 
@@ -64,7 +64,10 @@ impl Datagrams {
                 && let Ok(ForwardDatagram { peer, payload }) = frame.decode()
                 && let Ok(peer) = peer.parse::<SocketAddr>()
             {
-                let socket = self.second.as_ref().filter(|_| peer.is_ipv6()).unwrap_or(&self.first);
+                let socket = match &self.second {
+                    Some(second) if peer.is_ipv6() => second,
+                    _ => &self.first,
+                };
                 // An oversized datagram is dropped.
                 let _ = socket.send_to(&payload, peer).await;
             }

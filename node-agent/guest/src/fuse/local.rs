@@ -61,7 +61,7 @@ pub(super) enum Local {
     Answer(Vec<u8>),
     /// Drop the request, which needs no reply.
     Nothing,
-    /// Forward to the server. Holds the request's `unique` id.
+    /// Forward to the server, with the request's `unique` id.
     Forward(u64),
 }
 
@@ -101,12 +101,13 @@ pub(super) fn unique_of_answer(answer: &[u8]) -> Option<u64> {
     let error = u32_at(answer, 4)?.cast_signed();
     let whole = usize::try_from(len).is_ok_and(|len| len == answer.len());
     let sane = (-4095..=0).contains(&error) && answer.len() >= OUT_HEADER;
-    (whole && sane).then(|| u64_at(answer, 8))?
+    if whole && sane { u64_at(answer, 8) } else { None }
 }
 
 fn init(unique: u64, body: &[u8]) -> Vec<u8> {
     let minor = u32_at(body, 4).unwrap_or(init::MINOR).min(init::MINOR);
     let offered = u32_at(body, 12).unwrap_or(0);
+
     let mut answer = Vec::with_capacity(64);
     for word in [init::MAJOR, minor, init::READAHEAD, offered & init::FLAGS] {
         answer.extend_from_slice(&word.to_ne_bytes());

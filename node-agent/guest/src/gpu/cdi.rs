@@ -7,39 +7,51 @@ const LIBRARY_FOLDERS: [&str; 2] = ["/usr/lib/x86_64-linux-gnu", "/usr/lib64"];
 
 /// Returns the spec as JSON. `nodes` are relative to /dev.
 pub(super) fn spec(nodes: &[&str], libraries: &[String], programs: &[String]) -> String {
-    let vendor = match nodes {
-        _ if nodes.contains(&"kfd") => "amd.com",
-        _ if programs.iter().any(|name| name == "nvidia-smi") => "nvidia.com",
-        _ => "towline",
+    let vendor = if nodes.contains(&"kfd") {
+        "amd.com"
+    } else if programs.iter().any(|name| name == "nvidia-smi") {
+        "nvidia.com"
+    } else {
+        "towline"
     };
-    let is_gpu = |name: &&str| {
-        let number = name.strip_prefix("nvidia").or_else(|| name.strip_prefix("dri/renderD"));
-        number.is_some_and(|number| number.parse::<u32>().is_ok())
-    };
-    let (gpus, common): (Vec<&str>, Vec<&str>) = nodes.iter().copied().partition(is_gpu);
-    let device = |name: &str, nodes: &[&str]| {
-        format!(r#"{{"name":"{name}","containerEdits":{{"deviceNodes":{}}}}}"#, device_nodes(nodes))
-    };
+
+    let (gpus, common): (Vec<&str>, Vec<&str>) =
+        nodes.iter().copied().partition(|name| is_gpu(name));
     let numbered = gpus.iter().enumerate().map(|(index, node)| device(&index.to_string(), &[node]));
     let devices = list(numbered.chain([device("all", nodes)]));
-    let mount = |from: &str, to: &str, name: &str| {
-        format!(
-            r#"{{"hostPath":"{MOUNT_POINT}/{from}/{name}","containerPath":"{to}/{name}","options":["ro","nosuid","nodev","bind"]}}"#
-        )
-    };
+
     // Triton otherwise looks only in the loader's cache and in `LD_LIBRARY_PATH`. The cache does
     // not list mounted libraries, and a value for the variable would replace the image's.
     let has_cuda = libraries.iter().any(|name| name == "libcuda.so.1");
     let triton = has_cuda.then(|| format!(r#""TRITON_LIBCUDA_PATH={}""#, LIBRARY_FOLDERS[1]));
     let env = list(triton.into_iter());
+
     let libraries = libraries.iter().filter(|name| is_plain(name));
     let libraries = libraries.flat_map(|name| LIBRARY_FOLDERS.map(|to| mount("lib", to, name)));
     let programs = programs.iter().filter(|name| is_plain(name));
     let mounts = list(libraries.chain(programs.map(|name| mount("bin", "/usr/bin", name))));
+
     let common = device_nodes(&common);
     let edits = format!(r#"{{"env":{env},"deviceNodes":{common},"mounts":{mounts}}}"#);
     format!(
         r#"{{"cdiVersion":"0.5.0","kind":"{vendor}/gpu","devices":{devices},"containerEdits":{edits}}}"#
+    )
+}
+
+/// Returns whether a node stands for one GPU. All GPUs share the other nodes.
+fn is_gpu(name: &str) -> bool {
+    let number = name.strip_prefix("nvidia").or_else(|| name.strip_prefix("dri/renderD"));
+    number.is_some_and(|number| number.parse::<u32>().is_ok())
+}
+
+fn device(name: &str, nodes: &[&str]) -> String {
+    format!(r#"{{"name":"{name}","containerEdits":{{"deviceNodes":{}}}}}"#, device_nodes(nodes))
+}
+
+/// Returns the mount of the file `name` from the driver's directory `from` into a container's `to`.
+fn mount(from: &str, to: &str, name: &str) -> String {
+    format!(
+        r#"{{"hostPath":"{MOUNT_POINT}/{from}/{name}","containerPath":"{to}/{name}","options":["ro","nosuid","nodev","bind"]}}"#
     )
 }
 

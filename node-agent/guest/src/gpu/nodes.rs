@@ -18,22 +18,23 @@ const DEPTH_MAX: usize = 3;
 
 /// Finds the nodes of the passed-through PCI devices in the /sys and /proc under `root`.
 pub(super) fn discover(root: &Path) -> BTreeMap<String, u64> {
-    let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
     let mut nodes = BTreeMap::new();
     for device in entries(&root.join("sys/bus/pci/devices")) {
-        if read(&device.join("vendor")).trim() != VIRTIO_VENDOR {
+        if read_or_empty(&device.join("vendor")).trim() != VIRTIO_VENDOR {
             add_below(&device, DEPTH_MAX, &mut nodes);
         }
     }
     add_below(&root.join("sys/class/kfd/kfd"), 0, &mut nodes);
+
     // NVIDIA's driver does not announce its nodes in sysfs.
     for gpu in entries(&root.join("proc/driver/nvidia/gpus")) {
-        if let Some(minor) = field(&read(&gpu.join("information")), "Device Minor:") {
+        if let Some(minor) = field(&read_or_empty(&gpu.join("information")), "Device Minor:") {
             nodes.insert(format!("nvidia{minor}"), makedev(NVIDIA_MAJOR, minor));
             nodes.insert("nvidiactl".into(), makedev(NVIDIA_MAJOR, NVIDIA_CONTROL_MINOR));
         }
     }
-    let majors = read(&root.join("proc/devices"));
+
+    let majors = read_or_empty(&root.join("proc/devices"));
     let uvm = majors.lines().find_map(|line| line.strip_suffix(" nvidia-uvm")?.trim().parse().ok());
     if let Some(major) = uvm {
         nodes.insert("nvidia-uvm".into(), makedev(major, 0));
@@ -42,14 +43,19 @@ pub(super) fn discover(root: &Path) -> BTreeMap<String, u64> {
     nodes
 }
 
+fn read_or_empty(path: &Path) -> String {
+    fs::read_to_string(path).unwrap_or_default()
+}
+
 fn add_below(directory: &Path, depth: usize, nodes: &mut BTreeMap<String, u64>) {
-    let event = fs::read_to_string(directory.join("uevent")).unwrap_or_default();
+    let event = read_or_empty(&directory.join("uevent"));
     let name = event.lines().find_map(|line| line.strip_prefix("DEVNAME="));
     if let (Some(name), Some(major), Some(minor)) =
         (name, field(&event, "MAJOR="), field(&event, "MINOR="))
     {
         nodes.insert(name.to_owned(), makedev(major, minor));
     }
+
     for child in entries(directory).iter().filter(|it| depth > 0 && !it.is_symlink() && it.is_dir())
     {
         add_below(child, depth - 1, nodes);
@@ -62,10 +68,11 @@ fn field(text: &str, key: &str) -> Option<u32> {
 
 /// Returns the nodes that were created before the sandbox gave up its privileges.
 pub(super) fn given(paths: &[String]) -> io::Result<BTreeMap<String, u64>> {
-    let node = |path: &String| {
-        Ok((path.trim_start_matches("/dev/").to_owned(), fs::metadata(path)?.rdev()))
-    };
-    paths.iter().map(node).collect()
+    let mut nodes = BTreeMap::new();
+    for path in paths {
+        nodes.insert(path.trim_start_matches("/dev/").to_owned(), fs::metadata(path)?.rdev());
+    }
+    Ok(nodes)
 }
 
 /// Adds a node to the workload's /dev, unless it is a standard one.
@@ -75,10 +82,13 @@ pub(super) fn expose(dev: &Path, name: &str, number: u64, kernel: Kernel) -> io:
     if target.exists() {
         return Ok(());
     }
+
     if kernel == Kernel::Own {
         let kind = fs::metadata(source).map(|file| FileType::from_raw_mode(file.mode()));
         return make_node(&target, kind.unwrap_or(FileType::CharacterDevice), number);
     }
+
+    // A shared kernel does not allow creating a node, so mount the existing one.
     fs::create_dir_all(target.parent().unwrap_or(dev))?;
     File::create(&target)?;
     Ok(rustix::mount::mount_bind(source, target)?)

@@ -22,26 +22,29 @@ const QUERY_TIMEOUT_S: u32 = 15;
 const OUTPUT_MAX: u64 = 16 << 10;
 const NOBODY: u32 = 65534;
 
-/// Held while measuring, so that `nvidia-smi` itself does not count as a user.
+/// Locked while measuring, so that `nvidia-smi` itself does not count as a user.
 static MEASURING: Mutex<()> = Mutex::new(());
 
 /// Measures the GPUs. `init` is the pidfd of the workload's init. Blocks.
 pub(crate) fn measure(gpus: &Gpus, init: Option<Arc<OwnedFd>>) -> GpuUsage {
-    let _one = MEASURING.lock();
+    let _guard = MEASURING.lock();
     let open = entries(Path::new("/proc")).iter().any(|process| {
         entries(&process.join("fd")).iter().any(|descriptor| {
             fs::read_link(descriptor).is_ok_and(|target| target.starts_with("/dev"))
                 && fs::metadata(descriptor).is_ok_and(|file| gpus.devices.contains(&file.rdev()))
         })
     });
-    let rows = match init.filter(|_| Path::new(DRIVER).join("bin/nvidia-smi").exists()) {
+
+    let rows = match init {
         // Entering a pid namespace changes the thread for good.
-        Some(init) => std::thread::Builder::new()
-            .spawn(move || query(init))
-            .ok()
-            .and_then(|thread| thread.join().ok()?.ok())
-            .map_or_else(Vec::new, |output| parse(&output)),
-        None => gpus.devices.iter().filter_map(|number| of_amd(*number)).collect(),
+        Some(init) if Path::new(DRIVER).join("bin/nvidia-smi").exists() => {
+            std::thread::Builder::new()
+                .spawn(move || query(init))
+                .ok()
+                .and_then(|thread| thread.join().ok()?.ok())
+                .map_or_else(Vec::new, |output| parse(&output))
+        }
+        _ => gpus.devices.iter().filter_map(|number| of_amd(*number)).collect(),
     };
     total(open, &rows)
 }
@@ -55,6 +58,8 @@ fn query(init: Arc<OwnedFd>) -> io::Result<String> {
     let mut command = Command::new(format!("{MOUNT_POINT}/bin/nvidia-smi"));
     command.args(QUERY).env("LD_LIBRARY_PATH", format!("{MOUNT_POINT}/lib"));
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+
+    // This runs between fork and exec, so it must not allocate.
     let enter = move || {
         let score = rustix::fs::open(
             c"/proc/self/oom_score_adj",
@@ -71,8 +76,10 @@ fn query(init: Arc<OwnedFd>) -> io::Result<String> {
         };
         if is_done { Ok(()) } else { Err(io::Error::last_os_error()) }
     };
+
     // SAFETY: the closure only makes system calls.
     let mut child = unsafe { command.pre_exec(enter) }.spawn()?;
+
     let mut output = String::new();
     let read = child.stdout.take().map(|it| it.take(OUTPUT_MAX).read_to_string(&mut output));
     let _ = child.kill();
@@ -81,11 +88,13 @@ fn query(init: Arc<OwnedFd>) -> io::Result<String> {
 }
 
 fn parse(output: &str) -> Vec<Row> {
-    let row = |line: &str| {
-        let mut fields = line.split(',').map(|field| field.trim().parse::<u64>().ok());
-        [1, 1 << 20, 1 << 20].map(|unit| fields.next()??.checked_mul(unit))
-    };
-    output.lines().map(row).collect()
+    output.lines().map(parse_row).collect()
+}
+
+/// Parses one line of `nvidia-smi`, which gives memory in MiB.
+fn parse_row(line: &str) -> Row {
+    let mut fields = line.split(',').map(|field| field.trim().parse::<u64>().ok());
+    [1, 1 << 20, 1 << 20].map(|unit| fields.next()??.checked_mul(unit))
 }
 
 /// Reads amdgpu's figures, if the node is one of its render nodes.
@@ -102,15 +111,16 @@ fn of_amd(number: u64) -> Option<Row> {
 
 /// Combines the GPUs' figures. One that any GPU lacks is unknown.
 fn total(open: bool, rows: &[Row]) -> GpuUsage {
-    let combined = |column: usize, both: fn(u64, u64) -> u64| {
-        rows.iter().map(|row| row[column]).reduce(|a, b| Some(both(a?, b?)))?
-    };
     GpuUsage {
         open,
-        utilization_percent: combined(0, u64::max).and_then(|it| it.try_into().ok()),
-        memory_bytes: combined(1, u64::saturating_add),
-        memory_limit_bytes: combined(2, u64::saturating_add),
+        utilization_percent: combine(rows, 0, u64::max).and_then(|it| it.try_into().ok()),
+        memory_bytes: combine(rows, 1, u64::saturating_add),
+        memory_limit_bytes: combine(rows, 2, u64::saturating_add),
     }
+}
+
+fn combine(rows: &[Row], column: usize, both: fn(u64, u64) -> u64) -> Option<u64> {
+    rows.iter().map(|row| row[column]).reduce(|a, b| Some(both(a?, b?)))?
 }
 
 #[cfg(test)]

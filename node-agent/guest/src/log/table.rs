@@ -58,6 +58,11 @@ impl Entry {
     }
 }
 
+/// Returns whether an update needs more than `room` bytes in an answer.
+fn is_too_long(update: &CommandUpdate, room: usize) -> bool {
+    update.encoded_len() + UPDATE_OVERHEAD > room
+}
+
 impl Table {
     pub(super) fn begin(&mut self, info: ExecInfo) {
         if info.main {
@@ -81,6 +86,7 @@ impl Table {
         {
             self.entries.remove(oldest);
         }
+
         let log = CommandLog::new(&info.exec_id);
         self.entries.push(Entry { info, log, stored: None, turn: 0 });
     }
@@ -116,9 +122,9 @@ impl Table {
     }
 
     fn shares(&self) -> impl Iterator<Item = Share> + Clone {
-        let share =
-            |entry: &Entry| Share { size: entry.log.size(), is_past: entry.is_past(&self.newest) };
-        self.entries.iter().map(share)
+        self.entries
+            .iter()
+            .map(|entry| Share { size: entry.log.size(), is_past: entry.is_past(&self.newest) })
     }
 
     pub(super) fn log(&self, exec_id: &[u8]) -> Option<&CommandLog> {
@@ -135,8 +141,8 @@ impl Table {
 
     /// Returns whether the newest log has anything that the sender of `open` lacks.
     pub(super) fn newest_is_ahead_of(&self, open: &LogOpen) -> bool {
-        let seen = (&open.exec_id[..], open.offset, open.ended);
-        self.newest().is_some_and(|log| (log.exec_id(), log.end(), log.has_ended()) != seen)
+        let position = (&open.exec_id[..], open.offset, open.ended);
+        self.newest().is_some_and(|log| (log.exec_id(), log.end(), log.has_ended()) != position)
     }
 
     pub(super) fn acknowledge_newest(&mut self, open: &LogOpen) {
@@ -146,8 +152,11 @@ impl Table {
     pub(super) fn acknowledge(&mut self, open: &CommandUpdatesOpen) {
         self.copier = Copier::All;
         if !open.continues {
-            self.entries.iter_mut().for_each(|entry| entry.stored = None);
+            for entry in &mut self.entries {
+                entry.stored = None;
+            }
         }
+
         for position in &open.stored {
             if let Some(index) = self.position(&position.exec_id) {
                 self.turns += 1;
@@ -162,13 +171,15 @@ impl Table {
     }
 
     /// Returns as much of what the node lacks as fits in a frame. The logs take turns, so that a
-    /// command with much output does not hold up the others.
+    /// command with much output does not delay the others.
     pub(super) fn updates(&self) -> CommandUpdates {
         let mut behind: Vec<_> = self.entries.iter().filter(|entry| !entry.is_stored()).collect();
         behind.sort_by_key(|entry| entry.turn);
-        let kept = self.entries.iter().map(|entry| entry.info.exec_id.clone()).collect();
-        let mut answer = CommandUpdates { updates: Vec::new(), kept };
+
+        let exec_ids = self.entries.iter().map(|entry| entry.info.exec_id.clone()).collect();
+        let mut answer = CommandUpdates { updates: Vec::new(), kept: exec_ids };
         let mut room = FRAME_BODY_MAX.saturating_sub(answer.encoded_len());
+
         for entry in behind.into_iter().take(COMMANDS_KEPT_MAX) {
             let offset = entry.stored.as_ref().map_or(0, |copy| copy.offset);
             let mut update = CommandUpdate {
@@ -176,18 +187,18 @@ impl Table {
                 part: Some(entry.log.after(&entry.info.exec_id, offset)),
                 newest: entry.info.exec_id == self.newest,
             };
-            let is_too_long =
-                |update: &CommandUpdate| update.encoded_len() + UPDATE_OVERHEAD > room;
-            if is_too_long(&update) && !answer.updates.is_empty() {
+            if is_too_long(&update, room) && !answer.updates.is_empty() {
                 break;
             }
+
             // With hundreds of running commands, a full log does not fit beside their ids.
-            while is_too_long(&update)
+            while is_too_long(&update, room)
                 && let Some(part) = &mut update.part
                 && part.records.pop().is_some()
             {
                 part.ended = false;
             }
+
             room = room.saturating_sub(update.encoded_len() + UPDATE_OVERHEAD);
             answer.updates.push(update);
         }

@@ -59,15 +59,18 @@ impl Connection {
             let whole = if key.target.is_ipv4() { 32 } else { 128 };
             let _ = addresses.push(IpCidr::new(key.target.into(), whole));
         });
-        let new_buffer = || SocketBuffer::new(vec![0; buffer]);
-        let mut socket = Socket::new(new_buffer(), new_buffer());
+
+        let mut socket =
+            Socket::new(SocketBuffer::new(vec![0; buffer]), SocketBuffer::new(vec![0; buffer]));
         // Data arrives in large chunks and latency is negligible, so Nagle's algorithm and delayed
         // ACKs gain nothing.
         socket.set_nagle_enabled(false);
         socket.set_ack_delay(None);
+
         let endpoint = IpListenEndpoint { addr: Some(key.target.into()), port: key.target_port };
         // `listen` fails only for port 0, which the packet parser rejects.
         let _ = socket.listen(endpoint);
+
         let mut sockets = SocketSet::new(Vec::with_capacity(1));
         let socket = sockets.add(socket);
         let mut connection = Self { interface, sockets, socket, last_received: now };
@@ -105,7 +108,7 @@ impl Connection {
         mut take: impl FnMut(&mut Context<'_>, &[u8]) -> Poll<usize>,
     ) -> Poll<Result<usize, Aborted>> {
         let socket = self.sockets.get_mut::<Socket<'_>>(self.socket);
-        let taken = socket.recv(|bytes| {
+        let outcome = socket.recv(|bytes| {
             if bytes.is_empty() {
                 return (0, None);
             }
@@ -114,7 +117,8 @@ impl Connection {
                 Poll::Pending => (0, Some(Poll::Pending)),
             }
         });
-        match taken {
+
+        match outcome {
             Ok(Some(result)) => result,
             Ok(None) => {
                 socket.register_recv_waker(cx.waker());
@@ -138,11 +142,14 @@ impl Connection {
         mut fill: impl FnMut(&mut Context<'_>, &mut [u8]) -> Poll<usize>,
     ) -> Poll<Result<usize, Aborted>> {
         let socket = self.sockets.get_mut::<Socket<'_>>(self.socket);
+        // No data can be sent before the handshake is complete.
         if socket.state() == State::SynReceived {
             socket.register_send_waker(cx.waker());
             return Poll::Pending;
         }
-        let sent = socket.send(|room| {
+
+        // The inner `None` means that the buffer is full, so `fill` has not registered a waker.
+        let outcome = socket.send(|room| {
             if room.is_empty() {
                 return (0, None);
             }
@@ -151,7 +158,8 @@ impl Connection {
                 Poll::Pending => (0, Some(Poll::Pending)),
             }
         });
-        match sent {
+
+        match outcome {
             Ok(Some(result)) => result,
             Ok(None) => {
                 socket.register_send_waker(cx.waker());

@@ -30,13 +30,11 @@ impl Tun {
     /// Creates the device with its addresses and default routes. Must be called within a tokio
     /// runtime with IO enabled.
     pub fn create() -> io::Result<Self> {
-        let named = |what: &'static str| {
-            move |error: io::Error| io::Error::new(error.kind(), format!("{what}: {error}"))
-        };
         let file =
-            open().map_err(named("cannot create the network device through /dev/net/tun"))?;
-        let mut netlink = Netlink::open(NAME).map_err(named("cannot find the network device"))?;
-        netlink.set_up().map_err(named("cannot configure the network device"))?;
+            open().map_err(context("cannot create the network device through /dev/net/tun"))?;
+        let mut netlink = Netlink::open(NAME).map_err(context("cannot find the network device"))?;
+        netlink.set_up().map_err(context("cannot configure the network device"))?;
+
         // SAFETY: an `OwnedFd` is one descriptor, which stays the same and open until it is dropped.
         let file = unsafe { AsyncFd::register(file)? };
         Ok(Self { file })
@@ -58,6 +56,11 @@ impl Tun {
     pub fn send(&self, packet: &[u8]) {
         let _ = rustix::io::write(self.file.get_ref(), packet);
     }
+}
+
+/// Returns a function that prefixes an error with context.
+fn context(what: &'static str) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{what}: {error}"))
 }
 
 fn open() -> io::Result<OwnedFd> {

@@ -61,6 +61,7 @@ pub(super) fn read<'a>(bytes: &'a [u8], by_tcp: bool, names: &Names) -> Parsed<'
     let Ok(question) = message.sole_question() else {
         return Parsed::Answer(error(&message, Rcode::FORMERR));
     };
+
     let opt = message.opt();
     let offered = opt.as_ref().map_or(UDP_PLAIN, |opt| usize::from(opt.udp_payload_size()));
     let limit = if by_tcp { usize::from(u16::MAX) } else { offered.clamp(UDP_PLAIN, UDP_MAX) };
@@ -71,6 +72,7 @@ pub(super) fn read<'a>(bytes: &'a [u8], by_tcp: bool, names: &Names) -> Parsed<'
         name: String::new(),
         record_type: question.qtype().to_int(),
     };
+
     if question.qclass() != Class::IN {
         return Parsed::Answer(query.answer_with(Rcode::REFUSED));
     }
@@ -78,6 +80,7 @@ pub(super) fn read<'a>(bytes: &'a [u8], by_tcp: bool, names: &Names) -> Parsed<'
         return Parsed::Answer(query.answer_with(Rcode::REFUSED));
     };
     let query = Query { name, ..query };
+
     match question.qtype() {
         // Zone transfers and ANY queries (RFC 8482).
         Rtype::AXFR | Rtype::IXFR | Rtype::ANY => Parsed::Answer(query.answer_with(Rcode::NOTIMP)),
@@ -104,6 +107,7 @@ impl Query<'_> {
         if rcode != Rcode::NOERROR {
             return self.answer_with(rcode);
         }
+
         let rtype = Rtype::from_int(self.record_type);
         let exists = match rtype {
             Rtype::A => result.has_ipv4,
@@ -113,6 +117,7 @@ impl Query<'_> {
         if !exists {
             return self.answer_with(Rcode::NOERROR);
         }
+
         match names.bind(&self.name) {
             Some(number) if rtype == Rtype::A => {
                 self.address(IpAddr::V4(addresses::name_v4(number)))
@@ -191,12 +196,15 @@ impl Query<'_> {
             .start_answer(&self.message, rcode)
             .expect("the message has one valid question and a `Vec` can grow");
         answer.header_mut().set_ra(true);
+
+        // Leave room for the OPT record, which is added after the limit is lifted.
         answer.set_push_limit(self.limit - OPT_LEN);
         if fill(&mut answer).is_err() {
             answer.rewind();
             answer.header_mut().set_tc(true);
         }
         answer.clear_push_limit();
+
         let mut additional = answer.additional();
         if self.edns {
             let size = u16::try_from(UDP_MAX).unwrap_or(u16::MAX);
@@ -234,6 +242,7 @@ fn host_name(name: impl ToLabelIter) -> Option<String> {
             text.push(char::from(byte));
         }
     }
+
     if text.is_empty() {
         text.push('.');
     }
@@ -254,6 +263,7 @@ fn reverse(name: &str) -> Option<IpAddr> {
         }
         return parts.next().is_none().then(|| Ipv4Addr::from(bytes).into());
     }
+
     let parts = name.strip_suffix(".ip6.arpa")?;
     let mut bits = 0u128;
     let mut count = 0;

@@ -49,7 +49,7 @@ pub(super) async fn look_up(shared: &Shared, look_up: LookupOpen) -> Option<Look
     let answered =
         timeout(LOOKUP_TIMEOUT, request(shared, Kind::Lookup(look_up), Priority::Demand));
     let (frame, _) = answered.await.ok()?.ok()?;
-    frame.is(FrameKind::LookupAnswer).then(|| frame.decode().ok()).flatten()
+    if frame.is(FrameKind::LookupAnswer) { frame.decode().ok() } else { None }
 }
 
 /// Maps an ERROR frame, or any unexpected frame, to a connection failure.

@@ -1,7 +1,7 @@
 //! The state of one workload connection, shared between the packet loop and the connection's task.
-//! The SYN is held until the node responds, and then the connection is either opened or ignored.
+//! The SYN is retained until the node responds, and then the connection is either opened or ignored.
 //!
-//! The lock is held only for short synchronous steps.
+//! The lock is taken only for short synchronous steps.
 
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub(super) struct TcpFlow {
 /// Opening -> Open or Silent. A flow ends by being removed from the table.
 #[derive(Debug)]
 enum State {
-    /// Holds the latest SYN.
+    /// Contains the latest SYN.
     Opening(Vec<u8>),
     Open(Box<Open>),
     Silent,
@@ -99,7 +99,7 @@ impl TcpFlow {
         *self.state.lock() = State::Silent;
     }
 
-    /// Takes the held SYN, if the flow is still opening.
+    /// Takes the retained SYN, if the flow is still opening.
     pub(super) fn waiting(&self) -> Option<Vec<u8>> {
         match &mut *self.state.lock() {
             State::Opening(packet) => Some(std::mem::take(packet)),
@@ -183,6 +183,7 @@ impl TcpFlow {
         if open.connection.unacked_for(now) > ACK_TIMEOUT {
             return None;
         }
+
         let due = open.connection.due(now);
         open.armed = due.map(|due| now + due);
         Some(due)

@@ -31,15 +31,17 @@ pub fn packets(mut bytes: &[u8]) {
         let (packet, rest) = rest.split_at(rest.len().min(u16::from_be_bytes(*len).into()));
         bytes = rest;
         now += Duration::from_millis(300);
+
         for why in [Unreachable::Host, Unreachable::Port, Unreachable::Prohibited] {
-            if let Some(made) = packet::unreachable(packet, why) {
-                assert!(made.len() <= 1280 && matches!(packet::read(&made), Content::Nothing));
+            if let Some(reply) = packet::unreachable(packet, why) {
+                assert!(reply.len() <= 1280 && matches!(packet::read(&reply), Content::Nothing));
             }
         }
+
         match packet::read(packet) {
             Content::Tcp { key, segment } => {
-                if let Some(made) = packet::reset(&key, &segment) {
-                    let Content::Tcp { segment, .. } = packet::read(&made) else {
+                if let Some(reply) = packet::reset(&key, &segment) {
+                    let Content::Tcp { segment, .. } = packet::read(&reply) else {
                         panic!("a reset is a segment")
                     };
                     assert!(segment.resets && packet::reset(&key, &segment).is_none());
@@ -68,23 +70,27 @@ fn take(
         }
         return;
     };
+
     connection.receive(packet, now, &mut out);
+
+    // Echo the received bytes. A leading dot closes the connection.
     let mut cx = Context::from_waker(Waker::noop());
-    let mut came = Vec::new();
+    let mut received = Vec::new();
     let _ = connection.poll_receive(&mut cx, |_, bytes| {
-        came.extend_from_slice(bytes);
+        received.extend_from_slice(bytes);
         Poll::Ready(bytes.len())
     });
-    if !came.is_empty() {
+    if !received.is_empty() {
         let _ = connection.poll_send(&mut cx, |_, room| {
-            let len = room.len().min(came.len());
-            room[..len].copy_from_slice(&came[..len]);
+            let len = room.len().min(received.len());
+            room[..len].copy_from_slice(&received[..len]);
             Poll::Ready(len)
         });
     }
-    if came.first() == Some(&b'.') {
+    if received.first() == Some(&b'.') {
         connection.finish();
     }
+
     connection.poll(now, &mut out);
     let _ = (connection.due(now), connection.unacked_for(now), connection.is_closed());
 }
@@ -93,6 +99,7 @@ fn take(
 pub fn question(bytes: &[u8]) {
     let mut names = Names::default();
     names.bind("known.example");
+
     for by_tcp in [false, true] {
         let answer = match dns::read(bytes, by_tcp, &names) {
             Parsed::Node(query) => {
@@ -112,6 +119,7 @@ pub fn question(bytes: &[u8]) {
             Parsed::Answer(answer) => answer,
             Parsed::Nothing => continue,
         };
+
         assert!(answer.len() >= 12 && answer[..2] == bytes[..2], "an answer to this question");
         assert!(by_tcp || answer.len() <= bytes.len().max(4096), "it fits a datagram");
     }

@@ -68,12 +68,14 @@ impl Netlink {
     pub(super) fn set_up(&mut self) -> io::Result<()> {
         let mtu = u32::try_from(PACKET_MAX).unwrap_or(u32::MAX).to_ne_bytes();
         self.request(RTM_NEWLINK, CHANGE, &self.link(0), &[(IFLA_MTU, &mtu)])?;
+
         // Disable the link-local address to avoid router solicitations. This fails on a kernel
         // without IPv6, which then gets no IPv6 address.
         let mode = attribute(IFLA_INET6_ADDR_GEN_MODE, &[IN6_ADDR_GEN_MODE_NONE]);
         let family = attribute(INET6.into(), &mode);
         let has_v6 =
             self.request(RTM_NEWLINK, CHANGE, &self.link(0), &[(IFLA_AF_SPEC, &family)]).is_ok();
+
         self.request(RTM_NEWLINK, CHANGE, &self.link(IFF_UP), &[])?;
         self.add(OWN_V4.into())?;
         if has_v6 {
@@ -97,6 +99,7 @@ impl Netlink {
         let mut body = vec![family, whole, flags, 0];
         body.extend(self.device.to_ne_bytes());
         self.request(RTM_NEWADDR, PUT, &body, &[(IFA_LOCAL, &octets), (IFA_ADDRESS, &octets)])?;
+
         let device = self.device.to_ne_bytes();
         let gateway = RESOLVER_V4.octets();
         let mut attributes = vec![(RTA_OIF, &device[..])];
@@ -108,6 +111,7 @@ impl Netlink {
             scope = RT_SCOPE_UNIVERSE;
             route_flags = RTNH_F_ONLINK;
         }
+
         let mut route = vec![family, 0, 0, 0, RT_TABLE_MAIN, RTPROT_BOOT, scope, RTN_UNICAST];
         route.extend(route_flags.to_ne_bytes());
         self.request(RTM_NEWROUTE, PUT, &route, &attributes)
@@ -133,12 +137,14 @@ impl Netlink {
         for (kind, data) in attributes {
             payload.extend(attribute(*kind, data));
         }
+
         let mut message = u32::try_from(16 + payload.len()).unwrap_or(0).to_ne_bytes().to_vec();
         message.extend(kind.to_ne_bytes());
         message.extend(flags.to_ne_bytes());
         // Sequence number and port id are zero: only one request is in flight.
         message.extend([0; 8]);
         message.extend(payload);
+
         rustix::net::send(&self.socket, &message, SendFlags::empty())?;
         let mut answer = [0; 4096];
         let (len, _) = rustix::net::recv(&self.socket, &mut answer[..], RecvFlags::empty())?;
@@ -146,10 +152,12 @@ impl Netlink {
     }
 }
 
+fn unexpected_response() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "unexpected netlink response")
+}
+
 /// Reads an acknowledgement: a header, and an error number that is negative or zero.
 fn acknowledged(answer: &[u8]) -> io::Result<()> {
-    let unexpected_response =
-        || io::Error::new(io::ErrorKind::InvalidData, "unexpected netlink response");
     let kind = answer.get(4..6).and_then(|kind| kind.try_into().ok()).map(u16::from_ne_bytes);
     let error = answer.get(16..20).and_then(|error| error.try_into().ok()).map(i32::from_ne_bytes);
     match (kind, error) {

@@ -117,6 +117,7 @@ impl Network {
                 Ok(len) => self.shared.receive(&buffer[..len], &mut tasks),
                 Err(error) => return error,
             }
+
             batch += 1;
             if batch == BATCH {
                 batch = 0;
@@ -149,12 +150,14 @@ impl Shared {
             drop(table);
             return flow.receive(self, segment, bytes);
         }
+
+        // Only a SYN for a known address opens a connection. Anything else gets a reset.
         let target = self.target(key.target);
         let is_resolver = matches!(target, Some(Target::Address(_)))
             && addresses::classify(key.target) == AddressKind::Resolver;
-        let known = target.filter(|_| !is_resolver || key.target_port == resolver::PORT);
-        match known {
-            Some(target) if segment.opens && table.len() < TCP_MAX => {
+        let is_served = !is_resolver || key.target_port == resolver::PORT;
+        match target {
+            Some(target) if is_served && segment.opens && table.len() < TCP_MAX => {
                 let buffer = tcp::buffer(table.len());
                 let flow = Arc::new(TcpFlow::opening(bytes, buffer));
                 table.insert(key, Arc::clone(&flow));
@@ -193,6 +196,7 @@ impl Shared {
             }
             return;
         }
+
         match self.target(key.target) {
             Some(target) => udp::receive(self, key, target, bytes, tasks),
             None => self.send_unreachable(bytes, Unreachable::Port),

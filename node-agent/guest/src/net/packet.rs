@@ -121,13 +121,13 @@ fn read_transport(
     target: IpAddr,
     payload: &[u8],
 ) -> Content<'_> {
-    let key = |source_port, target_port| FlowKey { source, source_port, target, target_port };
     match protocol {
         IpProtocol::Tcp => {
             let Ok(packet) = TcpPacket::new_checked(payload) else { return Content::Nothing };
             if packet.src_port() == 0 || packet.dst_port() == 0 {
                 return Content::Nothing;
             }
+
             let segment = Segment {
                 opens: packet.syn() && !packet.ack() && !packet.rst() && !packet.fin(),
                 resets: packet.rst(),
@@ -135,14 +135,27 @@ fn read_transport(
                 ack: packet.ack().then(|| packet.ack_number()),
                 len: packet.segment_len(),
             };
-            Content::Tcp { key: key(packet.src_port(), packet.dst_port()), segment }
+            let key = FlowKey {
+                source,
+                source_port: packet.src_port(),
+                target,
+                target_port: packet.dst_port(),
+            };
+            Content::Tcp { key, segment }
         }
         IpProtocol::Udp => {
             let Ok(packet) = UdpPacket::new_checked(payload) else { return Content::Nothing };
             if packet.src_port() == 0 || packet.dst_port() == 0 {
                 return Content::Nothing;
             }
-            Content::Udp { key: key(packet.src_port(), packet.dst_port()), data: packet.payload() }
+
+            let key = FlowKey {
+                source,
+                source_port: packet.src_port(),
+                target,
+                target_port: packet.dst_port(),
+            };
+            Content::Udp { key, data: packet.payload() }
         }
         // Reject only echo requests. An ICMP error must never trigger another.
         IpProtocol::Icmp if payload.first() != Some(&8) => Content::Nothing,
@@ -157,6 +170,9 @@ pub(super) fn reset(key: &FlowKey, segment: &Segment) -> Option<Vec<u8>> {
     if segment.resets {
         return None;
     }
+
+    // As in RFC 9293, a reset takes its sequence number from the segment's ACK. Without one, it
+    // acknowledges the segment instead.
     let (seq_number, ack_number) = match segment.ack {
         Some(ack) => (ack, None),
         None => (TcpSeqNumber(0), Some(segment.seq + segment.len)),
@@ -175,6 +191,7 @@ pub(super) fn reset(key: &FlowKey, segment: &Segment) -> Option<Vec<u8>> {
         timestamp: None,
         payload: &[],
     };
+
     let from = IpAddress::from(key.target);
     let to = IpAddress::from(key.source);
     Some(ip_packet(from, to, IpProtocol::Tcp, repr.buffer_len(), |payload| {
@@ -191,6 +208,7 @@ pub(super) fn datagram(key: &FlowKey, data: &[u8]) -> Option<Vec<u8>> {
     if header + UDP_HEADER + data.len() > PACKET_MAX {
         return None;
     }
+
     let repr = UdpRepr { src_port: key.target_port, dst_port: key.source_port };
     Some(ip_packet(from, to, IpProtocol::Udp, UDP_HEADER + data.len(), |payload| {
         let mut packet = UdpPacket::new_unchecked(payload);
@@ -218,6 +236,7 @@ pub(super) fn unreachable(original: &[u8], why: Unreachable) -> Option<Vec<u8>> 
                 Unreachable::Port => Icmpv4DstUnreachable::PortUnreachable,
                 Unreachable::Prohibited => Icmpv4DstUnreachable::CommProhibited,
             };
+
             let len = ICMP_HEADER + quote.len();
             Some(ip_packet(from.into(), to.into(), IpProtocol::Icmp, len, |payload| {
                 let mut message = Icmpv4Packet::new_unchecked(payload);
@@ -237,6 +256,7 @@ pub(super) fn unreachable(original: &[u8], why: Unreachable) -> Option<Vec<u8>> 
                 Unreachable::Port => Icmpv6DstUnreachable::PortUnreachable,
                 Unreachable::Prohibited => Icmpv6DstUnreachable::AdminProhibit,
             };
+
             let len = ICMP_HEADER + quote.len();
             Some(ip_packet(from.into(), to.into(), IpProtocol::Icmpv6, len, |payload| {
                 payload[ICMP_HEADER..].copy_from_slice(quote);

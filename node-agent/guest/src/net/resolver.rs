@@ -35,6 +35,7 @@ pub(super) async fn answer_datagram(shared: Arc<Shared>, key: FlowKey, question:
 pub(super) async fn serve_connection(entry: TableEntry) {
     let TableEntry { shared, key, flow } = &entry;
     flow.accept(shared, key);
+
     let mut client = Client { shared, flow };
     let serve = async {
         while let Ok(Ok(len)) = timeout(IDLE_TIMEOUT, client.read_u16()).await {
@@ -43,6 +44,7 @@ pub(super) async fn serve_connection(entry: TableEntry) {
                 Ok(Ok(_)) => {}
                 Ok(Err(_)) | Err(_) => break,
             }
+
             let Some(answer) = answer(shared, &question, true).await else { break };
             let Ok(len) = u16::try_from(answer.len()) else { break };
             let mut message = len.to_be_bytes().to_vec();
@@ -51,9 +53,11 @@ pub(super) async fn serve_connection(entry: TableEntry) {
                 break;
             }
         }
+
         flow.finish(shared);
         close(shared, flow).await;
     };
+
     tokio::select! {
         () = serve => {}
         () = flow.was_reset() => {}
@@ -69,6 +73,7 @@ async fn answer(shared: &Shared, question: &[u8], by_tcp: bool) -> Option<Vec<u8
         Parsed::Answer(answer) => return Some(answer),
         Parsed::Nothing => return None,
     };
+
     let look_up = LookupOpen { name: query.name.clone(), record_type: query.record_type.into() };
     Some(match egress::look_up(shared, look_up).await {
         Some(result) => query.answer(&result, &mut shared.names.lock()),

@@ -117,20 +117,21 @@ pub(super) async fn close(shared: &Shared, flow: &TcpFlow) {
 
 async fn up(shared: &Shared, flow: &TcpFlow, send: &mut MuxSend) -> Result<(), Aborted> {
     loop {
-        let mut broken = false;
-        let moved = poll_fn(|cx| {
+        let mut is_broken = false;
+        let transfer = poll_fn(|cx| {
             flow.poll_receive(shared, cx, |cx, bytes| {
                 Pin::new(&mut *send).poll_write(cx, bytes).map(|written| {
-                    broken |= written.is_err();
+                    is_broken |= written.is_err();
                     written.unwrap_or(0)
                 })
             })
         });
-        let moved = moved.await?;
-        if broken {
+        let len = transfer.await?;
+
+        if is_broken {
             return Err(Aborted);
         }
-        if moved == 0 {
+        if len == 0 {
             return send.shutdown().await.map_err(|_| Aborted);
         }
     }
@@ -143,9 +144,10 @@ async fn down(
     mut first: BytesMut,
 ) -> Result<(), Aborted> {
     loop {
-        let mut broken = false;
-        let moved = poll_fn(|cx| {
+        let mut is_broken = false;
+        let transfer = poll_fn(|cx| {
             flow.poll_send(shared, cx, |cx, room| {
+                // These bytes arrived together with the node's answer, so they come first.
                 if !first.is_empty() {
                     let len = first.len().min(room.len());
                     first.copy_to_slice(&mut room[..len]);
@@ -153,16 +155,17 @@ async fn down(
                 }
                 let mut room = ReadBuf::new(room);
                 Pin::new(&mut *receive).poll_read(cx, &mut room).map(|read| {
-                    broken |= read.is_err();
+                    is_broken |= read.is_err();
                     room.filled().len()
                 })
             })
         });
-        let moved = moved.await?;
-        if broken {
+        let len = transfer.await?;
+
+        if is_broken {
             return Err(Aborted);
         }
-        if moved == 0 {
+        if len == 0 {
             flow.finish(shared);
             return Ok(());
         }

@@ -61,18 +61,25 @@ pub(super) fn receive(
     {
         return flow.put(shared, packet);
     }
+
+    // Flows that have ended are only removed here. If the table is still full, evict the flow that
+    // was used least recently.
     table.retain(|_, flow| !flow.packets.is_closed());
     if table.len() >= UDP_MAX {
-        let used = |flow: &UdpFlow| flow.state.used_ms.load(Ordering::Relaxed);
-        let oldest = table.iter().min_by_key(|(_, flow)| used(flow)).map(|(key, _)| *key);
-        oldest.map(|key| table.remove(&key));
+        let oldest =
+            table.iter().min_by_key(|(_, flow)| flow.state.used_ms.load(Ordering::Relaxed));
+        if let Some((&key, _)) = oldest {
+            table.remove(&key);
+        }
     }
+
     let (sender, packets) = mpsc::channel(WAITING_MAX);
     let state = Arc::new(FlowState::default());
     let flow = UdpFlow { packets: sender, state: Arc::clone(&state) };
     flow.put(shared, packet);
     table.insert(key, flow);
     drop(table);
+
     let flow = Flow { shared: Arc::clone(shared), key, packets, state };
     tasks.spawn(flow.serve(target));
 }
@@ -101,7 +108,7 @@ impl FlowState {
             let used = Duration::from_millis(self.used_ms.load(Ordering::Relaxed));
             let silent = shared.now().saturating_sub(used);
             match IDLE_TIMEOUT.checked_sub(silent) {
-                Some(left) if !left.is_zero() => tokio::time::sleep(left).await,
+                Some(remaining) if !remaining.is_zero() => tokio::time::sleep(remaining).await,
                 _ => return,
             }
         }
@@ -119,6 +126,7 @@ impl Flow {
             Ok((reader, writer)) => self.carry(reader, writer).await,
             Err(refused) => Some(refused),
         };
+
         match refused {
             Some(Refused::Reset) => self.refuse(Unreachable::Port).await,
             Some(Refused::Unreachable) => self.refuse(Unreachable::Host).await,
@@ -144,6 +152,7 @@ impl Flow {
                 }
             }
         };
+
         let down = async {
             loop {
                 match reader.next().await {
@@ -156,6 +165,7 @@ impl Flow {
                 }
             }
         };
+
         tokio::select! {
             refused = down => refused,
             () = up => None,

@@ -21,9 +21,11 @@ pub(super) fn add(root: &Path, setup: &ProcessSetup) -> io::Result<()> {
             make_node(&path, FileType::CharacterDevice, makedev(node.major, node.minor))?;
         }
     }
+
     if setup.driver_files.is_empty() {
         return Ok(());
     }
+
     let driver = root.join(&DRIVER[1..]);
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
     mount("tmpfs", &driver, "tmpfs", flags, "mode=755,size=1m")?;
@@ -31,9 +33,11 @@ pub(super) fn add(root: &Path, setup: &ProcessSetup) -> io::Result<()> {
         let target = driver.join(&file.name);
         fs::create_dir_all(target.parent().unwrap_or(&driver))?;
         File::create(&target)?;
+        // A bind mount ignores flags, so it takes a remount to make it read-only.
         mount_bind(OsStr::from_bytes(&file.source), &target)?;
         mount_remount(&target, flags | MountFlags::BIND | MountFlags::RDONLY, "")?;
     }
+
     for file in &setup.driver_files {
         let target = driver.join(&file.name);
         for link in file.links.iter().map(|it| target.with_file_name(it)).filter(|it| !it.exists())

@@ -17,8 +17,8 @@ use super::context;
 /// Creates a user namespace that maps the ids from `first`. `proc` must be this pid namespace's
 /// procfs.
 pub(super) fn namespace(proc: &Path, first: u32) -> io::Result<OwnedFd> {
-    let holder = Holder::start()?;
-    let folder = proc.join(holder.0.as_raw_nonzero().to_string());
+    let keeper = Keeper::start()?;
+    let folder = proc.join(keeper.0.as_raw_nonzero().to_string());
     for map in ["uid_map", "gid_map"] {
         fs::write(folder.join(map), format!("0 {first} {IDS}\n"))
             .map_err(context("cannot map ids"))?;
@@ -28,14 +28,15 @@ pub(super) fn namespace(proc: &Path, first: u32) -> io::Result<OwnedFd> {
 }
 
 /// A child process that keeps a user namespace alive until it has been opened.
-struct Holder(Pid);
+struct Keeper(Pid);
 
-impl Holder {
+impl Keeper {
     fn start() -> io::Result<Self> {
         // `struct clone_args` up to tls: flags, pidfd, child_tid, parent_tid, exit_signal, ….
         let mut args = [0u64; 8];
         args[0] = u64::from(libc::CLONE_NEWUSER.cast_unsigned());
         args[4] = u64::from(libc::SIGCHLD.cast_unsigned());
+
         // SAFETY: without CLONE_VM this is fork(2); the child makes no call but pause(2).
         let pid = unsafe { libc::syscall(libc::SYS_clone3, args.as_mut_ptr(), size_of_val(&args)) };
         if pid == 0 {
@@ -44,6 +45,7 @@ impl Holder {
                 unsafe { libc::pause() };
             }
         }
+
         let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
         pid.filter(|pid| pid.as_raw_nonzero().get() > 0)
             .map(Self)
@@ -51,7 +53,7 @@ impl Holder {
     }
 }
 
-impl Drop for Holder {
+impl Drop for Keeper {
     fn drop(&mut self) {
         let _ = rustix::process::kill_process(self.0, Signal::KILL);
         let _ = rustix::process::waitpid(Some(self.0), WaitOptions::empty());

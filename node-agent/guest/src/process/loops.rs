@@ -40,6 +40,7 @@ fn configure(file: &File, offset: u64, size: u64, flags: u32) -> io::Result<Loop
     const LOOP_CONFIGURE: libc::Ioctl = 0x4c0a;
     let writable = flags & READ_ONLY == 0;
     let control = OpenOptions::new().read(true).write(true).open("/dev/loop-control")?;
+
     // `struct loop_config`: fd, block_size, then `struct loop_info64`, whose offset is at word 6,
     // whose size is at word 8 and whose flags are at word 13.
     let mut config = [0u32; 76];
@@ -49,6 +50,7 @@ fn configure(file: &File, offset: u64, size: u64, flags: u32) -> io::Result<Loop
     config[2 + 8] = u32::try_from(size & 0xffff_ffff).map_err(io::Error::other)?;
     config[2 + 9] = u32::try_from(size >> 32).map_err(io::Error::other)?;
     config[2 + 13] = AUTOCLEAR | flags;
+
     for _ in 0..TRIES_MAX {
         // SAFETY: takes no argument.
         let number = unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE) };
@@ -57,12 +59,15 @@ fn configure(file: &File, offset: u64, size: u64, flags: u32) -> io::Result<Loop
         }
         let path = PathBuf::from(format!("/dev/loop{number}"));
         let device = OpenOptions::new().read(true).write(writable).open(&path)?;
+
         // SAFETY: the struct is as long as the kernel's.
-        let set = unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CONFIGURE, config.as_ptr()) };
-        match io::Error::last_os_error() {
-            _ if set == 0 => return Ok(Loop { path, _device: device }),
-            error if error.raw_os_error() == Some(libc::EBUSY) => {}
-            error => return Err(error),
+        let result = unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CONFIGURE, config.as_ptr()) };
+        let error = io::Error::last_os_error();
+        if result == 0 {
+            return Ok(Loop { path, _device: device });
+        }
+        if error.raw_os_error() != Some(libc::EBUSY) {
+            return Err(error);
         }
     }
     Err(io::Error::other("no loop device is free"))

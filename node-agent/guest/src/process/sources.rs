@@ -48,20 +48,17 @@ enum Source {
 
 impl Sources {
     pub(super) fn open(setup: &ProcessSetup) -> io::Result<Self> {
-        let open = |path: &Vec<u8>, writable: bool| {
-            let path = Path::new(std::ffi::OsStr::from_bytes(path));
-            open(path, writable).map_err(|error| {
-                io::Error::new(error.kind(), format!("{}: {error}", path.display()))
-            })
-        };
-        let layers = setup.layers.iter().map(|path| open(path, false)).collect::<Result<_, _>>()?;
-        let repairer = setup.first_id.filter(|_| setup.repair_disk);
+        let layers =
+            setup.layers.iter().map(|path| Source::open(path, false)).collect::<Result<_, _>>()?;
+        let repairer = if setup.repair_disk { setup.first_id } else { None };
+
         let list = Path::new(std::ffi::OsStr::from_bytes(&setup.place)).join(NAMED_DISKS);
         let named = match std::fs::read(list) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             bytes => GuestConfigure::decode(&bytes?[..])?.disks,
         };
-        Ok(Self { layers, upper: open(&setup.upper, true)?, named, repairer })
+
+        Ok(Self { layers, upper: Source::open(&setup.upper, true)?, named, repairer })
     }
 
     /// Mounts each layer under its index, the writable disk as `upper`, and the named disks in
@@ -70,6 +67,7 @@ impl Sources {
         for (index, layer) in self.layers.iter().enumerate() {
             layer.mount("squashfs", &folder.join(index.to_string()), users)?;
         }
+
         let upper = folder.join("upper");
         let mut named = Vec::new();
         if let Source::Image(file) = &self.upper {
@@ -78,26 +76,33 @@ impl Sources {
                 let path = folder.join(named_disks::prepared_name(number));
                 named.push((device.map_err(context("loop device"))?, path));
             }
+
+            // A repair needs the devices instead of mounts.
             if let Some(owner) = self.repairer {
                 let own = loops::attach(file, true).map_err(context("loop device"))?;
                 let mut all = named.into_iter().chain([(own, upper)]);
                 return all.try_for_each(|(device, path)| provide_device(device, &path, owner));
             }
+
             disk_check::record(Condition::read(file, 0)?);
             named_disks::check(file, &self.named)?;
         }
-        let is_damaged = || disk_check::fault() == DiskFault::Damaged;
+
         if is_damaged() {
             return Ok(());
         }
-        let mounted = self.upper.mount("ext4", &upper, users).and_then(|()| {
+        let result = self.upper.mount("ext4", &upper, users).and_then(|()| {
             named.iter().try_for_each(|(device, path)| {
                 std::fs::create_dir(path)?;
                 mount_device("ext4", device, path, users)
             })
         });
-        if is_damaged() { Ok(()) } else { mounted }
+        if is_damaged() { Ok(()) } else { result }
     }
+}
+
+fn is_damaged() -> bool {
+    disk_check::fault() == DiskFault::Damaged
 }
 
 /// Creates a block device for a disk at `path`, which lasts as long as this process.
@@ -113,6 +118,7 @@ fn open(path: &Path, writable: bool) -> io::Result<Source> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         return Ok(Source::Folder(rustix::fs::open(path, flags, Mode::empty())?));
     }
+
     let file = OpenOptions::new().read(true).write(writable).open(path)?;
     let poll = Poll::new(LOCK_TIMEOUT, LOCK_POLL_INTERVAL);
     while writable && flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
@@ -124,6 +130,13 @@ fn open(path: &Path, writable: bool) -> io::Result<Source> {
 }
 
 impl Source {
+    /// Opens a source. An error names its path.
+    fn open(path: &[u8], writable: bool) -> io::Result<Self> {
+        let path = Path::new(std::ffi::OsStr::from_bytes(path));
+        open(path, writable)
+            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+    }
+
     fn mount(&self, kind: &'static str, at: &Path, users: Option<&OwnedFd>) -> io::Result<()> {
         std::fs::create_dir(at)?;
         let writable = kind == "ext4";
@@ -148,7 +161,8 @@ fn mount_device(
     at: &Path,
     users: Option<&OwnedFd>,
 ) -> io::Result<()> {
-    let mount = mount_image(kind, &device.path, kind == "ext4")?;
+    let mount = mount_image(kind, &device.path, kind == "ext4")
+        .map_err(|error| io::Error::other(format!("cannot mount {kind}: {error}")))?;
     if let Some(users) = users {
         ids::map_mount(mount.as_fd(), users).map_err(|error| {
             io::Error::new(
@@ -157,28 +171,30 @@ fn mount_device(
             )
         })?;
     }
+
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
     rustix::mount::move_mount(&mount, "", CWD, at, flags).map_err(context("cannot attach a disk"))
 }
 
 /// Creates a detached mount of a device.
-fn mount_image(kind: &'static str, device: &Path, writable: bool) -> io::Result<OwnedFd> {
-    let failed = |error: Errno| io::Error::other(format!("cannot mount {kind}: {error}"));
-    let fs = rustix::mount::fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC).map_err(failed)?;
-    rustix::mount::fsconfig_set_string(&fs, "source", device).map_err(failed)?;
+fn mount_image(kind: &'static str, device: &Path, writable: bool) -> Result<OwnedFd, Errno> {
+    let fs = rustix::mount::fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC)?;
+    rustix::mount::fsconfig_set_string(&fs, "source", device)?;
+
     let mut attributes = MountAttrFlags::MOUNT_ATTR_NODEV;
     if writable {
         // As in a VM, initialise inode tables on demand.
-        rustix::mount::fsconfig_set_flag(&fs, "noinit_itable").map_err(failed)?;
+        rustix::mount::fsconfig_set_flag(&fs, "noinit_itable")?;
         attributes |= MountAttrFlags::MOUNT_ATTR_NOATIME;
     } else {
-        rustix::mount::fsconfig_set_flag(&fs, "ro").map_err(failed)?;
+        rustix::mount::fsconfig_set_flag(&fs, "ro")?;
         attributes |= MountAttrFlags::MOUNT_ATTR_RDONLY;
     }
+
     let created = rustix::mount::fsconfig_create(&fs);
     if writable && matches!(created, Err(Errno::UCLEAN | Errno::BADMSG | Errno::INVAL)) {
         disk_check::record(Condition::Damaged);
     }
-    created.map_err(failed)?;
-    rustix::mount::fsmount(&fs, FsMountFlags::FSMOUNT_CLOEXEC, attributes).map_err(failed)
+    created?;
+    rustix::mount::fsmount(&fs, FsMountFlags::FSMOUNT_CLOEXEC, attributes)
 }

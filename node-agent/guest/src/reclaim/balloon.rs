@@ -20,7 +20,7 @@ const BALLOON: &str = "0x0005";
 
 static IS_SUSPENDED: AtomicBool = AtomicBool::new(false);
 static IS_CLONE: AtomicBool = AtomicBool::new(false);
-/// Held while the driver is bound or unbound.
+/// Locked while the driver is bound or unbound.
 static BINDING: Mutex<()> = Mutex::new(());
 
 /// Binds the driver if that is allowed, and returns whether free pages are reported. Blocks.
@@ -29,6 +29,7 @@ pub(super) fn attach() -> io::Result<bool> {
     if IS_SUSPENDED.load(SeqCst) || IS_CLONE.load(SeqCst) {
         return Ok(false);
     }
+
     let Some(device) = device()? else { return Ok(false) };
     if !Path::new(DRIVER).exists() {
         containers::load_module(MODULE, c"")?;

@@ -33,10 +33,6 @@ struct Usage {
 
 impl Usage {
     fn measure() -> io::Result<Self> {
-        let used_by = |path: &PathBuf| {
-            let counts = rustix::fs::statvfs(path).ok()?;
-            Some(counts.f_blocks.saturating_sub(counts.f_bfree) * counts.f_frsize)
-        };
         // The other file systems are parts of the same device.
         let device = fs::metadata(root::UPPER)?.dev();
         let major = rustix::fs::major(device);
@@ -44,7 +40,12 @@ impl Usage {
         let counters = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat"))?;
         let sectors = counters.split_whitespace().nth(6).and_then(|text| text.parse::<u64>().ok());
         let written = sectors.ok_or(io::ErrorKind::InvalidData)? * SECTOR_BYTES;
-        Ok(Self { used: mount_points().iter().filter_map(used_by).sum(), written })
+
+        let mut used = 0;
+        for counts in mount_points().iter().flat_map(rustix::fs::statvfs) {
+            used += counts.f_blocks.saturating_sub(counts.f_bfree) * counts.f_frsize;
+        }
+        Ok(Self { used, written })
     }
 
     /// Returns an upper bound on the bytes that have become free on the disk since `earlier`.
@@ -67,9 +68,11 @@ pub(crate) async fn if_due() {
         if now.garbage_since(earlier) < GARBAGE_MIN {
             return Ok(());
         }
+
         *baseline = Some(now);
         mount_points().iter().flat_map(File::open).try_for_each(|root| trim(&root))
     });
+
     // A disk that cannot be trimmed only stays larger.
     let _ = tokio::time::timeout(WAIT_TIMEOUT, trim).await;
 }

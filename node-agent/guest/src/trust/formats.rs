@@ -39,19 +39,19 @@ pub(super) fn der_sequence(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// Returns the version 3 certificates in a JKS file or an unencrypted PKCS #12 file. Both formats
 /// embed them as plain DER.
 pub(super) fn embedded_certificates(mut store: &[u8]) -> Vec<&[u8]> {
-    let mut found = Vec::new();
+    let mut certificates = Vec::new();
     while !store.is_empty() {
         if let [SEQUENCE, 0x82, _, _, SEQUENCE, 0x82, _, _, EXPLICIT, 3, 2, 1, 2, ..]
         | [SEQUENCE, 0x82, _, _, SEQUENCE, 0x81, _, EXPLICIT, 3, 2, 1, 2, ..] = store
             && let Some((certificate, rest)) = split_der(store)
         {
-            found.push(certificate);
+            certificates.push(certificate);
             store = rest;
         } else {
             store = &store[1..];
         }
     }
-    found
+    certificates
 }
 
 pub(super) fn is_pem(text: &[u8]) -> bool {
@@ -71,19 +71,19 @@ pub(super) fn pem<'a>(certificates: impl IntoIterator<Item = &'a [u8]>) -> Vec<u
 /// Returns the certificates in PEM text. A damaged one is skipped, because Java would reject the
 /// whole store.
 pub(super) fn from_pem(text: &[u8]) -> Vec<Vec<u8>> {
-    let decode = |block: &str| {
-        let encoded: String = block.split_once(END)?.0.split_ascii_whitespace().collect();
-        let der = STANDARD.decode(encoded).ok()?;
-        split_der(&der)?.1.is_empty().then_some(der)
-    };
-    String::from_utf8_lossy(text).split(BEGIN).skip(1).filter_map(decode).collect()
+    String::from_utf8_lossy(text).split(BEGIN).skip(1).filter_map(decode_block).collect()
+}
+
+/// Decodes the text after a `BEGIN` line, if it is exactly one certificate.
+fn decode_block(block: &str) -> Option<Vec<u8>> {
+    let encoded: String = block.split_once(END)?.0.split_ascii_whitespace().collect();
+    let der = STANDARD.decode(encoded).ok()?;
+    let (_, rest) = split_der(&der)?;
+    rest.is_empty().then_some(der)
 }
 
 /// Returns a PKCS #12 trust store without encryption or a MAC, which Java opens with any password.
 pub(super) fn pkcs12(certificates: &[&[u8]]) -> Vec<u8> {
-    let typed = |oid: &[u8], tag: u8, value: &[u8]| [der(OID, oid), der(tag, value)].concat();
-    let wrapped =
-        |oid: &[u8], bytes: &[u8]| der(SEQUENCE, &typed(oid, EXPLICIT, &der(OCTET_STRING, bytes)));
     let mut bags = Vec::new();
     for (index, certificate) in certificates.iter().enumerate() {
         let alias: Vec<u8> = format!("root-{index}").bytes().flat_map(|byte| [0, byte]).collect();
@@ -94,9 +94,20 @@ pub(super) fn pkcs12(certificates: &[&[u8]]) -> Vec<u8> {
         let bag = typed(CERT_BAG, EXPLICIT, &wrapped(X509_CERTIFICATE, certificate));
         bags.extend(der(SEQUENCE, &[bag, der(SET, &attributes.concat())].concat()));
     }
+
     let safe = der(SEQUENCE, &wrapped(DATA, &der(SEQUENCE, &bags)));
     let version = vec![2, 1, 3];
     der(SEQUENCE, &[version, wrapped(DATA, &safe)].concat())
+}
+
+/// Encodes an object identifier, followed by a value of that type.
+fn typed(oid: &[u8], tag: u8, value: &[u8]) -> Vec<u8> {
+    [der(OID, oid), der(tag, value)].concat()
+}
+
+/// Encodes bytes as an octet string in a sequence that names their type.
+fn wrapped(oid: &[u8], bytes: &[u8]) -> Vec<u8> {
+    der(SEQUENCE, &typed(oid, EXPLICIT, &der(OCTET_STRING, bytes)))
 }
 
 fn der(tag: u8, content: &[u8]) -> Vec<u8> {

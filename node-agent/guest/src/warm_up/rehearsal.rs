@@ -28,16 +28,16 @@ const LINK_BUFFER_BYTES: usize = 64 << 10;
 
 /// Rehearses with the configuration on standard input.
 pub fn run() -> ExitCode {
-    let done = isolate().and_then(|()| {
+    let result = isolate().and_then(|()| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let done = runtime.block_on(Box::pin(rehearse()));
+        let result = runtime.block_on(Box::pin(rehearse()));
         runtime.shutdown_background();
-        done
+        result
     });
-    if let Err(error) = &done {
+    if let Err(error) = &result {
         let _ = write!(io::stderr(), "{error}");
     }
-    ExitCode::from(u8::from(done.is_err()))
+    ExitCode::from(u8::from(result.is_err()))
 }
 
 fn isolate() -> io::Result<()> {
@@ -60,11 +60,12 @@ async fn rehearse() -> io::Result<()> {
         git: Some(v1::GitIdentity::default()),
         ..v1::GuestConfigure::decode(request.as_slice())?
     };
+
     let services = configure(&request, None, Kernel::Own).await;
     let services = Arc::new(services.map_err(|refusal| io::Error::other(refusal.message))?);
-    let used = use_sandbox(Arc::clone(&services)).await;
+    let result = use_sandbox(Arc::clone(&services)).await;
     services.execs.workload().end(Duration::ZERO).await;
-    used
+    result
 }
 
 /// Probes the sandbox, runs a command and scans the folder, over a guest link within this process.
@@ -82,6 +83,7 @@ async fn use_sandbox(services: Arc<Services>) -> io::Result<()> {
             tokio::spawn(async move { serve(&services, receive, send).await });
         }
     });
+
     exchange(&link, Kind::Ping(v1::PingOpen { guest: true }), &[], FrameKind::Pong as u8).await?;
 
     // Without a shell to start, this program prints one line and exits.
@@ -120,6 +122,7 @@ async fn exchange(link: &MuxHandle, kind: Kind, requests: &[Frame], last: u8) ->
     for request in requests {
         writer.send(request).await?;
     }
+
     while let Some(frame) = reader.next().await? {
         if frame.kind == last {
             return Ok(());

@@ -106,12 +106,14 @@ impl Cgroups {
         for path in [base.join("init"), workload.clone()] {
             make_folder(&path)?;
         }
+
         if kernel == Kernel::Shared {
             // Only the real root cgroup may have both processes and child controllers.
             let agents = base.join("agent");
             make_folder(&agents)?;
             fs::write(agents.join("cgroup.procs"), "0")?;
         }
+
         let memory = match kernel {
             Kernel::Shared if !has_controllers(base) => memory_v1(),
             Kernel::Own | Kernel::Shared => {
@@ -150,9 +152,11 @@ impl Cgroups {
                 FreezeReason::Save => reasons.saves += 1,
             }
         }
+
         // Undo the freeze on error or cancellation.
         let mut guard = Thaw { cgroups: self, reason, armed: true };
         fs::write(self.workload().join(FREEZE), "1")?;
+
         let poll = Poll::new(FREEZE_TIMEOUT, FREEZE_POLL_INTERVAL);
         loop {
             let events = fs::read_to_string(self.workload().join("cgroup.events"))?;
@@ -175,10 +179,9 @@ impl Cgroups {
             FreezeReason::Fork => reasons.fork = false,
             FreezeReason::Save => reasons.saves = reasons.saves.saturating_sub(1),
         }
-        match reasons.fork || reasons.saves > 0 {
-            true => Ok(()),
-            false => fs::write(self.workload().join(FREEZE), "0"),
-        }
+
+        let stays_frozen = reasons.fork || reasons.saves > 0;
+        if stays_frozen { Ok(()) } else { fs::write(self.workload().join(FREEZE), "0") }
     }
 
     fn reasons(&self) -> parking_lot::MutexGuard<'_, FreezeReasons> {
@@ -191,6 +194,7 @@ impl Cgroups {
         self.sweep();
         let path = self.workload().join(name);
         fs::create_dir(&path)?;
+
         let limit = self.limits.memory;
         let memory = self.memory;
         let mut cgroup = ExecCgroup { path, limit, memory, before: 0 };
@@ -205,7 +209,7 @@ impl Cgroups {
     fn sweep(&self) {
         // Remove only marked cgroups, never one that a child is about to be cloned into.
         for path in self.exec_paths() {
-            if fs::read(path.join(ENDED_MARK)).is_ok_and(|value| value == b"0\n") {
+            if has_ended(&path) {
                 let _ = fs::remove_dir(path);
             }
         }
@@ -213,13 +217,12 @@ impl Cgroups {
 
     /// Returns the names of the cgroups of ended execs that still have processes.
     pub(crate) fn left_behind(&self) -> Vec<String> {
-        let is_left = |path: &PathBuf| {
-            fs::read(path.join(ENDED_MARK)).is_ok_and(|value| value == b"0\n")
+        let abandoned = self.exec_paths().into_iter().filter(|path| {
+            has_ended(path)
                 && fs::read_to_string(path.join("cgroup.events"))
                     .is_ok_and(|events| events.contains("populated 1"))
-        };
-        let left = self.exec_paths().into_iter().filter(is_left);
-        left.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).collect()
+        });
+        abandoned.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).collect()
     }
 
     fn exec_paths(&self) -> Vec<PathBuf> {
@@ -248,16 +251,23 @@ impl Cgroups {
             signal_members(&path, signal);
             return Ok(());
         }
+
         match fs::write(path.join("cgroup.kill"), "1") {
             // The cgroup is removed with its last process.
             Err(_) if !path.exists() => return Ok(()),
             written => written?,
         }
-        match is_empty_within(&path, KILL_TIMEOUT).await {
-            true => Ok(()),
-            false => Err(io::Error::other("a process is blocked in the kernel, and exits later")),
+        if is_empty_within(&path, KILL_TIMEOUT).await {
+            Ok(())
+        } else {
+            Err(io::Error::other("a process is blocked in the kernel, and exits later"))
         }
     }
+}
+
+/// Returns whether a cgroup is marked as that of an ended exec.
+fn has_ended(cgroup: &Path) -> bool {
+    fs::read(cgroup.join(ENDED_MARK)).is_ok_and(|value| value == b"0\n")
 }
 
 /// Signals each process of a cgroup.

@@ -51,9 +51,15 @@ impl Init {
     /// Starts the init in new namespaces on the root file system mounted at `root`.
     pub(crate) async fn start(root: &Path, cgroup: PathBuf) -> io::Result<Self> {
         let spare = SPARE.lock().take();
-        let (init, mut socket) = spare.map_or_else(|| Self::spawn(root, &cgroup), Ok)?;
+        let (init, mut socket) = match spare {
+            Some(spare) => spare,
+            None => Self::spawn(root, &cgroup)?,
+        };
+
+        // The byte tells the init that the root is mounted.
         socket.write_all(&[0])?;
         socket.set_nonblocking(true)?;
+
         let mut message = String::new();
         let mut socket = AsyncReadExt::take(tokio::net::UnixStream::from_std(socket)?, 4096);
         let read = tokio::time::timeout(READY_TIMEOUT, socket.read_to_string(&mut message));
@@ -95,10 +101,12 @@ impl Init {
 }
 
 fn clone_init(root: &Path, socket: &OwnedFd) -> io::Result<(Pid, OwnedFd)> {
+    // Everything is allocated beforehand, because the child may only make system calls.
     let name = CString::new(INIT_NAME)?;
     let root = CString::new(root.as_os_str().as_bytes())?;
     let argv = [name.as_ptr(), root.as_ptr(), ptr::null()];
     let env = [ptr::null()];
+
     let mut pidfd: RawFd = -1;
     let namespaces = libc::CLONE_NEWPID | libc::CLONE_NEWIPC;
     // `struct clone_args` up to tls: flags, pidfd, child_tid, parent_tid, exit_signal, stack, ….
@@ -106,6 +114,7 @@ fn clone_init(root: &Path, socket: &OwnedFd) -> io::Result<(Pid, OwnedFd)> {
     args[0] = u64::from((libc::CLONE_PIDFD | namespaces).cast_unsigned());
     args[1] = ptr::from_mut(&mut pidfd) as u64;
     args[4] = u64::from(libc::SIGCHLD.cast_unsigned());
+
     let fd = socket.as_raw_fd();
     // SAFETY: without CLONE_VM this is fork(2); the child only makes system calls. All pointers are
     // valid, the arrays end with NULL.
@@ -122,6 +131,7 @@ fn clone_init(root: &Path, socket: &OwnedFd) -> io::Result<(Pid, OwnedFd)> {
             libc::_exit(127);
         }
     }
+
     if pid < 0 {
         return Err(io::Error::last_os_error());
     }
@@ -135,6 +145,7 @@ fn clone_init(root: &Path, socket: &OwnedFd) -> io::Result<(Pid, OwnedFd)> {
 pub fn run_init(root: &Path) -> io::Result<()> {
     // SAFETY: `clone_init` has put the socket there, and nothing else owns it.
     let mut socket = unsafe { UnixStream::from_raw_fd(READY_FD) };
+
     // The name that `ps` shows in the sandbox.
     rustix::thread::set_name(c"towline-init")?;
     socket.read_exact(&mut [0])?;
@@ -149,21 +160,25 @@ pub fn run_init(root: &Path) -> io::Result<()> {
     reap_for_ever()
 }
 
+/// Returns a function that prefixes an error with the step that failed.
+fn step(what: &'static str) -> impl Fn(rustix::io::Errno) -> io::Error {
+    move |error| io::Error::other(format!("{what}: {error}"))
+}
+
 fn enter_root(root: &Path) -> io::Result<()> {
-    let step = |what: &'static str| {
-        move |error: rustix::io::Errno| io::Error::other(format!("{what}: {error}"))
-    };
     // These namespaces start as copies, so they are created once the mounts and hostname are set.
     // SAFETY: the descriptor table is not unshared.
     unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNS | UnshareFlags::NEWUTS) }
         .map_err(step("cannot create namespaces"))?;
     rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
         .map_err(step("cannot make mounts private"))?;
+
     rustix::process::chdir(root).map_err(step("cannot enter the sandbox's root"))?;
     // The initramfs does not support pivot_root, so mount over it.
     rustix::mount::mount_move(".", "/").map_err(step("cannot move the sandbox's root"))?;
     rustix::process::chroot(".").map_err(step("cannot change to the sandbox's root"))?;
     rustix::process::chdir("/").map_err(step("cannot enter the sandbox's root"))?;
+
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     rustix::mount::mount("proc", "/proc", "proc", flags, c"")
         .map_err(step("cannot mount the workload's /proc"))?;

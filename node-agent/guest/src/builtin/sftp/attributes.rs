@@ -11,16 +11,20 @@ use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 
 /// Returns a file's attributes. The library's own conversion marks special files as regular.
 pub(super) fn of(metadata: &Metadata) -> FileAttributes {
-    let seconds = |time: i64| Some(u32::try_from(time.max(0)).unwrap_or(u32::MAX));
     FileAttributes {
         size: Some(metadata.len()),
         uid: Some(metadata.uid()),
         gid: Some(metadata.gid()),
         permissions: Some(metadata.mode()),
-        atime: seconds(metadata.atime()),
-        mtime: seconds(metadata.mtime()),
+        atime: Some(clamp_seconds(metadata.atime())),
+        mtime: Some(clamp_seconds(metadata.mtime())),
         ..FileAttributes::default()
     }
+}
+
+/// Limits a Unix time to the 32 unsigned bits that the protocol has for it.
+fn clamp_seconds(time: i64) -> u32 {
+    u32::try_from(time.max(0)).unwrap_or(u32::MAX)
 }
 
 /// Returns a directory entry, with its line for `ls -l`.
@@ -48,8 +52,10 @@ pub(super) fn set(path: &Path, attrs: &FileAttributes) -> io::Result<()> {
         fs::set_permissions(path, Permissions::from_mode(mode & 0o7777))?;
     }
     if let (Some(accessed), Some(modified)) = (attrs.atime, attrs.mtime) {
-        let time = |seconds: u32| Timespec { tv_sec: seconds.into(), tv_nsec: 0 };
-        let times = Timestamps { last_access: time(accessed), last_modification: time(modified) };
+        let times = Timestamps {
+            last_access: Timespec { tv_sec: accessed.into(), tv_nsec: 0 },
+            last_modification: Timespec { tv_sec: modified.into(), tv_nsec: 0 },
+        };
         rustix::fs::utimensat(CWD, path, &times, AtFlags::empty())?;
     }
     Ok(())

@@ -23,9 +23,15 @@ pub(super) fn supported() -> HashMap<String, String> {
         .into()
 }
 
+fn malformed<E>(_: E) -> Failed {
+    Failed(StatusCode::BadMessage.into())
+}
+
+fn reply(id: u32, data: &[u8]) -> Packet {
+    Packet::ExtendedReply(ExtendedReply { id, data: data.to_vec() })
+}
+
 pub(super) fn serve(server: &Server, id: u32, request: &str, mut data: Bytes) -> Reply<Packet> {
-    let malformed = |_| Failed(StatusCode::BadMessage.into());
-    let reply = |data: Bytes| Packet::ExtendedReply(ExtendedReply { id, data: data.to_vec() });
     match request {
         POSIX_RENAME | HARDLINK => {
             let paths: HardlinkExtension = from_bytes(&mut data).map_err(malformed)?;
@@ -47,28 +53,29 @@ pub(super) fn serve(server: &Server, id: u32, request: &str, mut data: Bytes) ->
                 max_write_len: DATA_MAX.into(),
                 max_open_handles: HANDLES_MAX as u64,
             };
-            return to_bytes(&limits).map(reply).map_err(malformed);
+            return Ok(reply(id, &to_bytes(&limits).map_err(malformed)?));
         }
         STATVFS => {
             let StatvfsExtension { path } = from_bytes(&mut data).map_err(malformed)?;
-            let found = rustix::fs::statvfs(exact(&path)?).map_err(io::Error::from)?;
+            let stats = rustix::fs::statvfs(exact(&path)?).map_err(io::Error::from)?;
             let usage = Statvfs {
-                block_size: found.f_bsize,
-                fragment_size: found.f_frsize,
-                blocks: found.f_blocks,
-                blocks_free: found.f_bfree,
-                blocks_avail: found.f_bavail,
-                inodes: found.f_files,
-                inodes_free: found.f_ffree,
-                inodes_avail: found.f_favail,
-                fs_id: found.f_fsid,
+                block_size: stats.f_bsize,
+                fragment_size: stats.f_frsize,
+                blocks: stats.f_blocks,
+                blocks_free: stats.f_bfree,
+                blocks_avail: stats.f_bavail,
+                inodes: stats.f_files,
+                inodes_free: stats.f_ffree,
+                inodes_avail: stats.f_favail,
+                fs_id: stats.f_fsid,
                 // The protocol defines only the bits for read-only and nosuid, as Linux does.
-                flags: found.f_flag.bits() & 0b11,
-                name_max: found.f_namemax,
+                flags: stats.f_flag.bits() & 0b11,
+                name_max: stats.f_namemax,
             };
-            return to_bytes(&usage).map(reply).map_err(malformed);
+            return Ok(reply(id, &to_bytes(&usage).map_err(malformed)?));
         }
         _ => return Err(Failed(StatusCode::OpUnsupported.into())),
     }
+
     Ok(Packet::Status(ok(id)))
 }

@@ -103,7 +103,8 @@ pub(super) fn run(
         0 => return execute(program, arguments),
         _ => {}
     }
-    let mut known = HashSet::new();
+
+    let mut tracees = HashSet::new();
     loop {
         let mut status = 0;
         // SAFETY: `status` is valid during the call.
@@ -111,18 +112,24 @@ pub(super) fn run(
         if pid < 0 {
             return Err(io::Error::last_os_error());
         }
+
+        // A process has ended. Only the end of the command itself ends the trace.
         if !libc::WIFSTOPPED(status) {
-            known.remove(&pid);
-            match (pid == child, libc::WIFEXITED(status)) {
-                (true, true) => return Ok(libc::WEXITSTATUS(status)),
-                (true, false) => return Ok(128 + libc::WTERMSIG(status)),
-                (false, _) => continue,
+            tracees.remove(&pid);
+            if pid != child {
+                continue;
             }
+            return Ok(if libc::WIFEXITED(status) {
+                libc::WEXITSTATUS(status)
+            } else {
+                128 + libc::WTERMSIG(status)
+            });
         }
+
         let signal = libc::WSTOPSIG(status);
         let event = status >> 16;
         // Each new tracee starts with a SIGSTOP, which must not be delivered.
-        let is_new = signal == libc::SIGSTOP && known.insert(pid);
+        let is_new = signal == libc::SIGSTOP && tracees.insert(pid);
         if is_new && pid == child {
             let options = libc::PTRACE_O_TRACESECCOMP
                 | libc::PTRACE_O_TRACEFORK
@@ -132,9 +139,11 @@ pub(super) fn run(
                 | libc::PTRACE_O_EXITKILL;
             ptrace(libc::PTRACE_SETOPTIONS, pid, options)?;
         }
+
         if event == libc::PTRACE_EVENT_SECCOMP {
             report_call(pid, &mut report)?;
         }
+
         // The tracee may have been killed meanwhile.
         let _ = ptrace(libc::PTRACE_CONT, pid, if is_new || event != 0 { 0 } else { signal });
     }
@@ -152,11 +161,12 @@ fn execute(program: &OsStr, arguments: &[OsString]) -> io::Result<i32> {
     Ok(if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { CANNOT_EXECUTE })
 }
 
+/// Makes each system call that takes a path stop for the tracer.
 fn install_filter() -> io::Result<()> {
     const LOAD: u16 = 0x20;
     const JUMP_IF_EQUAL: u16 = 0x15;
     const RETURN: u16 = 0x06;
-    let instruction = |code, k, jf| libc::sock_filter { code, jt: 0, jf, k };
+
     // The call's number is at offset 0.
     let mut filter = vec![instruction(LOAD, 0, 0)];
     for (number, _) in CALLS.iter().chain(OLD_CALLS) {
@@ -164,6 +174,7 @@ fn install_filter() -> io::Result<()> {
         filter.push(instruction(RETURN, libc::SECCOMP_RET_TRACE, 0));
     }
     filter.push(instruction(RETURN, libc::SECCOMP_RET_ALLOW, 0));
+
     let len = u16::try_from(filter.len()).map_err(io::Error::other)?;
     let program = libc::sock_fprog { len, filter: filter.as_mut_ptr() };
     rustix::thread::set_no_new_privs(true)?;
@@ -174,6 +185,11 @@ fn install_filter() -> io::Result<()> {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
+}
+
+/// Returns a filter instruction that skips `skip_if_false` instructions if its test fails.
+fn instruction(code: u16, operand: u32, skip_if_false: u8) -> libc::sock_filter {
+    libc::sock_filter { code, jt: 0, jf: skip_if_false, k: operand }
 }
 
 fn report_call(
@@ -189,13 +205,16 @@ fn report_call(
     {
         return Ok(());
     }
+
     let call = CALLS.iter().chain(OLD_CALLS).find(|(number, _)| *number == info.number);
     let is_exec = [libc::SYS_execve, libc::SYS_execveat].contains(&info.number);
     for &position in call.map_or(&[][..], |call| call.1) {
         let directory = position.checked_sub(1).map(|before| info.arguments[before]);
         let Some(path) = read_path(pid, directory, info.arguments[position]) else { continue };
         // A file is created in a directory that must exist.
-        path.parent().map_or(Ok(()), |parent| report(pid, parent, false))?;
+        if let Some(parent) = path.parent() {
+            report(pid, parent, false)?;
+        }
         report(pid, &path, is_exec)?;
     }
     Ok(())
@@ -213,10 +232,12 @@ fn read_path(pid: i32, directory: Option<usize>, address: usize) -> Option<PathB
     if name.is_empty() {
         return None;
     }
+
     let path = Path::new(OsStr::from_bytes(name));
     if path.is_absolute() {
         return Some(path.to_owned());
     }
+
     // A descriptor is the low half of its argument.
     let descriptor = directory.and_then(|word| u32::try_from(word & 0xffff_ffff).ok());
     let link = match descriptor.map(u32::cast_signed) {

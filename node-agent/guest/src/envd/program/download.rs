@@ -17,29 +17,35 @@ use crate::envd::job::{Download, Head, Places};
 pub(super) fn send(places: &Places, request: &Download, mut socket: Socket<'_>) -> Result<()> {
     let path = places.resolve(&request.path)?;
     let failed = |error| cannot("read", &path, &error);
+
     // Opening a FIFO would block.
     let flags = libc::O_NONBLOCK | libc::O_NOCTTY;
     let mut file = File::options().read(true).custom_flags(flags).open(&path).map_err(failed)?;
     let size = regular(&path, &file.metadata().map_err(failed)?)?;
+
     let mut head = Head::default();
     let mut first = Vec::new();
     if let Some(range) = request.range {
-        let outside = || {
+        let Some((from, to)) = within(range, size) else {
             let message = format!("the range is outside the file's {size} bytes");
-            Error::new(StatusCode::RANGE_NOT_SATISFIABLE, message)
+            return Err(Error::new(StatusCode::RANGE_NOT_SATISFIABLE, message));
         };
-        let (from, to) = within(range, size).ok_or_else(outside)?;
         file.seek(SeekFrom::Start(from)).map_err(failed)?;
         head = Head { length: Some(to - from + 1), range: Some((from, to, size)) };
     } else {
-        // The size of a file in /proc or /sys is not its length.
+        // The size of a file in /proc or /sys is not its length, so read the first chunk to find
+        // out. The length stays unknown if that contradicts the size, or if the content is compressed.
         let len = (&file).take(CHUNK as u64).read_to_end(&mut first).map_err(failed)?;
         let length = if len < CHUNK { len as u64 } else { size };
-        head.length = Some(length).filter(|length| *length >= len as u64 && !request.gzip);
+        if length >= len as u64 && !request.gzip {
+            head.length = Some(length);
+        }
     }
+
     let content = first.as_slice().chain(file).take(head.length.unwrap_or(u64::MAX));
     let mut content = BufReader::with_capacity(CHUNK, content);
     socket.send(&serde_json::to_vec(&head).map_err(|error| failed(error.into()))?)?;
+
     if request.gzip {
         let mut encoder = GzEncoder::new(socket, Compression::fast());
         return io::copy(&mut content, &mut encoder)

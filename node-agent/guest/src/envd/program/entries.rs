@@ -34,17 +34,7 @@ pub(super) struct Entries {
 impl Entries {
     pub(super) fn new() -> Self {
         let files = File::open("/").map(|root| RootFiles::beneath(root.into())).unwrap_or_default();
-        let names = |path| {
-            let content = files.read(path).unwrap_or_default();
-            let entry = |line: &str| {
-                let mut fields = line.split(':');
-                let name = fields.next()?.to_owned();
-                Some((fields.nth(1)?.parse().ok()?, name))
-            };
-            // The first name of an id wins.
-            String::from_utf8_lossy(&content).lines().rev().filter_map(entry).collect()
-        };
-        Self { users: names("etc/passwd"), groups: names("etc/group") }
+        Self { users: read_names(&files, "etc/passwd"), groups: read_names(&files, "etc/group") }
     }
 
     /// Describes a file. A link has the type, the mode and the metadata of its target.
@@ -56,12 +46,10 @@ impl Entries {
             Some(target) if target.is_dir() => "FILE_TYPE_DIRECTORY",
             _ => "FILE_TYPE_UNSPECIFIED",
         };
-        let name = |names: &BTreeMap<u32, String>, id: u32| {
-            names.get(&id).cloned().unwrap_or_else(|| id.to_string())
-        };
         let seconds = u64::try_from(own.mtime()).unwrap_or(0).min(TIME_MAX);
         let time =
             UNIX_EPOCH + Duration::new(seconds, u32::try_from(own.mtime_nsec()).unwrap_or(0));
+
         let mut entry = json!({
             "name": file_name(path),
             "type": kind,
@@ -69,10 +57,11 @@ impl Entries {
             "size": own.len().to_string(),
             "mode": target.map_or(0, |target| target.mode() & 0o777),
             "permissions": permissions(own.mode()),
-            "owner": name(&self.users, own.uid()),
-            "group": name(&self.groups, own.gid()),
+        "owner": name_or_id(&self.users, own.uid()),
+        "group": name_or_id(&self.groups, own.gid()),
             "modifiedTime": humantime::format_rfc3339_nanos(time).to_string(),
         });
+
         if own.is_symlink() {
             let target = fs::canonicalize(path).or_else(|_| fs::read_link(path))?;
             entry["symlinkTarget"] = json!(target.to_string_lossy());
@@ -89,6 +78,7 @@ impl Entries {
     pub(super) fn list(&self, path: &Path, depth: u32) -> Result<String> {
         let top = children(path).map_err(|error| cannot("list", path, &error))?;
         let mut pending: Vec<_> = top.into_iter().rev().map(|child| (child, 1)).collect();
+
         let mut answer = r#"{"entries":["#.to_owned();
         while let Some(((child, is_directory), level)) = pending.pop() {
             let entry = match self.describe(&child) {
@@ -96,11 +86,15 @@ impl Entries {
                 Err(error) if level > 1 || error.kind() == ErrorKind::NotFound => continue,
                 Err(error) => return Err(cannot("list", path, &error)),
             };
-            answer.extend((!answer.ends_with('[')).then_some(','));
+
+            if !answer.ends_with('[') {
+                answer.push(',');
+            }
             answer += &entry.to_string();
             if answer.len() > LISTING_MAX {
                 return Err(Error::too_large("the listing at this depth", LISTING_MAX));
             }
+
             if is_directory && level < depth {
                 let inner = children(&child).unwrap_or_default();
                 pending.extend(inner.into_iter().rev().map(|child| (child, level + 1)));
@@ -110,11 +104,33 @@ impl Entries {
     }
 }
 
+/// Reads the names in /etc/passwd or /etc/group, by id. The first name of an id wins.
+fn read_names(files: &RootFiles, path: &str) -> BTreeMap<u32, String> {
+    let content = files.read(path).unwrap_or_default();
+
+    let mut names = BTreeMap::new();
+    for line in String::from_utf8_lossy(&content).lines() {
+        let mut fields = line.split(':');
+        if let Some(name) = fields.next()
+            && let Some(Ok(id)) = fields.nth(1).map(str::parse)
+        {
+            names.entry(id).or_insert_with(|| name.to_owned());
+        }
+    }
+    names
+}
+
+fn name_or_id(names: &BTreeMap<u32, String>, id: u32) -> String {
+    names.get(&id).cloned().unwrap_or_else(|| id.to_string())
+}
+
 /// Returns the sorted paths in a directory, and for each whether it is a directory.
 pub(super) fn children(path: &Path) -> io::Result<Vec<(PathBuf, bool)>> {
-    let child = |entry: fs::DirEntry| (entry.path(), entry.file_type().is_ok_and(|it| it.is_dir()));
-    let mut children =
-        fs::read_dir(path)?.map(|entry| entry.map(child)).collect::<io::Result<Vec<_>>>()?;
+    let mut children = Vec::new();
+    for entry in fs::read_dir(path)? {
+        let entry = entry?;
+        children.push((entry.path(), entry.file_type().is_ok_and(|kind| kind.is_dir())));
+    }
     children.sort_unstable();
     Ok(children)
 }
@@ -129,6 +145,7 @@ pub(super) fn metadata(path: &Path) -> Metadata {
     if !rustix::fs::listxattr_query(path).is_ok_and(|len| len > 0) {
         return metadata;
     }
+
     let mut names = vec![0; ATTRIBUTES_MAX];
     let mut value = vec![0; ATTRIBUTES_MAX];
     let len = rustix::fs::listxattr(path, &mut names[..]).unwrap_or(0);
@@ -147,22 +164,32 @@ pub(super) fn metadata(path: &Path) -> Metadata {
 
 /// Formats a mode as Go's `FileMode` does, which is the form that clients know.
 fn permissions(mode: u32) -> String {
-    let is = |kind| mode & libc::S_IFMT == kind;
-    let has = |bit| mode & bit != 0;
+    let kind = mode & libc::S_IFMT;
     let flags = [
-        ('d', is(libc::S_IFDIR)),
-        ('L', is(libc::S_IFLNK)),
-        ('D', is(libc::S_IFBLK) || is(libc::S_IFCHR)),
-        ('p', is(libc::S_IFIFO)),
-        ('S', is(libc::S_IFSOCK)),
-        ('u', has(libc::S_ISUID)),
-        ('g', has(libc::S_ISGID)),
-        ('c', is(libc::S_IFCHR)),
-        ('t', has(libc::S_ISVTX)),
+        ('d', kind == libc::S_IFDIR),
+        ('L', kind == libc::S_IFLNK),
+        ('D', kind == libc::S_IFBLK || kind == libc::S_IFCHR),
+        ('p', kind == libc::S_IFIFO),
+        ('S', kind == libc::S_IFSOCK),
+        ('u', mode & libc::S_ISUID != 0),
+        ('g', mode & libc::S_ISGID != 0),
+        ('c', kind == libc::S_IFCHR),
+        ('t', mode & libc::S_ISVTX != 0),
     ];
-    let mut text: String = flags.into_iter().filter(|flag| flag.1).map(|flag| flag.0).collect();
-    text.extend(text.is_empty().then_some('-'));
-    let right = |(index, letter): (usize, char)| if has(0o400_u32 >> index) { letter } else { '-' };
-    text.extend("rwxrwxrwx".chars().enumerate().map(right));
+
+    let mut text = String::new();
+    for (letter, is_set) in flags {
+        if is_set {
+            text.push(letter);
+        }
+    }
+    if text.is_empty() {
+        text.push('-');
+    }
+
+    for (index, letter) in "rwxrwxrwx".chars().enumerate() {
+        let is_granted = mode & (0o400 >> index) != 0;
+        text.push(if is_granted { letter } else { '-' });
+    }
     text
 }

@@ -40,17 +40,21 @@ const PART_HEAD_MAX: usize = 256 << 10;
 pub(super) fn receive(places: &Places, upload: &Upload, input: impl Read) -> Result<Value> {
     let mut input: Box<dyn Read> =
         if upload.gzip { Box::new(MultiGzDecoder::new(input)) } else { Box::new(input) };
+
+    // Without a boundary, the body is the content of one file instead of a form.
     let Some(boundary) = &upload.boundary else {
         let path = places.resolve(upload.path.as_deref().unwrap_or_default())?;
         return Ok(json!([store(&path, &mut input, &upload.metadata)?]));
     };
-    let mut stored = Vec::new();
+
+    let mut entries = Vec::new();
     let mut paths = BTreeSet::new();
     read_form(&mut input, boundary, &mut |name, content| {
         let name = upload.path.as_deref().or(name);
         let name =
             name.ok_or_else(|| Error::invalid("a file has no name, and there is no `path`"))?;
         let path = places.resolve(name)?;
+
         if paths.len() == FILES_MAX {
             return Err(Error::invalid(format!("only the first {FILES_MAX} files were uploaded")));
         }
@@ -59,10 +63,11 @@ pub(super) fn receive(places: &Places, upload: &Upload, input: impl Read) -> Res
             let message = format!("the upload has `{path}` twice, and ended after the first");
             return Err(Error::invalid(message));
         }
-        stored.push(store(&path, content, &upload.metadata)?);
+
+        entries.push(store(&path, content, &upload.metadata)?);
         Ok(())
     })?;
-    Ok(Value::Array(stored))
+    Ok(Value::Array(entries))
 }
 
 /// The consumer of a file's name and content.
@@ -74,20 +79,27 @@ pub(in crate::envd) fn read_form(
     boundary: &str,
     each: Each<'_>,
 ) -> Result<()> {
-    let failed = |error| Error::io("cannot read the form", &error);
     let (sender, mut receiver) = mpsc::unbounded_channel::<io::Result<Vec<u8>>>();
     let pieces = stream::poll_fn(move |context| receiver.poll_recv(context));
     let mut form = multer::Multipart::new(pieces, boundary);
     let mut feeder = Feeder { input, sender: Some(sender) };
-    while let Some(mut part) = feeder.run(form.next_field()).map_err(failed)? {
+
+    while let Some(mut part) =
+        feeder.run(form.next_field()).map_err(|error| unreadable_form(&error))?
+    {
         if part.name() != Some("file") {
             return Err(Error::invalid("each part of the form must have the name `file`"));
         }
         let name = part.file_name().map(|name| name.replace(r"\\", r"\"));
-        let next = || Ok(feeder.run(part.chunk())?.map(Vec::from));
-        each(name.as_deref(), &mut Joined::new(next))?;
+        let mut content = Joined::new(|| Ok(feeder.run(part.chunk())?.map(Vec::from)));
+        each(name.as_deref(), &mut content)?;
     }
-    io::copy(feeder.input, &mut io::sink()).map(drop).map_err(failed)
+
+    io::copy(feeder.input, &mut io::sink()).map(drop).map_err(|error| unreadable_form(&error))
+}
+
+fn unreadable_form(error: &io::Error) -> Error {
+    Error::io("cannot read the form", error)
 }
 
 /// Gives the asynchronous form parser more input only when it needs some. Otherwise it would buffer
@@ -100,21 +112,23 @@ struct Feeder<'a> {
 impl Feeder<'_> {
     fn run<T>(&mut self, step: impl Future<Output = multer::Result<T>>) -> io::Result<T> {
         let mut step = pin!(step);
-        let mut fed = 0;
+        let mut fed_bytes = 0;
         loop {
             if let Poll::Ready(result) = step.as_mut().poll(&mut Context::from_waker(Waker::noop()))
             {
                 return result.map_err(|error| io::Error::new(ErrorKind::InvalidData, error));
             }
-            if fed > PART_HEAD_MAX {
+
+            if fed_bytes > PART_HEAD_MAX {
                 let message = format!("a part's head exceeds {PART_HEAD_MAX} bytes");
                 return Err(io::Error::new(ErrorKind::InvalidData, message));
             }
+
             let sender = self.sender.as_ref().ok_or(ErrorKind::UnexpectedEof)?;
             let mut piece = vec![0; CHUNK];
             let len = self.input.read(&mut piece)?;
             piece.truncate(len);
-            fed += len;
+            fed_bytes += len;
             if len == 0 || sender.send(Ok(piece)).is_err() {
                 self.sender = None;
             }
@@ -123,12 +137,16 @@ impl Feeder<'_> {
 }
 
 fn store(path: &Path, content: &mut dyn Read, metadata: &Metadata) -> Result<Value> {
-    let stored = match fs::metadata(path) {
-        Ok(found) => regular(path, &found).map(|_| replace(path, content, metadata))?,
+    let result = match fs::metadata(path) {
+        Ok(existing) => {
+            regular(path, &existing)?;
+            replace(path, content, metadata)
+        }
         Err(error) if error.kind() == ErrorKind::NotFound => create(path, content, metadata),
         Err(error) => Err(error),
     };
-    stored.map_err(|error| cannot("write", path, &error))?;
+    result.map_err(|error| cannot("write", path, &error))?;
+
     let mut entry =
         json!({ "name": file_name(path), "type": "file", "path": path.to_string_lossy() });
     if !metadata.is_empty() {
@@ -138,10 +156,13 @@ fn store(path: &Path, content: &mut dyn Read, metadata: &Metadata) -> Result<Val
 }
 
 fn create(path: &Path, content: &mut dyn Read, metadata: &Metadata) -> io::Result<()> {
-    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    if let Some(parent) = path.parent() {
+        fs::create_dir_all(parent)?;
+    }
     let file = File::create(path)?;
     // This changes nothing, but E2B's watchers report a new file as created, changed and written.
     let _ = rustix::fs::fchown(&file, Some(rustix::process::geteuid()), None);
+
     let written = set_metadata(&file, path, metadata).and_then(|()| copy(content, &file));
     if written.is_err() {
         let _ = fs::canonicalize(path).and_then(fs::remove_file);
@@ -151,6 +172,9 @@ fn create(path: &Path, content: &mut dyn Read, metadata: &Metadata) -> io::Resul
 
 fn replace(path: &Path, content: &mut dyn Read, metadata: &Metadata) -> io::Result<()> {
     let mut file = File::options().write(true).open(path)?;
+
+    // Receive all of the content before touching the file: its start in memory, and any rest in a
+    // staging file.
     let mut first = Vec::new();
     let mut size = (&mut *content).take(IN_MEMORY_MAX as u64).read_to_end(&mut first)? as u64;
     let mut rest = None;
@@ -161,12 +185,15 @@ fn replace(path: &Path, content: &mut dyn Read, metadata: &Metadata) -> io::Resu
         size += copy(content, staged)?;
         staged.rewind()?;
     }
+
+    // Reserve the space, so that a full disk fails the upload before the old content is overwritten.
     let allocated = rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, size);
     if let Err(error @ (Errno::NOSPC | Errno::DQUOT)) = allocated {
         // Release the blocks that were allocated.
         file.set_len(file.metadata()?.len())?;
         return Err(error.into());
     }
+
     set_metadata(&file, path, metadata)?;
     file.write_all(&first)?;
     if let Some(mut rest) = rest {

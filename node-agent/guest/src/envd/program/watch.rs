@@ -59,6 +59,7 @@ pub(super) fn serve(
 ) -> Result<()> {
     let mut watcher = Watcher::new(places.resolve(&request.path)?, request)?;
     socket.send(if is_polled { b"" } else { br#"{"start":{}}"# })?;
+
     loop {
         let mut ready =
             [PollFd::new(socket.0, PollFlags::IN), PollFd::new(&watcher.inotify, PollFlags::IN)];
@@ -66,10 +67,12 @@ pub(super) fn serve(
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return Err(cannot("watch", &watcher.root, &error.into())),
         }
+
         let is_asked = !ready[0].revents().is_empty();
         if is_asked && socket.receive().is_err() {
             return Ok(());
         }
+
         // A poll gets the events of all changes that were made before it.
         while watcher.read()? && is_asked && watcher.queued < MESSAGE_MAX {}
         if is_asked {
@@ -83,15 +86,18 @@ pub(super) fn serve(
 
 impl Watcher {
     fn new(root: PathBuf, request: &Watch) -> Result<Self> {
-        let failed = |error: Errno| cannot("watch", &root, &error.into());
-        let kind = u32::try_from(rustix::fs::statfs(&root).map_err(failed)?.f_type).unwrap_or(0);
+        let stats =
+            rustix::fs::statfs(&root).map_err(|error| cannot("watch", &root, &error.into()))?;
+        let kind = u32::try_from(stats.f_type).unwrap_or(0);
         if NETWORK_FILE_SYSTEMS.contains(&kind) && !request.allow_network_mounts {
             let root = root.display();
             let message = format!("`{root}` is on a network file system: allow network mounts");
             return Err(Error::invalid(message));
         }
+
         let mut watcher = Self {
-            inotify: inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).map_err(failed)?,
+            inotify: inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)
+                .map_err(|error| cannot("watch", &root, &error.into()))?,
             root: root.clone(),
             is_recursive: request.recursive,
             entries: request.include_entry.then(Entries::new),
@@ -109,8 +115,10 @@ impl Watcher {
         let types = TYPES.iter().fold(0, |all, (flags, ..)| all | flags.bits());
         let flags =
             WatchFlags::from_bits_retain(types) | WatchFlags::ONLYDIR | WatchFlags::EXCL_UNLINK;
+
         let mut pending = vec![top];
         while let Some(path) = pending.pop() {
+            // The root may be a symlink, but no link below it is followed.
             let is_root = path == self.root;
             let flags = if is_root { flags } else { flags | WatchFlags::DONT_FOLLOW };
             match inotify::add_watch(&self.inotify, &path, flags) {
@@ -123,15 +131,19 @@ impl Watcher {
                     ));
                 }
                 Err(error) if is_root => return Err(cannot("watch", &path, &error.into())),
+                // A directory below the root may be unreadable, or gone already.
                 Err(_) => continue,
             }
+
             let inner =
                 if self.is_recursive { children(&path).unwrap_or_default() } else { vec![] };
             for (child, is_directory) in inner {
                 if is_new {
                     self.report(&child, APPEARED)?;
                 }
-                pending.extend(is_directory.then_some(child));
+                if is_directory {
+                    pending.push(child);
+                }
             }
         }
         Ok(())
@@ -151,6 +163,7 @@ impl Watcher {
             let name = event.file_name().map(|name| OsStr::from_bytes(name.to_bytes()).to_owned());
             events.push((event.wd(), event.events(), name));
         }
+
         for (watch, flags, name) in events {
             self.handle(watch, flags, name.as_deref())?;
         }
@@ -164,6 +177,7 @@ impl Watcher {
         if flags.contains(ReadFlags::IGNORED) {
             self.directories.remove(&watch);
         }
+
         let path = match (self.directories.get(&watch), name) {
             (Some(directory), Some(name)) => directory.join(name),
             // The parent of any other directory reports its changes.
@@ -171,32 +185,40 @@ impl Watcher {
             _ => return Ok(()),
         };
         self.report(&path, flags)?;
+
+        // In a recursive watch, the set of watched directories follows the tree.
         if !self.is_recursive || !flags.contains(ReadFlags::ISDIR) {
             return Ok(());
         }
         if flags.contains(ReadFlags::MOVED_FROM) {
-            let is_inside = |_: &i32, directory: &mut PathBuf| directory.starts_with(&path);
-            for (watch, _) in self.directories.extract_if(.., is_inside) {
+            for (watch, _) in
+                self.directories.extract_if(.., |_, directory| directory.starts_with(&path))
+            {
                 let _ = inotify::remove_watch(&self.inotify, watch);
             }
         }
-        match flags.intersects(APPEARED) {
-            true => self.add(path, flags.contains(ReadFlags::CREATE)),
-            false => Ok(()),
+        if flags.intersects(APPEARED) {
+            self.add(path, flags.contains(ReadFlags::CREATE))?;
         }
+        Ok(())
     }
 
     fn report(&mut self, path: &Path, flags: ReadFlags) -> Result<()> {
         let kind = TYPES.iter().find(|(causes, ..)| flags.intersects(*causes));
-        let kind = kind.filter(|_| !file_name(path).starts_with(STAGING_PREFIX));
         let Some((_, kind, exists)) = kind else { return Ok(()) };
+        if file_name(path).starts_with(STAGING_PREFIX) {
+            return Ok(());
+        }
+
         let name = path.strip_prefix(&self.root).unwrap_or(path).to_string_lossy();
         let mut event = json!({ "name": if name.is_empty() { "." } else { &name }, "type": kind });
-        if let Some(Ok(entry)) =
-            self.entries.as_ref().filter(|_| *exists).map(|it| it.describe(path))
+        if *exists
+            && let Some(entries) = &self.entries
+            && let Ok(entry) = entries.describe(path)
         {
             event["entry"] = entry;
         }
+
         let event = event.to_string();
         self.queued += event.len();
         self.queue.push_back(event);
@@ -212,7 +234,9 @@ impl Watcher {
         let mut answer = r#"{"events":["#.to_owned();
         while self.queue.front().is_some_and(|event| answer.len() + event.len() + 3 <= MESSAGE_MAX)
         {
-            answer.extend((!answer.ends_with('[')).then_some(','));
+            if !answer.ends_with('[') {
+                answer.push(',');
+            }
             answer.extend(self.pop());
         }
         answer + "]}"

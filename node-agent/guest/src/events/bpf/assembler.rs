@@ -5,7 +5,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 /// The code of the only instruction that takes two places.
 const LOAD_WIDE: u8 = 0x18;
 
-/// A register. R0 holds results, R1 to R5 hold arguments, and R6 to R9 survive calls.
+/// A register. R0 is for results, R1 to R5 are for arguments, and R6 to R9 survive calls.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Register(u8);
 

@@ -44,39 +44,48 @@ fn word(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
+/// Returns the section whose offset and length are at position `at` of the header.
+fn section(bytes: &[u8], at: usize) -> Option<&[u8]> {
+    let body = bytes.get(word(bytes, 4)? as usize..)?;
+    body.get(word(bytes, at)? as usize..)?.get(..word(bytes, at + 4)? as usize)
+}
+
 impl<'a> Btf<'a> {
     pub(super) fn parse(bytes: &'a [u8]) -> Option<Self> {
-        word(bytes, 0).filter(|start| start & 0xffff == MAGIC)?;
-        let body = bytes.get(word(bytes, 4)? as usize..)?;
-        let section =
-            |at| body.get(word(bytes, at)? as usize..)?.get(..word(bytes, at + 4)? as usize);
+        if word(bytes, 0)? & 0xffff != MAGIC {
+            return None;
+        }
+
         let mut btf = Self {
-            types: section(8)?,
-            names: section(16)?,
+            types: section(bytes, 8)?,
+            names: section(bytes, 16)?,
             positions: Vec::new(),
             structs: HashMap::new(),
             functions: Vec::new(),
         };
+
+        // Types differ in length, so their positions are only known after a pass over all of them.
         let mut at = 0;
         while at < btf.types.len() {
             btf.positions.push(at);
             let id = u32::try_from(btf.positions.len()).ok()?;
-            let found = btf.get(id)?;
-            match found.kind {
-                STRUCT if found.name != 0 => {
-                    let name = btf.name(found.name)?;
+            let entry = btf.get(id)?;
+            match entry.kind {
+                STRUCT if entry.name != 0 => {
+                    let name = btf.name(entry.name)?;
                     btf.structs.entry(name).or_default().push(id);
                 }
-                FUNCTION => btf.functions.push((found.name, id)),
+                FUNCTION => btf.functions.push((entry.name, id)),
                 _ => {}
             }
+
             // The numbers are those of BTF_KIND_* in the kernel's btf.h.
-            at = found.rest
-                + match found.kind {
+            at = entry.rest
+                + match entry.kind {
                     1 | 14 | 17 => 4,
                     3 => 12,
-                    STRUCT | UNION | 15 | 19 => 12 * found.count,
-                    6 | 13 => 8 * found.count,
+                    STRUCT | UNION | 15 | 19 => 12 * entry.count,
+                    6 | 13 => 8 * entry.count,
                     2 | 7..=12 | 16 | 18 => 0,
                     _ => return None,
                 };
@@ -86,42 +95,45 @@ impl<'a> Btf<'a> {
 
     /// Returns the offset in bytes of a member, given as `structure.member`.
     pub(super) fn offset(&self, path: &str) -> io::Result<i32> {
-        let find = || {
-            let (name, member) = path.split_once('.')?;
-            let ids = self.structs.get(name.as_bytes())?;
-            i32::try_from(ids.iter().find_map(|id| self.member(*id, member))? / 8).ok()
-        };
-        find().ok_or_else(|| missing(path))
+        self.find_offset(path).ok_or_else(|| missing(path))
+    }
+
+    fn find_offset(&self, path: &str) -> Option<i32> {
+        let (name, member) = path.split_once('.')?;
+        let ids = self.structs.get(name.as_bytes())?;
+        i32::try_from(ids.iter().find_map(|id| self.member(*id, member))? / 8).ok()
     }
 
     /// Returns the size of a structure in bytes.
     pub(super) fn size(&self, name: &str) -> io::Result<i32> {
-        let found = self.structs.get(name.as_bytes()).and_then(|ids| self.get(*ids.first()?));
-        found.and_then(|it| i32::try_from(it.size_or_type).ok()).ok_or_else(|| missing(name))
+        let entry = self.structs.get(name.as_bytes()).and_then(|ids| self.get(*ids.first()?));
+        entry.and_then(|it| i32::try_from(it.size_or_type).ok()).ok_or_else(|| missing(name))
     }
 
     pub(super) fn function(&self, name: &str) -> io::Result<Function> {
+        self.find_function(name).ok_or_else(|| missing(name))
+    }
+
+    fn find_function(&self, name: &str) -> Option<Function> {
         let wanted = [name.as_bytes(), b"\0"].concat();
-        let find = || {
-            let is_it =
-                |at: u32| self.names.get(at as usize..).is_some_and(|it| it.starts_with(&wanted));
-            let (_, id) = *self.functions.iter().find(|(at, _)| is_it(*at))?;
-            let prototype = self.get(self.get(id)?.size_or_type)?;
-            Some(Function { id, arguments: i16::try_from(prototype.count).ok()? })
-        };
-        find().ok_or_else(|| missing(name))
+        let (_, id) = *self.functions.iter().find(|(at, _)| {
+            self.names.get(*at as usize..).is_some_and(|names| names.starts_with(&wanted))
+        })?;
+
+        let prototype = self.get(self.get(id)?.size_or_type)?;
+        Some(Function { id, arguments: i16::try_from(prototype.count).ok()? })
     }
 
     /// Returns a member's offset in bits, looking into anonymous members too.
     fn member(&self, id: u32, wanted: &str) -> Option<u32> {
         let parent = self.get(id).filter(|it| matches!(it.kind, STRUCT | UNION))?;
         (0..parent.count).find_map(|index| {
-            let field =
-                |number: usize| word(self.types, parent.rest + TYPE_LEN * index + 4 * number);
-            // The top byte may hold the width of a bit field.
-            let bits = field(2)? & 0xff_ffff;
-            match self.name(field(0)?)? {
-                b"" => Some(bits + self.member(field(1)?, wanted)?),
+            // A member is three words: its name, its type and its offset. The top byte of the offset
+            // may be the width of a bit field.
+            let at = parent.rest + TYPE_LEN * index;
+            let bits = word(self.types, at + 8)? & 0xff_ffff;
+            match self.name(word(self.types, at)?)? {
+                b"" => Some(bits + self.member(word(self.types, at + 4)?, wanted)?),
                 name => (name == wanted.as_bytes()).then_some(bits),
             }
         })

@@ -155,12 +155,15 @@ impl<'a> Builder<'a> {
         self.code.store(Bits64, VARIABLES, TASK.0, R0);
         self.code.store(Bits64, VARIABLES, A.0, R0);
         self.workload_pid(A)?;
+
+        // The record is the only value of the scratch array, at key 0.
         self.code.store(Bits64, VARIABLES, B.0, 0);
         self.code.load_map(R1, self.scratch);
         self.code.address(R2, VARIABLES, B.0);
         self.code.call(Helper::MapLookup);
         self.code.jump_if(R0, Equal, 0, self.end);
         self.code.set(RECORD, R0);
+
         self.code.load(R1, VARIABLES, A.0);
         self.code.store(Bits32, RECORD, record::PID, R1);
         for (helper, width, field) in [
@@ -185,6 +188,7 @@ impl<'a> Builder<'a> {
         self.code.set(R4, 0);
         self.code.call(Helper::RingOutput);
         self.code.jump_if(R0, Equal, 0, sent);
+
         self.code.load_map_value(R1, self.lost);
         self.code.set(R2, 1);
         self.code.add_atomic(R1, R2);
@@ -225,14 +229,17 @@ impl<'a> Builder<'a> {
         self.read(A, TASK, &["task_struct.fs"], 8)?;
         self.read(ROOT_MOUNT, A, &["fs_struct.root", "path.mnt"], 8)?;
         self.read(ROOT_DENTRY, A, &["fs_struct.root", "path.dentry"], 8)?;
+
         self.code.store(Bits64, VARIABLES, SAVED_RECORD.0, RECORD);
         self.code.store(Bits64, RECORD, VALUE, i32::from(record::PATH_TOO_LONG));
         self.code.store(Bits64, RECORD, record::PATH_LEN, 0);
+
         self.code.set(R1, DEPTH_MAX);
         self.code.load_function(R2, step);
         self.code.address(R3, VARIABLES, SAVED_RECORD.0);
         self.code.set(R4, 0);
         self.code.call(Helper::Loop);
+
         self.code.load(R8, RECORD, record::PATH_LEN);
         self.code.op(Op::And, R8, i32::from(DATA_MAX - 1));
         self.emit(kind);
@@ -243,13 +250,17 @@ impl<'a> Builder<'a> {
     fn write_step(&mut self) -> io::Result<()> {
         let [below_root, name, whole, unreachable, too_long] = [(); 5].map(|()| self.code.label());
         let embedded = self.btf.offset("mount.mnt")?;
+
+        // The loop passes the address of `SAVED_RECORD`, from which the caller's variables follow.
         self.code.address(VARIABLES, R2, -SAVED_RECORD.0);
         self.code.load(RECORD, VARIABLES, SAVED_RECORD.0);
         self.jump_if_slots(DENTRY, NotEqual, ROOT_DENTRY, below_root);
         self.jump_if_slots(MOUNT, Equal, ROOT_MOUNT, whole);
+
         self.code.place(below_root);
         self.read(A, MOUNT, &["vfsmount.mnt_root"], 8)?;
         self.jump_if_slots(DENTRY, NotEqual, A, name);
+
         // At the top of a mount, continue from its mount point.
         self.add(MOUNT, -embedded);
         self.read(A, MOUNT, &["mount.mnt_parent"], 8)?;

@@ -22,7 +22,7 @@ pub(super) enum Hook {
     Return,
 }
 
-type Write = fn(&mut Builder<'_>) -> io::Result<()>;
+pub(super) type Write = fn(&mut Builder<'_>) -> io::Result<()>;
 
 /// Every program, with its tracepoint or function. The `security_path_*` functions have a change's
 /// path, and the `vfs_*` functions its result.
@@ -87,6 +87,8 @@ fn fork(it: &mut Builder<'_>) -> io::Result<()> {
 /// ```
 fn exec(it: &mut Builder<'_>) -> io::Result<()> {
     it.begin()?;
+
+    // `A` and `B` are the start and the end of the arguments.
     it.read(B, TASK, &["task_struct.mm"], 8)?;
     it.read(A, B, &["mm_struct.arg_start"], 8)?;
     it.read(B, B, &["mm_struct.arg_end"], 8)?;
@@ -94,6 +96,8 @@ fn exec(it: &mut Builder<'_>) -> io::Result<()> {
     it.code.load(R2, VARIABLES, A.0);
     it.code.op(Op::Subtract, R1, R2);
     it.code.store(Bits64, RECORD, VALUE, R1);
+
+    // Send the arguments in pieces. R8 is the length of each.
     let next = it.code.label();
     let is_short = it.code.label();
     let done = it.code.label();
@@ -115,8 +119,10 @@ fn exec(it: &mut Builder<'_>) -> io::Result<()> {
     it.add(COUNT, 1);
     it.code.jump_if(R1, Less, ARGUMENT_RECORDS_MAX, next);
     it.code.place(done);
+
     it.read(A, TASK, &["task_struct.fs"], 8)?;
     it.emit_path_in(Kind::Path, A, &["fs_struct.pwd"])?;
+
     it.argument(A, 2);
     it.read(A, A, &["linux_binprm.file"], 8)?;
     it.emit_path_in(Kind::Exec, A, &["file.f_path"])
@@ -154,13 +160,16 @@ fn open(it: &mut Builder<'_>) -> io::Result<()> {
     it.argument(A, 0);
     it.read(B, A, &["file.f_mode"], 4)?;
     it.require(B, FMODE_WRITE, FMODE_WRITE);
+
     it.read(B, A, &["file.f_path", "path.dentry"], 8)?;
     it.read(B, B, &["dentry.d_inode"], 8)?;
     it.read(A, A, &["file.f_inode"], 8)?;
     // An overlay also opens the file beneath it, under the same path.
     it.jump_if_slots(A, NotEqual, B, it.end);
+
     it.read(A, A, &["inode.i_mode"], 2)?;
     it.require(A, libc::S_IFMT.cast_signed(), libc::S_IFREG.cast_signed());
+
     it.begin()?;
     it.argument(A, 0);
     it.emit_path_in(Kind::Write, A, &["file.f_path"])
@@ -231,6 +240,7 @@ fn connect(it: &mut Builder<'_>) -> io::Result<()> {
     it.argument(A, 0);
     it.read(A, A, &["socket.type"], 2)?;
     it.require(A, -1, libc::SOCK_STREAM);
+
     it.begin()?;
     it.code.address(R1, RECORD, DATA);
     it.code.set(R2, ADDRESS_LEN);

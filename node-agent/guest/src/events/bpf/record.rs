@@ -68,20 +68,22 @@ pub(crate) struct Record<'a> {
     pub(crate) data: &'a [u8],
 }
 
+/// Returns the bytes of the header's field at this offset.
+fn field<const LEN: usize>(bytes: &[u8], at: i16) -> Option<[u8; LEN]> {
+    bytes.get(usize::try_from(at).ok()?..)?.first_chunk().copied()
+}
+
 impl<'a> Record<'a> {
     pub(super) fn parse(bytes: &'a [u8]) -> Option<Self> {
-        let from = |at: i16| bytes.get(usize::try_from(at).ok()?..);
-        let small = |at| Some(u32::from_ne_bytes(*from(at)?.first_chunk()?));
-        let large = |at| Some(u64::from_ne_bytes(*from(at)?.first_chunk()?));
         Some(Self {
-            kind: *KINDS.get(small(KIND)? as usize)?,
-            pid: small(PID)?,
-            thread: small(THREAD)?,
-            uid: small(UID)?,
-            value: large(VALUE)?,
-            time_ns: large(TIME)?,
-            cgroup: large(CGROUP)?,
-            data: from(DATA)?,
+            kind: *KINDS.get(u32::from_ne_bytes(field(bytes, KIND)?) as usize)?,
+            pid: u32::from_ne_bytes(field(bytes, PID)?),
+            thread: u32::from_ne_bytes(field(bytes, THREAD)?),
+            uid: u32::from_ne_bytes(field(bytes, UID)?),
+            value: u64::from_ne_bytes(field(bytes, VALUE)?),
+            time_ns: u64::from_ne_bytes(field(bytes, TIME)?),
+            cgroup: u64::from_ne_bytes(field(bytes, CGROUP)?),
+            data: bytes.get(usize::try_from(DATA).ok()?..)?,
         })
     }
 

@@ -110,9 +110,12 @@ pub(super) fn attach(
         Hook::Entry => (26, 24),
         Hook::Return => (26, 25),
     };
-    let small = |number: usize| u32::try_from(number).map_err(io::Error::other);
-    let describe = |at: &usize| Ok([small(*at)?, super::btf::ONE_FUNCTION]);
-    let functions = program.functions.iter().map(describe).collect::<io::Result<Vec<_>>>()?;
+
+    let mut functions = Vec::new();
+    for position in &program.functions {
+        functions.push([small(*position)?, super::btf::ONE_FUNCTION]);
+    }
+
     let fields = [
         (0, kind),
         (4, small(program.code.len())?),
@@ -130,11 +133,29 @@ pub(super) fn attach(
     let attributes = Attributes::new(&fields, &addresses);
     // SAFETY: the code and the functions have those lengths, and the licence is a C string.
     let program = unsafe { attributes.open(PROGRAM_LOAD) }?;
+
     let name = CString::new(name)?;
     let address = if hook == Hook::Tracepoint { name.as_ptr() as usize } else { 0 };
     let attributes = Attributes::new(&[(8, program.as_raw_fd().cast_unsigned())], &[(0, address)]);
     // SAFETY: the name is a C string, or absent.
     unsafe { attributes.open(TRACEPOINT_OPEN) }
+}
+
+/// Converts a number for a field of 32 bits.
+fn small(number: usize) -> io::Result<u32> {
+    u32::try_from(number).map_err(io::Error::other)
+}
+
+/// Maps a part of a ring into memory.
+fn share(map: &OwnedFd, len: usize, access: i32, offset: usize) -> io::Result<*mut AtomicUsize> {
+    let offset = libc::off_t::try_from(offset).map_err(io::Error::other)?;
+    // SAFETY: the kernel chooses an unused address.
+    match unsafe {
+        libc::mmap(ptr::null_mut(), len, access, libc::MAP_SHARED, map.as_raw_fd(), offset)
+    } {
+        libc::MAP_FAILED => Err(io::Error::last_os_error()),
+        address => Ok(address.cast::<AtomicUsize>()),
+    }
 }
 
 /// A ring buffer that programs write. It stays mapped until the guest agent ends.
@@ -153,19 +174,12 @@ impl Ring {
     pub(super) fn new(bytes: u32) -> io::Result<Self> {
         let map = map(RING_BUFFER, 0, 0, bytes)?;
         let size = bytes as usize;
-        let share = |len: usize, access: i32, offset: usize| {
-            let offset = libc::off_t::try_from(offset).map_err(io::Error::other)?;
-            // SAFETY: the kernel chooses an unused address.
-            match unsafe {
-                libc::mmap(ptr::null_mut(), len, access, libc::MAP_SHARED, map.as_raw_fd(), offset)
-            } {
-                libc::MAP_FAILED => Err(io::Error::last_os_error()),
-                address => Ok(address.cast::<AtomicUsize>()),
-            }
-        };
-        let consumed = share(PAGE, libc::PROT_READ | libc::PROT_WRITE, 0)?;
-        let produced = share(PAGE + 2 * size, libc::PROT_READ, PAGE)?;
+
+        // The first page has the reader's position, and the second the writer's. The data follows.
+        let consumed = share(&map, PAGE, libc::PROT_READ | libc::PROT_WRITE, 0)?;
+        let produced = share(&map, PAGE + 2 * size, libc::PROT_READ, PAGE)?;
         let data = produced as usize + PAGE;
+
         // SAFETY: each mapping starts with its position, and is never unmapped.
         let (consumed, produced) = unsafe { (&*consumed, &*produced) };
         Ok(Self { map, consumed, produced, data, size })
@@ -182,6 +196,7 @@ impl Ring {
             if header & BUSY != 0 {
                 return;
             }
+
             let len = (header & !DISCARDED) as usize;
             if header & DISCARDED == 0 {
                 // SAFETY: the kernel leaves a complete record alone until it is consumed.
@@ -189,6 +204,7 @@ impl Ring {
                     std::slice::from_raw_parts((address + RING_HEADER) as *const u8, len)
                 });
             }
+
             at += (RING_HEADER + len).next_multiple_of(RING_HEADER);
             self.consumed.store(at, Release);
         }

@@ -246,6 +246,8 @@ pub(super) fn content(
     path: &TreePath,
     mut streamed: impl FnMut(&Entry, u64, &[u8]) -> Result<(), Fault>,
 ) -> Result<v1::FilesContent, Fault> {
+    // The reader's callback can only return an IO error. A failure of the stream is therefore kept in
+    // `fault`, so that it ends the session instead of being reported for this file.
     let mut inline = Vec::new();
     let mut fault = None;
     let read = reader.and_then(|reader| {
@@ -275,6 +277,7 @@ pub(super) fn content(
             content.set_outcome(v1::FilesOutcome::Failed);
             content.message = error.to_string();
         }
+        // The file has changed while it was read, or has been removed.
         Ok(_) | Err(_) => content.set_outcome(v1::FilesOutcome::Changed),
     }
     Ok(content)
