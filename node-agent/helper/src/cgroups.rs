@@ -106,19 +106,18 @@ impl Tree {
         let mut unified = None;
         for location in parent::locate(parent)? {
             let base = location.dir.join(folder);
-            let failed = |error: io::Error| {
-                io::Error::new(error.kind(), format!("{}: {error}", base.display()))
-            };
-            fs::create_dir_all(&base).map_err(failed)?;
+            fs::create_dir_all(&base).map_err(|error| with_path(&base, &error))?;
             if let Some(kind) = location.controller {
                 hierarchies.push(Box::new(Controller { base, kind }));
                 continue;
             }
+
             if parent == Some(&Parent::Own) {
-                parent::vacate(&location.dir).map_err(failed)?;
+                parent::vacate(&location.dir).map_err(|error| with_path(&base, &error))?;
             }
             unified = Some(Unified { controllers: enable(&location.dir, &base), base });
         }
+
         let Some(unified) = unified else {
             let problem = "no cgroup2 file system is mounted (mount -t cgroup2 cgroup2 \
                            /sys/fs/cgroup/unified)";
@@ -189,13 +188,12 @@ impl Tree {
 impl Cgroup {
     /// Creates the cgroup with these limits and delegates its v2 subtree to the user `owner`.
     pub fn make(&self, limits: &Limits, owner: u32) -> io::Result<()> {
-        let make = |hierarchy: &dyn Hierarchy| {
-            hierarchy.make(self.name.as_str(), limits, owner).map_err(|error| {
-                let path = hierarchy.path(self.name.as_str());
-                io::Error::new(error.kind(), format!("{}: {error}", path.display()))
-            })
-        };
-        self.tree.iter().try_for_each(make)
+        for hierarchy in self.tree.iter() {
+            hierarchy
+                .make(self.name.as_str(), limits, owner)
+                .map_err(|error| with_path(&hierarchy.path(self.name.as_str()), &error))?;
+        }
+        Ok(())
     }
 
     /// Denies the cgroup's processes all devices but these.
@@ -207,10 +205,10 @@ impl Cgroup {
 
     /// Moves a process into the cgroup.
     pub fn enter(&self, pid: i32) -> io::Result<()> {
-        let enter = |h: &dyn Hierarchy| {
-            fs::write(h.path(self.name.as_str()).join("cgroup.procs"), pid.to_string())
-        };
-        self.tree.iter().try_for_each(enter)
+        for hierarchy in self.tree.iter() {
+            fs::write(hierarchy.path(self.name.as_str()).join("cgroup.procs"), pid.to_string())?;
+        }
+        Ok(())
     }
 
     /// Freezes or thaws all processes, and blocks until that has taken effect.
@@ -220,6 +218,7 @@ impl Cgroup {
         let path = path.ok_or_else(|| io::Error::other("freezing requires cgroup v2"))?;
         let wanted = i32::from(frozen).to_string();
         fs::write(path.join("cgroup.freeze"), &wanted)?;
+
         let poll = Poll::new(FREEZE_TIMEOUT, POLL_INTERVAL);
         let state = format!("frozen {wanted}");
         while !fs::read_to_string(path.join("cgroup.events"))?.lines().any(|line| line == state) {
@@ -260,6 +259,7 @@ impl Cgroup {
     pub fn remove(&self) -> io::Result<()> {
         // Kill through v2 first: v1 cannot kill, and a populated cgroup cannot be removed.
         let _ = self.kill();
+
         let poll = Poll::new(EXIT_TIMEOUT, POLL_INTERVAL);
         for hierarchy in self.tree.iter() {
             let path = hierarchy.path(self.name.as_str());
@@ -293,7 +293,8 @@ impl Hierarchy for Unified {
                 }
             }
         }
-        // Delegate the subtree, but not the files that hold the limits.
+
+        // Delegate the subtree, but not the files that set the limits.
         for file in ["", "cgroup.procs", "cgroup.threads", "cgroup.subtree_control"] {
             std::os::unix::fs::chown(path.join(file), Some(owner), Some(owner))?;
         }
@@ -353,13 +354,20 @@ impl Hierarchy for Controller {
 
 /// Enables the available controllers for the children of `base` and returns them.
 fn enable(root: &Path, base: &Path) -> Vec<&'static str> {
-    let available = |what: &&&str| {
-        let enable_in = |path: &&Path| {
-            fs::write(path.join("cgroup.subtree_control"), format!("+{what}")).is_ok()
-        };
-        [root, base].iter().all(enable_in)
-    };
-    CONTROLLERS.iter().filter(available).copied().collect()
+    let mut enabled = Vec::new();
+    for controller in CONTROLLERS {
+        let request = format!("+{controller}");
+        if fs::write(root.join("cgroup.subtree_control"), &request).is_ok()
+            && fs::write(base.join("cgroup.subtree_control"), &request).is_ok()
+        {
+            enabled.push(controller);
+        }
+    }
+    enabled
+}
+
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 fn ensure_dir(path: &Path) -> io::Result<()> {

@@ -122,15 +122,20 @@ impl Helper {
     }
 
     fn request(&self, request: &Request, fds: &[BorrowedFd<'_>]) -> Result<Answer, HelperError> {
-        let unreachable = |source| HelperError::Unreachable { socket: self.socket.clone(), source };
-        let request = serde_json::to_vec(request).map_err(io::Error::other).map_err(unreachable)?;
+        let request = serde_json::to_vec(request)
+            .map_err(|error| self.unreachable(io::Error::other(error)))?;
+
         let mut connection = self.connection.lock();
         let answer = self.exchange(&mut connection, &request, fds);
         if answer.is_err() {
             // A late response must not be matched with the next request.
             *connection = None;
         }
-        answer.map_err(unreachable)
+        answer.map_err(|error| self.unreachable(error))
+    }
+
+    fn unreachable(&self, source: io::Error) -> HelperError {
+        HelperError::Unreachable { socket: self.socket.clone(), source }
     }
 
     fn exchange(
@@ -147,6 +152,7 @@ impl Helper {
                 Err(error) => return Err(error),
             }
         }
+
         let new = connection.insert(self.connect()?);
         packet::send(&*new, request, fds)?;
         receive(new)

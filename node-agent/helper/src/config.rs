@@ -103,8 +103,10 @@ impl Config {
 
     fn parse(text: &str) -> Result<Self, String> {
         let file: File = towline_settings::from_toml(text).map_err(|error| error.to_string())?;
+
         let uids = (file.uids_first.unwrap_or(UIDS_FIRST), file.uids_count.unwrap_or(UIDS_COUNT));
-        let end = uids.0.checked_add(uids.1).filter(|_| uids.0 >= UIDS_MIN && uids.1 > 0);
+        let is_allowed = uids.0 >= UIDS_MIN && uids.1 > 0;
+        let end = if is_allowed { uids.0.checked_add(uids.1) } else { None };
         let Some(end) = end else {
             return Err(format!(
                 "`uids_first` and `uids_count` are {} and {}; expected ids from {UIDS_MIN} upwards",
@@ -114,22 +116,31 @@ impl Config {
         if (uids.0..end).contains(&file.agent_uid) {
             return Err("`agent_uid` is within the range of VMM user ids".into());
         }
+
         if file.programs.is_empty() {
             return Err("`programs` is empty; list at least one VMM".into());
         }
-        let programs = file.programs.iter().map(|path| program(path)).collect::<Result<_, _>>()?;
+        let mut programs = Vec::new();
+        for path in &file.programs {
+            let canonical = program(path)
+                .map_err(|problem| format!("`programs` lists `{}`, {problem}", path.display()))?;
+            programs.push(canonical);
+        }
+
         let socket = file.socket.unwrap_or_else(|| SOCKET.into());
         let cgroup = file.cgroup.unwrap_or_else(|| CGROUP.to_owned());
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
-        if cgroup.is_empty() || !cgroup.bytes().all(is_plain) {
+        let is_plain = cgroup.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        if cgroup.is_empty() || !is_plain {
             return Err(format!("`cgroup` is `{cgroup}`; expected letters, digits and -"));
         }
+
         let mut devices = file.devices;
         devices.sort();
         devices.dedup();
         if devices.len() > DEVICES_MAX {
             return Err(format!("`devices` lists more than {DEVICES_MAX} devices"));
         }
+
         let agent = (file.agent_uid, file.agent_gid);
         Ok(Self {
             agent,
@@ -154,24 +165,27 @@ fn read(path: &Path) -> io::Result<String> {
     String::from_utf8(bytes).map_err(|_| io::Error::other("it is not UTF-8 text; save it as UTF-8"))
 }
 
-/// Canonicalises a program's path and checks that only root can modify it.
+/// Canonicalises a program's path and checks that only root can modify it. An error is a clause that
+/// follows the path in a message.
 fn program(path: &Path) -> Result<PathBuf, String> {
-    let failed = |problem: &str| format!("`programs` lists `{}`, {problem}", path.display());
     if !path.is_absolute() {
-        return Err(failed("which is not absolute"));
+        return Err("which is not absolute".into());
     }
-    let path = fs::canonicalize(path)
-        .map_err(|error| failed(&format!("which cannot be resolved: {error}")))?;
+    let path =
+        fs::canonicalize(path).map_err(|error| format!("which cannot be resolved: {error}"))?;
+
+    // Whoever can write to an ancestor could replace the program, unless that directory is sticky.
     for part in path.ancestors() {
-        let meta = fs::metadata(part).map_err(|error| failed(&error.to_string()))?;
+        let meta = fs::metadata(part).map_err(|error| error.to_string())?;
         let is_sticky = meta.is_dir() && meta.mode() & 0o1000 != 0;
         if meta.uid() != 0 || (meta.mode() & 0o022 != 0 && !is_sticky) {
             let part = part.display();
-            return Err(failed(&format!("but users other than root can modify `{part}`")));
+            return Err(format!("but users other than root can modify `{part}`"));
         }
     }
+
     if !path.is_file() {
-        return Err(failed("which is not a regular file"));
+        return Err("which is not a regular file".into());
     }
     Ok(path)
 }

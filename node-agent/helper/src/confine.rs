@@ -91,17 +91,20 @@ pub(crate) fn installation(program: &Path) -> Vec<PathBuf> {
     if let Some(store) = PACKAGE_STORES.iter().find(|store| program.starts_with(store)) {
         return vec![store.into()];
     }
-    let parent_of = |name: &str| {
-        let directory = program.ancestors().skip(1).find(|above| above.ends_with(name))?;
-        directory.parent()
-    };
-    let (prefix, directories) = match (parent_of("Cellar"), parent_of("bin")) {
+
+    let (prefix, directories) = match (parent_of(program, "Cellar"), parent_of(program, "bin")) {
         // Homebrew links each package from `Cellar` into the other two.
         (Some(prefix), _) => (prefix, ["Cellar", "opt", "lib"]),
         (None, Some(prefix)) => (prefix, ["lib", "lib64", "share/qemu"]),
         (None, None) => return Vec::new(),
     };
     directories.iter().map(|directory| prefix.join(directory)).collect()
+}
+
+/// Returns the parent of the nearest directory above `program` that has this name.
+fn parent_of<'a>(program: &'a Path, name: &str) -> Option<&'a Path> {
+    let directory = program.ancestors().skip(1).find(|above| above.ends_with(name))?;
+    directory.parent()
 }
 
 /// Builds the Landlock ruleset. Paths that do not exist are skipped.
@@ -113,12 +116,15 @@ fn rules(files: &Files) -> Result<RulesetCreated, RulesetError> {
     let read = AccessFs::ReadFile | AccessFs::ReadDir;
     let file = AccessFs::ReadFile | AccessFs::WriteFile | AccessFs::Truncate | AccessFs::IoctlDev;
     let own = file | read | AccessFs::MakeReg | AccessFs::MakeSock | AccessFs::RemoveFile;
+
+    // Every handled access is denied unless a rule below allows it. No rule allows any TCP port.
     let mut rules = Ruleset::default()
         .set_compatibility(CompatLevel::BestEffort)
         .handle_access(AccessFs::from_all(NEWEST))?
         .handle_access(AccessNet::from_all(NEWEST))?
         .scope(Scope::from_all(NEWEST))?
         .create()?;
+
     let installation = installation(&files.program);
     let execute = SYSTEM_EXECUTE.iter().map(Path::new).chain([files.program.as_path()]);
     let execute = execute.chain(paths(&installation));
@@ -130,6 +136,7 @@ fn rules(files: &Files) -> Result<RulesetCreated, RulesetError> {
         (devices.chain(paths(&files.write)).collect(), file),
         (paths(&files.own).collect(), own),
     ];
+
     for (list, access) in lists {
         for path in list {
             rules = add(rules, path, access)?;
@@ -145,14 +152,13 @@ fn paths(list: &[PathBuf]) -> impl Iterator<Item = &Path> {
 /// Configures the command to run in a new session, with these limits and Landlock rules.
 pub fn apply(command: &mut Command, rules: Option<RulesetCreated>, limits: Limits) {
     let mut rules = rules;
-    let confine = move || {
-        setsid()?;
-        confine_self(rules.take(), limits)
-    };
     // SAFETY: after fork the closure only makes system calls on prepared data and may use the heap,
     // which glibc keeps usable in a forked child.
     unsafe {
-        command.pre_exec(confine);
+        command.pre_exec(move || {
+            setsid()?;
+            confine_self(rules.take(), limits)
+        });
     }
 }
 
@@ -166,6 +172,7 @@ pub fn confine_self(rules: Option<RulesetCreated>, limits: Limits) -> io::Result
     limit(Resource::Nofile, FILES_MAX)?;
     limit(Resource::Data, limits.data_bytes)?;
     limit(Resource::Fsize, limits.file_bytes)?;
+
     let Some(rules) = rules else { return Ok(()) };
     rules.restrict_self().map_err(|_| io::Error::from(io::ErrorKind::PermissionDenied))?;
     Ok(())
@@ -202,13 +209,11 @@ pub fn background_self() -> io::Result<()> {
 /// Kills the child when the spawning thread exits. For processes that are never adopted after a
 /// restart.
 pub fn kill_with_parent(command: &mut Command) {
-    let bind = || {
-        let signal = rustix::process::Signal::KILL;
-        Ok(rustix::process::set_parent_process_death_signal(Some(signal))?)
-    };
+    let signal = rustix::process::Signal::KILL;
     // SAFETY: after fork the closure makes one system call.
     unsafe {
-        command.pre_exec(bind);
+        command
+            .pre_exec(move || Ok(rustix::process::set_parent_process_death_signal(Some(signal))?));
     }
 }
 

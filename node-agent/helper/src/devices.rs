@@ -120,9 +120,13 @@ impl<B: Bus> Devices<B> {
                 "a newer helper has assigned devices; reboot to downgrade",
             ));
         }
-        let claims = journal.into_iter().flat_map(|journal| journal.claims);
-        let adopt = |claim: Claim| Claim { owner: claim.owner.filter(&is_running), ..claim };
-        Ok(Self { bus, listed, claims: claims.map(|claim| (claim.group, adopt(claim))).collect() })
+
+        let mut claims = BTreeMap::new();
+        for claim in journal.into_iter().flat_map(|journal| journal.claims) {
+            let owner = claim.owner.filter(&is_running);
+            claims.insert(claim.group, Claim { owner, ..claim });
+        }
+        Ok(Self { bus, listed, claims })
     }
 
     /// Binds a device's group to `vfio-pci` for the VMM `owner`, and resets it.
@@ -132,12 +136,14 @@ impl<B: Bus> Devices<B> {
         address: &Address,
         connection: Connection,
     ) -> Result<(), Problem> {
+        // Finish a pending release first, so that the previous owner does not block this VMM.
         if let Some(group) = self.claim_on(address).filter(|it| it.is_due()).map(|it| it.group) {
             self.release_group(group);
         }
         if let Some(claim) = self.claim_on(address) {
             return Err(claim.failure.clone().unwrap_or(Problem::Assigned(address.clone())));
         }
+
         let (group, endpoints) = self.check(address)?;
         let functions =
             endpoints.into_iter().map(|Device { address, driver, driver_override, .. }| Original {
@@ -154,40 +160,44 @@ impl<B: Bus> Devices<B> {
             failure: None,
         };
         self.claims.insert(group, claim.clone());
-        let taken = self.take(&claim);
-        if taken.is_err() {
+
+        let result = self.take(&claim);
+        if result.is_err() {
             self.release_group(group);
         }
-        taken
+        result
     }
 
     /// Returns a free device's group and the functions in it.
     fn check(&self, address: &Address) -> Result<(u32, Vec<Device>), Problem> {
-        let device = || address.clone();
         if !self.listed.contains(address) {
-            return Err(Problem::NotListed(device()));
+            return Err(Problem::NotListed(address.clone()));
         }
-        let found = self.bus.device(address).ok_or_else(|| Problem::Missing(device()))?;
-        let group = found.group.ok_or_else(|| Problem::NoGroup(device()))?;
+        let device = self.bus.device(address).ok_or_else(|| Problem::Missing(address.clone()))?;
+        let group = device.group.ok_or_else(|| Problem::NoGroup(address.clone()))?;
+
+        // A group can only be assigned as a whole, so each of its functions must be free.
         let endpoints = self.bus.endpoints(group);
         for other in &endpoints {
             if !self.listed.contains(&other.address) {
                 let other = other.address.clone();
-                return Err(Problem::SharedGroup { device: device(), group, other });
+                return Err(Problem::SharedGroup { device: address.clone(), group, other });
             }
             if let Some(usage) = self.bus.usage(other) {
                 return Err(Problem::InUse { device: other.address.clone(), usage });
             }
         }
-        match found.reset_methods.is_empty() {
-            true => Err(Problem::NoReset(device())),
-            false => Ok((group, endpoints)),
+
+        if device.reset_methods.is_empty() {
+            return Err(Problem::NoReset(address.clone()));
         }
+        Ok((group, endpoints))
     }
 
     fn take(&mut self, claim: &Claim) -> Result<(), Problem> {
         self.save().map_err(failed("record the use of", &claim.device))?;
         self.bus.completed("device claimed", &claim.device);
+
         for Original { address, driver, .. } in &claim.functions {
             if driver.as_deref() == Some(VFIO) {
                 continue;
@@ -197,12 +207,14 @@ impl<B: Bus> Devices<B> {
                 self.bus.unbind(address).map_err(failed("unbind", address))?;
             }
             self.bus.completed("device unbound", address);
+
             self.bus.probe(address).map_err(failed("bind", address))?;
             if self.driver(address).as_deref() != Some(VFIO) {
                 let error = io::Error::other("vfio-pci did not take it (`modprobe vfio-pci`)");
                 return Err(failed("bind", address)(error));
             }
         }
+
         self.bus.reset(&claim.device).map_err(failed("reset", &claim.device))?;
         self.bus.completed("device bound", &claim.device);
         Ok(())
@@ -216,8 +228,9 @@ impl<B: Bus> Devices<B> {
 
     /// Ties a VMM's claims to its process instead of the connection.
     pub(crate) fn started(&mut self, owner: &Name) {
-        let own = self.claims.values_mut().filter(|claim| claim.owner.as_ref() == Some(owner));
-        own.for_each(|claim| claim.connection = None);
+        for claim in self.claims.values_mut().filter(|claim| claim.owner.as_ref() == Some(owner)) {
+            claim.connection = None;
+        }
     }
 
     /// Schedules the release of the claims of a VMM that is not running.
@@ -231,12 +244,16 @@ impl<B: Bus> Devices<B> {
     }
 
     fn disown(&mut self, which: impl Fn(&Claim) -> bool) {
-        let mut any = false;
+        let mut has_changed = false;
         for claim in self.claims.values_mut().filter(|claim| which(claim)) {
-            (claim.owner, claim.connection, any) = (None, None, true);
+            claim.owner = None;
+            claim.connection = None;
+            has_changed = true;
         }
-        // Otherwise a new helper would give these to a later VMM of the same name.
-        if any && let Err(error) = self.save() {
+
+        // Journal the change at once. Otherwise a new helper would still find the old owner, and give
+        // these devices to a later VMM of the same name.
+        if has_changed && let Err(error) = self.save() {
             tracing::error!(%error, "could not write the device journal");
         }
     }
@@ -244,15 +261,18 @@ impl<B: Bus> Devices<B> {
     /// Releases one group, if any is due. A reset takes seconds, so the caller serves requests in
     /// between.
     pub(crate) fn release_next(&mut self) -> bool {
-        let due = self.claims.values().find(|claim| claim.is_due()).map(|claim| claim.group);
-        due.map(|group| self.release_group(group)).is_some()
+        let Some(claim) = self.claims.values().find(|claim| claim.is_due()) else { return false };
+        self.release_group(claim.group);
+        true
     }
 
     fn release_group(&mut self, group: u32) {
         let Some(mut claim) = self.claims.remove(&group) else { return };
         if let Err(problem) = self.give_back(&claim) {
             tracing::error!(%problem, "device is unhealthy");
-            (claim.owner, claim.connection, claim.failure) = (None, None, Some(problem));
+            claim.owner = None;
+            claim.connection = None;
+            claim.failure = Some(problem);
             self.claims.insert(group, claim);
         }
         if let Err(error) = self.save() {
@@ -266,37 +286,47 @@ impl<B: Bus> Devices<B> {
             self.bus.reset(&claim.device).map_err(failed("reset", &claim.device))?;
             self.bus.completed("device reset", &claim.device);
         }
-        for Original { address, driver, driver_override } in &claim.functions {
-            let Some(now) = self.bus.device(address) else { continue };
-            let mut restore = || {
-                self.bus.set_override(address, driver_override.as_deref())?;
-                if now.driver.as_deref() == Some(VFIO) && now.driver != *driver {
-                    self.bus.unbind(address)?;
-                }
-                driver.as_ref().map_or(Ok(()), |_| self.bus.probe(address))
-            };
-            restore().map_err(failed("restore the driver of", address))?;
+
+        for original in &claim.functions {
+            self.restore(original).map_err(failed("restore the driver of", &original.address))?;
         }
+
         self.bus.completed("device restored", &claim.device);
+        Ok(())
+    }
+
+    /// Gives a function the driver that it had before the claim, unless it has left the bus.
+    fn restore(&mut self, original: &Original) -> io::Result<()> {
+        let Original { address, driver, driver_override } = original;
+        let Some(current) = self.bus.device(address) else { return Ok(()) };
+
+        self.bus.set_override(address, driver_override.as_deref())?;
+        if current.driver.as_deref() == Some(VFIO) && current.driver != *driver {
+            self.bus.unbind(address)?;
+        }
+        if driver.is_some() {
+            self.bus.probe(address)?;
+        }
         Ok(())
     }
 
     /// Returns the state of each configured device.
     pub(crate) fn status(&self) -> Vec<DeviceStatus> {
-        let status = |address: &Address| {
-            let claim = self.claim_on(address);
-            let problem = match claim {
-                _ if self.bus.device(address).is_none() => Some(Problem::Missing(address.clone())),
-                Some(claim) => claim.failure.clone(),
-                None => self.check(address).err(),
-            };
-            DeviceStatus {
-                address: address.clone(),
-                owner: claim.and_then(|claim| claim.owner.clone()),
-                problem: problem.map(|problem| problem.to_string()),
-            }
+        self.listed.iter().map(|address| self.status_of(address)).collect()
+    }
+
+    fn status_of(&self, address: &Address) -> DeviceStatus {
+        let claim = self.claim_on(address);
+        let problem = match claim {
+            _ if self.bus.device(address).is_none() => Some(Problem::Missing(address.clone())),
+            Some(claim) => claim.failure.clone(),
+            None => self.check(address).err(),
         };
-        self.listed.iter().map(status).collect()
+        DeviceStatus {
+            address: address.clone(),
+            owner: claim.and_then(|claim| claim.owner.clone()),
+            problem: problem.map(|problem| problem.to_string()),
+        }
     }
 
     fn claim_on(&self, address: &Address) -> Option<&Claim> {

@@ -35,7 +35,7 @@ const DEVICES: [(&str, Mode); 4] = [
 /// information.
 const SYSTEM: [&str; 7] =
     ["/usr", "/lib", "/lib64", "/lib32", "/etc/ld.so.cache", "/proc", "/sys/kernel/mm"];
-/// Size of the tmpfs, which holds mount points and a few small files.
+/// Size of the tmpfs, which contains mount points and a few small files.
 const ROOT_SIZE: &str = "2m";
 pub(crate) const VFIO_NODES: &str = "/dev/vfio";
 pub(crate) const PCI_DEVICES: &str = "/sys/bus/pci/devices";
@@ -63,7 +63,7 @@ pub(crate) fn collect(
     for path in SYSTEM.iter().map(Path::new) {
         contents.add_system(path)?;
     }
-    let is_system = |path: &Path| SYSTEM.iter().any(|tree| path.starts_with(tree));
+    // A VMM that is installed elsewhere also needs the libraries and firmware of its own prefix.
     if !is_system(program) {
         contents.add_system(program)?;
         let installation = crate::confine::installation(program);
@@ -71,6 +71,8 @@ pub(crate) fn collect(
             contents.add_system(directory)?;
         }
     }
+
+    // The node agent's files are mounted through their descriptors, never opened by their paths.
     for (mount, fd) in mounts.iter().zip(fds) {
         let tree = clone_tree(fd, "", true).map_err(|error| bind_error(&mount.path, &error))?;
         let read_only = mount.access == Access::Read;
@@ -78,12 +80,18 @@ pub(crate) fn collect(
             .map_err(|error| idmap_error(&mount.path, &error))?;
         contents.mounts.push((mount.path.clone().into(), tree));
     }
+
     for (path, mode) in DEVICES {
         if let Ok(stat) = rustix::fs::stat(path) {
             contents.devices.push((path.into(), stat.st_rdev, mode));
         }
     }
     Ok(contents)
+}
+
+/// Returns whether a path is inside one that every jail has.
+fn is_system(path: &Path) -> bool {
+    SYSTEM.iter().any(|tree| path.starts_with(tree))
 }
 
 impl Contents {
@@ -109,6 +117,7 @@ impl Contents {
                 .map_err(|error| io::Error::other(format!("`{}`: {error}", path.display())))?;
             self.devices.push((path, node.st_rdev, Mode::RUSR | Mode::WUSR));
         }
+
         for (address, _) in devices {
             let directory = Host::default().directory(address);
             let group = directory.join("iommu_group");
@@ -129,12 +138,14 @@ impl Contents {
             return Err(io::Error::last_os_error());
         }
         mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
+
         let root = new_root()?;
         attach(&root, mount_point)?;
         chdir(mount_point)?;
         pivot_root(".", ".")?;
         unmount(".", UnmountFlags::DETACH)?;
         chdir("/")?;
+
         self.fill(owner)?;
         set_attributes(&root, true, None)
     }
@@ -144,6 +155,7 @@ impl Contents {
             create_parent(path)?;
             fs::write(path, content)?;
         }
+
         for (path, number, mode) in &self.devices {
             create_parent(path)?;
             rustix::fs::mknodat(CWD, path, FileType::CharacterDevice, *mode, *number)?;
@@ -153,22 +165,24 @@ impl Contents {
                 rustix::fs::chown(path, Some(uid), Some(gid))?;
             }
         }
+
         for (path, target) in &self.links {
             create_parent(path)?;
             std::os::unix::fs::symlink(target, path)?;
         }
+
         // Mount parents before their children.
         let mut mounts: Vec<_> = self.mounts.iter().collect();
         mounts.sort_by_key(|(path, _)| path.components().count());
-        let mut done: Vec<&Path> = Vec::new();
+        let mut mounted_paths: Vec<&Path> = Vec::new();
         for (path, tree) in mounts {
             // Skip duplicates and paths covered by a parent mount with the same or more rights.
-            if done.iter().any(|above| path.starts_with(above)) {
+            if mounted_paths.iter().any(|above| path.starts_with(above)) {
                 continue;
             }
             create_mount_point(path, tree)?;
             attach(tree, path)?;
-            done.push(path);
+            mounted_paths.push(path);
         }
         Ok(())
     }
@@ -232,6 +246,7 @@ fn set_attributes(
     const IDMAP: u64 = 0x0010_0000;
     // Do not propagate later host mounts into the jail.
     const PRIVATE: u64 = 1 << 18;
+
     let mut attributes = MountAttributes { set: NOSUID, clear: 0, propagation: PRIVATE, users: 0 };
     if read_only {
         attributes.set |= RDONLY;
@@ -240,9 +255,10 @@ fn set_attributes(
         attributes.set |= IDMAP | NODEV | NOEXEC;
         attributes.users = u64::try_from(users.as_raw_fd()).map_err(io::Error::other)?;
     }
+
     // SAFETY: the descriptor is open, the path is an empty C string, and the size argument matches
     // the structure.
-    let set = unsafe {
+    let result = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
             tree.as_raw_fd(),
@@ -252,7 +268,7 @@ fn set_attributes(
             size_of::<MountAttributes>(),
         )
     };
-    if set == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Creates a user namespace for idmapped mounts in which files owned by `from` on disk appear owned
@@ -263,26 +279,35 @@ pub(crate) fn map_users(from: (u32, u32), to: (u32, u32)) -> io::Result<File> {
     if pid == 0 {
         // SAFETY: plain system calls followed by `_exit`.
         unsafe {
-            let made = libc::unshare(libc::CLONE_NEWUSER) == 0;
+            let is_unshared = libc::unshare(libc::CLONE_NEWUSER) == 0;
             libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
-            if made {
+            if is_unshared {
                 // Wait until the parent has opened the namespace and kills this process.
                 libc::raise(libc::SIGSTOP);
             }
-            libc::_exit(i32::from(!made));
+            libc::_exit(i32::from(!is_unshared));
         }
     }
-    let child = Pid::from_raw(pid).filter(|_| pid > 0).ok_or_else(io::Error::last_os_error)?;
+    let child = forked_child(pid)?;
+
     let namespace = wait_for_stop(child).and_then(|()| {
-        let write =
-            |map: &str, from, to| fs::write(format!("/proc/{pid}/{map}"), format!("{from} {to} 1"));
-        write("uid_map", from.0, to.0)?;
-        write("gid_map", from.1, to.1)?;
+        fs::write(format!("/proc/{pid}/uid_map"), format!("{} {} 1", from.0, to.0))?;
+        fs::write(format!("/proc/{pid}/gid_map"), format!("{} {} 1", from.1, to.1))?;
         File::open(format!("/proc/{pid}/ns/user"))
     });
+
+    // The open descriptor keeps the namespace alive without the child.
     let _ = rustix::process::kill_process(child, rustix::process::Signal::KILL);
     let _ = rustix::process::waitpid(Some(child), rustix::process::WaitOptions::empty());
     namespace
+}
+
+/// Converts the result of fork(2) in the parent.
+pub(crate) fn forked_child(pid: i32) -> io::Result<Pid> {
+    match Pid::from_raw(pid) {
+        Some(child) if pid > 0 => Ok(child),
+        _ => Err(io::Error::last_os_error()),
+    }
 }
 
 /// Waits until the child has created its namespace.

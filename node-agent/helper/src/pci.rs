@@ -37,21 +37,32 @@ impl TryFrom<String> for Address {
 
     /// Also accepts the forms of `lspci` (no domain) and of `nvidia-smi` (eight digits).
     fn try_from(text: String) -> Result<Self, InvalidAddress> {
-        let hex = |digits: &str, max: u32| {
-            let is_hex = digits.bytes().all(|byte| byte.is_ascii_hexdigit());
-            u32::from_str_radix(digits, 16).ok().filter(|number| is_hex && *number <= max)
-        };
-        let parse = || {
-            let (rest, function) = text.trim().split_once('.')?;
-            let (rest, slot) = rest.rsplit_once(':')?;
-            let (domain, bus) = rest.split_once(':').unwrap_or(("0", rest));
-            let domain = hex(domain, u32::MAX)?;
-            let bus = hex(bus, 0xff)?;
-            Some(format!("{domain:04x}:{bus:02x}:{:02x}.{}", hex(slot, 0x1f)?, hex(function, 7)?))
-        };
-        let shown = || text.chars().take(64).flat_map(char::escape_debug).collect();
-        parse().map(Self).ok_or_else(|| InvalidAddress(shown()))
+        match normalise(&text) {
+            Some(address) => Ok(Self(address)),
+            None => {
+                Err(InvalidAddress(text.chars().take(64).flat_map(char::escape_debug).collect()))
+            }
+        }
     }
+}
+
+/// Rewrites an address in the form that sysfs uses.
+fn normalise(text: &str) -> Option<String> {
+    let (rest, function) = text.trim().split_once('.')?;
+    let (rest, slot) = rest.rsplit_once(':')?;
+    let (domain, bus) = rest.split_once(':').unwrap_or(("0", rest));
+
+    let domain = parse_hex(domain, u32::MAX)?;
+    let bus = parse_hex(bus, 0xff)?;
+    let slot = parse_hex(slot, 0x1f)?;
+    let function = parse_hex(function, 7)?;
+    Some(format!("{domain:04x}:{bus:02x}:{slot:02x}.{function}"))
+}
+
+/// Parses hexadecimal digits without a sign.
+fn parse_hex(digits: &str, max: u32) -> Option<u32> {
+    let is_hex = digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+    u32::from_str_radix(digits, 16).ok().filter(|number| is_hex && *number <= max)
 }
 
 impl From<Address> for String {
@@ -139,25 +150,22 @@ impl Host {
     /// Returns a device, unless it is missing.
     pub fn device(&self, address: &Address) -> Option<Device> {
         let directory = self.directory(address);
-        let text = |name: &str| read(&directory.join(name));
-        let hex = |name| u32::from_str_radix(text(name)?.strip_prefix("0x")?, 16).ok();
-        let link = |name: &str| link_name(&directory.join(name));
-        // Before Linux 5.15 the methods are not listed.
-        let unlisted = || directory.join("reset").exists().then(|| "unknown".to_owned());
-        let memory_bytes = text("mem_info_vram_total").and_then(|it| it.parse::<u64>().ok());
+        let memory_bytes: Option<u64> = read_number(&directory.join("mem_info_vram_total"));
+
         Some(Device {
             address: address.clone(),
-            vendor: hex("vendor")?,
-            id: hex("device")?,
-            class: hex("class")? >> 16,
-            driver: link("driver"),
-            driver_override: text("driver_override").filter(|it| it != "(null)" && !it.is_empty()),
-            group: link("iommu_group").and_then(|it| it.parse().ok()),
-            numa_node: text("numa_node").and_then(|it| it.parse().ok()),
+            vendor: read_hex(&directory.join("vendor"))?,
+            id: read_hex(&directory.join("device"))?,
+            class: read_hex(&directory.join("class"))? >> 16,
+            driver: link_name(&directory.join("driver")),
+            driver_override: read(&directory.join("driver_override"))
+                .filter(|it| it != "(null)" && !it.is_empty()),
+            group: link_name(&directory.join("iommu_group")).and_then(|it| it.parse().ok()),
+            numa_node: read_number(&directory.join("numa_node")),
             memory_mib: memory_bytes.map(|bytes| bytes >> 20),
-            virtual_functions: text("sriov_numvfs").and_then(|it| it.parse().ok()).unwrap_or(0),
-            is_virtual: link("physfn").is_some(),
-            reset_methods: text("reset_method").or_else(unlisted).unwrap_or_default(),
+            virtual_functions: read_number(&directory.join("sriov_numvfs")).unwrap_or(0),
+            is_virtual: link_name(&directory.join("physfn")).is_some(),
+            reset_methods: reset_methods(&directory),
         })
     }
 
@@ -189,6 +197,24 @@ fn entries(directory: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
 
 fn read(path: &Path) -> Option<String> {
     Some(fs::read_to_string(path).ok()?.trim().to_owned())
+}
+
+fn read_number<T: std::str::FromStr>(path: &Path) -> Option<T> {
+    read(path)?.parse().ok()
+}
+
+fn read_hex(path: &Path) -> Option<u32> {
+    u32::from_str_radix(read(path)?.strip_prefix("0x")?, 16).ok()
+}
+
+/// Returns the reset methods of the device in this directory.
+fn reset_methods(directory: &Path) -> String {
+    match read(&directory.join("reset_method")) {
+        Some(methods) => methods,
+        // Before Linux 5.15 the methods are not listed.
+        None if directory.join("reset").exists() => "unknown".to_owned(),
+        None => String::new(),
+    }
 }
 
 fn link_name(path: &Path) -> Option<String> {

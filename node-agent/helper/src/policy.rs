@@ -82,9 +82,10 @@ impl Table {
         if let Some(vmm) = self.vmms.get(&spawn.name) {
             return Err(Refusal::Running { name: spawn.name.clone(), pid: vmm.pid });
         }
+
         let (first, count) = self.uids;
-        let in_use = |uid: &u32| self.vmms.values().any(|vmm| vmm.uid == *uid);
-        (first..first + count).find(|uid| !in_use(uid)).ok_or(Refusal::Users(count))
+        let mut uids = first..first + count;
+        uids.find(|uid| self.vmms.values().all(|vmm| vmm.uid != *uid)).ok_or(Refusal::Users(count))
     }
 
     /// Records that an admitted VMM has started.

@@ -233,7 +233,7 @@ pub struct Running {
 pub struct DeviceStatus {
     /// The device.
     pub address: Address,
-    /// The VM that holds its group.
+    /// The VM to which its group is assigned.
     pub owner: Option<Name>,
     /// The reason why it cannot be used, and the fix.
     pub problem: Option<String>,
@@ -284,28 +284,36 @@ impl Request {
 
 impl Spawn {
     fn check(&self) -> Result<(), Malformed> {
-        let refuse = |problem: String| Err(Malformed::Value(problem));
         if self.args.len() > ARGUMENTS_MAX {
             return refuse(format!("more than {ARGUMENTS_MAX} arguments"));
         }
         if self.args.iter().any(|arg| arg.contains('\0')) {
             return refuse("an argument contains a NUL byte".into());
         }
+
         for given in &self.files {
             check_path(&given.path)?;
         }
-        let is_own = |given: &&Mount| given.access == Access::Own && given.path == self.dir;
-        if !self.files.iter().any(|given| is_own(&given)) {
+        if !self.files.iter().any(|given| given.access == Access::Own && given.path == self.dir) {
             return refuse(format!(
                 "working directory `{}` is not mounted as `own`",
                 sanitize(&self.dir)
             ));
         }
+
         if self.inherit.is_some_and(|number| !(3..DESCRIPTOR_NUMBER_MAX).contains(&number)) {
             return refuse(format!("inherited descriptor must be in 3..{DESCRIPTOR_NUMBER_MAX}"));
         }
         self.bounds.check()
     }
+}
+
+fn refuse(problem: String) -> Result<(), Malformed> {
+    Err(Malformed::Value(problem))
+}
+
+fn refuse_path(path: &str, problem: &str) -> Result<(), Malformed> {
+    refuse(format!("`{}` {problem}", sanitize(path)))
 }
 
 impl Bounds {
@@ -327,18 +335,18 @@ const RESERVED: [&str; 3] = ["dev", "proc", "sys"];
 
 /// Checks that a path is absolute, normalised and not reserved.
 fn check_path(path: &str) -> Result<(), Malformed> {
-    let refuse = |problem: &str| Err(Malformed::Value(format!("`{}` {problem}", sanitize(path))));
     if path.len() > PATH_MAX || path.contains('\0') {
-        return refuse("is not a valid path");
+        return refuse_path(path, "is not a valid path");
     }
-    let Some(names) = path.strip_prefix('/') else { return refuse("is not absolute") };
+    let Some(names) = path.strip_prefix('/') else { return refuse_path(path, "is not absolute") };
+
     let mut names = names.split('/');
     let first = names.clone().next().unwrap_or_default();
     if names.any(|name| matches!(name, "" | "." | "..")) {
-        return refuse("is not normalised");
+        return refuse_path(path, "is not normalised");
     }
     if RESERVED.contains(&first) {
-        return refuse("is in a reserved directory");
+        return refuse_path(path, "is in a reserved directory");
     }
     Ok(())
 }

@@ -49,7 +49,7 @@ pub struct Server {
     listener: OwnedFd,
     connections: BTreeMap<Connection, OwnedFd>,
     next: Connection,
-    /// Holds the lease file and the mount point for jail roots.
+    /// Contains the lease file and the mount point for jail roots.
     state_dir: PathBuf,
 }
 
@@ -71,17 +71,21 @@ impl Server {
             .mode(0o755)
             .create(state_dir.parent().unwrap_or(&state_dir))?;
         fs::DirBuilder::new().recursive(true).mode(0o700).create(state_dir.join("root"))?;
+
+        // Recover what an earlier helper has left: its VMMs, its lease and its devices.
         let (running, watched) = adopt_running(&cgroups, config.uids);
         tracing::info!(running = running.len(), "adopted running vmms");
         let programs = config.programs.iter().map(|path| path.to_string_lossy().into()).collect();
         let lease = fs::read_to_string(state_dir.join(LEASE)).ok();
         let lease = lease.and_then(|text| text.trim().parse().ok());
+
         let bus = Sysfs::new(&state_dir);
         let listed = config.devices.clone();
         let journal = bus.read_journal()?;
         let devices =
             Devices::recover(bus, listed, journal.as_deref(), |name| running.contains_key(name))?;
         let table = Table::new(programs, config.uids, running, lease);
+
         let listener = bind_to(&config)?;
         let connections = BTreeMap::new();
         let next = 0;
@@ -111,8 +115,11 @@ impl Server {
             tracing::warn!(%name, "node lease expired, killing vmm");
             self.kill(name);
         }
+
         let is_busy = self.devices.release_next() || !expired.is_empty();
         let (can_accept, readable, exited) = self.wait(self.poll_timeout(is_busy))?;
+
+        // Exits come first, so that a request does not see a VMM that has already ended.
         for name in exited {
             self.ended(&name);
         }
@@ -134,8 +141,8 @@ impl Server {
         // An expired lease needs no further wake-up.
         let now = now();
         let until = self.table.lease().filter(|&until| until > now)?;
-        let left = Duration::from_nanos(until - now);
-        Timespec::try_from(left).ok().or(Some(interval))
+        let remaining = Duration::from_nanos(until - now);
+        Timespec::try_from(remaining).ok().or(Some(interval))
     }
 
     /// Polls, and returns whether the listener is ready, the readable connections and the exited
@@ -146,22 +153,28 @@ impl Server {
         let fds = std::iter::once(self.listener.as_fd()).chain(connections).chain(processes);
         let mut fds: Vec<PollFd<'_>> =
             fds.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
+
         match poll(&mut fds, timeout.as_ref()) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
+
+        // The results are in the same order as the descriptors above.
         let mut ready = fds.iter().map(|fd| !fd.revents().is_empty());
-        let can_accept = ready.next().unwrap_or(false);
-        let mut ready_of = |count: usize| ready.by_ref().take(count).collect::<Vec<bool>>();
-        let readable = ready_of(self.connections.len());
-        let exited = ready_of(self.watched.len());
-        let readable = self.connections.keys().zip(readable).filter(|(_, ready)| *ready);
-        let exited = self.watched.keys().zip(exited).filter(|(_, ready)| *ready);
-        Ok((
-            can_accept,
-            readable.map(|(it, _)| *it).collect(),
-            exited.map(|(it, _)| it.clone()).collect(),
-        ))
+        let can_accept = ready.next() == Some(true);
+        let mut readable = Vec::new();
+        for connection in self.connections.keys() {
+            if ready.next() == Some(true) {
+                readable.push(*connection);
+            }
+        }
+        let mut exited = Vec::new();
+        for name in self.watched.keys() {
+            if ready.next() == Some(true) {
+                exited.push(name.clone());
+            }
+        }
+        Ok((can_accept, readable, exited))
     }
 
     /// Accepts a connection from the node agent's user or root, and closes any other.
@@ -174,6 +187,7 @@ impl Server {
         if self.connections.len() >= CONNECTIONS_MAX {
             return Err(io::Error::other("too many connections"));
         }
+
         self.next += 1;
         self.connections.insert(self.next, connection);
         Ok(())
@@ -186,6 +200,7 @@ impl Server {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
             Ok(None) | Err(_) => return self.closed(connection),
         };
+
         let answer = match Request::parse(&packet, fds.len()) {
             Ok(request) => self.answer(connection, request, fds),
             Err(error) => refused(&error),
@@ -193,11 +208,12 @@ impl Server {
         if let Answer::Refused { problem } = &answer {
             tracing::warn!(problem, "refused");
         }
-        let sent = serde_json::to_vec(&answer).map_err(io::Error::other).and_then(|answer| {
+
+        let result = serde_json::to_vec(&answer).map_err(io::Error::other).and_then(|answer| {
             let socket = self.connections.get(&connection).ok_or(io::ErrorKind::NotConnected)?;
             packet::send(socket, &answer, &[])
         });
-        if let Err(error) = sent {
+        if let Err(error) = result {
             tracing::warn!(%error, "could not send response");
             self.closed(connection);
         }
@@ -212,7 +228,7 @@ impl Server {
     }
 
     fn answer(&mut self, connection: Connection, request: Request, fds: Vec<OwnedFd>) -> Answer {
-        let done = match request {
+        let result = match request {
             Request::Spawn(spawn) => return self.spawn(connection, spawn, fds),
             Request::List { after } => return self.running(after.as_ref()),
             Request::End { name, kill } => self.end(&name, kill),
@@ -226,7 +242,7 @@ impl Server {
             }
             Request::Devices {} => return Answer::Devices { devices: self.devices.status() },
         };
-        done.map_or_else(|problem| Answer::Refused { problem }, |()| Answer::Done)
+        result.map_or_else(|problem| Answer::Refused { problem }, |()| Answer::Done)
     }
 
     /// Returns whether a VMM runs, and reaps it if not. The client may see an exit first.
@@ -250,12 +266,15 @@ impl Server {
     }
 
     fn spawn(&mut self, connection: Connection, spawn: Spawn, mut fds: Vec<OwnedFd>) -> Answer {
+        // Reap an earlier VMM of this name if it has exited, so that the name is free.
         self.is_running(&spawn.name);
         let uid = match self.table.admit(&spawn, now()) {
             Ok(uid) => uid,
             Err(refusal) => return refused(&refusal),
         };
-        let inherited = spawn.inherit.and_then(|_| fds.pop());
+
+        // The last descriptors have fixed roles, and the rest belong to `spawn.files`.
+        let inherited = if spawn.inherit.is_some() { fds.pop() } else { None };
         let (Some(status_pipe), Some(log)) = (fds.pop(), fds.pop()) else {
             return refused(&"descriptors are missing");
         };
@@ -264,6 +283,7 @@ impl Server {
         let agent = self.config.agent;
         let devices = self.devices.assigned(&spawn.name);
         let launch = Launch { spawn, files: fds, log, inherited, agent, uid, root_dir, devices };
+
         let cgroup = self.cgroups.named(launch.spawn.name.clone());
         match start(&launch, &cgroup) {
             Ok((pid, pidfd)) => {
@@ -289,14 +309,11 @@ impl Server {
         let those = self.table.iter().filter(|(name, _)| after.is_none_or(|after| *name > after));
         let running = those.filter_map(|(name, vmm)| {
             let start_time = process::start_time(vmm.pid)?;
-            let text = |path: Option<PathBuf>| {
-                path.map(|path| path.to_string_lossy().into_owned()).unwrap_or_default()
-            };
             let pid = vmm.pid;
             let uid = vmm.uid;
             let name = name.clone();
-            let dir = text(process::directory(pid));
-            let program = text(process::program(pid));
+            let dir = process::directory(pid).unwrap_or_default().to_string_lossy().into_owned();
+            let program = process::program(pid).unwrap_or_default().to_string_lossy().into_owned();
             Some(Running { name, pid, start_time, uid, dir, program })
         });
         first_page(running)
@@ -337,6 +354,7 @@ impl Server {
         let Some(watched) = self.watched.remove(name) else { return };
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG;
         let status = waitid(WaitId::PidFd(watched.pidfd.as_fd()), options).ok().flatten();
+
         let status = status.map_or(String::new(), |status| {
             match (status.exit_status(), status.terminating_signal()) {
                 (Some(code), _) => format!("exit {code}"),
@@ -344,12 +362,14 @@ impl Server {
                 _ => String::new(),
             }
         });
+
         if let Err(error) = self.cgroups.named(name.clone()).remove() {
             tracing::error!(%name, %error, "could not remove vmm cgroup");
         }
         self.table.ended(name);
         self.devices.release(name);
         tracing::info!(%name, status, "vmm exited");
+
         if let Some(mut status_pipe) = watched.status_pipe {
             let _ = status_pipe.write_all(status.as_bytes());
         }
@@ -363,17 +383,17 @@ const RUNNING_BYTES: usize = 256;
 /// Returns as many entries as fit in one packet under worst-case JSON escaping.
 fn first_page(running: impl Iterator<Item = Running>) -> Answer {
     let mut page = Vec::new();
-    let mut left = PAGE_BYTES;
+    let mut room = PAGE_BYTES;
     let mut more = false;
-    for one in running {
+    for vmm in running {
         // An escaped character takes up to six bytes.
-        let bytes = RUNNING_BYTES + 6 * one.dir.len();
-        if bytes > left && !page.is_empty() {
+        let bytes = RUNNING_BYTES + 6 * vmm.dir.len();
+        if bytes > room && !page.is_empty() {
             more = true;
             break;
         }
-        left = left.saturating_sub(bytes);
-        page.push(one);
+        room = room.saturating_sub(bytes);
+        page.push(vmm);
     }
     Answer::Vmms { running: page, more }
 }
@@ -404,12 +424,14 @@ fn adopt_running(
     let mut uids = BTreeSet::new();
     for name in cgroups.names() {
         let cgroup = cgroups.named(name.clone());
-        let one = cgroup.processes().into_iter().find_map(|pid| {
+        // The VMM is the first process with a user id from the VMMs' range that no other has taken.
+        let process = cgroup.processes().into_iter().find_map(|pid| {
             let pidfd = pidfd_open(Pid::from_raw(pid)?, PidfdFlags::NONBLOCK).ok()?;
             let uid = process::user(pid).filter(|uid| (first..first + count).contains(uid))?;
             uids.insert(uid).then_some((Vmm { pid, uid, bound: None }, pidfd))
         });
-        match one {
+
+        match process {
             Some((vmm, pidfd)) => {
                 running.insert(name.clone(), vmm);
                 watched.insert(name, Watched { pidfd, status_pipe: None });
@@ -437,6 +459,7 @@ fn start(launch: &Launch, cgroup: &Cgroup) -> io::Result<(i32, OwnedFd)> {
         processes: bounds.processes,
         cpus: bounds.cpus,
     };
+
     // Remove any cgroup left by a killed helper.
     cgroup.remove()?;
     cgroup.make(&limits, 0)?;
@@ -450,6 +473,7 @@ fn bind_to(config: &Config) -> io::Result<OwnedFd> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
+
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let listener = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
     bind(&listener, &SocketAddrUnix::new(path.as_path())?)?;
@@ -466,8 +490,8 @@ fn refused(problem: &dyn std::fmt::Display) -> Answer {
 /// Returns `CLOCK_BOOTTIME` in nanoseconds.
 fn now() -> u64 {
     let now = clock_gettime(ClockId::Boottime);
-    let part = |value: i64| u64::try_from(value).unwrap_or_default();
-    part(now.tv_sec) * 1_000_000_000 + part(now.tv_nsec)
+    let seconds = u64::try_from(now.tv_sec).unwrap_or_default();
+    seconds * 1_000_000_000 + u64::try_from(now.tv_nsec).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Starts a VMM: forks a child that enters its jail, drops privileges and execs the program.
 #![expect(unsafe_code, reason = "fork and dropping privileges")]
 
+use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -9,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Gid, Pid, PidfdFlags, Resource, Rlimit, Uid, pidfd_open, setrlimit};
+use rustix::process::{Gid, PidfdFlags, Resource, Rlimit, Uid, pidfd_open, setrlimit};
 
 use crate::cgroups::Cgroup;
 use crate::confine::{self, Files, Limits};
@@ -43,19 +44,21 @@ pub(crate) struct Launch {
 pub(crate) fn start(launch: &Launch, cgroup: &Cgroup) -> io::Result<(i32, OwnedFd)> {
     let users = jail::map_users(launch.agent, (launch.uid, launch.uid))?;
     let (failure, error_pipe) = io::pipe()?;
+
     // SAFETY: this process is single-threaded, so the child is not limited to async-signal-safe
     // calls.
     let pid = unsafe { libc::fork() };
     if pid == 0 {
         drop(failure);
         let mut error_pipe = error_pipe;
-        let error = exec_vmm(launch, cgroup, &users, &mut error_pipe);
+        let Err(error) = exec_vmm(launch, cgroup, &users, &mut error_pipe);
         let _ = error_pipe.write_all(error.to_string().as_bytes());
         // SAFETY: exits the child without running the parent's exit handlers.
         unsafe { libc::_exit(127) };
     }
+
     drop(error_pipe);
-    let child = Pid::from_raw(pid).filter(|_| pid > 0).ok_or_else(io::Error::last_os_error)?;
+    let child = jail::forked_child(pid)?;
     let watched = pidfd_open(child, PidfdFlags::NONBLOCK).map_err(io::Error::from);
     match watched.and_then(|pidfd| wait_for_exec(failure).map(|()| pidfd)) {
         Ok(pidfd) => Ok((pid, pidfd)),
@@ -87,68 +90,71 @@ fn exec_vmm(
     cgroup: &Cgroup,
     users: &File,
     error_pipe: &mut PipeWriter,
-) -> io::Error {
-    let mut work = || -> io::Result<io::Error> {
-        let pid = i32::try_from(std::process::id()).map_err(io::Error::other)?;
-        cgroup.enter(pid)?;
-        rustix::process::setsid()?;
-        default_signals();
-        let Launch { spawn, files, .. } = launch;
-        let program = Path::new(&spawn.program);
-        let mut contents = jail::collect(&spawn.files, files, program, users.as_fd())?;
-        let mut allowed = allowed(spawn);
-        if !launch.devices.is_empty() {
-            contents.add_vfio(&launch.devices)?;
-            allowed.devices.push(jail::VFIO_NODES.into());
-            allowed.read.push(jail::PCI_DEVICES.into());
-            // VFIO pins all of the guest's memory.
-            let most = Some(spawn.bounds.memory_bytes);
-            setrlimit(Resource::Memlock, Rlimit { current: most, maximum: most }).map_err(
-                |error| {
-                    io::Error::other(format!("could not raise the locked-memory limit: {error}"))
-                },
-            )?;
+) -> io::Result<Infallible> {
+    let pid = i32::try_from(std::process::id()).map_err(io::Error::other)?;
+    cgroup.enter(pid)?;
+    rustix::process::setsid()?;
+    default_signals();
+
+    let Launch { spawn, files, .. } = launch;
+    let program = Path::new(&spawn.program);
+    let mut contents = jail::collect(&spawn.files, files, program, users.as_fd())?;
+    let mut allowed = allowed(spawn);
+    if !launch.devices.is_empty() {
+        contents.add_vfio(&launch.devices)?;
+        allowed.devices.push(jail::VFIO_NODES.into());
+        allowed.read.push(jail::PCI_DEVICES.into());
+        // VFIO pins all of the guest's memory.
+        let most = Some(spawn.bounds.memory_bytes);
+        setrlimit(Resource::Memlock, Rlimit { current: most, maximum: most }).map_err(|error| {
+            io::Error::other(format!("could not raise the locked-memory limit: {error}"))
+        })?;
+    }
+
+    let uid = Uid::from_raw(launch.uid);
+    let gid = Gid::from_raw(launch.uid);
+    contents.enter(&launch.root_dir, (uid, gid))?;
+
+    // Landlock's rules refer to the files of the jail, so they are built after entering it.
+    if spawn.background {
+        confine::background_self()?;
+    }
+    let rules = if confine::is_available() { Some(confine::prepare(&allowed)?) } else { None };
+    drop_privileges(uid, gid)?;
+
+    let limits =
+        Limits { data_bytes: spawn.bounds.data_bytes, file_bytes: spawn.bounds.file_bytes };
+    rustix::process::chdir(&spawn.dir)?;
+    rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
+    rustix::stdio::dup2_stdout(&launch.log)?;
+    rustix::stdio::dup2_stderr(&launch.log)?;
+    confine::confine_self(rules, limits)?;
+
+    if let (Some(fd), Some(number)) = (&launch.inherited, spawn.inherit) {
+        // The inherited descriptor would replace the error pipe, so move that out of the way.
+        if error_pipe.as_raw_fd() == number {
+            *error_pipe = error_pipe.try_clone()?;
         }
-        let uid = Uid::from_raw(launch.uid);
-        let gid = Gid::from_raw(launch.uid);
-        contents.enter(&launch.root_dir, (uid, gid))?;
-        if spawn.background {
-            confine::background_self()?;
-        }
-        let rules = confine::is_available().then(|| confine::prepare(&allowed));
-        let rules = rules.transpose()?;
-        drop_privileges(uid, gid)?;
-        let limits =
-            Limits { data_bytes: spawn.bounds.data_bytes, file_bytes: spawn.bounds.file_bytes };
-        rustix::process::chdir(&spawn.dir)?;
-        rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
-        rustix::stdio::dup2_stdout(&launch.log)?;
-        rustix::stdio::dup2_stderr(&launch.log)?;
-        confine::confine_self(rules, limits)?;
-        if let (Some(fd), Some(number)) = (&launch.inherited, spawn.inherit) {
-            if error_pipe.as_raw_fd() == number {
-                *error_pipe = error_pipe.try_clone()?;
-            }
-            inherit_as(fd, number)?;
-        }
-        Ok(Command::new(program).args(&spawn.args).env_clear().exec())
-    };
-    work().unwrap_or_else(|error| error)
+        inherit_as(fd, number)?;
+    }
+
+    Err(Command::new(program).args(&spawn.args).env_clear().exec())
 }
 
 /// Returns the paths that Landlock allows inside the jail.
 fn allowed(spawn: &Spawn) -> Files {
-    let with = |access: Access| {
-        let mount = spawn.files.iter().filter(move |mount| mount.access == access);
-        mount.map(|mount| PathBuf::from(&mount.path)).collect()
-    };
     Files {
         program: spawn.program.clone().into(),
-        read: with(Access::Read),
-        write: with(Access::Write),
-        own: with(Access::Own),
+        read: paths_with(spawn, Access::Read),
+        write: paths_with(spawn, Access::Write),
+        own: paths_with(spawn, Access::Own),
         devices: vec!["/dev/kvm".into(), "/dev/userfaultfd".into()],
     }
+}
+
+fn paths_with(spawn: &Spawn, access: Access) -> Vec<PathBuf> {
+    let mounts = spawn.files.iter().filter(|mount| mount.access == access);
+    mounts.map(|mount| PathBuf::from(&mount.path)).collect()
 }
 
 /// Permanently drops root: supplementary groups, ids and, with them, all capabilities.

@@ -36,6 +36,7 @@ pub struct DeviceRule {
 pub(super) fn allow_only(path: &Path, rules: &[DeviceRule]) -> io::Result<()> {
     let program = program(rules);
     let cgroup = File::open(path)?;
+
     let load = [
         BPF_PROG_TYPE_CGROUP_DEVICE | (program.len() as u64) << 32,
         program.as_ptr() as u64,
@@ -43,6 +44,7 @@ pub(super) fn allow_only(path: &Path, rules: &[DeviceRule]) -> io::Result<()> {
     ];
     // SAFETY: the kernel returns a new descriptor, which has no other owner.
     let loaded = unsafe { OwnedFd::from_raw_fd(bpf(BPF_PROG_LOAD, &load)?) };
+
     let [cgroup_fd, loaded_fd] =
         [cgroup.as_raw_fd(), loaded.as_raw_fd()].map(|fd| u64::from(fd.cast_unsigned()));
     let attach = [cgroup_fd | loaded_fd << 32, BPF_CGROUP_DEVICE | BPF_F_ALLOW_MULTI << 32];
@@ -51,20 +53,16 @@ pub(super) fn allow_only(path: &Path, rules: &[DeviceRule]) -> io::Result<()> {
 
 /// Returns the instructions. Register 1 points to the access type, the major and the minor number.
 fn program(rules: &[DeviceRule]) -> Vec<u64> {
-    let instruction = |code: u8, registers: u8, offset: u16, value: u32| {
-        u64::from(code)
-            | u64::from(registers) << 8
-            | u64::from(offset) << 16
-            | u64::from(value) << 32
-    };
-    let verdict = |value| [instruction(MOVE, 0, 0, value), instruction(EXIT, 0, 0, 0)];
+    // Load the kind of device into register 2, the major number into 3 and the minor into 4.
     let mut program = vec![
         instruction(LOAD, 0x12, 0, 0),
         instruction(AND, 2, 0, 0xffff),
         instruction(LOAD, 0x13, 4, 0),
         instruction(LOAD, 0x14, 8, 0),
     ];
+
     for rule in rules {
+        // A failed comparison skips the rest of its rule.
         let rest = 2 + u16::from(rule.minor.is_some());
         program.push(instruction(JUMP_UNLESS, 2, rest + 1, if rule.is_block { 1 } else { 2 }));
         program.push(instruction(JUMP_UNLESS, 3, rest, rule.major));
@@ -73,6 +71,15 @@ fn program(rules: &[DeviceRule]) -> Vec<u64> {
     }
     program.extend(verdict(0));
     program
+}
+
+fn instruction(code: u8, registers: u8, offset: u16, value: u32) -> u64 {
+    u64::from(code) | u64::from(registers) << 8 | u64::from(offset) << 16 | u64::from(value) << 32
+}
+
+/// Returns the instructions that end the program: 1 allows the access, and 0 denies it.
+fn verdict(value: u32) -> [u64; 2] {
+    [instruction(MOVE, 0, 0, value), instruction(EXIT, 0, 0, 0)]
 }
 
 /// Calls bpf(2) with the start of a little-endian `union bpf_attr`.

@@ -43,14 +43,17 @@ impl TryFrom<String> for Parent {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        let is_plain =
-            |path: &Path| path.components().all(|part| matches!(part, Component::Normal(_)));
         match text.strip_prefix('/').map(Path::new) {
             None if text == "self" => Ok(Self::Own),
             Some(path) if is_plain(path) => Ok(Self::Below(path.to_owned())),
             _ => Err("expected \"self\", or a cgroup's path such as \"/sandboxes.slice\""),
         }
     }
+}
+
+/// Returns whether a relative path consists only of names.
+fn is_plain(path: &Path) -> bool {
+    path.components().all(|part| matches!(part, Component::Normal(_)))
 }
 
 impl fmt::Display for Parent {
@@ -70,10 +73,10 @@ impl Parent {
 }
 
 fn allowance(locations: &[Location]) -> Allowance {
-    let dirs = || locations.iter().flat_map(|location| location.dir.ancestors());
+    let dirs = locations.iter().flat_map(|location| location.dir.ancestors());
     Allowance {
-        memory_mib: dirs().filter_map(memory_mib).min(),
-        cpus: dirs().filter_map(cpus).min(),
+        memory_mib: dirs.clone().filter_map(memory_mib).min(),
+        cpus: dirs.filter_map(cpus).min(),
     }
 }
 
@@ -101,24 +104,24 @@ pub(super) fn locate(parent: Option<&Parent>) -> io::Result<Vec<Location>> {
 }
 
 fn locate_in(parent: Option<&Parent>, mounts: &str, memberships: &str) -> Vec<Location> {
-    let mut found: Vec<Location> = Vec::new();
+    let mut locations: Vec<Location> = Vec::new();
     for location in mounts.lines().filter_map(|mount| in_mount(parent, mount, memberships)) {
-        if found.iter().all(|earlier| earlier.controller != location.controller) {
-            found.push(location);
+        if locations.iter().all(|earlier| earlier.controller != location.controller) {
+            locations.push(location);
         }
     }
-    found
+    locations
 }
 
 fn in_mount(parent: Option<&Parent>, mount: &str, memberships: &str) -> Option<Location> {
     let fields: Vec<&str> = mount.split(' ').collect();
     let [_, _, _, root, mount_point, .., kind, _, options] = fields[..] else { return None };
-    let lists = |list: &str, name: &str| list.split(',').any(|listed| listed == name);
     let controller = match kind {
         "cgroup2" => None,
         "cgroup" => Some(CONTROLLERS.into_iter().find(|name| lists(options, name))?),
         _ => return None,
     };
+
     let below = match parent {
         None => Path::new(""),
         Some(Parent::Below(path)) => path,
@@ -134,6 +137,11 @@ fn in_mount(parent: Option<&Parent>, mount: &str, memberships: &str) -> Option<L
     Some(Location { controller, dir: Path::new(mount_point).join(below) })
 }
 
+/// Returns whether a comma-separated list has this name.
+fn lists(list: &str, name: &str) -> bool {
+    list.split(',').any(|listed| listed == name)
+}
+
 /// Moves the processes of a v2 cgroup into a child, if that is needed to enable its controllers.
 pub(super) fn vacate(dir: &Path) -> io::Result<()> {
     let available = fs::read_to_string(dir.join("cgroup.controllers"))?;
@@ -141,12 +149,13 @@ pub(super) fn vacate(dir: &Path) -> io::Result<()> {
     if is_root || !available.split_whitespace().any(|name| CONTROLLERS.contains(&name)) {
         return Ok(());
     }
+
     let servers = dir.join(SERVERS);
     ensure_dir(&servers)?;
     for pid in fs::read_to_string(dir.join("cgroup.procs"))?.lines() {
         match fs::write(servers.join("cgroup.procs"), pid) {
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
-            moved => moved?,
+            result => result?,
         }
     }
     Ok(())

@@ -24,19 +24,20 @@ impl Host {
             let is_busy = opened.is_err_and(|error| error.raw_os_error() == Some(libc::EBUSY));
             return is_busy.then(|| "is assigned to another virtual machine".to_owned());
         }
+
         let below = descendants(&directory);
-        let is_connected = |it: &PathBuf| read(&it.join("status")).as_deref() == Some("connected");
         let is_console = read(&directory.join("boot_vga")).as_deref() == Some("1");
-        if is_console || below.iter().any(is_connected) {
+        if is_console || below.iter().any(|path| is_connected_display(path)) {
             return Some("drives a display".to_owned());
         }
         if device.virtual_functions > 0 {
             return Some("has virtual functions, which can be passed instead".to_owned());
         }
-        let flags = |it: &Path| u32::from_str_radix(read(&it.join("flags"))?.get(2..)?, 16).ok();
-        if below.iter().any(|it| flags(it).is_some_and(|flags| flags & IFF_UP != 0)) {
+        if below.iter().any(|path| is_interface_up(path)) {
             return Some("is a network interface that is up".to_owned());
         }
+
+        // Collect the device's nodes, to look for a mount or a process that uses one.
         let mut disks = Vec::new();
         let mut characters = Vec::new();
         for path in &below {
@@ -44,8 +45,13 @@ impl Host {
             if entries(&path.join("holders")).next().is_some() {
                 return Some("is part of a volume or an array".to_owned());
             }
-            if path.join("size").exists() { &mut disks } else { &mut characters }.push(number);
+            if path.join("size").exists() {
+                disks.push(number);
+            } else {
+                characters.push(number);
+            }
         }
+
         characters.extend(self.nvidia_minor(&device.address).map(|it| makedev(NVIDIA_MAJOR, it)));
         self.mount_of(&disks).or_else(|| self.process_with(&disks, &characters))
     }
@@ -69,22 +75,44 @@ impl Host {
         if disks.is_empty() && characters.is_empty() {
             return None;
         }
-        let is_ours = |descriptor: fs::DirEntry| {
-            // The name is checked first, because `stat` hangs on a dead network file system.
-            let target = fs::read_link(descriptor.path());
-            target.is_ok_and(|target| target.starts_with("/dev"))
-                && fs::metadata(descriptor.path()).is_ok_and(|file| match file.file_type() {
-                    kind if kind.is_block_device() => disks.contains(&file.rdev()),
-                    kind => kind.is_char_device() && characters.contains(&file.rdev()),
-                })
-        };
-        entries(&self.path("proc")).find_map(|process| {
-            let pid: u32 = process.file_name().to_str()?.parse().ok()?;
-            entries(&process.path().join("fd")).any(is_ours).then(|| {
+
+        for process in entries(&self.path("proc")) {
+            let name = process.file_name();
+            let Some(pid) = name.to_str().and_then(|name| name.parse::<u32>().ok()) else {
+                continue;
+            };
+            let mut descriptors = entries(&process.path().join("fd"));
+            if descriptors.any(|descriptor| is_node_among(&descriptor.path(), disks, characters)) {
                 let name = read(&process.path().join("comm")).unwrap_or_default();
-                format!("is open in process {pid} ({})", name.escape_debug())
-            })
-        })
+                return Some(format!("is open in process {pid} ({})", name.escape_debug()));
+            }
+        }
+        None
+    }
+}
+
+fn is_connected_display(directory: &Path) -> bool {
+    read(&directory.join("status")).as_deref() == Some("connected")
+}
+
+fn is_interface_up(directory: &Path) -> bool {
+    let Some(text) = read(&directory.join("flags")) else { return false };
+    let flags = text.get(2..).and_then(|digits| u32::from_str_radix(digits, 16).ok());
+    flags.is_some_and(|flags| flags & IFF_UP != 0)
+}
+
+/// Returns whether a descriptor in /proc refers to one of these block or character devices.
+fn is_node_among(descriptor: &Path, disks: &[u64], characters: &[u64]) -> bool {
+    // The name is checked first, because `stat` hangs on a dead network file system.
+    if !fs::read_link(descriptor).is_ok_and(|target| target.starts_with("/dev")) {
+        return false;
+    }
+
+    let Ok(file) = fs::metadata(descriptor) else { return false };
+    if file.file_type().is_block_device() {
+        disks.contains(&file.rdev())
+    } else {
+        file.file_type().is_char_device() && characters.contains(&file.rdev())
     }
 }
 
