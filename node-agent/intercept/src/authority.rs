@@ -53,6 +53,13 @@ struct Leaf {
     config: Arc<ServerConfig>,
 }
 
+impl Leaf {
+    /// Returns whether the cached certificate may still be used instead of a new one.
+    fn is_fresh(&self) -> bool {
+        self.issued.elapsed().is_ok_and(|age| age < DAY)
+    }
+}
+
 impl Authority {
     /// Creates an authority with a new ECDSA P-256 key.
     pub fn create() -> Result<Self, AuthorityError> {
@@ -62,6 +69,7 @@ impl Authority {
         let mut params = params(&format!("Towline sandbox CA {id}"), AUTHORITY_DAYS);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+
         let certificate = params.self_signed(&key)?;
         Ok(Self {
             pem: key.serialize_pem() + &certificate.pem(),
@@ -82,6 +90,7 @@ impl Authority {
         let key: Result<_, pem::Error> = PrivatePkcs8KeyDer::from_pem_slice(&bytes);
         let key = KeyPair::try_from(&key.ok()?).ok()?;
         let certificate = CertificateDer::from_pem_slice(&bytes).ok()?;
+
         // The certificate must be this key's.
         memchr::memmem::find(&certificate, key.der_bytes())?;
         let issuer = Issuer::from_ca_cert_der(&certificate, key).ok()?;
@@ -91,16 +100,18 @@ impl Authority {
 
     /// Atomically writes the key and the certificate as PEM, for the owner only.
     pub fn save(&self, path: &Path) -> Result<(), AuthorityError> {
-        let write = || {
-            let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-            let folder = folder.unwrap_or(Path::new("."));
-            let mut file = tempfile::NamedTempFile::new_in(folder)?;
-            file.write_all(self.pem.as_bytes())?;
-            file.as_file().sync_all()?;
-            file.persist(path)?;
-            Ok(())
-        };
-        write().map_err(|source| AuthorityError::Io { path: path.into(), source })
+        self.write(path).map_err(|source| AuthorityError::Io { path: path.into(), source })
+    }
+
+    fn write(&self, path: &Path) -> io::Result<()> {
+        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+        let folder = folder.unwrap_or(Path::new("."));
+
+        let mut file = tempfile::NamedTempFile::new_in(folder)?;
+        file.write_all(self.pem.as_bytes())?;
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        Ok(())
     }
 
     /// Returns the certificate in DER.
@@ -116,10 +127,12 @@ impl Authority {
 
     /// Returns the configuration of a TLS server for a name or an address.
     pub(crate) fn server(&self, host: &str) -> Result<Arc<ServerConfig>, AuthorityError> {
-        let fresh = |leaf: &&Leaf| leaf.issued.elapsed().is_ok_and(|age| age < DAY);
-        if let Some(leaf) = self.leaves.lock().get(host).filter(fresh) {
+        if let Some(leaf) = self.leaves.lock().get(host)
+            && leaf.is_fresh()
+        {
             return Ok(leaf.config.clone());
         }
+
         let config = Arc::new(self.issue(host)?);
         let mut leaves = self.leaves.lock();
         if leaves.len() >= MAX_LEAVES {
@@ -138,6 +151,7 @@ impl Authority {
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+
         // The serial number derives from the key, so each certificate needs its own.
         let key = KeyPair::generate()?;
         let leaf = params.signed_by(&key, &self.issuer)?;

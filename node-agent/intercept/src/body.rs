@@ -64,7 +64,7 @@ pub(crate) struct Filtered {
     /// `None` after the end.
     body: Option<Tracked>,
     filter: Filter,
-    /// Whether other tasks get their turn before the filter works on.
+    /// Whether other tasks get their turn before the filter continues its work.
     must_yield: bool,
     /// Bytes that have passed the filter during the preview.
     previewed: Vec<u8>,
@@ -95,7 +95,7 @@ impl Filtered {
         }
     }
 
-    /// Searches the start of a compressed body. Returns whether that holds a value, in which case
+    /// Searches the start of a compressed body. Returns whether that contains a value, in which case
     /// the body will be decompressed.
     pub(crate) async fn preview(&mut self) -> Result<bool, Failure> {
         let timeout = if self.streaming { PREVIEW_TIMEOUT } else { Duration::MAX };
@@ -107,6 +107,7 @@ impl Filtered {
             }
             Ok::<(), BodyError>(())
         };
+
         match tokio::time::timeout(timeout, read).await {
             Ok(Ok(())) | Err(_) => Ok(false),
             Ok(Err(BodyError::Filter(FilterError::Echo))) => {
@@ -124,10 +125,12 @@ impl Filtered {
     fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, BodyError>> {
         loop {
             let released = if self.filter.is_busy() {
+                // A long search must not keep the other tasks of this thread waiting.
                 if std::mem::take(&mut self.must_yield) {
                     context.waker().wake_by_ref();
                     return Poll::Pending;
                 }
+
                 self.filter.work()?;
                 self.must_yield = self.filter.is_busy();
                 self.filter.take(Progress::Flowing)
@@ -141,6 +144,7 @@ impl Filtered {
                 let rest = self.filter.take(Progress::Ended);
                 return Poll::Ready(Ok(Some(rest).filter(|rest| !rest.is_empty())));
             };
+
             if !released.is_empty() {
                 return Poll::Ready(Ok(Some(released)));
             }
@@ -182,6 +186,7 @@ impl Body for Filtered {
             let previewed = std::mem::take(&mut self.previewed);
             return Poll::Ready(Some(Ok(Frame::data(previewed.into()))));
         }
+
         if let Some(data) = ready!(self.poll_data(context))? {
             return Poll::Ready(Some(Ok(Frame::data(data))));
         }

@@ -40,29 +40,37 @@ impl Unit {
 
     /// Returns the offset after this unit, if `text` has it at `offset`.
     pub(crate) fn find_at(self, text: &[u8], offset: usize) -> Option<usize> {
-        let character = |offset: usize| {
-            let bytes = text.get(offset..text.len().min(offset + 4))?;
-            bytes.utf8_chunks().next()?.valid().chars().next()
-        };
-        // Each half of a surrogate pair stands for two of the character's four bytes.
-        let surrogate = |start: usize, half: usize| {
-            character(start)?.encode_utf16(&mut [0; 2]).get(half).copied().map(u32::from)
-        };
         let length = match self {
             // A query has `+` for a space, and a server that decodes it twice has the reverse.
             Self::Byte(b' ' | b'+') => matches!(text.get(offset)?, b' ' | b'+').then_some(1),
             Self::Byte(byte) => (*text.get(offset)? == byte).then_some(1),
-            Self::CodePoint(code @ 0xd800..0xdc00) => (surrogate(offset, 0)? == code).then_some(2),
+            // Each half of a surrogate pair stands for two of the character's four bytes.
+            Self::CodePoint(code @ 0xd800..0xdc00) => {
+                (surrogate_at(text, offset, 0)? == code).then_some(2)
+            }
             Self::CodePoint(code @ 0xdc00..0xe000) => {
-                (surrogate(offset.checked_sub(2)?, 1)? == code).then_some(2)
+                (surrogate_at(text, offset.checked_sub(2)?, 1)? == code).then_some(2)
             }
-            Self::CodePoint(code) => {
-                character(offset).filter(|found| u32::from(*found) == code).map(char::len_utf8)
+            Self::CodePoint(code) => character_at(text, offset)
+                .filter(|actual| u32::from(*actual) == code)
+                .map(char::len_utf8),
+            Self::Named => {
+                character_at(text, offset).filter(|actual| !actual.is_ascii()).map(char::len_utf8)
             }
-            Self::Named => character(offset).filter(|found| !found.is_ascii()).map(char::len_utf8),
         };
         Some(offset + length?)
     }
+}
+
+/// Decodes the UTF-8 character that starts at an offset.
+fn character_at(text: &[u8], offset: usize) -> Option<char> {
+    let bytes = text.get(offset..text.len().min(offset + 4))?;
+    bytes.utf8_chunks().next()?.valid().chars().next()
+}
+
+/// Returns one half of the UTF-16 form of the character that starts at an offset.
+fn surrogate_at(text: &[u8], offset: usize, half: usize) -> Option<u32> {
+    character_at(text, offset)?.encode_utf16(&mut [0; 2]).get(half).copied().map(u32::from)
 }
 
 /// Returns whether a byte can be the first of an escape.
@@ -97,6 +105,7 @@ impl OpenEscapes {
         {
             follow(Reading::Open(self.with(escape)));
         }
+
         match (self.pop(), unit) {
             (None, unit) => follow(Reading::Complete(unit)),
             (Some(innermost), Unit::Byte(byte)) => match innermost.read(byte) {
@@ -162,12 +171,6 @@ impl Escape {
 
     /// Returns `None` if the escape cannot continue with this byte.
     fn read(self, byte: u8) -> Option<Step> {
-        let digit = |radix: u8| u8::try_from(char::from(byte).to_digit(radix.into())?).ok();
-        let append = |code: u32, radix: u8| {
-            let code = code * u32::from(radix) + u32::from(digit(radix)?);
-            (code <= u32::from(char::MAX)).then_some(code)
-        };
-        let complete = |byte: u8| Step::Complete(Unit::Byte(byte));
         Some(match (self, byte) {
             (Self::Backslash, b'u') => Step::Open(Self::Utf16 { digits: 0, code: 0 }),
             (Self::Backslash, b'x') => Step::Open(Self::Byte(None)),
@@ -178,25 +181,42 @@ impl Escape {
             (Self::Backslash, b'r') => complete(b'\r'),
             (Self::Backslash, b't') => complete(b'\t'),
             (Self::Backslash, _) => return None,
-            (Self::Byte(None), _) => Step::Open(Self::Byte(Some(digit(16)?))),
-            (Self::Byte(Some(high)), _) => complete(high * 16 + digit(16)?),
+            (Self::Byte(None), _) => Step::Open(Self::Byte(Some(digit(byte, 16)?))),
+            (Self::Byte(Some(high)), _) => complete(high * 16 + digit(byte, 16)?),
             (Self::Utf16 { digits: 3, code }, _) => {
-                Step::Complete(Unit::from_code_point(append(code, 16)?))
+                Step::Complete(Unit::from_code_point(append_digit(code, byte, 16)?))
             }
             (Self::Utf16 { digits, code }, _) => {
-                Step::Open(Self::Utf16 { digits: digits + 1, code: append(code, 16)? })
+                Step::Open(Self::Utf16 { digits: digits + 1, code: append_digit(code, byte, 16)? })
             }
             (Self::Ampersand, b'#') => Step::Open(Self::Hash),
             (Self::Ampersand, _) => read_name(Some(0), 0, byte)?,
             (Self::Hash, b'x' | b'X') => Step::Open(Self::Number { radix: 16, code: 0 }),
-            (Self::Hash, _) => Step::Open(Self::Number { radix: 10, code: append(0, 10)? }),
+            (Self::Hash, _) => {
+                Step::Open(Self::Number { radix: 10, code: append_digit(0, byte, 10)? })
+            }
             (Self::Number { code, .. }, b';') => Step::Complete(Unit::from_code_point(code)),
             (Self::Number { radix, code }, _) => {
-                Step::Open(Self::Number { radix, code: append(code, radix)? })
+                Step::Open(Self::Number { radix, code: append_digit(code, byte, radix)? })
             }
             (Self::Name { index, length }, _) => read_name(index, length, byte)?,
         })
     }
+}
+
+/// Returns the step that ends an escape which stands for this byte.
+fn complete(byte: u8) -> Step {
+    Step::Complete(Unit::Byte(byte))
+}
+
+fn digit(byte: u8, radix: u8) -> Option<u8> {
+    u8::try_from(char::from(byte).to_digit(radix.into())?).ok()
+}
+
+/// Appends a digit to a code point. Returns `None` if the result is beyond Unicode.
+fn append_digit(code: u32, byte: u8, radix: u8) -> Option<u32> {
+    let code = code * u32::from(radix) + u32::from(digit(byte, radix)?);
+    (code <= u32::from(char::MAX)).then_some(code)
 }
 
 fn read_name(index: Option<u8>, length: u8, byte: u8) -> Option<Step> {
@@ -204,12 +224,14 @@ fn read_name(index: Option<u8>, length: u8, byte: u8) -> Option<Step> {
     if !(is_end || byte.is_ascii_alphanumeric() && length < MAX_NAME) {
         return None;
     }
+
     let known = index.and_then(|index| {
         let start = &NAMES[usize::from(index)].0[..usize::from(length)];
         (index..).zip(&NAMES[usize::from(index)..]).find(|(_, (name, _))| {
             name.as_bytes().get(start.len()) == Some(&byte) && name.starts_with(start)
         })
     });
+
     if is_end {
         return Some(Step::Complete(known.map_or(Unit::Named, |(_, (_, byte))| Unit::Byte(*byte))));
     }

@@ -69,11 +69,10 @@ impl<H: Hooks> Proxy<H> {
     fn allows(&self, flight: &Flight) -> bool {
         let secrets = self.hooks.secrets();
         let target = &self.upstream.target;
-        let is_bound = |name: &String| {
-            secrets.all.iter().any(|s| s.name == *name && s.value.is_some() && s.is_for(target))
-        };
         flight.readings.iter().all(|request| self.hooks.still_allowed(request))
-            && flight.secrets.get().into_iter().flatten().all(is_bound)
+            && flight.secrets.get().into_iter().flatten().all(|name| {
+                secrets.all.iter().any(|s| s.name == *name && s.value.is_some() && s.is_for(target))
+            })
     }
 
     /// Answers a request. An error closes the connection, or resets the HTTP/2 stream.
@@ -85,6 +84,7 @@ impl<H: Hooks> Proxy<H> {
         let line = request::line(&head);
         let http1 = head.version < Version::HTTP_2;
         let drains = needs_draining(&head);
+
         let mut body = Some(body);
         let response = match self.forward(head, &mut body).await {
             Ok(response) => {
@@ -104,12 +104,15 @@ impl<H: Hooks> Proxy<H> {
                         response.headers_mut().insert(CONNECTION, close);
                     }
                 }
-                if let Some(body) = body.filter(|_| drains) {
+                if drains && let Some(body) = body {
                     drain(body).await;
                 }
                 response
             }
         };
+
+        // The informational responses must reach the guest before the final one. After that, the
+        // next bytes from the guest are the head of its next request.
         self.interim.sent().await;
         self.raw_head.record();
         Ok(response)
@@ -125,8 +128,10 @@ impl<H: Hooks> Proxy<H> {
         let tls = self.upstream.roots.is_some();
         request::check(&head, &self.raw_head.take(), target, tls)?;
         let flight = self.admit(request::readings(&head)).await?;
+
         let guest_upgrade = head.extensions.remove::<OnUpgrade>();
         let websocket = request::normalise(&mut head, target)?;
+        // Fail before dialling if the value of one of the host's secrets is missing.
         self.hooks.secrets().patterns(target)?;
         let connection = self.upstream.connection(&self.hooks, websocket).await?;
 
@@ -134,16 +139,17 @@ impl<H: Hooks> Proxy<H> {
         let secrets = self.hooks.secrets();
         let mask = secrets.patterns(target)?.map(|patterns| {
             let proxy = Arc::downgrade(self);
-            let found = move |name: &str| {
+            let on_match = Arc::new(move |name: &str| {
                 if let Some(proxy) = proxy.upgrade() {
                     proxy.report_once(Event::SecretMasked { name: name.into() });
                 }
-            };
-            Mask { patterns, found: Arc::new(found) }
+            });
+            Mask { patterns, on_match }
         });
         if mask.is_some() {
             request::ask_for_plain_response(&mut head.headers);
         }
+
         let injected = inject::inject(&mut head, &secrets, target, tls)?;
         for name in injected.misplaced {
             self.report_once(Event::SecretMisplaced { name });
@@ -156,8 +162,11 @@ impl<H: Hooks> Proxy<H> {
         let body = Tracked::new(body.take().ok_or(Failure::Closed)?, flight.clone());
         let mut body = Upload::new(body);
         let is_upload = !body.is_end_stream();
-        let upload_over = (is_upload && version == Version::HTTP_2)
-            .then(|| body.discard_rest(&self.upstream.tasks));
+        let upload_over = if is_upload && version == Version::HTTP_2 {
+            Some(body.discard_rest(&self.upstream.tasks))
+        } else {
+            None
+        };
         let mut request = Request::from_parts(head, body);
         if version == Version::HTTP_11 && connection.is_http1() {
             self.relay_interim(&mut request, mask.clone());
@@ -165,9 +174,12 @@ impl<H: Hooks> Proxy<H> {
             // The server's answer cannot be relayed, so hyper gives its own.
             request.headers_mut().remove(EXPECT);
         }
+
         let mut response = connection.send(&self.hooks, request).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            if let Some(over) = upload_over.filter(|_| !response.status().is_success()) {
+            if !response.status().is_success()
+                && let Some(over) = upload_over
+            {
                 let _ = tokio::time::timeout(REFUSED_UPLOAD_TIMEOUT, over.cancelled()).await;
             }
             // The rest of an upload has nowhere to go, so the guest's connection ends as well.
@@ -178,8 +190,13 @@ impl<H: Hooks> Proxy<H> {
             }
             return Ok(response);
         }
+
+        // The only protocol to which a server may switch is a WebSocket that the guest has asked for.
         let agreed = websocket && request::tokens(response.headers(), UPGRADE) == ["websocket"];
-        let guest = guest_upgrade.filter(|_| agreed).ok_or(Failure::Upgrade)?;
+        let guest = match guest_upgrade {
+            Some(guest) if agreed => guest,
+            _ => return Err(Failure::Upgrade),
+        };
         let server = hyper::upgrade::on(&mut response);
         let response = response::convert(response, mask.clone(), flight.clone()).await?;
         *self.upgrade.lock() = Some(Upgrade { guest, server, mask, flight });
@@ -206,12 +223,14 @@ impl<H: Hooks> Proxy<H> {
         for request in &readings {
             self.hooks.decide(request).await.map_err(Failure::Denied)?;
         }
+
         let flight = Arc::new(Flight { readings, secrets: OnceLock::new() });
         {
             let mut flights = self.flights.lock();
             flights.retain(|flight| flight.strong_count() > 0);
             flights.push(Arc::downgrade(&flight));
         }
+
         // A change between the decision and the registration would otherwise be missed.
         if !self.allows(&flight) {
             let message = "the policy changed during the request: retry it".into();

@@ -87,6 +87,7 @@ impl Failure {
             body["origin"] = json!(denial.origin);
             body["command"] = json!(Some(&denial.command).filter(|command| !command.is_empty()));
         }
+
         let body = if request.method == "HEAD" { String::new() } else { format!("{body}\n") };
         let body = Full::new(Bytes::from(body)).map_err(|never| match never {});
         let mut response = Response::new(body.boxed_unsync());

@@ -1,6 +1,6 @@
 //! Decides which bytes of a response's body the guest gets, without IO.
 //!
-//! A compressed body passes as it is, once the text that it holds has been searched. A value inside
+//! A compressed body passes as it is, once the text that it contains has been searched. A value inside
 //! it cannot be overwritten, so the body is then either decompressed from its start or cut off.
 
 use std::collections::VecDeque;
@@ -84,7 +84,9 @@ impl Filter {
 
     /// Marks the end of the body.
     pub(crate) fn end(&mut self) {
-        self.inflater.iter_mut().for_each(|inflater| inflater.end());
+        if let Some(inflater) = &mut self.inflater {
+            inflater.end();
+        }
     }
 
     /// Returns whether `work` must be called before the next chunk.
@@ -110,6 +112,7 @@ impl Filter {
             }
         }
         self.text.search();
+
         let Some(original) = &mut self.original else { return Ok(()) };
         original.masker.search();
         if self.text.has_matched() || original.masker.has_matched() {
@@ -125,12 +128,16 @@ impl Filter {
     pub(crate) fn take(&mut self, progress: Progress) -> Bytes {
         let text = self.text.take(progress);
         let Some(original) = &mut self.original else { return text };
+
+        // Compressed bytes are cleared once all of the text that they produced may be released.
         while let Some(&(input, output)) = original.steps.front()
             && output <= self.text.taken()
         {
             original.cleared = input;
             original.steps.pop_front();
         }
+
+        // They must also have passed the search of the compressed bytes themselves.
         original.masker.take(progress);
         let start = original.masker.pushed() - original.withheld.len() as u64;
         let end = original.cleared.min(original.masker.taken());

@@ -82,7 +82,7 @@ pub struct RequestLine {
 pub struct Denial {
     pub message: String,
     pub rule: String,
-    /// The policy or ceiling that holds the rule.
+    /// The policy or ceiling that contains the rule.
     pub origin: String,
     /// The command that would allow the request. Empty: there is none.
     pub command: String,
@@ -96,7 +96,7 @@ pub enum DialError {
     Io(#[from] io::Error),
 }
 
-/// An occurrence for the sandbox's feed. No event holds a secret's value, and an event about a
+/// An occurrence for the sandbox's feed. No event contains a secret's value, and an event about a
 /// secret is reported once per connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {

@@ -78,6 +78,7 @@ impl Inflater {
             writer.flush()?;
             self.consumed += input.len() as u64;
         }
+
         if self.has_ended && self.input.is_empty() {
             self.is_finished = true;
             match &mut self.decoder {

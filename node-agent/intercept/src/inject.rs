@@ -37,6 +37,7 @@ pub(crate) fn inject(
     let (bound, others): (Vec<_>, Vec<_>) =
         secrets.all.iter().partition(|secret| tls && secret.is_for(target));
     let mut injector = Injector { bound, others, count: 0, injected: Injected::default() };
+
     injector.note_misplaced(head.uri.path().as_bytes());
     if let Some(query) = head.uri.query()
         && let Some(query) = injector.replace(query.as_bytes(), true)?
@@ -44,8 +45,11 @@ pub(crate) fn inject(
         let uri = [head.uri.path().as_bytes(), b"?", &query].concat();
         head.uri = uri.try_into().map_err(|_| Failure::HeadTooLarge)?;
     }
+
     for (name, value) in head.headers.iter_mut().filter(|(name, _)| *name != HOST) {
-        let replaced = match basic_credentials(value).filter(|_| name == AUTHORIZATION) {
+        // Basic credentials are in base64, which hides a placeholder until they are decoded.
+        let credentials = if name == AUTHORIZATION { basic_credentials(value) } else { None };
+        let replaced = match credentials {
             Some(credentials) => injector
                 .replace(&credentials, false)?
                 .map(|credentials| format!("Basic {}", STANDARD.encode(credentials)).into_bytes()),
@@ -55,6 +59,8 @@ pub(crate) fn inject(
             *value = sensitive(&replaced)?;
         }
     }
+
+    // A secret with a header of its own is sent even if the request has no placeholder.
     for secret in injector.bound.iter().filter(|secret| !secret.header.is_empty()) {
         let (name, template) = secret.header.split_once(':').ok_or(Failure::InvalidSecret)?;
         let name = HeaderName::try_from(name.trim()).map_err(|_| Failure::InvalidSecret)?;
@@ -74,8 +80,8 @@ struct Injector<'a> {
 
 impl<'a> Injector<'a> {
     fn note_misplaced(&mut self, text: &[u8]) {
-        let found = self.others.iter().filter(|secret| secret.find_placeholder(text).is_some());
-        self.injected.misplaced.extend(found.map(|secret| secret.name.clone()));
+        let misplaced = self.others.iter().filter(|secret| secret.find_placeholder(text).is_some());
+        self.injected.misplaced.extend(misplaced.map(|secret| secret.name.clone()));
     }
 
     /// Returns `text` with values in place of placeholders, or `None` if it has none.
@@ -87,12 +93,14 @@ impl<'a> Injector<'a> {
             if self.count > MAX_PLACEHOLDERS {
                 return Err(Failure::Malformed("it has more than 32 placeholders"));
             }
+
             let output = replaced.get_or_insert_default();
             let value = value_of(secret)?;
             output.extend_from_slice(&text[..at]);
-            match in_uri {
-                true => output.extend(Cow::from(percent_encode(value, RESERVED)).bytes()),
-                false => output.extend_from_slice(value),
+            if in_uri {
+                output.extend(Cow::from(percent_encode(value, RESERVED)).bytes());
+            } else {
+                output.extend_from_slice(value);
             }
             text = &text[at + secret.placeholder.len()..];
             self.injected.used.insert(secret.name.clone());
@@ -102,8 +110,8 @@ impl<'a> Injector<'a> {
 
     /// Returns the leftmost placeholder, and the longest if one is a prefix of another.
     fn first_placeholder(&self, text: &[u8]) -> Option<(usize, &'a Secret)> {
-        let found = self.bound.iter().filter_map(|&s| Some((s.find_placeholder(text)?, s)));
-        found.min_by_key(|(at, secret)| (*at, std::cmp::Reverse(secret.placeholder.len())))
+        let matches = self.bound.iter().filter_map(|&s| Some((s.find_placeholder(text)?, s)));
+        matches.min_by_key(|(at, secret)| (*at, std::cmp::Reverse(secret.placeholder.len())))
     }
 }
 
@@ -113,7 +121,10 @@ fn value_of(secret: &Secret) -> Result<&[u8], Failure> {
 
 fn basic_credentials(value: &HeaderValue) -> Option<Vec<u8>> {
     let (scheme, token) = value.as_bytes().split_at_checked("basic ".len())?;
-    scheme.eq_ignore_ascii_case(b"basic ").then(|| STANDARD.decode(token.trim_ascii()).ok())?
+    if !scheme.eq_ignore_ascii_case(b"basic ") {
+        return None;
+    }
+    STANDARD.decode(token.trim_ascii()).ok()
 }
 
 /// Returns a header value that HPACK does not index and `Debug` does not show.

@@ -42,6 +42,7 @@ impl Interim {
         if state.unsent.len() > MAX_HEAD {
             return;
         }
+
         let reason = status.canonical_reason().unwrap_or_default();
         state.unsent.extend(format!("HTTP/1.1 {} {reason}\r\n", status.as_str()).bytes());
         for (name, value) in headers {
@@ -53,8 +54,10 @@ impl Interim {
 
     /// Waits, in the task of the connection, until the final response may follow.
     pub(crate) async fn sent(&self) {
-        let is_sent = || self.0.lock().unsent.is_empty();
-        std::future::poll_fn(|_| if is_sent() { Poll::Ready(()) } else { Poll::Pending }).await;
+        std::future::poll_fn(|_| {
+            if self.0.lock().unsent.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
     }
 }
 
@@ -105,6 +108,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WithInterim<S> {
         let Self { interim, stream } = self.get_mut();
         let mut state = interim.0.lock();
         state.waker = Some(context.waker().clone());
+
         while !state.unsent.is_empty() {
             match ready!(Pin::new(&mut *stream).poll_write(context, &state.unsent))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),

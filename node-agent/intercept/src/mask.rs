@@ -25,7 +25,7 @@ const URL_HEADERS: [&str; 4] = ["content-location", "link", "location", "refresh
 #[derive(Clone)]
 pub(crate) struct Mask {
     pub(crate) patterns: Arc<Patterns>,
-    pub(crate) found: Arc<dyn Fn(&str) + Send + Sync>,
+    pub(crate) on_match: Arc<dyn Fn(&str) + Send + Sync>,
 }
 
 /// A match, or several that overlap.
@@ -66,14 +66,18 @@ impl Mask {
     /// Returns the spans of a complete text, in order.
     fn spans(&self, text: &[u8], budget: &mut usize) -> Vec<Span<'_>> {
         let mut spans: Vec<Span<'_>> = Vec::new();
-        let read = Search::default().read(&self.patterns, text, budget, |found, form| {
-            (self.found)(&form.name);
-            let range = offset(found.start, 0)..offset(found.end, 0);
+        let read = Search::default().read(&self.patterns, text, budget, |positions, form| {
+            (self.on_match)(&form.name);
+            let range = offset(positions.start, 0)..offset(positions.end, 0);
             let mut span = Span { range, placeholder: form.placeholder.as_deref() };
+
+            // Merge the earlier spans that overlap this one. A placeholder only survives if its value
+            // spells the whole merged span.
             while let Some(earlier) = spans.pop_if(|earlier| earlier.range.end > span.range.start) {
                 if earlier.range.start <= span.range.start && earlier.range.end == span.range.end {
                     let is_same = earlier.range == span.range;
-                    span.placeholder = earlier.placeholder.or(span.placeholder.filter(|_| is_same));
+                    let own = if is_same { span.placeholder } else { None };
+                    span.placeholder = earlier.placeholder.or(own);
                 } else if earlier.range.start < span.range.start {
                     span.placeholder = None;
                 }
@@ -81,6 +85,8 @@ impl Mask {
             }
             spans.push(span);
         });
+
+        // The budget has run out, and the unsearched rest could contain a value.
         if read < text.len() {
             return vec![Span { range: 0..text.len(), placeholder: None }];
         }
@@ -88,7 +94,7 @@ impl Mask {
     }
 }
 
-/// Returns whether a header holds a URL. APIs have their own, such as `Operation-Location`.
+/// Returns whether a header contains a URL. APIs have their own, such as `Operation-Location`.
 fn is_url(name: &HeaderName, value: &HeaderValue) -> bool {
     URL_HEADERS.contains(&name.as_str())
         || name.as_str().ends_with("-location")
@@ -100,9 +106,11 @@ fn replace(text: &[u8], spans: &[Span<'_>], with_placeholders: bool) -> Vec<u8> 
     let mut copied = 0;
     for Span { range, placeholder } in spans {
         output.extend_from_slice(&text[copied..range.start]);
-        match placeholder.filter(|_| with_placeholders) {
-            Some(placeholder) => output.extend_from_slice(placeholder.as_bytes()),
-            None => output.resize(output.len() + range.len(), MASK),
+        match placeholder {
+            Some(placeholder) if with_placeholders => {
+                output.extend_from_slice(placeholder.as_bytes());
+            }
+            _ => output.resize(output.len() + range.len(), MASK),
         }
         copied = range.end;
     }
@@ -174,9 +182,10 @@ impl Masker {
         let mut ranges = Vec::new();
         let mut budget = STREAM_BUDGET;
         self.search.read(&self.mask.patterns, unsearched, &mut budget, |range, form| {
-            (self.mask.found)(&form.name);
+            (self.mask.on_match)(&form.name);
             ranges.push(range);
         });
+
         for range in ranges {
             let extends = self.masked.contains(&range.start);
             let start = if extends { self.masked.end } else { range.start };

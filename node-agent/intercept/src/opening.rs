@@ -50,13 +50,17 @@ pub fn classify(bytes: &[u8]) -> Opening {
 /// Recognises any request line that a lenient server would accept.
 fn http1(bytes: &[u8]) -> Opening {
     let bytes = bytes.trim_ascii_start();
-    let in_method = |byte: &&u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
-    let method = bytes.iter().take(MAX_METHOD).take_while(in_method).count();
+    let method = bytes
+        .iter()
+        .take(MAX_METHOD)
+        .take_while(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte))
+        .count();
     match bytes.get(method) {
         None => return Opening::NeedMore,
         Some(b' ' | b'\t') => {}
         Some(_) => return Opening::Other,
     }
+
     let Some(end) = memchr::memchr(b'\n', bytes) else {
         return if bytes.contains(&0) { Opening::Other } else { Opening::NeedMore };
     };
@@ -83,6 +87,7 @@ fn tls(bytes: &[u8]) -> Opening {
         }
         let Some(fragment) = records.take(length) else { return Opening::NeedMore };
         handshake.extend_from_slice(fragment);
+
         let mut message = Reader(&handshake);
         match (message.number(1), message.number(3)) {
             (Some(1), None) => {}
@@ -101,6 +106,7 @@ fn client_hello(mut hello: Reader<'_>) -> Option<Opening> {
     hello.vector(1)?;
     hello.vector(2)?;
     hello.vector(1)?;
+
     let mut extensions = if hello.0.is_empty() { Reader(&[]) } else { hello.vector(2)? };
     let mut server_name = None;
     let mut ech = false;

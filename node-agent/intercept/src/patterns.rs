@@ -42,6 +42,7 @@ impl Patterns {
                 forms.push(Form { text, name: secret.name.clone(), placeholder });
             }
         }
+
         Self {
             secret_count: values.len(),
             longest: forms.iter().map(|form| form.text.len()).max().unwrap_or(0),
@@ -72,14 +73,10 @@ fn starts(forms: &[Form]) -> Box<[[u64; 4]; 256]> {
         if starts_escape(first) {
             seconds.fill(u64::MAX);
         }
+
         let texts = forms.iter().map(|form| &form.text);
         for text in texts.filter(|text| Unit::Byte(first).find_at(text, 0).is_some()) {
-            let continues = |second: &u8| {
-                text.len() == 1
-                    || starts_escape(*second)
-                    || Unit::Byte(*second).find_at(text, 1).is_some()
-            };
-            for second in (0..=u8::MAX).filter(continues) {
+            for second in (0..=u8::MAX).filter(|second| may_continue(text, *second)) {
                 seconds[usize::from(second / 64)] |= 1 << (second % 64);
             }
         }
@@ -87,17 +84,25 @@ fn starts(forms: &[Form]) -> Box<[[u64; 4]; 256]> {
     starts
 }
 
+/// Returns whether a match of `text` can have this second byte.
+fn may_continue(text: &[u8], second: u8) -> bool {
+    text.len() == 1 || starts_escape(second) || Unit::Byte(second).find_at(text, 1).is_some()
+}
+
 /// Returns a value in lower case, read as Latin-1 as many servers read headers, and in base64.
 fn derived_texts(value: &[u8]) -> Vec<Vec<u8>> {
     let latin1: String = value.iter().copied().map(char::from).collect();
     let mut texts = vec![value.to_ascii_lowercase(), latin1.into_bytes()];
+
     // The value may start at any of three offsets in a base64 group. Each form has only the
     // characters that do not depend on the bytes around the value.
     for offset in 0..3_usize {
         let shifted = [&[0; 2][..offset], value].concat();
         let own = (offset * 8).div_ceil(6)..shifted.len() * 8 / 6;
-        for engine in [STANDARD_NO_PAD, URL_SAFE_NO_PAD].iter().filter(|_| own.len() >= MIN_BASE64)
-        {
+        if own.len() < MIN_BASE64 {
+            continue;
+        }
+        for engine in [STANDARD_NO_PAD, URL_SAFE_NO_PAD] {
             texts.push(engine.encode(&shifted)[own.clone()].into());
         }
     }

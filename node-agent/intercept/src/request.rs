@@ -48,6 +48,7 @@ pub(crate) fn check(head: &Parts, raw: &[u8], target: &Target, tls: bool) -> Res
     if head.method == Method::CONNECT {
         return Err(Failure::Connect);
     }
+
     let size: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
     if size + uri.path_and_query().map_or(0, |path| path.as_str().len()) > MAX_HEAD {
         return Err(Failure::HeadTooLarge);
@@ -55,8 +56,10 @@ pub(crate) fn check(head: &Parts, raw: &[u8], target: &Target, tls: bool) -> Res
     if !(uri.path().starts_with('/') || uri.path() == "*" && head.method == Method::OPTIONS) {
         return Err(Failure::Malformed("its path does not start with a slash"));
     }
-    let repeated = |name: &&str| headers.get_all(*name).iter().nth(1).is_some();
-    if ["host", "content-length"].iter().chain(&METHOD_OVERRIDES).any(repeated) {
+
+    // The proxy and the server must not be able to read a request in different ways.
+    let mut unique = ["host", "content-length"].iter().chain(&METHOD_OVERRIDES);
+    if unique.any(|name| headers.get_all(*name).iter().nth(1).is_some()) {
         return Err(Failure::Malformed("it repeats Host, Content-Length or a method override"));
     }
     if headers.contains_key(TRANSFER_ENCODING) {
@@ -67,24 +70,28 @@ pub(crate) fn check(head: &Parts, raw: &[u8], target: &Target, tls: bool) -> Res
             return Err(Failure::Malformed("it has both Transfer-Encoding and Content-Length"));
         }
     }
+
     let host = headers.get(HOST).map(|host| Authority::try_from(host.as_bytes()));
     let host = host.transpose().map_err(|_| Failure::Malformed("its Host is not a host"))?;
     if host.is_none() && uri.authority().is_none() && head.version != Version::HTTP_10 {
         return Err(Failure::Malformed("it has no Host"));
     }
-    let agrees = |authority: &Authority| {
-        let port = authority.as_str().strip_prefix(authority.host());
-        target.has_host(authority.host())
-            && !authority.as_str().contains('@')
-            && port.is_some_and(|port| port.is_empty() || port == format!(":{}", target.port))
-    };
+
     let scheme = if tls { "https" } else { "http" };
-    if host.iter().chain(uri.authority()).all(agrees)
+    if host.iter().chain(uri.authority()).all(|authority| names_target(authority, target))
         && uri.scheme_str().is_none_or(|s| s == scheme)
     {
         return Ok(());
     }
     Err(Failure::Misdirected)
+}
+
+/// Returns whether an authority has the dialled host, no user, and no other port.
+fn names_target(authority: &Authority, target: &Target) -> bool {
+    let port = authority.as_str().strip_prefix(authority.host());
+    target.has_host(authority.host())
+        && !authority.as_str().contains('@')
+        && port.is_some_and(|port| port.is_empty() || port == format!(":{}", target.port))
 }
 
 /// Returns whether `raw` is the head of a request with this method and a `Content-Length`.
@@ -110,10 +117,13 @@ pub(crate) fn normalise(head: &mut Parts, target: &Target) -> Result<bool, Failu
         (None, Some(host)) => Ok(host.clone()),
         (None, None) => HeaderValue::try_from(target.to_string()),
     };
+
     remove_hop_by_hop(headers);
     for name in REROUTING {
         headers.remove(name);
     }
+
+    // Add back the headers that the next hop needs. `Connection` may have named any of them.
     headers.insert(HOST, host.map_err(|_| Failure::Misdirected)?);
     if trailers {
         headers.insert(TE, HeaderValue::from_static("trailers"));
@@ -121,6 +131,7 @@ pub(crate) fn normalise(head: &mut Parts, target: &Target) -> Result<bool, Failu
     if websocket {
         add_upgrade(headers);
     }
+
     head.uri = head.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
     head.extensions.clear();
     Ok(websocket)

@@ -32,6 +32,7 @@ pub(crate) async fn convert(
     if headers.contains_key(TRANSFER_ENCODING) {
         headers.remove(CONTENT_LENGTH);
     }
+
     let reason = head.extensions.get::<ReasonPhrase>().and_then(|reason| match &mask {
         Some(mask) => ReasonPhrase::try_from(mask.bytes(reason.as_bytes())).ok(),
         None => Some(reason.clone()),
@@ -40,12 +41,14 @@ pub(crate) async fn convert(
         Some(mask) => masked(status, &mut headers, body, mask).await?,
         None => body.boxed_unsync(),
     };
+
     remove_hop_by_hop(&mut headers);
     // The guest cannot use HTTP/3 or another host for this one.
     headers.remove("alt-svc");
     if status == StatusCode::SWITCHING_PROTOCOLS {
         add_upgrade(&mut headers);
     }
+
     let mut response = Response::new(body);
     *response.status_mut() = status;
     *response.headers_mut() = headers;
@@ -55,33 +58,41 @@ pub(crate) async fn convert(
     Ok(response)
 }
 
+/// Returns the codings in a header, without the one that leaves the content as it is.
+fn codings_except(headers: &HeaderMap, name: HeaderName, plain: &str) -> Vec<String> {
+    let mut codings = tokens(headers, name);
+    codings.retain(|coding| coding != plain && !coding.is_empty());
+    codings
+}
+
+fn unsupported() -> Failure {
+    Failure::Unmaskable("it is compressed, and not with HTTP's gzip or deflate")
+}
+
 async fn masked(
     status: StatusCode,
     headers: &mut HeaderMap,
     body: Tracked,
     mask: Mask,
 ) -> Result<GuestBody, Failure> {
-    let except = |name: HeaderName, plain: &str| {
-        let mut codings = tokens(headers, name);
-        codings.retain(|coding| coding != plain && !coding.is_empty());
-        codings
-    };
-    let content = except(CONTENT_ENCODING, "identity");
-    let framed = !except(TRANSFER_ENCODING, "chunked").is_empty()
-        || !except(HeaderName::from_static("grpc-encoding"), "identity").is_empty();
+    let content = codings_except(headers, CONTENT_ENCODING, "identity");
+    let framed = !codings_except(headers, TRANSFER_ENCODING, "chunked").is_empty()
+        || !codings_except(headers, HeaderName::from_static("grpc-encoding"), "identity")
+            .is_empty();
+
     if status == StatusCode::PARTIAL_CONTENT {
         return Err(Failure::Unmaskable("it is a range; request the whole resource"));
     }
     if headers.contains_key(SEC_WEBSOCKET_EXTENSIONS) {
         return Err(Failure::Unmaskable("it enables a WebSocket extension"));
     }
+
     headers.remove(ACCEPT_RANGES);
     mask.headers(headers);
     if body.is_end_stream() {
         return Ok(body.boxed_unsync());
     }
-    let unsupported =
-        || Failure::Unmaskable("it is compressed, and not with HTTP's gzip or deflate");
+
     let inflater = match content.as_slice() {
         [] if !framed => None,
         [coding] if !framed => Some(Inflater::new(coding).ok_or_else(unsupported)?),
@@ -90,7 +101,9 @@ async fn masked(
     let Some(inflater) = inflater else {
         return Ok(Filtered::new(body, Filter::masking(mask, None)).boxed_unsync());
     };
-    // Events are never a stored file, and must neither wait for a preview nor be cut off.
+
+    // Server-sent events are never a stored file whose bytes must be preserved. They must neither
+    // wait for a preview nor be cut off, so they are always decompressed.
     let kind = tokens(headers, CONTENT_TYPE);
     let is_events = kind.iter().any(|kind| kind.starts_with("text/event-stream"));
     let filter = if is_events {

@@ -57,7 +57,7 @@ impl Search {
         patterns: &'a Patterns,
         text: &[u8],
         budget: &mut usize,
-        mut found: impl FnMut(Range<u64>, &'a Form),
+        mut on_match: impl FnMut(Range<u64>, &'a Form),
     ) -> usize {
         let start = self.position;
         let mut read = 0;
@@ -69,10 +69,13 @@ impl Search {
                 read += skipped;
             }
             *budget = budget.saturating_sub(self.candidates.len() + 1);
-            self.step(patterns, text[read], &mut found);
+            self.step(patterns, text[read], &mut on_match);
             read += 1;
         }
-        if let Some(at) = memchr::memrchr(b'\n', &text[..read]).filter(|_| !patterns.is_multiline) {
+
+        if !patterns.is_multiline
+            && let Some(at) = memchr::memrchr(b'\n', &text[..read])
+        {
             self.line_start = start + at as u64 + 1;
         }
         read
@@ -82,14 +85,17 @@ impl Search {
         &mut self,
         patterns: &'a Patterns,
         byte: u8,
-        found: &mut impl FnMut(Range<u64>, &'a Form),
+        on_match: &mut impl FnMut(Range<u64>, &'a Form),
     ) {
         let end = self.position + 1;
         if self.candidates.iter().all(|candidate| candidate.escapes.is_empty()) {
             self.add_boundaries(patterns, self.position..end);
         }
+
+        // A match may start at any byte.
         self.candidates.push(Candidate { start: self.position, ..Candidate::default() });
         self.position = end;
+
         std::mem::swap(&mut self.candidates, &mut self.previous);
         let next = &mut self.candidates;
         for candidate in self.previous.drain(..) {
@@ -105,13 +111,14 @@ impl Search {
                                 let escapes = OpenEscapes::default();
                                 next.push(Candidate { escapes, matched, form, start });
                             }
-                            Some(_) => found(start..end, &patterns.forms[form]),
+                            Some(_) => on_match(start..end, &patterns.forms[form]),
                             None => {}
                         }
                     }
                 }
             });
         }
+
         self.prune(MIN_CANDIDATES + CANDIDATES_PER_SECRET * patterns.secret_count);
     }
 
@@ -122,28 +129,30 @@ impl Search {
         candidates.dedup_by_key(|candidate| (candidate.escapes, candidate.matched, candidate.form));
         if candidates.len() > limit {
             let readings = candidates.chunk_by(|left, right| left.escapes == right.escapes);
-            let kept = readings.flat_map(|reading| {
+            let survivors = readings.flat_map(|reading| {
                 let (unmatched, matched) = reading.split_at(usize::from(reading[0].matched == 0));
                 unmatched.iter().chain(&matched[matched.len().saturating_sub(limit)..])
             });
-            *candidates = kept.copied().collect();
+            *candidates = survivors.copied().collect();
         }
     }
 
     fn add_boundaries(&mut self, patterns: &Patterns, positions: Range<u64>) {
-        let kept = patterns.longest + 1;
-        let first = positions.start.max(positions.end.saturating_sub(kept as u64));
+        let capacity = patterns.longest + 1;
+        let first = positions.start.max(positions.end.saturating_sub(capacity as u64));
         self.boundaries.extend(first..positions.end);
-        self.boundaries.drain(..self.boundaries.len().saturating_sub(kept));
+        self.boundaries.drain(..self.boundaries.len().saturating_sub(capacity));
     }
 
     /// Returns the position before which no further match can start. That is after every complete
     /// line, so server-sent events are not delayed.
     ///
-    /// Of the values, it depends only on the greatest length, because the guest could otherwise
-    /// test a guess by the size of the chunks. A match has a character for each boundary in it.
+    /// The result must not reveal anything about the values, or the guest could test a guess by the
+    /// size of the chunks that it receives. It therefore depends only on the length of the longest
+    /// form. A match has a character for each boundary in it, so it spans no more boundaries than that.
     pub(crate) fn safe_end(&self, patterns: &Patterns) -> u64 {
-        let boundary = self.boundaries.front().filter(|_| self.boundaries.len() > patterns.longest);
+        let boundary =
+            if self.boundaries.len() > patterns.longest { self.boundaries.front() } else { None };
         let spelling = MIN_SPELLING.max(SPELLING_FACTOR * patterns.longest as u64);
         self.line_start.max(*boundary.unwrap_or(&0)).max(self.position.saturating_sub(spelling))
     }

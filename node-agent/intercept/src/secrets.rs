@@ -25,8 +25,9 @@ pub struct Secret {
 
 impl Secret {
     pub(crate) fn is_for(&self, target: &Target) -> bool {
-        let has_port = |port: &Option<u16>| port.is_none_or(|port| port == target.port);
-        self.hosts.iter().any(|(host, port)| target.has_host(host) && has_port(port))
+        self.hosts.iter().any(|(host, port)| {
+            target.has_host(host) && port.is_none_or(|port| port == target.port)
+        })
     }
 
     fn is_known_to(&self, target: &Target) -> bool {
@@ -34,8 +35,10 @@ impl Secret {
     }
 
     pub(crate) fn find_placeholder(&self, bytes: &[u8]) -> Option<usize> {
+        if self.placeholder.is_empty() {
+            return None;
+        }
         memchr::memmem::find(bytes, self.placeholder.as_bytes())
-            .filter(|_| !self.placeholder.is_empty())
     }
 }
 
@@ -60,8 +63,8 @@ impl Secrets {
 
     /// Returns the names of the secrets whose placeholder occurs in `bytes`.
     pub fn mentioned_in(&self, bytes: &[u8]) -> Vec<&str> {
-        let found = self.all.iter().filter(|secret| secret.find_placeholder(bytes).is_some());
-        found.map(|secret| secret.name.as_str()).collect()
+        let mentioned = self.all.iter().filter(|secret| secret.find_placeholder(bytes).is_some());
+        mentioned.map(|secret| secret.name.as_str()).collect()
     }
 
     /// Returns the patterns of the values that this host may have received, on any port.
@@ -73,6 +76,7 @@ impl Secrets {
         if let Some(patterns) = self.patterns.lock().get(&host) {
             return Ok(Some(patterns.clone()));
         }
+
         let mut values = Vec::new();
         for secret in self.all.iter().filter(|secret| secret.is_known_to(target)) {
             let value = secret.value.as_deref();
@@ -82,6 +86,7 @@ impl Secrets {
         if values.is_empty() {
             return Ok(None);
         }
+
         let patterns = Patterns::new(&values);
         Ok(Some(self.patterns.lock().entry(host).or_insert(Arc::new(patterns)).clone()))
     }

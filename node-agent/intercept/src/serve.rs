@@ -74,6 +74,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     H: Hooks,
 {
+    // Subscribe first, so that no change during the handshake is missed.
     let mut changes = hooks.changes();
     let (stream, http2) = open(Box::new(guest), &target, &transport).await?;
     let roots = match transport {
@@ -82,6 +83,7 @@ where
     };
     let (tasks, _end_tasks) = Tasks::new();
     let proxy = Proxy::new(hooks, Upstream::new(target, roots, http2, tasks.clone()));
+
     let revoked = async {
         while changes.changed().await.is_ok() {
             if proxy.has_revoked_flight() {
@@ -90,6 +92,7 @@ where
         }
         std::future::pending::<()>().await;
     };
+    // A revocation is checked first, so that no more data passes once it is known.
     tokio::select! {
         biased;
         () = revoked => Err(ServeError::Revoked),
@@ -108,6 +111,7 @@ async fn run<H: Hooks>(
     if http2 {
         return Ok(http2_server(tasks).serve_connection(TokioIo::new(stream), service).await?);
     }
+
     proxy.raw_head.record();
     let stream = WithInterim { interim: proxy.interim.clone(), stream };
     let stream = TokioIo::new(Recorded { head: proxy.raw_head.clone(), stream });
@@ -116,6 +120,7 @@ async fn run<H: Hooks>(
         Err(error) if error.is_timeout() => return Err(ServeError::Timeout),
         result => result?,
     }
+
     let upgrade = proxy.upgrade.lock().take();
     if let Some(Upgrade { guest, server, mask, flight }) = upgrade {
         websocket::relay(TokioIo::new(guest.await?), TokioIo::new(server.await?), mask).await?;
@@ -142,6 +147,7 @@ where
     let run = async move {
         let (stream, http2) = open(Box::new(guest), &target, &transport).await?;
         let stream = TokioIo::new(stream);
+
         let failure = Failure::Denied(denial);
         let answered = Arc::new(tokio::sync::Notify::new());
         let notify = answered.clone();
@@ -156,7 +162,8 @@ where
                 Ok::<_, Infallible>(response)
             }
         });
-        // The connection ends after one answer, so that a retry meets the rules of that time.
+
+        // The connection ends after one answer, so that a retry is decided by the rules that apply then.
         if http2 {
             let mut connection = Box::pin(http2_server(tasks).serve_connection(stream, service));
             tokio::select! {
@@ -186,6 +193,7 @@ async fn open(
             let stream: Box<dyn Stream> = Box::new(Prefixed::new(start.to_vec(), guest));
             return Ok((stream, &start == b"PRI "));
         };
+
         // rustls reads a few kilobytes at a time.
         let stream =
             tls::accept(BufReader::with_capacity(BUFFER, guest), target, authority).await?;

@@ -34,7 +34,7 @@ const PIECES: [&str; 32] = [
 fn mask(value: &str) -> Mask {
     let secret = Secret { placeholder: PLACEHOLDER.into(), ..Secret::default() };
     let patterns = Arc::new(Patterns::new(&[(&secret, value.as_bytes())]));
-    Mask { patterns, found: Arc::new(|_| {}) }
+    Mask { patterns, on_match: Arc::new(|_| {}) }
 }
 
 fn check(cases: u32, property: impl Fn(&mut Dice)) {

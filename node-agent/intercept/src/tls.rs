@@ -63,6 +63,7 @@ impl Roots {
             .with_no_client_auth();
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         config.resumption = Resumption::disabled();
+
         let name = ServerName::try_from(target.name().to_owned()).map_err(io::Error::other)?;
         let mut stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
         stream.get_mut().1.set_buffer_limit(Some(BUFFER));
@@ -99,12 +100,19 @@ pub(crate) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
     let mut start = LazyConfigAcceptor::new(Acceptor::default(), stream)
         .await
         .map_err(ServeError::Handshake)?;
+
     let sent = start.client_hello().server_name().map(str::to_owned);
-    if !sent.as_ref().map_or(target.address().is_some(), |name| target.has_host(name)) {
+    // A client sends no name when it dials an address.
+    let is_dialled = match &sent {
+        Some(name) => target.has_host(name),
+        None => target.address().is_some(),
+    };
+    if !is_dialled {
         let _ = start.io.write_all(UNRECOGNIZED_NAME).await;
         let _ = start.io.shutdown().await;
         return Err(ServeError::ServerName { sent, dialled: target.host.clone() });
     }
+
     let config = authority.server(target.name())?;
     let mut stream = start.into_stream(config).await.map_err(ServeError::Handshake)?;
     stream.get_mut().1.set_buffer_limit(Some(BUFFER));

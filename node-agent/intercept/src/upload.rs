@@ -50,7 +50,7 @@ impl Upload {
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        if let Some((rest, body)) = self.rest.take().zip(self.body.take()) {
+        if let (Some(rest), Some(body)) = (self.rest.take(), self.body.take()) {
             let _ = rest.send(body);
         }
     }

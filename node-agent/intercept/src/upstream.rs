@@ -68,6 +68,7 @@ impl Upstream {
             if let Some(sender) = self.free_http1().await {
                 return Ok((Sender::Http1(sender), true));
             }
+
             let mut shared = self.http2.lock().await;
             if let Some(sender) = shared.as_ref().filter(|s| !s.is_closed() && !websocket) {
                 return Ok((Sender::Http2(sender.clone()), true));
@@ -78,6 +79,7 @@ impl Upstream {
             }
             Ok::<_, Failure>((sender, false))
         };
+
         let (sender, reused) =
             tokio::time::timeout(CONNECT_TIMEOUT, find).await.map_err(|_| Failure::Timeout)??;
         Ok(Connection { upstream: self, sender, reused })
@@ -101,6 +103,7 @@ impl Upstream {
             let stream = LenientWrites { stream: hooks.dial().await? };
             return self.handshake(Box::new(stream), self.guest_http2).await;
         };
+
         let mut protocols: &[&[u8]] = if self.guest_http2 { &[HTTP2, HTTP1] } else { &[HTTP1] };
         loop {
             let stream = LenientWrites { stream: hooks.dial().await? };
@@ -113,7 +116,9 @@ impl Upstream {
                 }
                 Err(error) => error,
             };
+
             match tls_error(&error) {
+                // The server refuses HTTP/1, so try HTTP/2, unless the request is a WebSocket.
                 Some(rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol))
                     if !websocket && !protocols.contains(&HTTP2) =>
                 {
@@ -142,6 +147,7 @@ impl Upstream {
             self.tasks.spawn(connection);
             return Ok(Sender::Http2(sender));
         }
+
         let (sender, connection) = http1::Builder::new()
             .title_case_headers(true)
             .max_headers(MAX_HEADERS)
@@ -195,10 +201,13 @@ impl Connection<'_> {
                     sender.try_send_request(request).await
                 }
             };
+
             let mut error = match result {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
+
+            // A new connection has no reason to fail, but the server may have closed an idle one.
             body = match (error.take_message(), error.into_error()) {
                 (Some(unsent), _) if self.reused => unsent.into_body(),
                 (_, error) if self.reused && !error.is_parse() => return Err(Failure::Closed),
@@ -214,6 +223,7 @@ fn to_http1(request: &mut Request<Upload>) {
     let empty = request.body().is_end_stream();
     let length = request.body().size_hint().exact();
     let headers = request.headers_mut();
+
     if !empty && length.is_none() {
         headers.remove(CONTENT_LENGTH);
         headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
@@ -221,6 +231,7 @@ fn to_http1(request: &mut Request<Upload>) {
     if headers.contains_key(TE) {
         headers.append(CONNECTION, HeaderValue::from_static("TE"));
     }
+
     // HTTP/2 may split cookies over several headers, and HTTP/1 may not.
     let cookies: Vec<_> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
     if cookies.len() > 1

@@ -27,6 +27,7 @@ pub(crate) async fn relay(
 ) -> io::Result<()> {
     let (from_guest, mut to_guest) = tokio::io::split(guest);
     let (from_server, mut to_server) = tokio::io::split(server);
+
     let up = async {
         tokio::io::copy_buf(&mut BufReader::with_capacity(BUFFER, from_guest), &mut to_server)
             .await?;
@@ -41,6 +42,7 @@ pub(crate) async fn relay(
         }
         to_guest.shutdown().await
     };
+
     tokio::select! {
         result = up => result,
         result = down => result,
@@ -58,6 +60,8 @@ pub(crate) async fn mask_frames(
     while !server.fill_buf().await?.is_empty() {
         let first = server.read_u8().await?;
         let second = server.read_u8().await?;
+        // No extension is ever negotiated, and a control frame must be short. A second byte above
+        // 127 has the mask bit, which a server must not set.
         let length = match second {
             _ if first & EXTENSION_BITS != 0 => return Err(invalid()),
             0..=MAX_CONTROL => u64::from(second),
@@ -66,7 +70,10 @@ pub(crate) async fn mask_frames(
             127 => server.read_u64().await?,
             _ => return Err(invalid()),
         };
+
         if first & CONTROL != 0 {
+            // A control frame can arrive inside a fragmented message, so it bypasses that message's
+            // masker and is masked by itself.
             let mut payload = vec![0; usize::from(second)];
             server.read_exact(&mut payload).await?;
             guest.write_all(&[first, second]).await?;
@@ -88,11 +95,13 @@ async fn mask_data(
 ) -> io::Result<()> {
     let mut received = 0;
     while payload.limit() > 0 {
+        // A long frame is split, so that it need not be in memory as a whole.
         if received >= MAX_FRAME {
             write_frame(guest, first & !FINAL, &masker.take(Progress::Flowing)).await?;
             first = (first & FINAL) | CONTINUATION;
             received = 0;
         }
+
         let chunk = payload.fill_buf().await?;
         let read = chunk.len();
         if read == 0 {
@@ -101,15 +110,18 @@ async fn mask_data(
         masker.push(chunk);
         payload.consume(read);
         received += read;
+
         masker.search();
         while !masker.is_searched() {
             tokio::task::yield_now().await;
             masker.search();
         }
     }
+
     if first & FINAL == 0 {
         return write_frame(guest, first, &masker.take(Progress::Flowing)).await;
     }
+    // The message ends here, and no value spans two messages.
     let rest = masker.take(Progress::Ended);
     *masker = Masker::new(masker.mask.clone());
     write_frame(guest, first, &rest).await
