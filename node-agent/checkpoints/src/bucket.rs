@@ -63,10 +63,13 @@ impl Bucket {
         let mut sent = 0;
         let mut is_counted = false;
         let mut blocked_since = None;
+
         loop {
+            // The manifest announces the upload, so it is written before the lineage is listed.
             let started = Instant::now();
             let client = self.client().await?;
             sent += self.send(&client, store, part, manifest).await?;
+
             let Some(missing) = missing_packs(&client, store, part).await? else {
                 let waited = blocked_since.get_or_insert(started).elapsed();
                 if waited > self.connector.timeout() {
@@ -77,6 +80,7 @@ impl Bucket {
                 tokio::time::sleep(LOCK_POLL_INTERVAL.max(waited / 4)).await;
                 continue;
             };
+
             blocked_since = None;
             if !std::mem::replace(&mut is_counted, true) {
                 progress.add_total(missing.iter().filter_map(|pack| pack.size).sum());
@@ -84,6 +88,7 @@ impl Bucket {
                 client.get(part.lineage, manifest).await?;
             }
 
+            // Start packs only while the manifest is recent. Another round then writes it again.
             let is_listed_whole = missing.is_empty();
             let in_time = missing.into_iter().take_while(|_| started.elapsed() < RENEW_INTERVAL);
             let transfers = stream::iter(in_time).map(|pack| self.send(&client, store, part, pack));
@@ -92,6 +97,7 @@ impl Bucket {
                 sent += bytes;
                 progress.advance(bytes)?;
             }
+
             if started.elapsed() < RENEW_INTERVAL {
                 return Ok(sent);
             }
@@ -105,6 +111,7 @@ impl Bucket {
     pub async fn download(&self, store: &Store, part: Part, progress: &Progress) -> Result<u64> {
         let _pin = store.pin(part);
         let client = self.client().await?;
+
         let mut received = 0;
         // The first round may fetch only the manifest, and the last one only syncs.
         for _ in 0..3 {
@@ -113,6 +120,7 @@ impl Bucket {
                 return Ok(received);
             }
             progress.add_total(missing.iter().filter_map(|pack| pack.size).sum());
+
             let transfers = stream::iter(missing).map(|object| {
                 let client = &client;
                 async move {
@@ -124,6 +132,7 @@ impl Bucket {
                     progress.advance(object.size.unwrap_or(0)).map(|()| size)
                 }
             });
+
             let mut transfers = transfers.buffer_unordered(TRANSFERS_MAX);
             while let Some(bytes) = transfers.try_next().await? {
                 received += bytes;
@@ -162,17 +171,21 @@ async fn missing_packs(client: &Client, store: &Store, part: Part) -> Result<Opt
     let needed = blocking(store, move |store| store.needed(part)).await?;
     let mut missing: HashSet<Object> = needed.into_iter().collect();
     let mut now = None;
-    let mut locked = None;
+    let mut lock_time = None;
+
     // Locks sort first. A collection whose lock is not listed has therefore either finished before
     // the rest is listed, or will see the manifest.
     let listing = client.list(part.lineage, |entry| match entry.name {
-        Name::Lock(_) if entry.size > 0 => locked = locked.max(Some(entry.written)),
+        Name::Lock(_) if entry.size > 0 => lock_time = lock_time.max(Some(entry.written)),
         Name::Manifest(digest) if digest == part.manifest => now = Some(entry.written),
         Name::Pack(digest) => drop(missing.remove(&Object { digest, size: Some(entry.size) })),
         _ => {}
     });
     listing.await?;
-    let is_free = now.is_some_and(|now| locked.is_none_or(|locked| locked + LOCK_TIMEOUT < now));
+
+    // Both times are from the bucket's clock, so the nodes' clocks do not matter.
+    let is_free =
+        now.is_some_and(|now| lock_time.is_none_or(|lock_time| lock_time + LOCK_TIMEOUT < now));
     Ok(is_free.then(|| missing.into_iter().collect()))
 }
 

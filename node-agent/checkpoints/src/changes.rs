@@ -37,6 +37,7 @@ impl Store {
         if !from.is_multiple_of(BLOCK_BYTES) {
             return Err(Error::Invalid(format!("the offset {from} is not the start of a block")));
         }
+
         let base = base.map(|manifest| Part { manifest, ..part });
         let pins = base.into_iter().chain([part]).map(|part| self.pin(part)).collect();
         let target = PartReader::open(self, key, part)?;
@@ -44,19 +45,32 @@ impl Store {
         if base.as_ref().is_some_and(|base| base.manifest.size != target.manifest.size) {
             return Err(Error::Invalid("the two checkpoints have disks of different sizes".into()));
         }
+
         let empty = BlobMap::new();
         let base_pages = base.as_ref().map_or(&empty, |base| &base.manifest.pages);
         let pages = differing(base_pages, &target.manifest.pages);
         let pages = pages.filter(|start| start + PAGE_SPAN > from).collect();
         Ok(Changes { target, base, from, pages, blocks: VecDeque::new(), _pins: pins })
     }
+
+    /// Returns the differences of a part from `base`, and the size of their data.
+    pub(crate) fn survey(
+        &self,
+        key: &Key,
+        part: Part,
+        base: Option<Digest>,
+    ) -> Result<(u64, Changes)> {
+        let mut changes = self.changes(key, part, base, 0)?;
+        Ok((changes.data_bytes()?, changes))
+    }
 }
 
 /// Returns the offsets at which two maps have different content.
 fn differing<'map>(old: &'map BlobMap, new: &'map BlobMap) -> impl Iterator<Item = u64> + 'map {
     let offsets: BTreeSet<u64> = old.keys().chain(new.keys()).copied().collect();
-    let id = |map: &BlobMap, offset: &u64| map.get(offset).map(|blob| blob.id);
-    offsets.into_iter().filter(move |offset| id(old, offset) != id(new, offset))
+    offsets.into_iter().filter(move |offset| {
+        old.get(offset).map(|blob| blob.id) != new.get(offset).map(|blob| blob.id)
+    })
 }
 
 impl Changes {
@@ -84,12 +98,15 @@ impl Changes {
                     extent.data = self.target.compressed(&blob)?;
                     return Ok(Some(extent));
                 }
+
+                // Adjacent blocks of zeros become one extent.
                 while self.blocks.front() == Some(&(offset + extent.length, None)) {
                     self.blocks.pop_front();
                     extent.length += BLOCK_BYTES;
                 }
                 return Ok(Some(extent));
             }
+
             let Some(start) = self.pages.pop_front() else { return Ok(None) };
             self.blocks = self.page(start)?;
         }

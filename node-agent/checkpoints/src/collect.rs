@@ -24,6 +24,7 @@ impl Store {
         let mut earlier = std::mem::take(&mut *unneeded);
         let mut lineages: HashSet<Lineage> = self.lineages()?.into_iter().collect();
         lineages.extend(self.pins.lock().keys());
+
         let mut freed = Ok(0);
         for lineage in lineages {
             let mut since = earlier.remove(&lineage).unwrap_or_default();
@@ -46,6 +47,7 @@ impl Store {
     ) -> Result<u64> {
         let mut earlier = std::mem::take(since);
         let (pinned, released) = self.take_pins(lineage);
+
         let mut needed = HashSet::new();
         for object in &pinned {
             // Any pack may belong to a manifest that is still being fetched.
@@ -56,6 +58,8 @@ impl Store {
         for root in roots.iter().filter(|root| root.lineage == lineage) {
             self.add_needed(lineage, Object::manifest(root.manifest), &mut needed)?;
         }
+
+        // An object that was pinned since the previous collection starts its grace period again.
         let mut used = HashSet::new();
         for object in released {
             self.add_needed(lineage, object, &mut used)?;
@@ -66,17 +70,20 @@ impl Store {
         if !dir.exists() {
             return Ok(0);
         }
+
         let now = Instant::now();
         let mut freed = 0;
         for entry in fs::read_dir(&dir).map_err(failed(READ))? {
             let path = entry.map_err(failed(READ))?.path();
             let digest = path.file_stem().and_then(|stem| Digest::parse(stem.to_str()?));
             let Some(digest) = digest.filter(|digest| !needed.contains(digest)) else { continue };
+
             let first_seen = earlier.get(&digest).copied().unwrap_or(now);
             since.insert(digest, first_seen);
             if now.duration_since(first_seen) < grace {
                 continue;
             }
+
             // The open file defers the slow part of the removal until the lock is released.
             let Ok(file) = fs::File::open(&path) else { continue };
             let metadata = file.metadata().map_err(failed(READ))?;
@@ -84,16 +91,21 @@ impl Store {
             if keep_before.is_some_and(|limit| written < limit) {
                 continue;
             }
+
+            // Pins may have been taken since the survey above. A new pin on any manifest could need this
+            // object. The lock stays taken during the removal, so that no further pin can appear.
             let pins = self.pins.lock();
             let mut current = pins.get(&lineage).into_iter().flat_map(HashMap::keys);
-            let is_new = |object: &Object| !pinned.contains(object);
-            if current.any(|pin| (pin.size.is_none() || pin.digest == digest) && is_new(pin)) {
+            if current
+                .any(|pin| (pin.size.is_none() || pin.digest == digest) && !pinned.contains(pin))
+            {
                 continue;
             }
             fs::remove_file(&path).map_err(failed(WRITE))?;
             drop(pins);
             freed += metadata.len();
         }
+
         let pins = self.pins.lock();
         if !pins.contains_key(&lineage) {
             // This fails unless the directory is empty.

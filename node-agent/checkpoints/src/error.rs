@@ -4,7 +4,7 @@ use std::{fmt, io};
 
 use crate::Digest;
 
-/// A place that holds objects.
+/// A place that stores objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Place {
     /// This node's store.

@@ -20,6 +20,7 @@ pub fn apply_extent(file: &File, extent: &DiskExtent) -> Result<()> {
     let Some(end) = extent.offset.checked_add(extent.length).filter(|end| *end <= size) else {
         return Err(Error::Invalid(format!("an extent ends beyond the disk's {size} bytes")));
     };
+
     if extent.data.is_empty() {
         return punch(file, extent.offset..end).map_err(failed(WRITE_DISK));
     }
@@ -53,6 +54,7 @@ impl ContentHasher {
                 "the range {range:?} is not a run of whole blocks in a disk of {size} bytes"
             )));
         }
+
         let mut finder = DataFinder::new(file);
         let mut block = ZERO_BLOCK.to_vec();
         let mut start = range.start;

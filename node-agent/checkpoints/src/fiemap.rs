@@ -61,10 +61,13 @@ struct Extent {
 
 /// Returns whether both files are on one file system whose addresses can be compared.
 pub(crate) fn are_comparable(old: &File, new: &File) -> bool {
-    let device = |file: &File| Some(file.metadata().ok()?.dev());
     let kind = rustix::fs::fstatfs(new).ok().and_then(|stat| u32::try_from(stat.f_type).ok());
     matches!(kind, Some(XFS_SUPER_MAGIC | BTRFS_SUPER_MAGIC))
         && device(old).is_some_and(|old| device(new) == Some(old))
+}
+
+fn device(file: &File) -> Option<u64> {
+    Some(file.metadata().ok()?.dev())
 }
 
 /// Returns the offsets of the blocks in `range` that may differ between the files.
@@ -75,6 +78,7 @@ pub(crate) fn changed_blocks(
 ) -> io::Result<BTreeSet<u64>> {
     let old = extents(old, range.clone())?;
     let new = extents(new, range.clone())?;
+
     let mut changed = BTreeSet::new();
     let mut at = range.start;
     while at < range.end {
@@ -115,9 +119,11 @@ fn extents(file: &File, range: Range<u64>) -> io::Result<Vec<Extent>> {
             ..Header::default()
         };
         let mut request = Request { header, extents: [RawExtent::default(); _] };
+
         // SAFETY: `Request` has the layout of `struct fiemap` with `extent_count` extents, and the
         // kernel writes no more than those.
         unsafe { ioctl(file, Updater::<FS_IOC_FIEMAP, Request>::new(&mut request)) }?;
+
         for raw in request.extents.iter().take(request.header.mapped_extents as usize) {
             let is_plain = raw.flags & !FIEMAP_EXTENT_LAST == FIEMAP_EXTENT_SHARED;
             let shift = is_plain.then_some(raw.physical.wrapping_sub(raw.logical));

@@ -132,6 +132,8 @@ impl Manifest {
         let salt = new_salt()?;
         let mut clear = header(MANIFEST_MAGIC, &salt);
         let mut body = Vec::new();
+
+        // The packs' names and sizes are not encrypted, so that they can be copied without the key.
         clear.put_u64_le(self.packs.len() as u64);
         for (number, pack) in &self.packs {
             clear.put_slice(&pack.digest.0);
@@ -139,12 +141,15 @@ impl Manifest {
             body.put_u64_le(*number);
             body.put_u32_le(pack.live);
         }
+
         body.put_u64_le(self.size);
         body.put_u8(self.attachments.is_some().into());
         if let Some(blob) = &self.attachments {
             blob.encode(&mut body);
         }
         encode_map(&self.pages, &mut body);
+
+        // The encryption also authenticates the clear part.
         key.cipher(&salt).seal(0, &clear, &mut body);
         clear.append(&mut body);
         if clear.len() as u64 > MANIFEST_BYTES_MAX {
@@ -169,6 +174,7 @@ impl Manifest {
             let live = input.try_get_u32_le().ok().filter(|live| *live <= size)?;
             packs.insert(number, PackEntry { digest, size, live });
         }
+
         let size = input.try_get_u64_le().ok().filter(|size| size.is_multiple_of(BLOCK_BYTES))?;
         i64::try_from(size).ok()?;
         let attachments = match input.try_get_u8().ok()? {
@@ -188,20 +194,30 @@ pub(crate) struct ClearPart {
 
 impl ClearPart {
     pub(crate) fn decode(place: Place, object: Digest, bytes: &[u8]) -> Result<ClearPart> {
-        let corrupt = || Error::Corrupt { place, object };
-        let mut input = bytes.strip_prefix(MANIFEST_MAGIC).ok_or_else(corrupt)?;
-        let [version] = take(&mut input).ok_or_else(corrupt)?;
+        let Some((&version, mut input)) =
+            bytes.strip_prefix(MANIFEST_MAGIC).and_then(<[u8]>::split_first)
+        else {
+            return Err(Error::Corrupt { place, object });
+        };
         if version != VERSION {
             return Err(Error::Version(version));
         }
-        let salt = take(&mut input).ok_or_else(corrupt)?;
-        let mut packs = Vec::new();
-        for _ in 0..input.try_get_u64_le().map_err(|_| corrupt())? {
-            let digest = take(&mut input).ok_or_else(corrupt)?;
-            let size = input.try_get_u32_le().ok().filter(|size| *size <= PACK_BYTES_MAX);
-            packs.push((Digest(digest), size.ok_or_else(corrupt)?));
-        }
+
+        let (salt, packs) =
+            Self::decode_fields(&mut input).ok_or(Error::Corrupt { place, object })?;
         Ok(ClearPart { salt, packs, length: bytes.len() - input.len() })
+    }
+
+    /// Reads the salt and the list of packs, which follow the version.
+    fn decode_fields(input: &mut &[u8]) -> Option<(Salt, Vec<(Digest, u32)>)> {
+        let salt = take(input)?;
+        let mut packs = Vec::new();
+        for _ in 0..input.try_get_u64_le().ok()? {
+            let digest = take(input)?;
+            let size = input.try_get_u32_le().ok().filter(|size| *size <= PACK_BYTES_MAX)?;
+            packs.push((Digest(digest), size));
+        }
+        Some((salt, packs))
     }
 
     pub(crate) fn packs(&self) -> Vec<Object> {
@@ -221,6 +237,7 @@ pub(crate) fn encode_attachments(attachments: &[DiskAttachment]) -> Result<Vec<u
             ATTACHMENTS_BYTES_MAX >> 20
         )));
     }
+
     let mut output = Vec::new();
     for field in fields {
         output.put_uint_le(field.len() as u64, 4);
@@ -234,6 +251,7 @@ pub(crate) fn decode_attachments(mut input: &[u8]) -> Option<Vec<DiskAttachment>
         let length = input.try_get_u32_le().ok()?;
         Some(input.split_off(..length as usize)?.to_vec())
     }
+
     let mut attachments = Vec::new();
     while !input.is_empty() && attachments.len() < ATTACHMENTS_MAX {
         let name = String::from_utf8(field(&mut input)?).ok()?;

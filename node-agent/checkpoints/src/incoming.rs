@@ -31,6 +31,7 @@ impl Store {
     pub fn receive(&self, lineage: Lineage, object: Object) -> Result<Incoming> {
         let mut pin = Pin::new(&self.pins, lineage);
         pin.add(object);
+
         fs::create_dir_all(self.lineage_dir(lineage)).map_err(failed(WRITE))?;
         let partial = self.path(lineage, object.digest).with_extension(PARTIAL);
         let (file, path, temporary) = match lock(&partial).map_err(failed(WRITE))? {
@@ -40,12 +41,15 @@ impl Store {
                 (file, path.to_path_buf(), Some(path))
             }
         };
+
+        // Continue after the bytes of an earlier attempt, unless there are too many of them.
         let mut hasher = Box::new(blake3::Hasher::new());
         hasher.update_reader(&file).map_err(failed(READ))?;
         if object.size.is_some_and(|size| hasher.count() > size) {
             file.set_len(0).map_err(failed(WRITE))?;
             hasher.reset();
         }
+
         Ok(Incoming {
             store: self.clone(),
             lineage,
@@ -65,7 +69,8 @@ fn lock(path: &Path) -> std::io::Result<Option<File>> {
     if file.try_lock().is_err() {
         return Ok(None);
     }
-    // The previous holder of the lock may have renamed the file since it was opened.
+
+    // The previous owner of the lock may have renamed the file since it was opened.
     let inode = file.metadata()?.ino();
     Ok(fs::metadata(path).is_ok_and(|named| named.ino() == inode).then_some(file))
 }

@@ -106,7 +106,9 @@ impl PartReader {
         if let Ok(Some(frame)) = outcome {
             return Ok(frame);
         }
-        // This finds the cause, and sets a corrupt pack aside.
+
+        // Verify the whole pack to find the cause, which also sets a corrupt pack aside. If it is
+        // intact, the cached file may be an older copy, so open it again.
         self.store.open_object(self.part.lineage, pack)?;
         self.open.remove(&pack);
         let frame = self.decrypt(pack, blob).map_err(failed("read a checkpoint"))?;
@@ -124,6 +126,7 @@ impl PartReader {
             file.read_exact_at(&mut salt, u64::from(HEADER_BYTES) - size_of::<Salt>() as u64)?;
             self.open.insert(pack, (file, self.key.cipher(&salt)));
         }
+
         let (file, cipher) = &self.open[&pack];
         let mut bytes = vec![0; blob.length as usize];
         file.read_exact_at(&mut bytes, blob.offset.into())?;

@@ -4,7 +4,7 @@ use std::fs::File;
 
 use towline_proto::v1::DiskAttachment;
 
-use crate::error::{Error, Result, failed};
+use crate::error::{Result, failed};
 use crate::extents::{WRITE_DISK, apply_extent, decompress};
 use crate::format::decode_attachments;
 use crate::pack::PartReader;
@@ -48,16 +48,16 @@ impl Store {
         offset: u64,
         progress: &Progress,
     ) -> Result<Contents> {
-        let survey = |base| {
-            let mut changes = self.changes(key, part, base, 0)?;
-            Ok::<_, Error>((changes.data_bytes()?, changes))
-        };
-        let difference = base.and_then(|base| survey(Some(base)).ok());
+        let difference = base.and_then(|base| self.survey(key, part, Some(base)).ok());
         let is_whole = difference.is_none();
-        let (data_bytes, mut changes) = difference.map_or_else(|| survey(None), Ok)?;
+        let (data_bytes, mut changes) = match difference {
+            Some(difference) => difference,
+            None => self.survey(key, part, None)?,
+        };
         progress.add_total(data_bytes);
         let contents = Contents::read(&mut changes.target)?;
 
+        // Without a base, the changes are relative to zeros, so the range must be emptied first.
         let length = file.metadata().map_err(failed(WRITE_DISK))?.len();
         let end = offset.saturating_add(contents.size);
         if is_whole {
@@ -66,6 +66,7 @@ impl Store {
         if length < end {
             file.set_len(end).map_err(failed(WRITE_DISK))?;
         }
+
         for extent in changes {
             let mut extent = extent?;
             extent.offset += offset;

@@ -55,11 +55,14 @@ pub(crate) fn punch(file: &File, range: Range<u64>) -> io::Result<()> {
     if range.is_empty() {
         return Ok(());
     }
+
     let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     match fallocate(file, flags, range.start, range.end - range.start) {
         Err(Errno::OPNOTSUPP) => {}
         outcome => return Ok(outcome?),
     }
+
+    // The file system cannot make holes, so write zeros.
     for at in range.clone().step_by(ZERO_BLOCK.len()) {
         let length = usize::try_from(range.end - at).unwrap_or(usize::MAX).min(ZERO_BLOCK.len());
         file.write_all_at(&ZERO_BLOCK[..length], at)?;

@@ -35,18 +35,20 @@ pub struct Store {
     pub(crate) unneeded: Arc<Mutex<HashMap<Lineage, HashMap<Digest, Instant>>>>,
 }
 
+/// Durably creates a store's directory, with an empty one for temporary files in it.
+fn prepare(dir: &Path) -> io::Result<()> {
+    let temporary = dir.join(TEMPORARY);
+    if temporary.exists() {
+        fs::remove_dir_all(&temporary)?;
+    }
+    DirBuilder::new().recursive(true).mode(0o700).create(temporary)?;
+    File::open(dir.join(".."))?.sync_all()
+}
+
 impl Store {
     /// Opens or creates a store, and removes its temporary files. Open a directory only once.
     pub fn open(dir: &Path) -> Result<Store> {
-        let prepare = || {
-            let temporary = dir.join(TEMPORARY);
-            if temporary.exists() {
-                fs::remove_dir_all(&temporary)?;
-            }
-            DirBuilder::new().recursive(true).mode(0o700).create(temporary)?;
-            File::open(dir.join(".."))?.sync_all()
-        };
-        prepare().map_err(failed("create the checkpoint store"))?;
+        prepare(dir).map_err(failed("create the checkpoint store"))?;
         Ok(Store { dir: dir.into(), pins: Arc::default(), unneeded: Arc::default() })
     }
 
@@ -71,11 +73,13 @@ impl Store {
             }
             bytes => bytes?,
         };
+
         let mut missing = ClearPart::decode(Place::Node, part.manifest, &bytes)?.packs();
         missing.retain(|pack| {
             let metadata = fs::metadata(self.path(part.lineage, pack.digest));
             metadata.ok().map(|metadata| metadata.len()) != pack.size
         });
+
         if missing.is_empty() {
             self.sync(part.lineage)?;
         }
@@ -87,6 +91,7 @@ impl Store {
         let _pin = self.pin(part);
         let packs = self.needed(part)?;
         progress.add_total(packs.iter().filter_map(|pack| pack.size).sum());
+
         let mut outcome = Ok(());
         for pack in packs {
             outcome = outcome.and(self.open_object(part.lineage, pack.digest).map(drop));
@@ -98,9 +103,9 @@ impl Store {
     /// Verifies an object and returns its file. A corrupt object is set aside.
     pub fn open_object(&self, lineage: Lineage, digest: Digest) -> Result<File> {
         self.read_verified(lineage, digest, |mut file| {
-            let found = blake3::Hasher::new().update_reader(&file)?.finalize();
+            let actual = blake3::Hasher::new().update_reader(&file)?.finalize();
             file.rewind()?;
-            Ok((Digest(found.into()), file))
+            Ok((Digest(actual.into()), file))
         })
     }
 
@@ -146,7 +151,7 @@ impl Store {
     ) -> Result<T> {
         let path = self.path(lineage, object);
         match File::open(&path).and_then(read) {
-            Ok((found, value)) if found == object => Ok(value),
+            Ok((actual, value)) if actual == object => Ok(value),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let place = Place::Node;
                 if path.with_extension(DAMAGED).exists() {
@@ -157,6 +162,7 @@ impl Store {
             Err(error) if Errno::from_io_error(&error) != Some(Errno::IO) => {
                 Err(failed(READ)(error))
             }
+            // The digest is wrong, or the disk could not read the file.
             _ => match fs::rename(&path, path.with_extension(DAMAGED)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(WRITE)(error)),
                 _ => Err(Error::Corrupt { place: Place::Node, object }),

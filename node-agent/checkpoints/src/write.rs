@@ -69,6 +69,8 @@ impl Store {
                 "the range {start}..{end} is not a run of whole blocks in a disk of {length} bytes"
             )));
         }
+
+        // A parent that cannot be used only makes the part larger, because all of it is written again.
         if let Some(manifest) = capture.parent {
             match self.write_after(key, capture, manifest, progress) {
                 Ok(Some(written)) => return Ok(written),
@@ -77,6 +79,7 @@ impl Store {
                 Err(error) => return Err(error),
             }
         }
+
         let part = Part { lineage: capture.lineage, manifest: Digest([0; 32]) };
         let empty = Manifest { size: end - start, ..Manifest::default() };
         let draft = PartReader::new(self, key, part, empty);
@@ -112,7 +115,7 @@ struct Writer<'a> {
     pack: Option<PackWriter>,
     /// The number of the first new pack.
     first_pack: u64,
-    /// Holds the new packs.
+    /// Pins the new packs.
     pin: Pin,
     compressor: zstd::bulk::Compressor<'static>,
     is_changed: bool,
@@ -150,7 +153,10 @@ impl<'a> Writer<'a> {
             clone.filter(|old| parent.is_some() && fiemap::are_comparable(old, file)),
         )?;
         self.finish_pack()?;
-        if let Some(parent) = parent.filter(|_| !self.is_changed) {
+
+        if !self.is_changed
+            && let Some(parent) = parent
+        {
             let path = self.store.path(parent.lineage, parent.manifest);
             let manifest_bytes = path.metadata().map_err(failed(WRITE))?.len();
             return Ok(self.written(parent, self.store.pin(parent), manifest_bytes, 0));
@@ -166,21 +172,23 @@ impl<'a> Writer<'a> {
     }
 
     fn written(&self, part: Part, pin: Pin, manifest_bytes: u64, added_bytes: u64) -> Written {
-        let size_from = |first: u64| -> u64 {
-            self.draft.manifest.packs.range(first..).map(|(_, pack)| u64::from(pack.size)).sum()
-        };
         Written {
             part,
-            stored_bytes: manifest_bytes + size_from(0),
-            added_bytes: added_bytes + size_from(self.first_pack),
+            stored_bytes: manifest_bytes + self.size_of_packs_from(0),
+            added_bytes: added_bytes + self.size_of_packs_from(self.first_pack),
             read_bytes: self.read_bytes,
             pin,
         }
     }
 
+    /// Returns the total size of the draft's packs whose number is at least `first`.
+    fn size_of_packs_from(&self, first: u64) -> u64 {
+        self.draft.manifest.packs.range(first..).map(|(_, pack)| u64::from(pack.size)).sum()
+    }
+
     fn write_attachments(&mut self) -> Result<()> {
         let bytes = encode_attachments(self.capture.attachments)?;
-        let id = (!bytes.is_empty()).then(|| self.key.id_of(&bytes));
+        let id = if bytes.is_empty() { None } else { Some(self.key.id_of(&bytes)) };
         let old = self.draft.manifest.attachments;
         if old.map(|blob| blob.id) != id {
             self.release(old);
@@ -191,6 +199,7 @@ impl<'a> Writer<'a> {
 
     fn write_blocks(&mut self, clone: Option<&File>) -> Result<()> {
         let mut finder = DataFinder::new(self.capture.file);
+        // First find the pages that may have changed, which also gives the progress its total.
         let mut pages = Vec::new();
         for start in (0..self.draft.manifest.size.div_ceil(PAGE_SPAN)).map(|page| page * PAGE_SPAN)
         {
@@ -202,6 +211,7 @@ impl<'a> Writer<'a> {
                 pages.push(start);
             }
         }
+
         // The survey is repeated, because its results for a whole disk could be large.
         for start in pages {
             let (suspects, data) = self.survey(start, clone, &mut finder)?;
@@ -220,15 +230,14 @@ impl<'a> Writer<'a> {
     ) -> Result<(Option<BTreeSet<u64>>, BTreeSet<u64>)> {
         let base = self.capture.range.start;
         let range = base + start..self.capture.range.end.min(base + start + PAGE_SPAN);
-        let relative = |blocks: BTreeSet<u64>| -> BTreeSet<u64> {
-            blocks.into_iter().map(|offset| offset - base).collect()
-        };
-        let compare = |old| fiemap::changed_blocks(old, self.capture.file, range.clone()).ok();
-        let suspects = clone.and_then(compare).map(relative);
+        let suspects = clone
+            .and_then(|old| fiemap::changed_blocks(old, self.capture.file, range.clone()).ok())
+            .map(|blocks| relative_to(base, blocks));
+
         if suspects.as_ref().is_some_and(BTreeSet::is_empty) {
             return Ok((suspects, BTreeSet::new()));
         }
-        let mut data = relative(finder.blocks(range).map_err(failed(READ_DISK))?);
+        let mut data = relative_to(base, finder.blocks(range).map_err(failed(READ_DISK))?);
         if let Some(suspects) = &suspects {
             data.retain(|offset| suspects.contains(offset));
         }
@@ -241,9 +250,12 @@ impl<'a> Writer<'a> {
         suspects: Option<&BTreeSet<u64>>,
         data: &BTreeSet<u64>,
     ) -> Result<()> {
+        // Start with the blocks that are known to be unchanged. A suspect stays out, and so becomes
+        // zeros, unless it has data.
         let old = self.draft.page(start)?;
         let mut new = old.clone();
         new.retain(|offset, _| suspects.is_some_and(|suspects| !suspects.contains(offset)));
+
         let mut block = ZERO_BLOCK.to_vec();
         for &offset in data {
             let read =
@@ -253,8 +265,11 @@ impl<'a> Writer<'a> {
             self.progress.advance(BLOCK_BYTES)?;
             if block != ZERO_BLOCK {
                 let id = self.key.id_of(&block);
-                let kept = old.get(&offset).copied().filter(|blob| blob.id == id);
-                new.insert(offset, kept.map_or_else(|| self.add(id, &block), Ok)?);
+                let blob = match old.get(&offset) {
+                    Some(blob) if blob.id == id => *blob,
+                    _ => self.add(id, &block)?,
+                };
+                new.insert(offset, blob);
             }
         }
         self.replace_page(start, &old, &new)
@@ -264,9 +279,13 @@ impl<'a> Writer<'a> {
         if old == new {
             return Ok(());
         }
+
         for (offset, blob) in old {
-            self.release(Some(*blob).filter(|blob| new.get(offset) != Some(blob)));
+            if new.get(offset) != Some(blob) {
+                self.release(Some(*blob));
+            }
         }
+
         let page = self.draft.manifest.pages.remove(&start);
         self.release(page);
         if !new.is_empty() {
@@ -285,6 +304,7 @@ impl<'a> Writer<'a> {
         if victims.is_empty() {
             return Ok(());
         }
+
         if let Some(blob) = self.draft.manifest.attachments {
             self.draft.manifest.attachments = Some(self.rescue(blob, &victims)?);
         }
@@ -294,6 +314,8 @@ impl<'a> Writer<'a> {
             for blob in new.values_mut() {
                 *blob = self.rescue(*blob, &victims)?;
             }
+
+            // A page whose blocks stay in place is not written again, but may itself be in a victim.
             if old == new {
                 let page = self.rescue(self.draft.manifest.pages[&start], &victims)?;
                 self.draft.manifest.pages.insert(start, page);
@@ -301,6 +323,7 @@ impl<'a> Writer<'a> {
             self.replace_page(start, &old, &new)?;
             self.progress.advance(0)?;
         }
+
         self.finish_pack()?;
         self.draft.manifest.packs.retain(|number, pack| pack.live > 0 && !victims.contains(number));
         Ok(())
@@ -352,6 +375,11 @@ impl<'a> Writer<'a> {
         }
         Ok(())
     }
+}
+
+/// Converts offsets in a file to offsets in the part that starts at `base`.
+fn relative_to(base: u64, blocks: BTreeSet<u64>) -> BTreeSet<u64> {
+    blocks.into_iter().map(|offset| offset - base).collect()
 }
 
 /// Returns a number that no blob of the manifest refers to.

@@ -61,7 +61,9 @@ impl Bucket {
         for part in &roots.parts {
             survey.roots.insert(Part::try_from(part)?);
         }
-        // This survey trusts the node's clock. It only avoids the lock, or shortens its time.
+
+        // The first survey takes no lock and trusts the node's clock, so it deletes nothing. It avoids
+        // the lock if there is no garbage, and otherwise reads the manifests before uploads must wait.
         if survey.garbage(None).await?.is_empty() {
             return Ok(0);
         }
@@ -69,6 +71,7 @@ impl Bucket {
         let lock = Name::Lock(Digest(new_salt()?));
         let deadline = tokio::time::Instant::now() + DELETE_TIMEOUT;
         client.put(lineage, lock, b"collecting".to_vec()).await?;
+
         let mut is_deleting = false;
         let sweep = async {
             let garbage = survey.garbage(Some(lock)).await?;
@@ -87,6 +90,7 @@ impl Bucket {
         };
         let outcome =
             tokio::time::timeout_at(deadline, sweep).await.unwrap_or(Err(Error::TimedOut));
+
         // A deletion without an answer may still take effect, so its lock is left to expire.
         let is_settled = !is_deleting || !matches!(outcome, Err(Error::TimedOut));
         if is_settled && client.delete(lineage, &[lock]).await.is_err() {
@@ -114,6 +118,7 @@ impl Survey<'_> {
     async fn garbage(&mut self, lock: Option<Name>) -> Result<Vec<Entry>> {
         let mut entries = Vec::new();
         self.client.list(self.lineage, |entry| entries.push(entry)).await?;
+
         let now = match lock {
             None => Some(SystemTime::now()),
             Some(lock) => {
@@ -121,33 +126,57 @@ impl Survey<'_> {
             }
         };
         let Some(now) = now else { return Ok(Vec::new()) };
-        // A part that was committed after the roots were read was recent at that time.
-        let recent = self.grace + self.asked.elapsed();
-        let is_remembered = now < self.forgotten_until + FORGOTTEN_RETENTION;
-        let forgotten_until = self.forgotten_until + self.grace;
-        let is_kept = |entry: &Entry| {
-            entry.written + recent >= now || (is_remembered && entry.written <= forgotten_until)
+
+        // A part that was committed after the roots were read is not among them. It was recent at that
+        // time, so extend the grace period by the time that has passed since.
+        let retention = Retention {
+            now,
+            recent: self.grace + self.asked.elapsed(),
+            is_remembered: now < self.forgotten_until + FORGOTTEN_RETENTION,
+            forgotten_until: self.forgotten_until + self.grace,
         };
-        if entries.iter().all(is_kept) {
+        if entries.iter().all(|entry| retention.covers(entry)) {
             return Ok(Vec::new());
         }
 
         for entry in &entries {
             let Name::Manifest(manifest) = entry.name else { continue };
             let is_root = self.roots.contains(&Part { lineage: self.lineage, manifest });
-            if (is_root || is_kept(entry)) && self.needed.insert(manifest) {
+            if (is_root || retention.covers(entry)) && self.needed.insert(manifest) {
                 let bytes = self.client.get(self.lineage, Object::manifest(manifest)).await?;
                 let packs = ClearPart::decode(Place::Bucket, manifest, &bytes)?.packs();
                 self.needed.extend(packs.iter().map(|pack| pack.digest));
             }
         }
-        let is_needed = |name: Name| match name {
+
+        entries.retain(|entry| !retention.covers(entry) && !self.is_needed(entry.name));
+        Ok(entries)
+    }
+
+    fn is_needed(&self, name: Name) -> bool {
+        match name {
             Name::Record(name) => self.roots.iter().any(|root| describes(name, root.manifest)),
             Name::Lock(digest) | Name::Manifest(digest) | Name::Pack(digest) => {
                 self.needed.contains(&digest)
             }
-        };
-        entries.retain(|entry| !is_kept(entry) && !is_needed(entry.name));
-        Ok(entries)
+        }
+    }
+}
+
+/// The rule by which objects stay because of their age, whether or not a root needs them.
+struct Retention {
+    now: SystemTime,
+    /// The age up to which an object may belong to a part that is not among the roots yet.
+    recent: Duration,
+    /// Whether the objects from before a recovery of the control plane are still retained.
+    is_remembered: bool,
+    /// The time up to which an object counts as being from before that recovery.
+    forgotten_until: SystemTime,
+}
+
+impl Retention {
+    fn covers(&self, entry: &Entry) -> bool {
+        entry.written + self.recent >= self.now
+            || (self.is_remembered && entry.written <= self.forgotten_until)
     }
 }

@@ -68,6 +68,7 @@ impl Bucket {
                 _ => {}
             });
             listing.await?;
+
             for name in names.into_iter().filter(|name| manifests.contains(&name.0[..HALF])) {
                 let path = Name::Record(name).path(lineage);
                 match client.0.get(&path, RECORD_BYTES_MAX).await {
