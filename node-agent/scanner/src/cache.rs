@@ -79,7 +79,7 @@ impl Cache {
         }
     }
 
-    /// Marks a database as used, and removes the unused ones. The caller holds the lock.
+    /// Marks a database as used, and removes the unused ones. The caller has taken the lock.
     pub(crate) fn sweep_databases(&self, used: &Path) {
         let _ = File::open(used).and_then(|dir| dir.set_modified(SystemTime::now()));
         for entry in fs::read_dir(self.root.join("databases")).into_iter().flatten().flatten() {

@@ -64,8 +64,10 @@ impl Catalog {
     pub(crate) fn unmatched(&self) -> usize {
         // Without os-release, Syft names the distribution after /bin/busybox.
         let is_unknown = matches!(self.distro.id.as_str(), "" | "busybox");
-        let is_skipped = |it: &&Artifact| is_unknown && DISTRIBUTION_TYPES.contains(&&*it.kind);
-        self.artifacts.iter().filter(is_skipped).count()
+        if !is_unknown {
+            return 0;
+        }
+        self.artifacts.iter().filter(|it| DISTRIBUTION_TYPES.contains(&&*it.kind)).count()
     }
 }
 
@@ -79,11 +81,13 @@ pub(crate) fn sbom(
     let syft = job.find(Program::Syft)?;
     job.cache().sweep_catalogs(store);
     let _claim = claim(job, image)?;
+
     let name = format!("--source-name={name}");
     let version = format!("--source-version={image}");
     let cyclonedx = format!("--output=cyclonedx-json@1.6={CYCLONEDX}");
     let spdx = format!("--output=spdx-json@2.3={SPDX}");
     run(job, &syft, (store, image), &[&name, &version, &cyclonedx, &spdx])?;
+
     Ok(Sbom {
         cyclonedx: document(&job.work().join(CYCLONEDX), ("specVersion", "1.6"))?,
         spdx: document(&job.work().join(SPDX), ("spdxVersion", "SPDX-2.3"))?,
@@ -130,6 +134,7 @@ fn run(
     let mut args = vec!["scan", "oci-dir:../inputs/image", &output];
     args.extend(more);
     job.run(syft, &Run { args: &args, results: &[CATALOG, CYCLONEDX, SPDX], ..Run::default() })?;
+
     let written = job.work().join(CATALOG);
     let catalog = parse(Program::Syft, &written)?;
     File::open(&written)

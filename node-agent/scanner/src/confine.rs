@@ -65,20 +65,22 @@ pub(crate) fn apply(
     if !confine::is_available() {
         return Err(ScanError::NoLandlock);
     }
+
     let failed = ScanError::io("confine the scanner");
     let rules = rules(program, read, own).map_err(|error| failed(io::Error::other(error)))?;
     let refused = filter(REFUSED, libc::EPERM).map_err(|error| failed(io::Error::other(error)))?;
     let ignored = filter(IGNORED, 0).map_err(|error| failed(io::Error::other(error)))?;
+
     confine::apply(command, Some(rules), LIMITS);
     confine::kill_with_parent(command);
-    let restrict = move || {
-        let applied =
-            [&refused, &ignored].into_iter().try_for_each(|it| seccompiler::apply_filter(it));
-        applied.map_err(|_| io::Error::from(io::ErrorKind::PermissionDenied))
-    };
     // SAFETY: after fork the closure only makes system calls on prepared data.
     unsafe {
-        command.pre_exec(restrict);
+        command.pre_exec(move || {
+            for filter in [&refused, &ignored] {
+                seccompiler::apply_filter(filter).map_err(|_| io::ErrorKind::PermissionDenied)?;
+            }
+            Ok(())
+        });
     }
     Ok(())
 }
@@ -94,6 +96,7 @@ fn rules(program: &Path, read: &[&Path], own: &Path) -> Result<RulesetCreated, R
         .chain(read.iter().map(|path| (*path, reading)))
         .chain(DEVICES.iter().map(|path| (Path::new(path), writing)))
         .chain([(own, writing | making | AccessFs::Refer)]);
+
     let mut rules = Ruleset::default()
         .handle_access(AccessFs::from_all(NEWEST))?
         .scope(Scope::from_all(NEWEST))?

@@ -49,6 +49,7 @@ pub(crate) fn import(
     let grype = job.find(Program::Grype)?;
     job.stage("receiving");
     let file = receive(job, input)?;
+
     let (dir, status) = unpack(job, &grype, &file).map_err(|error| match error {
         ScanError::Failed { status, message, .. } if status.code() == Some(1) => {
             ScanError::BadDatabase(format!(
@@ -58,18 +59,22 @@ pub(crate) fn import(
         error => error,
     })?;
     let built_ms = built_ms(&status.built, Timestamp::now())?;
+
     job.stage("storing");
     let mut writer = Writer::new(store)?;
     let layer = writer.add(&mut File::open(&file).map_err(ScanError::io("read the database"))?)?;
     let config = Descriptor { media_type: EMPTY_CONFIG.into(), ..writer.add(&mut &b"{}"[..])? };
     let digest = writer.add(&mut manifest(&config, &layer).as_bytes())?.digest;
     writer.finish(digest)?;
+
+    // Keep the unpacked copy, so that the first scan need not unpack the database again.
     let _lock = job.cache().lock_databases();
     let cached = job.cache().database(&digest, &grype);
     if !cached.exists() {
         publish(&dir, &cached)?;
     }
     job.cache().sweep_databases(&cached);
+
     let digest = digest.to_string();
     let schema = excerpt(&status.schema, 32);
     Ok(v1::ScanDatabase { digest, built_ms, bytes: layer.size, schema, imported_ms: 0 })
@@ -82,20 +87,24 @@ pub(crate) fn unpacked(
     store: &Store,
     database: &v1::ScanDatabase,
 ) -> Result<PathBuf, ScanError> {
-    let invalid = || ScanError::BadDatabase("its artifact is of another kind".into());
-    let digest: Digest = database.digest.parse().map_err(|_| invalid())?;
+    let digest: Digest = database.digest.parse().map_err(|_| other_kind())?;
+
     let _lock = job.cache().lock_databases();
     let cached = job.cache().database(&digest, grype);
     if !cached.exists() {
         let manifest = artifact::read(store, &digest, DOCUMENT_MAX)?;
         let manifest = serde_json::from_slice::<Manifest>(&manifest).ok();
         let manifest =
-            manifest.filter(|it| it.artifact_type == ARTIFACT_TYPE).ok_or_else(invalid)?;
+            manifest.filter(|it| it.artifact_type == ARTIFACT_TYPE).ok_or_else(other_kind)?;
         let file = receive(job, artifact::open(store, &manifest.layers[0].digest)?)?;
         publish(&unpack(job, grype, &file)?.0, &cached)?;
     }
     job.cache().sweep_databases(&cached);
     Ok(cached)
+}
+
+fn other_kind() -> ScanError {
+    ScanError::BadDatabase("its artifact is of another kind".into())
 }
 
 fn manifest(config: &Descriptor, layer: &Descriptor) -> String {
@@ -110,20 +119,16 @@ fn manifest(config: &Descriptor, layer: &Descriptor) -> String {
 }
 
 /// Copies a database to the job's inputs, under the name by which Grype recognises its format.
-fn receive(job: &Job<'_>, input: impl Read) -> Result<PathBuf, ScanError> {
-    let failed = ScanError::io("store the database");
-    let mut input = input.take(0);
-    let mut next = || {
-        let mut piece = Vec::new();
-        input.set_limit(1 << 20);
-        input.read_to_end(&mut piece).map(|_| piece).map_err(ImageError::Input)
-    };
-    let mut piece = next()?;
+fn receive(job: &Job<'_>, mut input: impl Read) -> Result<PathBuf, ScanError> {
+    let mut piece = read_piece(&mut input)?;
     if piece.is_empty() {
         return Err(ScanError::BadDatabase("the file is empty".into()));
     }
+
     let name = if piece.starts_with(SQLITE) { "vulnerability.db" } else { "archive" };
     let path = job.inputs().join(name);
+
+    let failed = ScanError::io("store the database");
     let mut file = File::create(&path).map_err(&failed)?;
     let mut bytes = 0;
     while !piece.is_empty() {
@@ -133,43 +138,59 @@ fn receive(job: &Job<'_>, input: impl Read) -> Result<PathBuf, ScanError> {
         }
         job.check()?;
         file.write_all(&piece).map_err(&failed)?;
-        piece = next()?;
+        piece = read_piece(&mut input)?;
     }
     Ok(path)
+}
+
+/// Reads up to 1 MiB. The result is empty at the end of the input.
+fn read_piece(input: impl Read) -> Result<Vec<u8>, ImageError> {
+    let mut piece = Vec::new();
+    input.take(1 << 20).read_to_end(&mut piece).map_err(ImageError::Input)?;
+    Ok(piece)
 }
 
 fn unpack(job: &Job<'_>, grype: &Installed, file: &Path) -> Result<(PathBuf, Status), ScanError> {
     job.stage("unpacking the database");
     let dir = job.work().join("database");
-    let run = |args: &[&str]| job.run(grype, &Run { args, database: Some(&dir), ..Run::default() });
+
     let name = file.file_name().unwrap_or_default().to_string_lossy();
-    run(&["db", "import", &format!("../inputs/{name}")])?;
-    let status = parse(Program::Grype, &run(&["db", "status", "--output=json"])?)?;
+    let args = &["db", "import", &format!("../inputs/{name}")];
+    job.run(grype, &Run { args, database: Some(&dir), ..Run::default() })?;
+
+    let args = &["db", "status", "--output=json"];
+    let output = job.run(grype, &Run { args, database: Some(&dir), ..Run::default() })?;
+    let status = parse(Program::Grype, &output)?;
     Ok((dir, status))
 }
 
 fn publish(from: &Path, to: &Path) -> Result<(), ScanError> {
-    let sync = || -> io::Result<()> {
-        for schema in fs::read_dir(from)? {
-            for file in fs::read_dir(schema?.path()).into_iter().flatten() {
-                File::open(file?.path())?.sync_all()?;
-            }
+    sync_files(from)
+        .and_then(|()| fs::rename(from, to))
+        .map_err(ScanError::io("store the unpacked database"))
+}
+
+/// Flushes an unpacked database, which has a directory for each schema.
+fn sync_files(database: &Path) -> io::Result<()> {
+    for schema in fs::read_dir(database)? {
+        for file in fs::read_dir(schema?.path()).into_iter().flatten() {
+            File::open(file?.path())?.sync_all()?;
         }
-        fs::rename(from, to)
-    };
-    sync().map_err(ScanError::io("store the unpacked database"))
+    }
+    Ok(())
 }
 
 /// Parses a build time. One in the future is refused, because the database would never be stale.
 fn built_ms(built: &str, now: Timestamp) -> Result<u64, ScanError> {
-    let invalid = |why: &str| {
-        ScanError::BadDatabase(format!("its build time `{}` {why}", excerpt(built, 40)))
-    };
-    let time: Timestamp = built.parse().map_err(|_| invalid("cannot be read"))?;
+    let time: Timestamp = built.parse().map_err(|_| bad_build_time(built, "cannot be read"))?;
     if time.duration_since(now) > CLOCK_SKEW_MAX {
-        return Err(invalid("is in the future; check the node's clock"));
+        return Err(bad_build_time(built, "is in the future; check the node's clock"));
     }
-    u64::try_from(time.as_millisecond()).map_err(|_| invalid("is before 1970"))
+    u64::try_from(time.as_millisecond()).map_err(|_| bad_build_time(built, "is before 1970"))
+}
+
+fn bad_build_time(built: &str, why: &str) -> ScanError {
+    ScanError::BadDatabase(format!("its build time `{}` {why}", excerpt(built, 40)))
 }
 
 #[cfg(test)]

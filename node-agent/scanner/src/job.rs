@@ -104,25 +104,28 @@ impl<'a> Job<'a> {
         let program = installed.program;
         let stdout = self.dir.path().join("stdout");
         let stderr = self.dir.path().join("stderr");
-        let create = |path: &Path| File::create(path).map_err(ScanError::io("create a file"));
         let inputs = self.inputs();
         let work = self.work();
+
         let mut command = Command::new(&installed.path);
         command.args(run.args).current_dir(&work).env_clear().envs(VARIABLES.iter().copied());
         command.env("HOME", &work).env("TMPDIR", &work).envs(run.variables.iter().copied());
         command.envs(run.database.map(|dir| (OsStr::new("GRYPE_DB_CACHE_DIR"), dir)));
         command.stdin(Stdio::null()).stdout(create(&stdout)?).stderr(create(&stderr)?);
+
         let read: Vec<&Path> = [Some(&*inputs), run.database].into_iter().flatten().collect();
         confine::apply(&mut command, &installed.path, &read, &work)?;
         let mut child = command.spawn().map_err(ScanError::io("start the scanner"))?;
 
         let mut outputs = vec![(stdout.clone(), OUTPUT_MAX), (stderr.clone(), ERRORS_MAX)];
         outputs.extend(run.results.iter().map(|name| (work.join(name), OUTPUT_MAX)));
-        let watched = self.watch(program, &child, &outputs);
+        let outcome = self.watch(program, &child, &outputs);
+
         // The child has not been reaped, so its id still names the group.
         let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
         let status = child.wait().map_err(ScanError::io("wait for the scanner"))?;
-        watched?;
+        outcome?;
+
         if !status.success() {
             let message = excerpt(&head(&stderr), 300);
             let message = if message.is_empty() { "it printed no reason".into() } else { message };
@@ -143,6 +146,8 @@ impl<'a> Job<'a> {
         loop {
             let exited = waitid(WaitId::Pid(Pid::from_child(child)), how);
             let exited = exited.map_err(|e| ScanError::io("wait for the scanner")(e.into()))?;
+
+            // Check the sizes after the state, so that the last output of an exited program counts too.
             for (path, max) in outputs {
                 if fs::metadata(path).is_ok_and(|meta| meta.len() > *max) {
                     return Err(ScanError::too_large(format!("the output of {program}"), *max));
@@ -151,6 +156,7 @@ impl<'a> Job<'a> {
             if exited.is_some() {
                 return Ok(());
             }
+
             self.check()?;
             if Instant::now() > deadline {
                 let seconds = self.shared.timeout.as_secs();
@@ -176,10 +182,17 @@ impl<'a> Job<'a> {
 
 /// Parses a program's output.
 pub(crate) fn parse<T: DeserializeOwned>(program: Program, path: &Path) -> Result<T, ScanError> {
-    let invalid = |reason: String| ScanError::BadOutput { program, reason: excerpt(&reason, 200) };
-    let file = File::open(path).map_err(|error| invalid(error.to_string()))?;
+    let file = File::open(path).map_err(|error| bad_output(program, &error.to_string()))?;
     let reader = BufReader::new(file.take(OUTPUT_MAX));
-    serde_json::from_reader(reader).map_err(|error| invalid(error.to_string()))
+    serde_json::from_reader(reader).map_err(|error| bad_output(program, &error.to_string()))
+}
+
+fn bad_output(program: Program, reason: &str) -> ScanError {
+    ScanError::BadOutput { program, reason: excerpt(reason, 200) }
+}
+
+fn create(path: &Path) -> Result<File, ScanError> {
+    File::create(path).map_err(ScanError::io("create a file"))
 }
 
 /// Returns the start of a file as text, or nothing if it cannot be read.

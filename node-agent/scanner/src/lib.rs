@@ -156,11 +156,13 @@ impl Scanner {
         }
         let permit = Arc::clone(&self.jobs).acquire_owned().await;
         let permit = permit.map_err(|_| ScanError::Cancelled)?;
-        let permitted = move |job: &Job<'_>| {
+
+        // The job owns the permit, so that it counts until it has ended, even if its caller leaves.
+        self.spawn(on_stage, move |job| {
             let _permit = permit;
             work(job)
-        };
-        self.spawn(on_stage, permitted).await
+        })
+        .await
     }
 
     /// Runs `work` on a blocking thread, which outlives every program that it starts.
@@ -172,12 +174,14 @@ impl Scanner {
         let guard = CancelGuard(Arc::default());
         let shared = Arc::clone(&self.shared);
         let cancelled = Arc::clone(&guard.0);
+
         // A job has only a few stages.
         let (stages, mut reported) = mpsc::unbounded_channel();
         let working = tokio::task::spawn_blocking(move || {
             let job = Job::new(&shared, &cancelled, stages)?;
             work(&job)
         });
+
         while let Some(stage) = reported.recv().await {
             on_stage(stage);
         }

@@ -78,11 +78,14 @@ pub(crate) fn scan(
     let syft = job.find(Program::Syft)?;
     let grype = job.find(Program::Grype)?;
     let (catalog, file) = catalog::cached(job, &syft, store, image)?;
+
     let source = format!("sbom:{}", file.display());
     let args = [source.as_str(), "--output=json"];
     // Matching by CPE as well would report each flaw twice.
     let uses_cpes = if has_go_advisories(&database.schema) { "false" } else { "true" };
     let variables = &[("GRYPE_MATCH_GOLANG_ALWAYS_USE_CPE_FOR_STDLIB", uses_cpes)];
+
+    // An unpacked database that is damaged is unpacked again, but only once.
     let mut is_rebuilt = false;
     let output = loop {
         let unpacked = database::unpacked(job, &grype, store, &database)?;
@@ -97,14 +100,14 @@ pub(crate) fn scan(
             output => break output?,
         }
     };
-    let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+
     let scanned = v1::Scanned {
         database: Some(database),
         syft_version: syft.version,
         grype_version: grype.version,
-        packages: count(catalog.packages()),
+        packages: u32::try_from(catalog.packages()).unwrap_or(u32::MAX),
         distribution: catalog.distribution(),
-        unmatched_packages: count(catalog.unmatched()),
+        unmatched_packages: u32::try_from(catalog.unmatched()).unwrap_or(u32::MAX),
     };
     Ok(Report { matches: sorted(parse(Program::Grype, &output)?)?, scanned })
 }
@@ -121,6 +124,7 @@ fn sorted(output: Output) -> Result<Vec<v1::ScanMatch>, ScanError> {
         let what = "the number of findings".into();
         return Err(ScanError::Limit { what, limit: MATCHES_MAX.to_string() });
     }
+
     let mut matches: Vec<_> = output.matches.into_iter().map(convert).collect();
     matches.sort_by_cached_key(|it| {
         (Reverse(it.severity), [&it.id, &it.package, &it.version, &it.path].map(String::clone))
@@ -137,6 +141,7 @@ fn convert(Match { vulnerability, related, artifact }: Match) -> v1::ScanMatch {
     let description = descriptions.find(|text| !text.is_empty());
     let fixed_in = vulnerability.fix.as_ref().and_then(|fix| fix.versions.as_ref());
     let path = artifact.locations.iter().flatten().next();
+
     v1::ScanMatch {
         id: excerpt(&vulnerability.id, NAME_MAX),
         aliases: aliases.take(ALIASES_MAX).map(|other| excerpt(&other.id, NAME_MAX)).collect(),

@@ -112,15 +112,17 @@ impl Programs {
         };
         // The program runs in another directory.
         let path = std::path::absolute(path).map_err(ScanError::io("find the scanner"))?;
+
+        // The version is cached until the file changes, because asking for it runs the program.
         let meta = fs::metadata(&path).map_err(ScanError::io("find the scanner"))?;
         let id = (meta.ino(), meta.ctime(), meta.ctime_nsec());
-        let versions = || self.versions.lock();
-        let known = versions().get(&program).filter(|known| known.0 == id).cloned();
+        let known = self.versions.lock().get(&program).filter(|known| known.0 == id).cloned();
         let version = match known {
             Some((_, version)) => version,
             None => parse_version(program, &ask(&path)?)?,
         };
-        versions().insert(program, (id, version.clone()));
+        self.versions.lock().insert(program, (id, version.clone()));
+
         if configured.is_none() && version != program.version() {
             return Err(ScanError::OtherVersion { program, path, found: version });
         }
@@ -128,13 +130,16 @@ impl Programs {
     }
 }
 
+/// Returns whether a version is safe in a file name.
+fn is_plain(version: &str) -> bool {
+    (1..=64).contains(&version.len())
+        && version.chars().all(|c| c.is_ascii_alphanumeric() || ".-+".contains(c))
+}
+
 /// Parses a line such as `syft 1.44.0`.
 fn parse_version(program: Program, output: &str) -> Result<String, ScanError> {
-    let is_plain = |version: &&str| {
-        (1..=64).contains(&version.len())
-            && version.chars().all(|c| c.is_ascii_alphanumeric() || ".-+".contains(c))
-    };
-    let version = output.strip_prefix(program.name()).map(str::trim).filter(is_plain);
+    let version =
+        output.strip_prefix(program.name()).map(str::trim).filter(|version| is_plain(version));
     let reason = "`--version` prints no version".to_owned();
     version.map(str::to_owned).ok_or(ScanError::BadOutput { program, reason })
 }
