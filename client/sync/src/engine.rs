@@ -67,7 +67,7 @@ pub(crate) struct Engine {
     databases: Databases,
     pub(crate) large_files: LargeFiles,
 
-    // The transfers, and what the user learns of them.
+    // The state of the transfers, and the reports about them.
     pub(crate) initial: InitialUpload,
     pub(crate) downloads: Downloads,
     unflushed: Unflushed,
@@ -149,7 +149,7 @@ impl Engine {
         self.ledger.set_base(path, laptop, guest);
     }
 
-    /// Like [`Self::set_base`], for an entry that is also the latest news of the sandbox's tree.
+    /// Like [`Self::set_base`], but also stores `guest` as the sandbox's current entry at the path.
     fn record_agreement(&mut self, path: &TreePath, laptop: Entry, guest: Entry) {
         let guest = guest.with_content(None);
         self.ledger.set_guest(path.clone(), Some(guest.clone()));
@@ -166,7 +166,7 @@ impl Engine {
     }
 
     /// Returns the only direction in which a path syncs; `None` for both.
-    fn way(&self, path: &TreePath) -> Option<SyncDirection> {
+    fn only_direction(&self, path: &TreePath) -> Option<SyncDirection> {
         let local = self.folder.listing.scan();
         let entries = [local.entries.get(path), self.ledger.guest().get(path)];
         let is_directory = entries.into_iter().flatten().any(|entry| entry.kind == Kind::Directory);

@@ -38,7 +38,7 @@ pub enum SyncError {
         #[source]
         source: io::Error,
     },
-    /// Another barrier holds the folder.
+    /// Another barrier has locked the folder.
     #[error("another `tow` has synchronised this folder for more than {0:?}; it may hang")]
     Busy(Duration),
 }
@@ -55,13 +55,13 @@ impl SyncError {
         match self {
             Self::Cut { .. } => true,
             Self::Refused { code, .. } => {
-                let passing = [
+                let transient_codes = [
                     StreamErrorCode::Internal,
                     StreamErrorCode::Ticket,
                     StreamErrorCode::Limit,
                     StreamErrorCode::NotRunning,
                 ];
-                passing.contains(code)
+                transient_codes.contains(code)
             }
             Self::Protocol(_) | Self::Local { .. } | Self::Busy(_) => false,
         }

@@ -1,4 +1,5 @@
-//! Git on this machine: where a folder's repository is, its settings, and the identity for commits in a sandbox.
+//! Git on this machine: where a folder's repository is, its settings, and the identity for commits in
+//! a sandbox.
 
 pub(crate) mod command;
 pub(crate) mod config;
@@ -36,16 +37,18 @@ pub async fn identity(folder: &Path) -> Option<GitIdentity> {
 /// Returns the commit of the repository that a folder is part of; `None` if there is none, or if git
 /// is absent or slow.
 pub async fn state(folder: &Path) -> Option<GitState> {
-    let worktree = worktree::Worktree::around(folder).ok()?.filter(|it| it.config().exists())?;
+    let worktree =
+        worktree::Worktree::around(folder).ok()?.filter(|worktree| worktree.config().exists())?;
     let mut git = command::git(&worktree.git_directory, &worktree.top);
     // Git would run the programs that a submodule configures, and a sandbox can create one.
     git.args(["--no-optional-locks", "status", "--porcelain=v2", "--branch", "--no-ahead-behind"]);
     git.arg("--ignore-submodules=all");
     let output = tokio::time::timeout(GIT_TIMEOUT, command::output(git, b"")).await.ok()?.ok()?;
+
     let output = String::from_utf8_lossy(&output);
     let commit = output.lines().find_map(|line| line.strip_prefix("# branch.oid "))?;
     let dirty = output.lines().any(|line| !line.starts_with('#'));
-    (commit != "(initial)").then(|| GitState { commit: commit.to_owned(), dirty })
+    if commit == "(initial)" { None } else { Some(GitState { commit: commit.to_owned(), dirty }) }
 }
 
 /// Parses records of `key LF value NUL`. The last value of a key wins.
@@ -65,7 +68,7 @@ fn read(output: &[u8]) -> Option<GitIdentity> {
             _ => {}
         }
     }
-    (identity != GitIdentity::default()).then_some(identity)
+    if identity == GitIdentity::default() { None } else { Some(identity) }
 }
 
 #[cfg(test)]

@@ -67,7 +67,7 @@ pub(crate) struct Ledger {
     lists: Lists,
     /// The common ancestors of the repositories.
     pub(crate) ancestors: Ancestors,
-    /// The directory of what all sandboxes of the folder share: the history and the withheld paths.
+    /// The directory with the history and the withheld paths, which all sandboxes of the folder share.
     shared_directory: PathBuf,
     history: History,
     pub(crate) withheld: Withheld,
@@ -94,12 +94,13 @@ impl Ledger {
         };
         ledger.share_withheld()?;
 
-        // A process may have been killed between a record in the journal and its marks.
+        // A process may have been killed after it journaled a change, but before it marked the saved
+        // base as doubtful in the state file. Make up for those marks.
         for path in ledger.provisional_paths().clone() {
             ledger.warn_older_clients(&path);
         }
 
-        // Releases before the history existed have only their bases to start it with.
+        // Older releases kept no history. Start it with the versions in their bases.
         if ledger.history.is_new() {
             for (path, base) in ledger.state.bases.iter() {
                 ledger.history.note(path, &base.laptop());
@@ -165,7 +166,7 @@ impl Ledger {
         self.forget_doubts();
     }
 
-    /// Returns, once, whether the tree's files were there before this ledger began.
+    /// Returns whether the tree's files were there before this ledger began, and clears that flag.
     pub(crate) fn take_unknown_past(&mut self) -> bool {
         self.state.head().facts.has_unknown_past
             && std::mem::take(&mut self.state.head_mut().facts.has_unknown_past)
@@ -380,7 +381,7 @@ impl Ledger {
     pub(crate) fn save(&mut self) -> Result<(), SyncError> {
         self.ancestors.flush().map_err(SyncError::local("save the sync state of a repository"))?;
         self.store.save(&mut self.state, &self.doubts.intents)?;
-        // The bases that were waiting for their marks have just been replaced.
+        // The save has replaced the bases that were still to be marked as doubtful.
         self.doubts.unmarked.clear();
         self.journal.restart(self.state.saved.digest);
         Ok(())
@@ -389,8 +390,8 @@ impl Ledger {
     /// Keeps the provisional state for a session after the next boot, or of an older client. The
     /// local disk must have been flushed.
     pub(crate) fn suspend(self) -> Result<(), SyncError> {
-        let saved = self.store.save_unflushed(&self.state, &self.doubts.intents);
-        saved.map_err(SyncError::local("save the sync state"))
+        let result = self.store.save_unflushed(&self.state, &self.doubts.intents);
+        result.map_err(SyncError::local("save the sync state"))
     }
 }
 
@@ -398,12 +399,12 @@ impl Ledger {
 fn load(store: &Store) -> (State, Journal, Doubts) {
     let mut doubts = Doubts::default();
     let (mut state, bytes) = store.load(&mut doubts.intents);
-    let (journal, left_over) = Journal::open(store.directory(), state.saved.digest);
+    let (journal, previous) = Journal::open(store.directory(), state.saved.digest);
 
-    if left_over.is_of_this_boot {
-        for record in left_over.records {
+    if previous.is_of_this_boot {
+        for record in previous.records {
             if doubts.replay(record, &mut state, &journal).is_none() {
-                // The record has its checksum and is invalid nevertheless, so trust nothing.
+                // The record is invalid although its checksum matches, so none of the state is trusted.
                 let state = State::default();
                 journal.restart(state.saved.digest);
                 return (state, journal, Doubts::default());
@@ -412,7 +413,7 @@ fn load(store: &Store) -> (State, Journal, Doubts) {
         state.note_journaled();
     } else if !store.load_unflushed(&bytes, &mut state, &mut doubts.intents) {
         // This machine may have lost power before the synced files had reached its disk.
-        doubts.forgotten = doubts::paths_in(left_over.records);
+        doubts.forgotten = doubts::paths_in(previous.records);
     }
 
     store::release_memory(bytes.len() as u64);

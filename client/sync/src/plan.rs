@@ -1,4 +1,4 @@
-//! Decides what a round does. Pure: every input is a value that the engine has observed.
+//! Decides the steps of a round. Pure: every input is a value that the engine has observed.
 //!
 //! The rules for single paths and for trees are in `towline_filesync::reconcile`. This module adds
 //! those that depend on the ledger and on the sandbox's policy.
@@ -54,7 +54,7 @@ pub(crate) struct Inputs<'a> {
     /// The paths that must stay as they are on both sides.
     pub(crate) excluded: &'a BTreeSet<TreePath>,
     /// The one-way rules, and those of the policy.
-    pub(crate) ways: &'a DirectionRules,
+    pub(crate) path_rules: &'a DirectionRules,
     pub(crate) deletion_guard: DeletionGuard<'a>,
     /// The user has accepted the guarded changes at and below these paths.
     pub(crate) accepted: &'a [TreePath],
@@ -62,7 +62,7 @@ pub(crate) struct Inputs<'a> {
     pub(crate) admitted: BTreeSet<TreePath>,
     /// The `gitdir` files of the linked worktrees that both sides have.
     pub(crate) shared_worktrees: BTreeSet<TreePath>,
-    /// A git command holds a lock on either side.
+    /// A git command has taken a lock on either side.
     pub(crate) is_git_locked: bool,
     /// The dependency directories in which the local installation replaces the sandbox's.
     pub(crate) replacing: &'a Dependencies,
@@ -77,7 +77,7 @@ pub(crate) struct Inputs<'a> {
 /// A [`Step::Compare`] asks for more input: the engine reads those files and plans again.
 pub(crate) fn steps(inputs: &Inputs<'_>) -> Steps {
     let mut trees = Trees::new(inputs.listings, inputs.unsettled, inputs.excluded);
-    trees.remove_hidden(inputs.ways);
+    trees.remove_hidden(inputs.path_rules);
 
     let deletion_guard = &inputs.deletion_guard;
     let context = PlanContext {
@@ -86,7 +86,8 @@ pub(crate) fn steps(inputs: &Inputs<'_>) -> Steps {
         files: &|| deletion_guard.files(),
         removed: deletion_guard.counts.files_removed,
         kept_by_git: &|path| !deletion_guard.protects(path),
-        ways: inputs.ways,
+        ways: inputs.path_rules,
+        // One-way files that were deleted at their destination are transferred again only at a barrier.
         brings_back: match inputs.mode {
             RoundMode::Barrier(Direction::Up) => Some(SyncDirection::Up),
             RoundMode::Barrier(Direction::Down) => Some(SyncDirection::Down),
@@ -132,13 +133,13 @@ impl Inputs<'_> {
         note.gap == Some(Gap::Restored)
             && now.kind == Kind::File
             && now.stamp == downloaded.stamp
-            && self.ways.of(path, false) == Some(SyncDirection::Down)
+            && self.path_rules.of(path, false) == Some(SyncDirection::Down)
     }
 
     /// Holds every step that would change a local path that the policy protects, whichever rule has
     /// planned it.
     fn protect_read_only(&self, steps: &mut Steps) {
-        let rules = self.ways.restrictions();
+        let rules = self.path_rules.restrictions();
         if rules.is_empty() {
             return;
         }
@@ -150,10 +151,11 @@ impl Inputs<'_> {
                 continue;
             }
 
-            // A planned mode is merged from both sides, so the local one takes its place.
+            // A planned mode is merged from both sides. The sandbox must not change a protected file's
+            // mode either, so the local mode is used instead.
             match (*step, self.listings.laptop.get(path)) {
-                (Step::ToGuest(_), Some(own)) => *step = Step::ToGuest(own.mode),
-                (Step::Mode(_), Some(own)) => *step = Step::Mode(own.mode),
+                (Step::ToGuest(_), Some(local)) => *step = Step::ToGuest(local.mode),
+                (Step::Mode(_), Some(local)) => *step = Step::Mode(local.mode),
                 (Step::ToLaptop(_) | Step::RemoveLaptop, _) => {
                     *step = Step::Held(Held::OneWay(SyncDirection::Up));
                 }
@@ -177,8 +179,8 @@ pub(crate) fn leaves_folder(step: Step) -> bool {
 }
 
 /// Returns the paths that have this step.
-pub(crate) fn paths_of(steps: &Steps, wanted: Step) -> Vec<TreePath> {
-    steps.iter().filter(|(_, step)| **step == wanted).map(|(path, _)| path.clone()).collect()
+pub(crate) fn paths_of(steps: &Steps, target_step: Step) -> Vec<TreePath> {
+    steps.iter().filter(|(_, step)| **step == target_step).map(|(path, _)| path.clone()).collect()
 }
 
 /// Returns whether a file contains git ignore rules.

@@ -124,9 +124,11 @@ impl Report {
     pub(crate) fn reasons(&self) -> impl Iterator<Item = (&TreePath, Reason<'_>)> {
         let held = self.held.iter().map(|(path, held)| (path, Reason::Held(*held)));
         let failed = self.failed.iter().chain(&self.skipped);
-        let wait = |path: &TreePath| self.waits.get(path).copied().unwrap_or(Wait::Changing);
+        let unsettled = self.unsettled.iter().map(|path| {
+            (path, Reason::Waiting(self.waits.get(path).copied().unwrap_or(Wait::Changing)))
+        });
         held.chain(failed.map(|(path, why)| (path, Reason::Failed(why))))
-            .chain(self.unsettled.iter().map(move |path| (path, Reason::Waiting(wait(path)))))
+            .chain(unsettled)
             .chain(self.unfit_here.iter().map(|(path, why)| (path, Reason::Unsyncable(why))))
             .chain(self.secrets.iter().map(|path| (path, Reason::Secret)))
             .chain(self.kept_back.iter().map(|path| (path, Reason::Withheld)))
@@ -137,10 +139,11 @@ impl Report {
     /// again. An edit that has not reached the sandbox is none, because each command misses it.
     #[doc(hidden)] // internal
     pub fn lasting_lines(&self) -> Vec<String> {
-        let is_open_there = |path: &&TreePath| {
+        let open_in_sandbox = self.unsettled.iter().filter(|path| {
             let wait = self.waits.get(*path);
             matches!(wait, Some(Wait::Open(Side::Guest) | Wait::DatabaseOpen(Side::Guest)))
-        };
+        });
+
         let lasting = Self {
             secrets: self.secrets.clone(),
             ignored_dotenv: self.ignored_dotenv.clone(),
@@ -149,7 +152,7 @@ impl Report {
             exposed: self.exposed.clone(),
             skipped: self.skipped.clone(),
             unfit_here: self.unfit_here.clone(),
-            unsettled: self.unsettled.iter().filter(is_open_there).cloned().collect(),
+            unsettled: open_in_sandbox.cloned().collect(),
             waits: self.waits.clone(),
             orphans: self.orphans.clone(),
             downloading: self.downloading.clone(),
@@ -226,12 +229,14 @@ impl Report {
         if self.conflicts.len() > 20 {
             lines.push(format!("conflict: {} more, see .tow/conflicts", self.conflicts.len() - 20));
         }
+
         if !self.outdated.is_empty() {
             lines.push(format!(
                 "older in the checkpoint: {} (replaced or removed in the sandbox, to match this folder)",
                 named(&self.outdated.iter().collect::<Vec<_>>())
             ));
         }
+
         lines.extend(self.dependency_lines());
         for (reason, paths) in by_reason(self.reasons()) {
             lines.push(format!(
@@ -241,6 +246,7 @@ impl Report {
                 reason.text(paths[0])
             ));
         }
+
         if !self.downloading.is_empty() {
             lines.push(format!(
                 "still downloading: {} (it continues in the background, and `tow sync flush` waits \
@@ -248,6 +254,7 @@ impl Report {
                 named(&self.downloading.iter().collect::<Vec<_>>())
             ));
         }
+
         if let Some(first) = self.ignored_dotenv.first() {
             lines.push(format!(
                 "stayed here: {} (it is ignored; `--dotenv {first}` passes its variables, and a \
@@ -256,6 +263,7 @@ impl Report {
                 String::from_utf8_lossy(first.name())
             ));
         }
+
         if !self.exposed.is_empty() {
             lines.push(format!(
                 "hidden by the policy, but tracked by git: {} (the sandbox can read the content \
@@ -265,6 +273,7 @@ impl Report {
             ));
         }
         lines.extend(self.dead_rules.iter().take(REASONS_MAX).cloned());
+
         for side in [Side::Laptop, Side::Guest] {
             let unlinked = self.unlinked.iter().filter(|(_, other)| *other == side);
             let paths: Vec<&TreePath> = unlinked.map(|(path, _)| path).collect();
@@ -276,6 +285,7 @@ impl Report {
                 ));
             }
         }
+
         lines.extend(self.difference_lines());
         if self.unwatched {
             lines.push(format!(
@@ -290,6 +300,7 @@ impl Report {
                     .to_owned(),
             );
         }
+
         if self.ignored_count > 0 {
             let paths: Vec<&TreePath> = self.ignored.iter().collect();
             let count = counted(self.ignored_count, "ignored path");
@@ -331,7 +342,8 @@ fn by_reason<'a>(
     for (path, reason) in items {
         if let Some((_, paths)) = groups.iter_mut().find(|(other, _)| *other == reason) {
             paths.push(path);
-        } else if groups.iter().filter(|(it, _)| it.label() == reason.label()).count() < REASONS_MAX
+        } else if groups.iter().filter(|(other, _)| other.label() == reason.label()).count()
+            < REASONS_MAX
         {
             groups.push((reason, vec![path]));
         }
@@ -349,6 +361,7 @@ fn named(paths: &[&TreePath]) -> String {
             tops.push(path);
         }
     }
+
     let mut text: Vec<String> =
         tops.iter().take(NAMED_PATHS_MAX).map(ToString::to_string).collect();
     if tops.len() > NAMED_PATHS_MAX {

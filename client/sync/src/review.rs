@@ -67,7 +67,7 @@ pub enum ReviewError {
     /// A stored file is damaged, or of a newer format.
     #[error("`{}` is damaged, or was written by a newer version of Towline", .0.display())]
     Damaged(PathBuf),
-    /// The changes exceed [`TOTAL_BYTES_MAX`]. Holds the largest file.
+    /// The changes exceed [`TOTAL_BYTES_MAX`]. The path is that of the largest file.
     #[error("the changed files exceed {}; the largest is `{}`", human::bytes(TOTAL_BYTES_MAX), .0)]
     TooLarge(TreePath),
     /// A file changed while it was read or replaced.
@@ -93,9 +93,12 @@ pub enum ReviewError {
 /// Formats the first few paths, one per line.
 fn list(paths: &[(TreePath, &str)]) -> String {
     const SHOWN_MAX: usize = 20;
-    let shown = paths.iter().take(SHOWN_MAX).map(|(path, why)| format!("\n  {path}: {why}"));
-    let more = paths.len().checked_sub(SHOWN_MAX).filter(|more| *more > 0);
-    shown.chain(more.map(|more| format!("\n  and {more} more"))).collect()
+    let mut lines: Vec<String> =
+        paths.iter().take(SHOWN_MAX).map(|(path, why)| format!("\n  {path}: {why}")).collect();
+    if paths.len() > SHOWN_MAX {
+        lines.push(format!("\n  and {} more", paths.len() - SHOWN_MAX));
+    }
+    lines.concat()
 }
 
 /// Wraps the error of an operation on a local file. `action` is a verb.
@@ -119,13 +122,15 @@ pub struct Selection {
 impl Selection {
     /// Returns whether a path is accepted, or is a directory on the way to an accepted one.
     fn accepts(&self, path: &TreePath) -> bool {
-        let is_related = |it: &TreePath| it == path || path.is_below(it) || it.is_below(path);
-        self.accept_all || self.accept.iter().any(is_related)
+        self.accept_all
+            || self.accept.iter().any(|accepted| {
+                accepted == path || path.is_below(accepted) || accepted.is_below(path)
+            })
     }
 
     /// Returns whether a path is left as it is.
     pub fn excludes(&self, path: &TreePath) -> bool {
-        self.exclude.iter().any(|it| it == path || path.is_below(it))
+        self.exclude.iter().any(|excluded| excluded == path || path.is_below(excluded))
     }
 }
 
@@ -178,8 +183,8 @@ impl Review {
             let from = source.file(name);
             let to = self.file(name);
             if from.exists() && !to.exists() {
-                let linked = fs::hard_link(&from, &to).or_else(|_| fs::copy(&from, &to).map(drop));
-                linked.map_err(failed("write", &to))?;
+                let result = fs::hard_link(&from, &to).or_else(|_| fs::copy(&from, &to).map(drop));
+                result.map_err(failed("write", &to))?;
             }
         }
         Ok(())
@@ -194,13 +199,13 @@ impl Review {
     ) -> Result<Changes, ReviewError> {
         let base = Base::open(&self.file(BASE))?;
         let this = self.clone();
-        let capture = move |local: &mut Local, remote: &mut Remote| {
+        self.with_remote(sandbox, rules, progress, move |local, remote| {
             let changes = capture::capture(&base, local, remote)?;
             let changes = restored::without_outdated(changes, &this.target, &remote.incarnation);
             let applied = this.applied_from(&remote.incarnation, &changes)?;
             Ok(merge::with_reverts(changes, &applied))
-        };
-        self.with_remote(sandbox, rules, progress, capture).await
+        })
+        .await
     }
 
     /// Returns the changes that were applied earlier.
@@ -208,8 +213,9 @@ impl Review {
         Ok(Changes::load(&self.file(APPLIED))?.unwrap_or_default())
     }
 
-    /// Like [`Self::applied`], but first forgets the changes that a restore has taken from the
-    /// sandbox. They stay in the folder, because a restore never reverts that.
+    /// Like [`Self::applied`], but first forgets the applied changes that the sandbox has lost in a
+    /// restore. They would otherwise look reverted, and a restore must never undo anything in the
+    /// folder.
     fn applied_from(&self, incarnation: &[u8], current: &Changes) -> Result<Changes, ReviewError> {
         let mut applied = self.applied()?;
         let marker = self.file(APPLIED_TREE);
@@ -238,6 +244,7 @@ impl Review {
         // Without a session id, the guest knows that this client keeps no state.
         let open = FilesOpen { protocol: GUEST_PROTOCOL, ..FilesOpen::default() };
         let stream = sandbox.open_stream(Kind::Files(open)).await?;
+
         let (_requests, mut request_rx) = tokio::sync::mpsc::channel(1);
         let this = self.clone();
         link::with_stream(stream.reader, stream.writer, &mut request_rx, move |out, incoming| {
@@ -260,9 +267,12 @@ impl Review {
             let mut local = Local::scan(&this.target, rules)?;
             let earlier = this.applied()?;
             let edits = merge::plan(&changes, &earlier, &selection, |path| local.read(path))?;
-            let wanted: Vec<_> = edits.iter().map(|it| (&it.path, it.new.as_ref())).collect();
-            local.check(&wanted, &selection)?;
+            let new_versions: Vec<_> =
+                edits.iter().map(|edit| (&edit.path, edit.new.as_ref())).collect();
+            local.check(&new_versions, &selection)?;
+
             let applied = write::write(&mut local, &edits)?;
+
             let digest = this.own_part(&changes).digest();
             merge::applied_after(changes, earlier, &selection).store(&this.file(APPLIED))?;
             this.mark_saved(&digest)?;
@@ -286,12 +296,15 @@ impl Review {
             let local = Local::scan(&this.target, rules)?;
             let repository =
                 Repository::of(&this.target.folder).ok_or(ReviewError::NoRepository)?;
+
             // The commit's parent is the base, which has no applied changes to take back.
             let changes = this.own_part(&changes);
             let files: Vec<_> =
-                changes.files.iter().filter(|it| !selection.excludes(&it.path)).collect();
-            let wanted: Vec<_> = files.iter().map(|it| (&it.path, it.new.as_ref())).collect();
-            local.check(&wanted, &selection)?;
+                changes.files.iter().filter(|change| !selection.excludes(&change.path)).collect();
+            let new_versions: Vec<_> =
+                files.iter().map(|change| (&change.path, change.new.as_ref())).collect();
+            local.check(&new_versions, &selection)?;
+
             repository.commit(&Base::open(&this.file(BASE))?.commit, &files, &branch, &message)?;
             this.mark_saved(&changes.digest())
         })
@@ -301,7 +314,7 @@ impl Review {
     /// Returns whether removing the sandbox would lose changes that were never applied.
     pub fn is_unsaved(&self, changes: &Changes) -> bool {
         let changes = &self.own_part(changes);
-        let has_work = !changes.is_empty() || changes.skipped.iter().any(|it| it.is_work);
+        let has_work = !changes.is_empty() || changes.skipped.iter().any(|skipped| skipped.is_work);
         has_work && !self.is_saved(changes)
     }
 
@@ -323,13 +336,13 @@ impl Review {
 fn remove(path: &Path) -> Result<(), ReviewError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.map_err(failed("remove", path)),
+        result => result.map_err(failed("remove", path)),
     }
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
-        Ok(done) => done,
+        Ok(result) => result,
         Err(error) => std::panic::resume_unwind(error.into_panic()),
     }
 }

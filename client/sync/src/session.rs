@@ -213,6 +213,7 @@ async fn run_session(
     if first.is_none() && !immediately {
         return;
     }
+
     let progress = first.as_ref().map_or_else(no_progress, |first| first.progress.clone());
     let mut engine = match begin(&target, &progress).await {
         Ok(engine) => engine,
@@ -223,6 +224,7 @@ async fn run_session(
             }
         },
     };
+
     engine.folder.git.upload_only = opener.volume().is_some_and(|volume| volume.upload_only);
     engine.folder.restriction_source = opener.restrictions();
     engine.folder.listing = Listing::with_hints(opener.hints());
@@ -230,72 +232,95 @@ async fn run_session(
     engine.large_files.streams = Some(second_stream::source(Arc::clone(&shared_opener)));
     let opener = &*shared_opener;
 
+    // Scan the folder while the first stream opens.
     let is_new = engine.ledger.incarnation().is_empty();
-    let looking = prescan(engine, progress.clone());
+    let scanning = prescan(engine, progress.clone());
     let opening = open(opener, Attempt { was_refused: false, is_new });
-    let (mut engine, mut opened) = tokio::join!(looking, opening);
+    let (mut engine, mut open_result) = tokio::join!(scanning, opening);
     if is_new {
         progress(WAITING.to_owned());
     }
     drop(progress);
+
     let mut requests = VecDeque::from_iter(first);
     if requests.is_empty() {
         // A later request needs a fresh scan.
         engine.discard_prescan();
     }
+
     let mut retries = RetryState::default();
-    let mut began = Instant::now();
+    let mut attempt_started = Instant::now();
     let mut backoff = ReconnectBackoff::up_to(BACKOFF.1);
     loop {
         // Only a refusal invalidates the ticket, which commands and ports also need to reconnect.
         let mut was_refused = false;
         let mut is_starting = false;
         let mut may_sleep = false;
-        let (OpenError { error, retry }, timeout) = match opened {
-            Ok(Stream { reader, writer, held }) => {
-                let waiting = std::mem::take(&mut requests);
+
+        // Sync over the stream until it ends. Either way, this yields the failure and the time for which
+        // that kind of failure is retried.
+        let (OpenError { error, retry }, timeout) = match open_result {
+            Ok(Stream { reader, writer, held: stream_guard }) => {
+                let pending_requests = std::mem::take(&mut requests);
                 let early = early_stream::prepare(&mut engine, opener);
-                let work = move |out, incoming| follow(engine, waiting, &out, incoming);
-                let following = link::with_stream(reader, writer, &mut request_rx, work);
-                let (ended, early) = tokio::join!(following, early);
-                drop(held);
-                engine = ended.engine;
-                requests = ended.requests;
+                let following =
+                    link::with_stream(reader, writer, &mut request_rx, move |out, incoming| {
+                        follow(engine, pending_requests, &out, incoming)
+                    });
+                let (end, early) = tokio::join!(following, early);
+                drop(stream_guard);
+
+                engine = end.engine;
+                requests = end.requests;
                 if std::mem::take(&mut engine.initial.is_running) {
-                    // The guest takes over, however the node's part ended.
-                    requests.iter().for_each(|request| (request.progress)(WAITING.to_owned()));
-                    opened = early_stream::or_open(early, &mut engine, opener).await;
+                    // The stream was the initial upload to the node. The guest takes over now, whether
+                    // or not that upload succeeded.
+                    for request in &requests {
+                        (request.progress)(WAITING.to_owned());
+                    }
+                    open_result = early_stream::or_open(early, &mut engine, opener).await;
                     continue;
                 }
-                let Err(error) = ended.why else { return };
+
+                let Err(error) = end.result else { return };
                 was_refused = matches!(error, SyncError::Refused { .. });
                 may_sleep = error.is_not_running();
                 is_starting = error.is_not_running() && engine.ledger.incarnation().is_empty();
-                if let Some(held) = ended.held {
-                    retries.answered(held);
+                if let Some(duration) = end.responsive_for {
+                    retries.answered(duration);
                 }
-                if ended.barriers > 0 {
+                if end.barriers > 0 {
                     // The next barrier gets all of its attempts.
                     retries.times = 0;
                 }
-                let timeout = match error.is_not_running() {
-                    true => Some(NOT_RUNNING_TIMEOUT),
-                    false => ended.held.map(|_| FAILING_TIMEOUT),
+
+                let timeout = if error.is_not_running() {
+                    Some(NOT_RUNNING_TIMEOUT)
+                } else if end.responsive_for.is_some() {
+                    Some(FAILING_TIMEOUT)
+                } else {
+                    None
                 };
-                // Programs change the folder under a round that no command waits for. Live sync
-                // must outlast an error that this causes.
-                let may_pass = matches!(error, SyncError::Local { .. })
-                    && !ended.has_failed_request
+                // A local error is normally final. In a round that no command waits for, however, it may
+                // only mean that a program was changing the folder, and live sync must survive that.
+                let may_be_transient = matches!(error, SyncError::Local { .. })
+                    && !end.has_failed_request
                     && retries.times < ATTEMPTS;
-                (OpenError { retry: error.may_retry() || may_pass, error: error.into() }, timeout)
+                (
+                    OpenError { retry: error.may_retry() || may_be_transient, error: error.into() },
+                    timeout,
+                )
             }
-            Err(none) => (none, None),
+            Err(open_error) => (open_error, None),
         };
+
         // A later request needs a fresh scan.
         engine.discard_prescan();
         if retries.last_response.elapsed() > PARTIAL_FILE_TIMEOUT {
             engine.downloads.parts = Parts::default();
         }
+
+        // A sandbox that is not running may just be asleep, which is no failure.
         if may_sleep && (retries.times <= ATTEMPTS || requests.is_empty()) {
             match sleep_through(&target, opener, &mut requests, &mut request_rx).await {
                 None => break,
@@ -305,13 +330,15 @@ async fn run_session(
                     let times = if requests.is_empty() { 0 } else { retries.times + 1 };
                     retries = RetryState { times, ..RetryState::default() };
                     backoff.reset();
-                    began = Instant::now();
+                    attempt_started = Instant::now();
                     let is_new = engine.ledger.incarnation().is_empty();
-                    opened = open(opener, Attempt { was_refused: true, is_new }).await;
+                    open_result = open(opener, Attempt { was_refused: true, is_new }).await;
                     continue;
                 }
             }
         }
+
+        // Fail the pending requests if retrying is pointless or they have used up their attempts.
         let should_retry = retries.should_retry(Instant::now(), timeout);
         let pause = retries.next_backoff();
         tracing::debug!(error = format!("{error:#}"), ?pause, "the folder's stream broke");
@@ -322,6 +349,8 @@ async fn run_session(
             }
             retries.times = 0;
         }
+
+        // Wait before the next attempt. Without a request, the session may give up instead.
         if requests.is_empty() {
             if !should_retry {
                 let folder = target.folder.display();
@@ -331,7 +360,7 @@ async fn run_session(
             // The time spent on the last attempt counts towards the backoff, and a new request ends
             // it.
             tokio::select! {
-                () = backoff.after(began) => {}
+                () = backoff.after(attempt_started) => {}
                 request = request_rx.recv() => {
                     let Some(request) = request else { break };
                     (request.progress)(retries.text());
@@ -340,13 +369,17 @@ async fn run_session(
             }
         } else {
             let text = if is_starting { WAITING.to_owned() } else { retries.text() };
-            requests.iter().for_each(|request| (request.progress)(text.clone()));
+            for request in &requests {
+                (request.progress)(text.clone());
+            }
             tokio::time::sleep(pause).await;
         }
-        began = Instant::now();
+
+        attempt_started = Instant::now();
         let is_new = engine.ledger.incarnation().is_empty();
-        opened = open(opener, Attempt { was_refused, is_new }).await;
+        open_result = open(opener, Attempt { was_refused, is_new }).await;
     }
+
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || engine.suspend()).await {
         // Its directory is gone if the sandbox was removed.
         tracing::debug!(%error, "failed to save the unflushed sync state");
@@ -380,11 +413,11 @@ async fn sleep_through(
 
 /// Scans the folder while the stream is being opened.
 async fn prescan(mut engine: Engine, progress: Progress) -> Engine {
-    let looking = tokio::task::spawn_blocking(move || {
+    let scanning = tokio::task::spawn_blocking(move || {
         engine.prescan(&progress);
         engine
     });
-    match looking.await {
+    match scanning.await {
         Ok(engine) => engine,
         Err(error) => std::panic::resume_unwind(error.into_panic()),
     }
@@ -408,8 +441,8 @@ async fn open<O: Opener>(
     let protocol = if volume.is_some() { VOLUME_PROTOCOL } else { GUEST_PROTOCOL };
     let initial = is_new && volume.is_none();
     let open = FilesOpen { session_id, protocol, chunks: true, volume, initial };
-    let opened = opener.open(open, was_refused).await;
-    opened.map_err(|OpenError { error, retry }| {
+    let result = opener.open(open, was_refused).await;
+    result.map_err(|OpenError { error, retry }| {
         let error = error.context("could not open a stream for the folder's files");
         OpenError { error, retry }
     })
@@ -422,13 +455,13 @@ fn fail(
     error: anyhow::Error,
     outage: Option<String>,
 ) {
-    let shown = target.folder.display();
+    let folder = target.folder.display();
     let outage = outage.map(|outage| format!(", which has not been reached for {outage}"));
     let outage = outage.unwrap_or_default();
     let mut error = Some(error);
     for request in requests {
         let error = error.take().unwrap_or_else(|| anyhow::anyhow!("another attempt has failed"));
-        let context = format!("could not synchronise `{shown}` with the sandbox{outage}");
+        let context = format!("could not synchronise `{folder}` with the sandbox{outage}");
         request.answer(Err(error.context(context)));
     }
 }
@@ -436,20 +469,21 @@ fn fail(
 async fn begin(target: &Target, progress: &Progress) -> anyhow::Result<Engine> {
     let target = target.clone();
     let progress = progress.clone();
-    let open = move || -> Result<Engine, SyncError> {
-        let waiting = || progress("waiting for another `tow` that syncs this folder".into());
-        Engine::open(&target, waiting)
-    };
-    Ok(tokio::task::spawn_blocking(open).await??)
+    let opening = tokio::task::spawn_blocking(move || {
+        Engine::open(&target, || {
+            progress("waiting for another `tow` that syncs this folder".into());
+        })
+    });
+    Ok(opening.await??)
 }
 
 /// The outcome of one stream.
-struct Ended {
+struct StreamEnd {
     engine: Engine,
     requests: VecDeque<PendingRequest>,
-    why: Result<(), SyncError>,
+    result: Result<(), SyncError>,
     /// The time for which the sandbox responded; `None` if it never did.
-    held: Option<Duration>,
+    responsive_for: Option<Duration>,
     /// The number of barriers completed.
     barriers: u64,
     /// The error is that of a barrier.
@@ -462,19 +496,30 @@ fn follow(
     requests: VecDeque<PendingRequest>,
     out: &Sender,
     mut incoming: Receiver,
-) -> Ended {
-    requests.into_iter().rev().for_each(|request| incoming.requeue(request));
+) -> StreamEnd {
+    for request in requests.into_iter().rev() {
+        incoming.requeue(request);
+    }
+
     let began = Instant::now();
     let mut barriers = 0;
     let mut has_failed_request = false;
-    let why = serve(&mut engine, out, &mut incoming, &mut barriers, &mut has_failed_request);
-    let held = match &why {
+    let result = serve(&mut engine, out, &mut incoming, &mut barriers, &mut has_failed_request);
+
+    let responsive_for = match &result {
         _ if incoming.answers() > 0 => Some(began.elapsed()),
         // A refused handshake shows that the peer is reachable, however long it took.
         Err(error @ SyncError::Refused { .. }) if !error.is_not_running() => Some(Duration::ZERO),
         _ => None,
     };
-    Ended { engine, requests: incoming.into_requests(), why, held, barriers, has_failed_request }
+    StreamEnd {
+        engine,
+        requests: incoming.into_requests(),
+        result,
+        responsive_for,
+        barriers,
+        has_failed_request,
+    }
 }
 
 fn serve(
@@ -488,6 +533,7 @@ fn serve(
     if engine.initial.is_running {
         return engine.upload_initially(out, incoming);
     }
+
     if incoming.has_no_requests() && !engine.remote.features.is_live {
         // A guest without live sync would lock its folder until the stream ends.
         return Ok(());
@@ -495,25 +541,34 @@ fn serve(
     if incoming.has_no_requests() {
         engine.release_commands(out, incoming)?;
     }
+
     // Without a pending request, this stream resumes an existing session.
-    let mut waits = incoming.has_no_requests() && engine.catch_up(out, incoming)?;
+    let mut needs_idle_round = incoming.has_no_requests() && engine.catch_up(out, incoming)?;
     let mut flushed_at = Instant::now();
     loop {
+        // A folder that never becomes idle must still be flushed from time to time.
         if !engine.is_unsaved() {
             flushed_at = Instant::now();
         } else if flushed_at.elapsed() > MAX_FLUSH_DELAY {
             engine.flush(out, incoming)?;
         }
+
         let idle_delay =
             IDLE_DELAY.max(engine.folder.polling.retry_interval(engine.folder.listing.watching()));
-        let timeout =
-            if waits { Some(idle_delay) } else { engine.is_unsaved().then_some(FLUSH_DELAY) };
+        let timeout = if needs_idle_round {
+            Some(idle_delay)
+        } else if engine.is_unsaved() {
+            Some(FLUSH_DELAY)
+        } else {
+            None
+        };
         match wait(engine, incoming, timeout)? {
             Next::Request(request) => {
                 engine.progress = request.progress.clone();
-                let done = engine.handle_request(&request.request, &request.options, out, incoming);
+                let result =
+                    engine.handle_request(&request.request, &request.options, out, incoming);
                 engine.progress = no_progress();
-                match done {
+                match result {
                     Ok(state) => request.answer(Ok(state)),
                     Err(error) => {
                         incoming.requeue(request);
@@ -521,9 +576,10 @@ fn serve(
                         return Err(error);
                     }
                 }
+
                 *barriers += 1;
                 engine.release_commands(out, incoming)?;
-                waits = engine.large_files.is_pending();
+                needs_idle_round = engine.large_files.is_pending();
                 if !engine.remote.features.is_live {
                     // A guest without live sync locks its folder until the stream ends.
                     return engine.flush(out, incoming);
@@ -531,13 +587,15 @@ fn serve(
             }
             Next::Changed => {
                 let began = Instant::now();
-                waits = engine.follow(RoundMode::Live, out, incoming)?;
+                needs_idle_round = engine.follow(RoundMode::Live, out, incoming)?;
                 // Limit a constantly changing sandbox to half of one local CPU.
                 let longest =
                     MAX_THROTTLE[usize::from(engine.folder.listing.watching() != Watching::Exact)];
                 incoming.pause(began.elapsed().min(longest))?;
             }
-            Next::Idle if waits => waits = engine.follow(RoundMode::Idle, out, incoming)?,
+            Next::Idle if needs_idle_round => {
+                needs_idle_round = engine.follow(RoundMode::Idle, out, incoming)?;
+            }
             Next::Idle => engine.flush(out, incoming)?,
             Next::End => return engine.flush(out, incoming),
         }
@@ -601,7 +659,7 @@ mod tests {
 
     /// Returns the time for which the sandbox counts as responding if the handshake gets this
     /// error.
-    async fn held(code: StreamErrorCode) -> Option<Duration> {
+    async fn responsive_for(code: StreamErrorCode) -> Option<Duration> {
         let scratch = tempfile::tempdir().unwrap();
         let target =
             Target { folder: scratch.path().to_owned(), state: scratch.path().join("state") };
@@ -613,7 +671,8 @@ mod tests {
         let error = StreamError { code: code.into(), message: "no".into() };
         FrameWriter::new(to_laptop).send_message(FrameKind::Error, &error).await.unwrap();
         let (_asks, mut request_rx) = mpsc::channel(REQUEST_QUEUE_LEN);
-        let work = move |out, incoming| follow(engine, VecDeque::new(), &out, incoming).held;
+        let work =
+            move |out, incoming| follow(engine, VecDeque::new(), &out, incoming).responsive_for;
         let reader = FrameReader::new(reader);
         let writer = FrameWriter::new(writer);
         link::with_stream(reader, writer, &mut request_rx, work).await
@@ -621,8 +680,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_refused_handshake_counts_as_a_response() {
-        assert_eq!(held(StreamErrorCode::Limit).await, Some(Duration::ZERO));
-        assert_eq!(held(StreamErrorCode::NotRunning).await, None);
+        assert_eq!(responsive_for(StreamErrorCode::Limit).await, Some(Duration::ZERO));
+        assert_eq!(responsive_for(StreamErrorCode::NotRunning).await, None);
     }
 
     #[tokio::test(flavor = "multi_thread")]

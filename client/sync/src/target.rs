@@ -1,6 +1,5 @@
 //! The places of a folder's sync state, and the markers beside it.
 
-use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
@@ -49,18 +48,23 @@ impl Target {
 
 /// Returns a sandbox's state directory: `$XDG_STATE_HOME/towline/sync/ID`.
 pub fn state_directory(sandbox_id: &[u8]) -> anyhow::Result<PathBuf> {
-    let absolute = |value: &OsString| Path::new(value).is_absolute();
-    let base = match std::env::var_os("XDG_STATE_HOME").filter(absolute) {
-        Some(base) => PathBuf::from(base),
+    let base = match absolute_path_in("XDG_STATE_HOME") {
+        Some(base) => base,
         None => {
-            let home = std::env::var_os("HOME").filter(absolute);
-            PathBuf::from(home.context("neither XDG_STATE_HOME nor HOME is set")?)
-                .join(".local/state")
+            let home =
+                absolute_path_in("HOME").context("neither XDG_STATE_HOME nor HOME is set")?;
+            home.join(".local/state")
         }
     };
+
     let mut id = String::new();
     sandbox_id.iter().try_for_each(|byte| write!(id, "{byte:02x}"))?;
     Ok(base.join("towline/sync").join(id))
+}
+
+/// Returns the value of an environment variable if it is an absolute path.
+fn absolute_path_in(variable: &str) -> Option<PathBuf> {
+    std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute())
 }
 
 /// Returns the directory of the state that all sandboxes of a folder share.
@@ -109,9 +113,8 @@ pub fn mark_fork(state: &Path) -> anyhow::Result<()> {
 /// Deletes the state of a removed sandbox.
 pub fn forget(sandbox_id: &[u8]) -> anyhow::Result<()> {
     let directory = state_directory(sandbox_id)?;
-    let remove = || std::fs::remove_dir_all(&directory);
     // Retry once: the daemon may be writing its final state concurrently.
-    match remove().or_else(|_| remove()) {
+    match std::fs::remove_dir_all(&directory).or_else(|_| std::fs::remove_dir_all(&directory)) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         other => other.with_context(|| format!("could not remove `{}`", directory.display())),
     }

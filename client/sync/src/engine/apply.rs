@@ -26,23 +26,24 @@ impl Engine {
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
-        // The guest holds a new sandbox's commands for only a few seconds, and transfers may take
-        // longer.
+        // The guest delays a new sandbox's commands for only a few seconds. Transfers may take longer
+        // than that, so release the commands before any transfer starts.
         if plan.steps.values().any(|step| *step != Step::Adopt) {
             self.release_commands(out, incoming)?;
         }
 
         let lock_files = Owners::arriving_lock_files(&plan.steps, &self.ledger);
-        let changed = self.change_folder(&mut plan, listing, out, incoming);
+        let download_result = self.change_folder(&mut plan, listing, out, incoming);
 
-        // Some files may have arrived even if others have failed.
+        // Some files may have arrived even if others have failed. Handle the new lock files and ignore
+        // rules first, and return an error only after that.
         let folder = &self.folder;
         self.owners.note_lock_files(lock_files, folder, &mut self.ledger, &mut self.report);
         if let Some(lock) = rule_change {
             drop(lock);
             self.ledger.withheld.refresh_rules(&self.folder.root)?;
         }
-        changed?;
+        download_result?;
 
         // Git's objects sync as files, and must arrive before the refs that point to them.
         self.send_renames(&plan.local_renames, out)?;

@@ -25,6 +25,8 @@ impl Engine {
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<State, SyncError> {
+        // The accepted paths and the awaited files apply only to this barrier, so they are reset below
+        // even if it fails.
         self.guards.accepted.clone_from(&request.accept);
         self.large_files.awaited = options.awaited.clone();
         self.folder.listing.invalidate();
@@ -43,7 +45,8 @@ impl Engine {
         let why = request.why.as_ref().map(|path| self.why(path, &report, out, incoming));
         let why = why.transpose()?;
 
-        // The next record includes this. If the process dies before that, they are reported again.
+        // This reaches the disk with the ledger's next record. If the process dies before that, the
+        // conflicts are only reported a second time.
         self.ledger.note_conflicts_reported();
         Ok(State { why, report, held: self.guards.listed() })
     }
@@ -168,7 +171,8 @@ impl Engine {
         report.missing_dependencies =
             dependencies.missing(self.remote.ignored.as_deref().unwrap_or_default());
 
-        // The sandbox listed its hard links before an upload broke one.
+        // The sandbox's list of hard links predates the uploads, so it is stale if one of them broke a
+        // link.
         report.unlinked.retain(|(path, _)| !dependencies.uploaded.contains(path));
         if report.unlinked.iter().any(|(_, side)| *side == Side::Guest) {
             report.hard_linked.clear();

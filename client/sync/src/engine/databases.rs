@@ -25,7 +25,7 @@ use crate::report::reasons::Wait;
 use crate::transfer::link::{Receiver, Sender};
 use crate::transfer::lookup::find;
 
-/// Above this many paths, one pass over the listings is cheaper than looking up each path's sidecar names.
+/// Above this many paths, one pass over the listings is cheaper than looking up each path's sidecars.
 const FULL_PASS_THRESHOLD: usize = 1000;
 
 /// The engine's state for groups.
@@ -44,7 +44,7 @@ pub(crate) struct Databases {
     /// Sidecar files of databases that are not synced.
     pub(crate) orphans: Vec<TreePath>,
     /// The guest's versions that have conflict copies and have not been replaced yet, by database.
-    pub(crate) kept: BTreeMap<TreePath, Vec<Stamp>>,
+    pub(crate) saved_conflicts: BTreeMap<TreePath, Vec<Stamp>>,
 }
 
 /// A group that moves.
@@ -61,7 +61,10 @@ impl Databases {
     /// Returns whether a path moves with a group in this round.
     pub(crate) fn moves(&self, path: &TreePath) -> bool {
         !self.transfers.is_empty()
-            && self.transfers.get(&group_of(path)).is_some_and(|it| it.members.contains(path))
+            && self
+                .transfers
+                .get(&group_of(path))
+                .is_some_and(|transfer| transfer.members.contains(path))
     }
 }
 
@@ -97,20 +100,26 @@ impl Engine {
         let guest = self.ledger.guest();
         let bases = self.ledger.bases();
         let mut databases: BTreeSet<TreePath> = paths.iter().filter_map(database_of).collect();
+
+        // A path is also a database if either side or the ledger knows a sidecar file of it.
         if paths.len() > FULL_PASS_THRESHOLD {
             let all = local.entries.keys().chain(local.left.keys());
             let all = all.chain(guest.keys()).chain(bases.keys());
             databases.extend(all.filter_map(database_of).filter(|path| paths.contains(path)));
         } else {
-            let is_known = |path: TreePath| {
-                local.entries.contains_key(&path)
-                    || local.left.contains_key(&path)
-                    || guest.contains_key(&path)
-                    || bases.contains_key(&path)
-            };
-            let has_sidecar = |path: &&TreePath| members(path).skip(1).any(is_known);
-            databases.extend(paths.iter().filter(has_sidecar).cloned());
+            for path in paths {
+                let has_sidecar = members(path).skip(1).any(|sidecar| {
+                    local.entries.contains_key(&sidecar)
+                        || local.left.contains_key(&sidecar)
+                        || guest.contains_key(&sidecar)
+                        || bases.contains_key(&sidecar)
+                });
+                if has_sidecar {
+                    databases.insert(path.clone());
+                }
+            }
         }
+
         databases.retain(|database| self.folder.root.may_be_database(database));
         databases
     }
@@ -122,17 +131,27 @@ impl Engine {
         databases: &BTreeSet<TreePath>,
         steps: &Steps,
     ) -> Vec<TreePath> {
-        let goes_up =
-            |path: TreePath| matches!(steps.get(&path), Some(Step::ToGuest(_) | Step::RemoveGuest));
-        let may_be_touched = |path: &TreePath| {
-            let versions = self.ledger.guest().get(path).zip(self.ledger.bases().get(path));
-            matches!(steps.get(path), Some(Step::ToLaptop(_)))
-                && versions.is_some_and(|(remote, base)| {
-                    remote.content().is_none() && remote.stamp.size == base.guest().stamp.size
-                })
+        let locally_changed = databases.iter().filter(|database| {
+            members(database)
+                .any(|path| matches!(steps.get(&path), Some(Step::ToGuest(_) | Step::RemoveGuest)))
+        });
+        locally_changed
+            .flat_map(members)
+            .filter(|path| self.is_unhashed_download(path, steps))
+            .collect()
+    }
+
+    /// Returns whether a path is to be downloaded although its size is the base's and its content is
+    /// unknown.
+    fn is_unhashed_download(&self, path: &TreePath, steps: &Steps) -> bool {
+        let (Some(remote), Some(base)) =
+            (self.ledger.guest().get(path), self.ledger.bases().get(path))
+        else {
+            return false;
         };
-        let changed = databases.iter().filter(|database| members(database).any(goes_up));
-        changed.flat_map(members).filter(may_be_touched).collect()
+        matches!(steps.get(path), Some(Step::ToLaptop(_)))
+            && remote.content().is_none()
+            && remote.stamp.size == base.guest().stamp.size
     }
 
     /// Makes the steps of each group's members consistent, or defers them.
@@ -153,28 +172,35 @@ impl Engine {
         self.databases.transfers.clear();
         self.databases.open.clear();
         self.databases.orphans.clear();
-        self.databases.kept.retain(|database, _| databases.contains(database));
-        let moves = |path: TreePath| steps.get(&path).is_some_and(|step| is_transfer(*step));
-        databases.retain(|database| members(database).any(moves));
+        self.databases.saved_conflicts.retain(|database, _| databases.contains(database));
+        databases.retain(|database| members(database).any(|path| has_transfer(steps, &path)));
+
+        // A live round moves no group. Any other round needs a fresh scan of the sandbox to do so, and
+        // marks the paths as raced so that another round follows.
         if round_mode == RoundMode::Live || !is_scanned {
             for database in &databases {
-                let waiting = self.defer_group(database, steps);
-                self.pending
-                    .raced
-                    .extend(waiting.into_iter().filter(|_| round_mode != RoundMode::Live));
+                let deferred_paths = self.defer_group(database, steps);
+                if round_mode != RoundMode::Live {
+                    self.pending.raced.extend(deferred_paths);
+                }
             }
             return Ok(());
         }
+
+        // Ask the guest for every possible member, because its listing lacks the ignored ones.
         let paths: Vec<TreePath> = databases.iter().flat_map(members).collect();
-        let open = self.open_remotely(&paths, out, incoming)?;
-        let mut found = find(FilesKind::Lookup, &paths, out, incoming)?;
+        let open_paths = self.open_remotely(&paths, out, incoming)?;
+        let mut remote_entries = find(FilesKind::Lookup, &paths, out, incoming)?;
+
         for database in &databases {
-            let look = |path: TreePath| {
-                let remote = found.remove(&path);
-                let is_open = open.contains(&path);
-                self.member(path, remote, is_open, local, excluded)
-            };
-            let mut group: Vec<Member> = members(database).map(look).collect();
+            let mut group: Vec<Member> = Vec::new();
+            for path in members(database) {
+                let remote = remote_entries.remove(&path);
+                let is_open = open_paths.contains(&path);
+                group.push(self.member(path, remote, is_open, local, excluded));
+            }
+
+            // The first member is the database itself.
             if group[0].is_file() && group[0].exists() {
                 group.retain(Member::is_file);
                 if self.is_group_ready(&group, steps) {
@@ -208,12 +234,10 @@ impl Engine {
         let laptop = self.folder.root.stat(&path).ok().flatten();
         let listed_local = local.entries.get(&path);
         let listed_remote = self.ledger.guest().get(&path);
-        let differs = |now: &Option<Entry>, listed: Option<&Entry>| {
-            listed.is_some_and(|listed| !now.as_ref().is_some_and(|now| now.survived_as(listed)))
-        };
+
         let is_unlisted_local = laptop.is_some() && listed_local.is_none();
-        let is_stale = differs(&laptop, listed_local)
-            || differs(&guest, listed_remote)
+        let is_stale = differs_from_listing(laptop.as_ref(), listed_local)
+            || differs_from_listing(guest.as_ref(), listed_remote)
             || is_unlisted_local && !local.leaves(&path)
             || self.pending.raced.contains(&path);
         let is_unsynced = is_unlisted_local
@@ -225,28 +249,35 @@ impl Engine {
     /// Returns whether a group can be decided now. If not, its steps are deferred.
     fn is_group_ready(&mut self, group: &[Member], steps: &mut Steps) -> bool {
         let database = &group[0].path;
+        // Sidecar files are useless without their database, so they stay where they are.
         if group[0].is_unsynced && !group[0].is_stale {
             let orphans = self.defer_group(database, steps);
             self.databases.orphans.extend(orphans);
             return false;
         }
-        let open = if self.folder.root.is_group_open(database) {
+
+        // A group that is open, or that has changed since it was listed, may be inconsistent.
+        let wait = if self.folder.root.is_group_open(database) {
             Some(Wait::DatabaseOpen(Side::Laptop))
+        } else if group.iter().any(|member| member.is_open_remotely) {
+            Some(Wait::DatabaseOpen(Side::Guest))
         } else {
-            group.iter().any(|it| it.is_open_remotely).then_some(Wait::DatabaseOpen(Side::Guest))
+            None
         };
-        if open.is_some() || group.iter().any(|member| member.is_stale) {
+        if wait.is_some() || group.iter().any(|member| member.is_stale) {
             for path in self.defer_group(database, steps) {
-                self.databases.open.extend(open.map(|wait| (path.clone(), wait)));
+                if let Some(wait) = wait {
+                    self.databases.open.insert(path.clone(), wait);
+                }
                 self.pending.raced.insert(path);
             }
-            if open.is_none() {
-                self.pending
-                    .raced
-                    .extend(group.iter().filter(|it| it.is_stale).map(|it| it.path.clone()));
+            if wait.is_none() {
+                let stale_members = group.iter().filter(|member| member.is_stale);
+                self.pending.raced.extend(stale_members.map(|member| member.path.clone()));
             }
             return false;
         }
+
         if group.iter().any(|member| self.pending.deferred.contains(&member.path)) {
             self.defer_group(database, steps);
             return false;
@@ -254,6 +285,7 @@ impl Engine {
         true
     }
 
+    /// Chooses the side whose files the whole group takes, and rewrites the members' steps to match.
     fn plan_group(
         &mut self,
         group: &[Member],
@@ -262,12 +294,13 @@ impl Engine {
         round_mode: RoundMode,
     ) {
         let database = &group[0].path;
-        let own: Vec<Step> = group.iter().filter_map(|it| steps.get(&it.path).copied()).collect();
-        let (from, is_conflict) = match decide(&own, self.guards.accepts(database)) {
+        let member_steps: Vec<Step> =
+            group.iter().filter_map(|member| steps.get(&member.path).copied()).collect();
+        let (from, is_conflict) = match decide(&member_steps, self.guards.accepts(database)) {
             None => return,
             Some(Verdict::Take(side)) => (side, false),
-            // An older guest may have the group open, which would produce a new conflict copy every
-            // second.
+            // An older guest does not report open files. If it had the group open, each idle round would
+            // save another conflict copy, so its conflicts wait for a barrier.
             Some(Verdict::Conflict)
                 if self.databases.is_supported || round_mode != RoundMode::Idle =>
             {
@@ -283,6 +316,7 @@ impl Engine {
                 return;
             }
         };
+
         if let Some(why) = self.obstacle(group, from) {
             for path in self.defer_group(database, steps) {
                 if from == Side::Guest || is_conflict {
@@ -292,25 +326,36 @@ impl Engine {
             }
             return;
         }
-        let synced = || group.iter().filter(|it| it.exists() && !it.is_unsynced);
-        let members: Vec<TreePath> = synced().map(|it| it.path.clone()).collect();
-        // Without a database, only the guest's changes are worth keeping.
-        let is_worth_keeping = |member: &&Member| {
-            let step = steps.get(&member.path);
-            let is_changed = matches!(step, Some(Step::ToLaptop(_) | Step::Conflict));
-            is_conflict && member.guest.is_some() && (group[0].guest.is_some() || is_changed)
-        };
-        let conflict_copies: Vec<TreePath> =
-            synced().filter(is_worth_keeping).map(|it| it.path.clone()).collect();
-        let mode = |side: Side, path: &TreePath| match side {
-            Side::Laptop => local.entries.get(path).map(|entry| entry.mode),
-            Side::Guest => self.ledger.guest().get(path).map(|entry| entry.mode),
-        };
-        mirror(from, &members, mode, steps);
-        let puts =
-            |path: &TreePath| matches!(steps.get(path), Some(Step::ToGuest(_) | Step::ToLaptop(_)));
-        // Removals alone stay with the other removals, which precede those of their directories.
-        if members.iter().any(puts) || !conflict_copies.is_empty() {
+
+        let synced = group.iter().filter(|member| member.exists() && !member.is_unsynced);
+        let members: Vec<TreePath> = synced.clone().map(|member| member.path.clone()).collect();
+
+        // In a conflict, all of the guest's files get copies, so that its database can be opened. If
+        // the guest has no database, only the sidecar files that it has changed are worth a copy.
+        let mut conflict_copies = Vec::new();
+        for member in synced {
+            let is_changed =
+                matches!(steps.get(&member.path), Some(Step::ToLaptop(_) | Step::Conflict));
+            if is_conflict && member.guest.is_some() && (group[0].guest.is_some() || is_changed) {
+                conflict_copies.push(member.path.clone());
+            }
+        }
+        mirror(
+            from,
+            &members,
+            |side, path| match side {
+                Side::Laptop => local.entries.get(path).map(|entry| entry.mode),
+                Side::Guest => self.ledger.guest().get(path).map(|entry| entry.mode),
+            },
+            steps,
+        );
+
+        // A group that is only removed needs no transfer. Its steps stay with the other removals, which
+        // precede those of their directories.
+        let has_puts = members
+            .iter()
+            .any(|path| matches!(steps.get(path), Some(Step::ToGuest(_) | Step::ToLaptop(_))));
+        if has_puts || !conflict_copies.is_empty() {
             self.databases
                 .transfers
                 .insert(database.clone(), Transfer { from, members, conflict_copies });
@@ -319,31 +364,36 @@ impl Engine {
 
     /// Returns the reason that a side's group cannot replace the other's, if any.
     fn obstacle(&self, group: &[Member], from: Side) -> Option<String> {
-        group.iter().find_map(|member| {
+        for member in group {
             let (replaced, place) = match from {
                 Side::Laptop => (&member.guest, "in the sandbox: "),
                 Side::Guest => (&member.laptop, ""),
             };
             if member.is_unsynced {
+                // A log that sync does not replace would end up next to a different database.
                 let has_data = replaced.as_ref().is_some_and(|entry| entry.stamp.size > 0);
-                let is_in_the_way = has_data && is_log(&member.path);
-                return is_in_the_way.then(|| format!("{place}{}", unsynced_log(&member.path)));
+                if has_data && is_log(&member.path) {
+                    return Some(format!("{place}{}", unsynced_log(&member.path)));
+                }
+            } else if from == Side::Laptop
+                && member.laptop.is_some()
+                && let Err(error) = FileReader::open(&self.folder.root, &member.path)
+            {
+                return Some(format!("{} cannot be read: {error}", member.path));
             }
-            member.laptop.as_ref().filter(|_| from == Side::Laptop)?;
-            let error = FileReader::open(&self.folder.root, &member.path).err()?;
-            Some(format!("{} cannot be read: {error}", member.path))
-        })
+        }
+        None
     }
 
     /// Defers a group's transfers and the removals of its parent directories. Returns the
     /// transfers' paths.
     fn defer_group(&mut self, database: &TreePath, steps: &mut Steps) -> Vec<TreePath> {
-        let moves = |path: &TreePath| steps.get(path).is_some_and(|step| is_transfer(*step));
-        let paths: Vec<TreePath> = members(database).filter(moves).collect();
-        let is_removed = |path: &TreePath| {
-            matches!(steps.get(path), Some(Step::RemoveGuest | Step::RemoveLaptop))
-        };
-        let directories: Vec<TreePath> = ancestors(database).filter(is_removed).collect();
+        let paths: Vec<TreePath> =
+            members(database).filter(|path| has_transfer(steps, path)).collect();
+        let directories: Vec<TreePath> = ancestors(database)
+            .filter(|path| matches!(steps.get(path), Some(Step::RemoveGuest | Step::RemoveLaptop)))
+            .collect();
+
         for path in paths.iter().chain(&directories) {
             steps.remove(path);
             self.pending.deferred.insert(path.clone());
@@ -351,4 +401,13 @@ impl Engine {
         self.databases.is_waiting = true;
         paths
     }
+}
+
+fn has_transfer(steps: &Steps, path: &TreePath) -> bool {
+    steps.get(path).is_some_and(|step| is_transfer(*step))
+}
+
+/// Returns whether a listed file has changed or vanished since the listing.
+fn differs_from_listing(current: Option<&Entry>, listed: Option<&Entry>) -> bool {
+    listed.is_some_and(|listed| !current.is_some_and(|current| current.survived_as(listed)))
 }

@@ -31,6 +31,7 @@ impl Engine {
             .cloned()
             .partition(|path| self.folder.root.is_open_for_writing(path));
         waits.extend(local.into_iter().map(|path| (path, Wait::Open(Side::Laptop))));
+
         remote.retain(|path| self.ledger.guest().contains_key(path));
         let open = self.open_remotely(&remote, out, incoming)?;
         waits.extend(open.into_iter().map(|path| (path, Wait::Open(Side::Guest))));
@@ -45,14 +46,16 @@ impl Engine {
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<String, SyncError> {
+        // The first explanation that applies is the answer, so the most specific ones come first.
         if let Some(why) = self.why_restricted(path) {
             return Ok(why.to_owned());
         }
         if let Some(reason) = self.reason(path, report) {
             return Ok(format!("{}: {}", reason.label(), reason.text(path)));
         }
-        let left = self.folder.listing.exclusion_reason(&self.folder.root, path);
-        if let Some(why) = left.map_err(SyncError::local("read the folder's ignore rules"))? {
+
+        let exclusion = self.folder.listing.exclusion_reason(&self.folder.root, path);
+        if let Some(why) = exclusion.map_err(SyncError::local("read the folder's ignore rules"))? {
             return Ok(format!("stays here: {why}"));
         }
         if self.owners.is_left_to_sandbox(path) {
@@ -60,9 +63,10 @@ impl Engine {
                        replaced when the local one changes";
             return Ok(why.to_owned());
         }
-        if let Some(why) = self.pending.one_way.why(path, self.way(path)) {
+        if let Some(why) = self.pending.one_way.why(path, self.only_direction(path)) {
             return Ok(why.to_owned());
         }
+
         let local = self.folder.listing.scan().entries.get(path);
         let remote = self.ledger.guest().get(path);
         if remote.is_some() && guard::goes_up_only(path) {
@@ -71,11 +75,14 @@ impl Engine {
         if local.is_some() && remote.is_some() && self.ledger.bases().contains_key(path) {
             return Ok("synced: both sides have the same".to_owned());
         }
+
         for above in ancestors(path) {
             if let Some(reason) = self.reason(&above, report) {
                 return Ok(format!("{}: {above}: {}", reason.label(), reason.text(&above)));
             }
         }
+
+        // The sandbox may have the path without listing it, which only a lookup shows.
         let is_unlisted_remote = remote.is_none()
             && !find(FilesKind::Lookup, std::slice::from_ref(path), out, incoming)?.is_empty();
         Ok(match (local, remote) {
@@ -98,7 +105,9 @@ impl Engine {
     /// Returns the reason that a path did not sync. A report lists a held path only when it
     /// changed, so the engine's list is checked first.
     fn reason<'a>(&self, path: &TreePath, report: &'a Report) -> Option<Reason<'a>> {
-        let reported = || report.reasons().find(|(other, _)| *other == path).map(|(_, it)| it);
-        self.guards.held_as(path).map(Reason::Held).or_else(reported)
+        if let Some(held) = self.guards.held_as(path) {
+            return Some(Reason::Held(held));
+        }
+        report.reasons().find(|(other, _)| *other == path).map(|(_, reason)| reason)
     }
 }

@@ -72,7 +72,7 @@ impl Engine {
             root.sync_paths(paths).map_err(SyncError::local("flush the disk"))?;
         } else {
             for path in paths {
-                // One that is gone by now needs no flush.
+                // A file that is gone by now needs no flush.
                 let _ = root.flush(path);
             }
         }

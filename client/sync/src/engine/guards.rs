@@ -58,16 +58,18 @@ impl Guards {
         }
 
         let reported: BTreeSet<&TreePath> = report.held.iter().map(|(path, _)| path).collect();
-        let mut new = self.listed();
-        new.retain(|(path, _)| remote_changes.contains(path) && !reported.contains(path));
-        report.held.append(&mut new);
+        let mut newly_held = self.listed();
+        newly_held.retain(|(path, _)| remote_changes.contains(path) && !reported.contains(path));
+        report.held.append(&mut newly_held);
     }
 
     /// Updates a report at the end of a barrier. A path may have been held only until the commit that
     /// explains it arrived.
     pub(super) fn update_report(&self, report: &mut Report) {
         for (path, _) in std::mem::take(&mut report.held) {
-            if let Some(reason) = self.held_as(&path).filter(|it| *it != Held::PartOfOperation) {
+            if let Some(reason) =
+                self.held_as(&path).filter(|reason| *reason != Held::PartOfOperation)
+            {
                 report.held.push((path, reason));
             }
         }

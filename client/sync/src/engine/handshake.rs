@@ -65,7 +65,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Compares the guest's tree with the known one, and withdraws what the ledger can no longer claim.
+    /// Compares the guest's tree with the one in the ledger, and discards records that no longer apply.
     fn identify_tree(&mut self, ready: &v1::FilesReady) -> Descent {
         let descent =
             Descent::of(&ready.incarnation, self.ledger.incarnation(), self.ledger.index());
@@ -81,6 +81,7 @@ impl Engine {
             self.ledger.begin_tree(ready.incarnation.clone());
             self.pending.dirty = None;
         } else if descent == Descent::Same && has_restarted {
+            // A restart may have lost any file that the sandbox had not flushed.
             self.ledger.distrust_provisional_bases();
             self.pending.dirty = None;
         }
@@ -91,7 +92,7 @@ impl Engine {
         descent
     }
 
-    /// Takes the guest's features, and forgets what held only for the previous stream.
+    /// Stores the guest's features, and resets the state that was valid only for the previous stream.
     fn begin_stream(&mut self, ready: &v1::FilesReady) -> Result<(), SyncError> {
         self.remote.features = Features {
             is_live: ready.live,
@@ -99,7 +100,10 @@ impl Engine {
             sends_deltas: ready.sends_deltas,
         };
         self.databases.is_supported = ready.protocol >= wire::GROUPS_VERSION;
-        self.initial.holds_commands = ready.holds_commands;
+        self.initial.delays_commands = ready.holds_commands;
+
+        // The local listing depends on whether the guest supports dependency directories. If that was
+        // assumed wrongly, the folder must be scanned again.
         if self.folder.git.dependencies.is_unsupported == ready.dependencies {
             self.folder.git.dependencies.is_unsupported = !ready.dependencies;
             self.folder.git.expire();

@@ -27,9 +27,9 @@ pub(crate) struct InitialUpload {
     pub(crate) next_stream: Option<oneshot::Sender<v1::FilesHello>>,
     /// The next handshake is on that stream.
     pub(crate) is_hello_sent: bool,
-    /// The guest holds commands until it gets `RELEASE_COMMANDS`.
-    pub(crate) holds_commands: bool,
-    /// That frame follows the next batch of a repository's edits.
+    /// The guest delays commands until it gets `RELEASE_COMMANDS`.
+    pub(crate) delays_commands: bool,
+    /// `RELEASE_COMMANDS` is to be sent after the next batch of a repository's edits.
     pub(crate) releases_after_edits: bool,
     /// The files that the node already has. `None` if it keeps no seeds.
     pub(crate) seed: Option<Arc<Seed>>,
@@ -48,15 +48,18 @@ impl Engine {
         self.ledger.set_index(ready.index.clone());
         // File systems without modes, such as FAT, also lack the change times that identify a version.
         let uses_seed = ready.keeps_seed && self.folder.root.features().has_modes;
-        self.initial.seed =
-            uses_seed.then(|| Arc::new(Seed::load(self.ledger.shared_directory(), &ready.seed)));
+        self.initial.seed = if uses_seed {
+            Some(Arc::new(Seed::load(self.ledger.shared_directory(), &ready.seed)))
+        } else {
+            None
+        };
     }
 
     /// Records the uploaded versions if they are the node's new seed.
     fn record_seed(&mut self) {
-        let Some((seed, index)) = self.initial.seed.take().zip(self.ledger.index()) else {
-            return;
-        };
+        let Some(seed) = self.initial.seed.take() else { return };
+        let Some(index) = self.ledger.index() else { return };
+
         let uploaded = self.ledger.bases().iter().map(|(path, base)| (path, base.laptop()));
         if initial::becomes_seed(self.report.bytes, seed.reused_bytes())
             && let Err(error) = seed.save_next(&index.id, uploaded)
@@ -75,17 +78,20 @@ impl Engine {
         if let Some(request) = incoming.first_request() {
             self.progress = request.progress.clone();
         }
-        let done = self.round(RoundMode::Barrier(Direction::Up), out, incoming);
+        let result = self.round(RoundMode::Barrier(Direction::Up), out, incoming);
         self.progress = no_progress();
         self.record_seed();
-        if let Err(error) = &done {
-            // Results may be missing. With the node's sequence number, the guest lists everything.
+
+        if let Err(error) = &result {
+            // Some results may be missing, so the ledger's tree may be incomplete. The index keeps the
+            // node's sequence number, which makes the guest send a complete listing.
             tracing::debug!(%error, "the initial upload ended early");
-            return done;
+            return result;
         }
 
         let index = self.ledger.index().cloned();
-        self.ledger.set_index(index.map(|it| v1::FilesIndex { sequence: initial::SEQUENCE, ..it }));
+        self.ledger
+            .set_index(index.map(|index| v1::FilesIndex { sequence: initial::SEQUENCE, ..index }));
         self.ledger.commit()
     }
 }

@@ -25,8 +25,8 @@ const LARGE_BYTES: u64 = 4 << 20;
 /// The size from which a local version is worth describing to the guest.
 const BASIS_BYTES_MIN: u64 = 4 * BLOCK as u64;
 
-/// Minimum pause between two downloads of one file. A private copy costs the sandbox a write of the
-/// whole file.
+/// Minimum pause between two downloads of one file. The guest may have to copy the whole file for each
+/// of them, in order to send a version that does not change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// After this many broken streams in a row, large files use the session's stream like any other.
@@ -103,7 +103,7 @@ impl LargeFiles {
     /// Returns the file whose turn it is: the one that has been due for the longest time.
     fn next_due(&self) -> Option<TreePath> {
         let (path, due) = self.pending.iter().min_by_key(|(_, due)| **due)?;
-        (*due <= Instant::now()).then(|| path.clone())
+        if *due <= Instant::now() { Some(path.clone()) } else { None }
     }
 }
 
@@ -121,17 +121,20 @@ impl Engine {
         let in_background = self.background_paths(steps, mode, local);
         let files = &mut self.large_files;
 
-        // This round either needs the running download's file now, or does not need it any more. A
-        // live round may have seen the file only in the middle of a save.
+        // Stop the running download if this round needs its file at once, or no longer needs it. A live
+        // round without a step for the file proves neither, because it may have caught a save midway.
         if let Some(running) = &files.running
             && !in_background.contains(&running.path)
             && (mode != RoundMode::Live || steps.contains_key(&running.path))
         {
             files.stop();
         }
+
+        // With no background download left, the session's own stream resumes the partial file.
         if in_background.is_empty() && !files.parts.to_wire().is_empty() {
             self.downloads.parts = std::mem::take(&mut files.parts);
         }
+
         files.arrived.take_if(|(path, ..)| !matches!(steps.get(path), Some(Step::ToLaptop(_))));
         files
             .overtaken

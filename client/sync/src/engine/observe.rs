@@ -27,7 +27,7 @@ pub(super) struct Observation {
     pub(super) unsettled: BTreeSet<TreePath>,
     /// The paths that file sync must leave as they are on both sides.
     pub(super) excluded: BTreeSet<TreePath>,
-    /// Those of them that only a sandbox's change to git's rules would upload.
+    /// The excluded paths that would be uploaded only because a sandbox has changed git's rules.
     pub(super) withheld: BTreeSet<TreePath>,
     /// The databases that the unsettled paths belong to.
     pub(super) databases: BTreeSet<TreePath>,
@@ -116,14 +116,15 @@ impl Engine {
         self.owners.forget(dirty.as_ref());
 
         let notes = self.ledger.notes();
-        let noted: Vec<TreePath> = match &dirty {
+        let paths_with_notes: Vec<TreePath> = match &dirty {
             Some(dirty) => dirty.iter().filter(|path| notes.contains_key(*path)).cloned().collect(),
             None => notes.keys().cloned().collect(),
         };
         let mut unsettled = trees::unsettled(dirty, self.listings(listing.scan()));
 
-        // A settled path needs no explanation, and one that neither side has needs no note at all.
-        for path in noted.iter().filter(|path| !unsettled.contains(*path)) {
+        // A path on which both sides agree has no gap any more. If it has no base either, then neither
+        // side has the path, and its whole note can go.
+        for path in paths_with_notes.iter().filter(|path| !unsettled.contains(*path)) {
             if self.ledger.bases().contains_key(path) {
                 self.ledger.clear_gap(path);
             } else {
@@ -137,7 +138,8 @@ impl Engine {
         unsettled
     }
 
-    /// Drops the bases of the paths that one side excludes, unless that may only be for a moment.
+    /// Drops the bases of the paths that one side excludes. A path that has raced or has just arrived
+    /// keeps its base, because it may be missing from a listing only for a moment.
     fn stop_syncing(&mut self, excluded: &BTreeSet<TreePath>, local: &Scan) {
         self.prune_arrived(local);
         for path in excluded {
@@ -153,7 +155,8 @@ impl Engine {
         let Ok(towignore) = TreePath::from_bytes(b".towignore") else { return };
         let Some(base) = self.ledger.bases().get(&towignore) else { return };
 
-        // The file may differ for a long time. Later deletions in the sandbox do propagate.
+        // `.towignore` may differ from its base for a long time. The bases are dropped only once for
+        // each version of it, so that later deletions in the sandbox do propagate.
         let stamp = local.entries.get(&towignore).map(|entry| entry.stamp);
         if stamp == Some(base.laptop().stamp)
             || self.folder.towignore_stamp.replace(stamp) == Some(stamp)

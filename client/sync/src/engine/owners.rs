@@ -49,17 +49,18 @@ impl Owners {
 
     fn directory_with(&self, path: &TreePath) -> Option<&TreePath> {
         let (directory, _) = self.set_aside.range::<TreePath, _>(..=path).next_back()?;
-        (path == directory || path.is_below(directory)).then_some(directory)
+        if path == directory || path.is_below(directory) { Some(directory) } else { None }
     }
 
     /// Returns whether this round may upload to a dependency directory.
     pub(super) fn may_upload(&self, mode: RoundMode, ledger: &Ledger) -> bool {
         let mut totals = self.set_aside.values().map(total);
         !ledger.replacing().is_empty()
-            || totals.any(|all| all.local && all.treatment(moment(mode)) != Treatment::Leave)
+            || totals
+                .any(|changes| changes.local && changes.treatment(moment(mode)) != Treatment::Leave)
     }
 
-    /// Forgets what is known of the paths that have changed, where `None` means all paths.
+    /// Forgets the recorded changes of the dirty paths, where `None` means all paths.
     pub(super) fn forget(&mut self, dirty: Option<&BTreeSet<TreePath>>) {
         let Some(dirty) = dirty else { return self.set_aside.clear() };
         for path in dirty {
@@ -87,15 +88,15 @@ impl Owners {
             unsettled.extend(paths.into_keys());
         }
 
-        let mut taken = BTreeMap::new();
+        let mut dependency_paths = BTreeMap::new();
         unsettled.retain(|path| match dependency_directory(path, local, ledger) {
             Some(directory) => {
-                taken.insert(path.clone(), directory);
+                dependency_paths.insert(path.clone(), directory);
                 false
             }
             None => true,
         });
-        taken
+        dependency_paths
     }
 
     /// Sets the paths of [`Self::take_paths`] aside, and notes which sides have changed each.
@@ -109,7 +110,7 @@ impl Owners {
         for (path, directory) in paths {
             let local_entry = local.entries.get(&path);
 
-            // Nothing tells who has made an installation that was there before the ledger.
+            // If the sandbox had this directory before the ledger existed, its installer is unknown.
             if has_unknown_past && below(ledger.guest(), &directory).next().is_some() {
                 ledger.note_gap(&path, Gap::Unknown, local_entry.cloned());
             }
@@ -230,7 +231,8 @@ impl Owners {
                 }
                 report.sandbox_dependencies.push(directory.clone());
 
-                // The line about a lock file that the sandbox has changed says the same.
+                // Do not announce the takeover if the report already names the directory as behind its
+                // lock file.
                 let is_named = report.behind.values().flatten().any(|other| *other == directory);
                 if !std::mem::replace(&mut installation.is_announced, true) && !is_named {
                     report.taken_over.push(directory.clone());
@@ -274,9 +276,9 @@ fn changes_of(path: &TreePath, local: Option<&Entry>, ledger: &Ledger) -> Change
 
     // Without a current base, only a change since the gap arose is known to be the user's.
     let is_unchanged_locally = match (local, &note.local) {
-        (Some(now), Some(then)) => now.survived_as(then),
+        (Some(now), Some(earlier)) => now.survived_as(earlier),
         (Some(now), None) => now.kind == Kind::Directory,
-        (None, then) => then.is_none() || gap == Gap::Excluded,
+        (None, earlier) => earlier.is_none() || gap == Gap::Excluded,
     };
     Changes {
         local: !is_unchanged_locally,

@@ -49,7 +49,8 @@ impl Engine {
             self.pending.one_way.leave(dirty, &steps, &listing.scan().ways);
         }
 
-        // The hints about this round's own changes may be late.
+        // The watcher's hints about this round's own changes may arrive late, so the next listing must
+        // not rely on hints.
         if !observation.claims.is_empty() || !steps.values().copied().all(leaves_folder) {
             listing.distrust_hints();
         }
@@ -117,7 +118,7 @@ impl Engine {
             listings: self.listings(local),
             unsettled: &observation.unsettled,
             excluded: &observation.excluded,
-            ways: &local.ways,
+            path_rules: &local.ways,
             deletion_guard: self.deletion_guard(observation, local),
             accepted: &self.guards.accepted,
             admitted: self.repositories.admissions.admitted_paths(self.ledger.guest()),
@@ -157,9 +158,11 @@ impl Engine {
         local: &Scan,
         incoming: &Receiver,
     ) {
-        let checked = defer::paths_to_check(steps, observation.mode);
-        let open_files: BTreeSet<TreePath> =
-            checked.filter(|path| self.folder.root.is_open_for_writing(path)).cloned().collect();
+        let paths_to_check = defer::paths_to_check(steps, observation.mode);
+        let open_files: BTreeSet<TreePath> = paths_to_check
+            .filter(|path| self.folder.root.is_open_for_writing(path))
+            .cloned()
+            .collect();
         if observation.mode == RoundMode::Live && !open_files.is_empty() {
             incoming.recheck_soon();
         }

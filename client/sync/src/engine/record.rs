@@ -13,8 +13,8 @@ use crate::ledger::{Intents, Origin};
 use crate::plan::Steps;
 
 impl Engine {
-    /// Returns a lock if the plan changes ignore rules in the folder. It must be held until they have
-    /// changed, so that no other engine takes the change for the user's.
+    /// Returns a lock if the plan changes ignore rules in the folder. The caller must keep it until the
+    /// rules have changed, so that no other engine mistakes the change for one by the user.
     pub(super) fn record(
         &mut self,
         plan: &Plan,
@@ -45,8 +45,9 @@ impl Engine {
         {
             let remote = self.ledger.guest().get(path);
             let replaced = match step {
-                // Such a download is announced once its content is known to differ. An intent that
-                // was never carried out would otherwise put a good base in doubt after a kill.
+                // This download may turn out to change only the time. It is announced later, once its
+                // content is known to differ. Otherwise a kill could leave an intent that was never
+                // carried out, which would put a good base in doubt.
                 Step::ToLaptop(_) if self.may_be_only_touched(path, local) => continue,
                 Step::ToLaptop(_) | Step::RemoveLaptop => local.entries.get(path),
                 Step::ToGuest(_) | Step::RemoveGuest | Step::Mode(_) => remote,
@@ -84,7 +85,7 @@ impl Engine {
                 && self.ledger.gap(path).is_none()
                 && remote.is_some_and(|remote| remote.kind != Kind::Directory);
 
-            // A file of the user's stays one when the sandbox moves it.
+            // A file that the user created remains the user's when the sandbox moves it.
             let is_moved = plan.observation.moved.new_paths.contains(path);
             match step {
                 Step::ToLaptop(_) if is_moved => self.ledger.set_origin(path, Origin::User),

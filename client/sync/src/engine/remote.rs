@@ -75,20 +75,23 @@ impl Engine {
             FilesKind::Scan,
             &v1::FilesScan { git_layout: self.folder.git.for_scan(), ..request },
         )?;
-        let mut all = v1::FilesEntries::default();
+
+        let mut entries = v1::FilesEntries::default();
         let mut scanned: v1::FilesScanned = loop {
             let frame = incoming.next("waiting for the sandbox's list of files")?;
             if !wire::is(&frame, FilesKind::Entries) {
                 break wire::expect(&frame, FilesKind::Scanned, "SCANNED")?;
             }
             let page: v1::FilesEntries = wire::expect(&frame, FilesKind::Entries, "ENTRIES")?;
-            self.gather(&mut all, page)?;
+            self.gather(&mut entries, page)?;
         };
-        // Buffered notifications predate this scan.
+
+        // Buffered notifications predate this scan, so they are applied first.
         self.apply_notifications(incoming)?;
         let verification = scanned.verification.take();
-        self.take_scan(all, scanned)?;
-        self.unlisted.remote.values_mut().for_each(|(_, lists)| *lists += 1);
+        self.take_scan(entries, scanned)?;
+        self.unlisted.remote.values_mut().for_each(|(_, missed_listings)| *missed_listings += 1);
+
         self.remote.is_current = true;
         self.databases.is_scanned = true;
         Ok(verification)
@@ -101,28 +104,32 @@ impl Engine {
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
-        lookup(paths, Detail::Metadata, out, incoming, |path, now, incoming| {
+        lookup(paths, Detail::Metadata, out, incoming, |path, current, incoming| {
             let Some(known) = self.ledger.guest().get(&path) else { return };
-            if !now.as_ref().is_some_and(|now| now.is_version(known)) {
-                self.answered(&path, now.as_ref(), incoming);
+            if !current.as_ref().is_some_and(|current| current.is_version(known)) {
+                self.answered(&path, current.as_ref(), incoming);
                 self.mark_remote_change(path);
             }
         })
     }
 
+    /// Adds a page to the entries received so far, and enforces the limits on their size.
     fn gather(&self, all: &mut v1::FilesEntries, page: v1::FilesEntries) -> Result<(), SyncError> {
         if page.changed.len().max(page.unlisted.len()) > PAGE_ENTRIES_MAX {
             return Err(SyncError::Protocol("a page lists too many paths".to_owned()));
         }
         all.changed.extend(page.changed);
         all.unlisted.extend(page.unlisted);
+
         let listed = all.changed.len().max(all.unlisted.len()) + self.ledger.guest().len();
         if listed > 2 * ENTRIES_MAX {
             return Err(SyncError::Protocol("the listing has too many paths".to_owned()));
         }
-        let contents = || all.contents.iter().chain(&page.contents);
-        let bytes: usize = contents().map(|content| content.inline.len()).sum();
-        if bytes <= PUSHED_BYTES_MAX && contents().count() <= PUSHED_FILES_MAX {
+
+        // Pushed content only saves a request, so any that exceeds the limits is dropped.
+        let contents = all.contents.iter().chain(&page.contents);
+        let bytes: usize = contents.clone().map(|content| content.inline.len()).sum();
+        if bytes <= PUSHED_BYTES_MAX && contents.count() <= PUSHED_FILES_MAX {
             all.contents.extend(page.contents);
         }
         Ok(())
@@ -131,29 +138,35 @@ impl Engine {
     /// Applies the guest's buffered notifications.
     pub(crate) fn apply_notifications(&mut self, incoming: &mut Receiver) -> Result<(), SyncError> {
         let mut all = v1::FilesEntries::default();
-        for (answers, news) in incoming.notifications() {
-            if let Some(mut entries) = news.entries {
-                let is_old = |path: &[Vec<u8>]| {
-                    let path = TreePath::from_components(path);
-                    path.is_ok_and(|path| {
-                        self.remote.answered.get(&path).is_some_and(|at| *at > answers)
-                    })
-                };
-                entries.changed.retain(|entry| !is_old(&entry.path));
-                entries.unlisted.retain(|path| !is_old(&path.path));
+        for (answers, notification) in incoming.notifications() {
+            if let Some(mut entries) = notification.entries {
+                entries.changed.retain(|entry| !self.is_superseded(&entry.path, answers));
+                entries.unlisted.retain(|path| !self.is_superseded(&path.path, answers));
                 entries.contents.retain(|content| {
-                    content.entry.as_ref().is_some_and(|entry| !is_old(&entry.path))
+                    content
+                        .entry
+                        .as_ref()
+                        .is_some_and(|entry| !self.is_superseded(&entry.path, answers))
                 });
                 self.gather(&mut all, entries)?;
             }
-            if let Some(scanned) = news.scanned {
+
+            if let Some(scanned) = notification.scanned {
                 self.take_scan(std::mem::take(&mut all), scanned)?;
             }
         }
+
         if !incoming.has_notifications() {
             self.remote.answered.clear();
         }
         Ok(())
+    }
+
+    /// Returns whether the guest has responded about a path since a notification, which arrived after
+    /// `answers` responses.
+    fn is_superseded(&self, path: &[Vec<u8>], answers: u64) -> bool {
+        let Ok(path) = TreePath::from_components(path) else { return false };
+        self.remote.answered.get(&path).is_some_and(|answered_at| *answered_at > answers)
     }
 
     /// Records the guest's response for a path, which supersedes earlier notifications.
@@ -162,24 +175,31 @@ impl Engine {
         self.remote.answered.insert(path.clone(), incoming.answers());
     }
 
+    /// Applies a listing to the ledger's tree. A complete listing replaces the tree.
     fn take_scan(
         &mut self,
-        found: v1::FilesEntries,
+        entries: v1::FilesEntries,
         scanned: v1::FilesScanned,
     ) -> Result<(), SyncError> {
         if scanned.complete {
             self.ledger.clear_guest();
             self.pending.dirty = None;
         }
-        for path in found.unlisted {
+
+        for path in entries.unlisted {
             let path = TreePath::from_components(&path.path).map_err(wire::WireError::from)?;
             self.ledger.set_guest(path.clone(), None);
             self.mark_remote_change(path);
         }
-        for message in found.changed {
+
+        for message in entries.changed {
             let (path, entry) = Entry::from_wire(message).map_err(wire::WireError::from)?;
             check_not_reserved(&path)?;
-            let Some(entry) = entry.filter(|_| !is_never_synced(&path)) else { continue };
+            let Some(entry) = entry else { continue };
+            if is_never_synced(&path) {
+                continue;
+            }
+
             let known = self.ledger.guest().get(&path);
             if known.is_some_and(|known| {
                 entry.is_version(known) && entry.only_ignored == known.only_ignored
@@ -190,7 +210,8 @@ impl Engine {
             self.ledger.set_guest(path.clone(), Some(entry.with_content(None)));
             self.mark_remote_change(path);
         }
-        for content in found.contents {
+
+        for content in entries.contents {
             let path = content.entry.as_ref().map(|entry| TreePath::from_components(&entry.path));
             let Some(Ok(path)) = path else { continue };
             if self.remote.pushed_bytes + content.inline.len() <= PUSHED_BYTES_MAX {
@@ -198,6 +219,7 @@ impl Engine {
                 self.remote.pushed.insert(path, content);
             }
         }
+
         self.ledger.set_index(scanned.index);
         self.remote.is_git_locked = scanned.git_locked;
         self.report.unwatched_there = scanned.unwatched;

@@ -89,7 +89,7 @@ enum Stop {
     Locked,
     /// An operation is running, and may end by itself before the folder is idle.
     Busy,
-    /// Its index needs files that are held.
+    /// Its index depends on files whose changes are held.
     Held,
     /// A side changed meanwhile.
     Raced,
@@ -129,27 +129,32 @@ impl Engine {
     ) -> Vec<Claim> {
         self.repositories.blocked.clear();
         self.repositories.admissions.expire();
+
+        // On a new stream, each repository whose ancestor is not known to be flushed starts as pending.
         let ancestors = &self.ledger.ancestors;
         let pending = self.repositories.pending.get_or_insert_with(|| {
             let heads = local.entries.keys().filter(|path| path.name() == b"HEAD");
-            let lacks_ancestor = |head: &&TreePath| {
+            let without_ancestor = heads.filter(|head| {
                 head.parent().is_some_and(|directory| {
                     !ancestors.is_flushed(&directory)
                         && git_directory_of(head, local) == Some(directory)
                 })
-            };
-            heads.filter(lacks_ancestor).cloned().collect()
+            });
+            without_ancestor.cloned().collect()
         });
         let pending: BTreeSet<TreePath> = std::mem::take(pending)
             .iter()
             .filter_map(|head| git_directory_of(head, local))
             .chain(self.ledger.pruned_repositories().iter().cloned())
             .collect();
+
         let mut directories = pending.clone();
         directories.extend(unsettled.iter().filter_map(|path| git_directory_of(path, local)));
+
         let mut claims = Vec::new();
         for directory in directories {
             let Some(mut repository) = self.repository_at(&directory, local) else { continue };
+            // Without git on this machine, a repository's files sync one by one.
             if !*self.repositories.has_git.get_or_insert_with(checkout::has_git) {
                 break;
             }
@@ -161,7 +166,8 @@ impl Engine {
             let must_sync = pending.contains(&directory) || !repository.changed.is_empty();
             claims.push(Claim { repository, paths, must_sync, sides: None });
         }
-        // Until a repository has been synced, also if this round fails, it stays pending.
+
+        // A repository stays pending until it has been synced, even if this round fails.
         let heads = claims
             .iter()
             .filter(|claim| claim.must_sync)
@@ -170,11 +176,14 @@ impl Engine {
         claims
     }
 
+    /// Returns whether a path lacks a base, or either side no longer has the base's version.
     fn has_new_version(&self, path: &TreePath, local: &Scan) -> bool {
-        let sides = local.entries.get(path).zip(self.ledger.guest().get(path));
-        !self.ledger.bases().get(path).zip(sides).is_some_and(|(base, (laptop, guest))| {
-            laptop.is_version(&base.laptop()) && guest.is_version(&base.guest())
-        })
+        let (Some(base), Some(laptop), Some(guest)) =
+            (self.ledger.bases().get(path), local.entries.get(path), self.ledger.guest().get(path))
+        else {
+            return true;
+        };
+        !laptop.is_version(&base.laptop()) || !guest.is_version(&base.guest())
     }
 
     /// Reads both sides of the claimed repositories, and adapts the plan for their other files.
@@ -191,13 +200,13 @@ impl Engine {
         self.forget_needless_repairs(claims)?;
         self.drop_needless_conflicts(steps, local);
 
-        let is_directory = |path: &TreePath| {
-            self.ledger.guest().get(path).is_some_and(|entry| entry.kind == Kind::Directory)
-        };
-        let is_accepted =
-            |path: &TreePath| self.guards.accepts(path) || self.is_in_accepted_unit(path);
-        self.folder.git.hooks.hold_changes(steps, is_directory, is_accepted);
+        self.folder.git.hooks.hold_changes(
+            steps,
+            |path| self.ledger.guest().get(path).is_some_and(|entry| entry.kind == Kind::Directory),
+            |path| self.guards.accepts(path) || self.is_in_accepted_unit(path),
+        );
         let mut postponed = self.keep_units_whole(steps, local, round_mode);
+
         for Claim { repository, must_sync, sides, .. } in claims {
             let is_pruned = [Step::RemoveLaptop, Step::RemoveGuest]
                 .iter()
@@ -205,8 +214,8 @@ impl Engine {
             if *must_sync || is_pruned {
                 let pending = self.repositories.pending.get_or_insert_default();
                 pending.extend(repository.folder_path(b"HEAD"));
-                let read = self.read_sides(repository, local, round_mode, out, incoming);
-                let read = read.and_then(|mut sides| {
+                let read_result = self.read_sides(repository, local, round_mode, out, incoming);
+                let read_result = read_result.and_then(|mut sides| {
                     self.plan_sparse_checkouts(
                         repository,
                         &mut sides,
@@ -216,16 +225,19 @@ impl Engine {
                     )?;
                     Ok(sides)
                 });
-                if let Err(Stop::Stream(error)) = read {
+
+                if let Err(Stop::Stream(error)) = read_result {
                     return Err(error);
                 }
-                if let Err(Stop::Locked) = read {
+                if let Err(Stop::Locked) = read_result {
                     let waiting =
                         repository.changed.iter().filter(|path| guard::waits_for_git(path));
                     steps.extend(waiting.map(|path| (path.clone(), Step::Held(Held::GitLocked))));
                 }
-                *sides = Some(read);
+                *sides = Some(read_result);
             }
+
+            // These depend on the sides, so they come after the read.
             postponed.extend(self.protect_objects(repository, sides.as_ref(), steps, local));
             if let Some(Ok(sides)) = sides {
                 self.plan_index_repairs(repository, sides, steps)?;
@@ -244,14 +256,15 @@ impl Engine {
     ) -> Result<(), SyncError> {
         for Claim { repository, sides: read, .. } in claims {
             let Some(Ok(sides)) = read else { continue };
-            let pulled = if self.are_objects_late(repository, steps) {
+            let pull_result = if self.are_objects_late(repository, steps) {
                 Err(Stop::Raced)
             } else if let Some(stop) = self.awaits_files(sides) {
                 Err(stop)
             } else {
                 self.pull(repository, sides, withheld, listing)
             };
-            match pulled {
+
+            match pull_result {
                 Ok(()) => {
                     self.save_ancestor(repository, sides)?;
                     self.repair_local_indexes(repository, sides)?;
@@ -265,14 +278,18 @@ impl Engine {
         Ok(())
     }
 
-    /// Refreshes the indexes that a pull left alone although git moved refs in the sandbox. A switch
-    /// to another branch and back stages nothing, but gives files new times.
+    /// Refreshes the indexes that a pull left alone although git moved refs in the sandbox. A switch to
+    /// another branch and back stages nothing. It does give files new times, however, which makes the
+    /// file status that the local index caches stale.
     fn refresh_local_indexes(&self, repository: &Repository, local: &Scan) {
-        let is_moved_ref =
-            |path: &TreePath| !guard::goes_up_only(path) && self.changed_remotely(path);
-        if !repository.changed.iter().any(is_moved_ref) {
+        let has_moved_refs = repository
+            .changed
+            .iter()
+            .any(|path| !guard::goes_up_only(path) && self.changed_remotely(path));
+        if !has_moved_refs {
             return;
         }
+
         for checkout in &repository.checkouts {
             let is_untouched = repository.index_path(&checkout.prefix).is_some_and(|index| {
                 self.changed_remotely(&index)
@@ -296,26 +313,30 @@ impl Engine {
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
-        if self.initial.holds_commands {
+        // A new sandbox's first command need not wait for a push that changes no content. See
+        // `first_barrier.rs`.
+        if self.initial.delays_commands {
             self.repositories.late_push = claims.pop_if(|claim| claim.only_refreshes_indexes());
         }
+
         for Claim { repository, sides, .. } in claims {
             let Some(sides) = sides else { continue };
             let head = repository.folder_path(b"HEAD");
-            let pushed = sides.and_then(|sides| {
+            let push_result = sides.and_then(|sides| {
                 if sides.is_stale || self.are_objects_late(&repository, steps) {
                     return Err(Stop::Raced);
                 }
                 self.push(&repository, sides, out, incoming)
             });
-            let waiting = repository.changed.iter().cloned();
-            match pushed {
-                // It stays pending, so that a later round can apply the flags.
-                Ok(held) if !held.is_empty() => self.hold_flags(held),
+
+            let waiting_paths = repository.changed.iter().cloned();
+            match push_result {
+                // The repository stays pending, so that a later round can apply the held flags.
+                Ok(held_indexes) if !held_indexes.is_empty() => self.hold_flags(held_indexes),
                 Ok(_) => {
-                    let pending = self.repositories.pending.iter_mut();
-                    pending
-                        .for_each(|pending| pending.retain(|other| Some(other) != head.as_ref()));
+                    if let Some(pending) = &mut self.repositories.pending {
+                        pending.retain(|other| Some(other) != head.as_ref());
+                    }
                     if let Some(dirty_paths) = &mut self.pending.dirty {
                         for path in &repository.changed {
                             dirty_paths.remove(path);
@@ -323,8 +344,8 @@ impl Engine {
                     }
                 }
                 Err(Stop::Locked | Stop::Held) => {}
-                Err(Stop::Busy) => self.pending.deferred.extend(waiting),
-                Err(Stop::Raced) => self.pending.raced.extend(waiting.chain(head)),
+                Err(Stop::Busy) => self.pending.deferred.extend(waiting_paths),
+                Err(Stop::Raced) => self.pending.raced.extend(waiting_paths.chain(head)),
                 Err(Stop::Blocked(path, reason)) => self.repositories.blocked.push((path, reason)),
                 Err(Stop::Stream(error)) => return Err(error),
             }
@@ -348,8 +369,6 @@ impl Engine {
     /// Schedules another round for repositories and worktrees whose HEAD has just synced as a file.
     /// Both sides may have them now, and their ancestor is known only until the next change.
     fn adopt_new_checkouts(&mut self, steps: &BTreeMap<TreePath, Step>) -> Result<(), SyncError> {
-        let is_transfer =
-            |step: &Step| !matches!(step, Step::Adopt | Step::Held(_) | Step::Compare);
         // A submodule that is checked out again may still have its HEAD.
         let checked_out = steps.iter().filter(|(path, step)| {
             path.name() == b".git"
@@ -357,15 +376,21 @@ impl Engine {
                 && self.ledger.bases().contains_key(*path)
         });
         self.pending.raced.extend(checked_out.map(|(path, _)| path.clone()));
-        for (path, _) in
-            steps.iter().filter(|(path, step)| path.name() == b"HEAD" && is_transfer(step))
-        {
+
+        for (path, step) in steps {
+            let is_transfer = !matches!(step, Step::Adopt | Step::Held(_) | Step::Compare);
+            if path.name() != b"HEAD" || !is_transfer {
+                continue;
+            }
+
+            // An ancestor that was saved for an earlier checkout at this place no longer applies.
             let Some(directory) = guard::git_directory(path) else { continue };
             if path.parent().as_ref() == Some(&directory) {
                 self.ledger.ancestors.remove(&directory);
             } else {
                 self.forget_worktree(&directory, path)?;
             }
+
             if !self.initial.is_running && self.ledger.bases().contains_key(path) {
                 self.repositories.pending.get_or_insert_default().insert(path.clone());
                 self.pending.raced.insert(path.clone());

@@ -63,14 +63,15 @@ impl Engine {
         // Without a known index, the guest lists its whole tree.
         let known_index = self.ledger.index().cloned();
         self.ledger.set_index(None);
-        let followed = self.adapt_bases(descent, disk, out, incoming);
-        match followed {
+        let result = self.adapt_bases(descent, disk, out, incoming);
+        match result {
             Ok(()) => self.ledger.set_incarnation(ready.incarnation.clone()),
             Err(_) => self.ledger.set_index(known_index),
         }
 
-        // That listing has marked every path as changed by the sandbox. A file that is the same on
-        // both sides would then get its older time from the checkpoint, so its mark is removed.
+        // The complete listing has marked every path as changed by the sandbox. For a file that is the
+        // same on both sides, that mark would give the local file its older time from the checkpoint.
+        // Remove the mark from each file that may be the same.
         self.remote.changes.retain(|path| {
             let Some(remote) = self.ledger.guest().get(path) else { return true };
             let local = self.folder.root.stat(path).ok().flatten();
@@ -81,7 +82,7 @@ impl Engine {
             !is_unchanged
         });
         self.pending.dirty = None;
-        followed
+        result
     }
 
     /// Keeps only the bases that are true of the restored tree.
@@ -95,16 +96,20 @@ impl Engine {
         self.scan_guest(out, incoming)?;
         let deleted =
             if disk.knows_deletions { self.deleted_bases(out, incoming)? } else { Vec::new() };
+
         if descent == Descent::Older {
             self.rebase(disk, out, incoming)?;
         } else {
-            // A killed daemon can leave them newer than the state. They are inferred again.
+            // A killed daemon can leave the repositories' ancestors newer than the rest of the state.
+            // They are removed, and then inferred again.
             self.ledger.ancestors.remove_all();
             if !disk.is_whole {
                 self.ledger.distrust_provisional_bases();
                 self.drop_bases_unless(|remote, _| remote.is_some());
             }
         }
+
+        // A deletion that the sandbox can vouch for keeps its base, so that it reaches the folder.
         for (path, base) in deleted {
             self.ledger.clear_gap(&path);
             self.ledger.set_restored_base(path, base);
@@ -119,14 +124,15 @@ impl Engine {
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<Vec<(TreePath, Base)>, SyncError> {
-        let is_missing = |path: &&TreePath| {
+        let missing = self.ledger.bases().keys().filter(|path| {
             !self.ledger.guest().contains_key(*path) && guard::git_directory(path).is_none()
-        };
-        let missing: Vec<TreePath> =
-            self.ledger.bases().keys().filter(is_missing).cloned().collect();
+        });
+        let missing: Vec<TreePath> = missing.cloned().collect();
+
         let mut deleted = Vec::new();
         lookup(&missing, Detail::DeletedSinceRestore, out, incoming, |path, restored, _| {
-            if let Some((base, restored)) = self.ledger.bases().get(&path).zip(restored)
+            if let Some(restored) = restored
+                && let Some(base) = self.ledger.bases().get(&path)
                 && restored.is_version(&Entry { racy: false, ..base.guest() })
             {
                 deleted.push((path, base.clone()));
@@ -142,8 +148,10 @@ impl Engine {
         let dropped: Vec<TreePath> = dropped.map(|(path, _)| path.clone()).collect();
 
         for path in dropped {
-            // The base that an earlier restore has left does not describe the local file.
-            let note = self.ledger.notes().get(&path).filter(|it| it.gap == Some(Gap::Restored));
+            // A base that an earlier restore has set describes an old version, not the local file. The
+            // last synced local version is in the path's note then.
+            let note =
+                self.ledger.notes().get(&path).filter(|note| note.gap == Some(Gap::Restored));
             let synced = match note {
                 Some(note) => note.local.clone(),
                 None => self.ledger.bases().get(&path).map(Base::laptop),
@@ -164,14 +172,18 @@ impl Engine {
             !self.ledger.bases().get(*path).is_some_and(|base| is_base(Some(remote), base))
         });
         let differing: Vec<TreePath> = differing.map(|(path, _)| path.clone()).collect();
+
+        // Find the files whose restored content is a version that the folder once had.
         let mut outdated = BTreeMap::new();
         (self.progress)("checking the sandbox's restored files".to_owned());
         lookup(&differing, Detail::Contents, out, incoming, |path, remote, incoming| {
-            // Git rewrites its own files when it only reads, and a repository has its own rules.
-            let is_old = |remote: &Entry| {
-                !disk.is_written_since(remote) || guard::git_directory(&path).is_some()
-            };
-            let Some(remote) = remote.filter(is_old) else { return };
+            let Some(remote) = remote else { return };
+
+            // A file that was written after the restore is new work, whatever its content. Git's own
+            // files are exempt, because git rewrites them even when it only reads.
+            if disk.is_written_since(&remote) && guard::git_directory(&path).is_none() {
+                return;
+            }
             if Version::of(&path, &remote).is_some_and(|version| synced.contains(&version)) {
                 self.answered(&path, Some(&remote), incoming);
                 outdated.insert(path, remote);
@@ -180,10 +192,13 @@ impl Engine {
 
         let heads = self.ledger.guest().keys().filter(|path| path.name() == b"HEAD");
         let repositories: BTreeSet<TreePath> = heads.filter_map(guard::git_directory).collect();
-        let marked = self.ledger.ancestors.mark_restored(&repositories);
-        marked.map_err(SyncError::local("save the sync state of a repository"))?;
+        let result = self.ledger.ancestors.mark_restored(&repositories);
+        result.map_err(SyncError::local("save the sync state of a repository"))?;
+
         self.ledger.forget_doubts();
         self.drop_bases_unless(is_base);
+
+        // With the old version as its base, the folder's present state counts as a local change.
         for (path, remote) in outdated {
             // No local file has this stamp, so each is compared by its content.
             let stamp = Stamp { size: remote.stamp.size, ..Stamp::default() };

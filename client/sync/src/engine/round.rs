@@ -17,7 +17,7 @@ impl Engine {
     ) -> Result<(), SyncError> {
         self.prepare_round(out, incoming)?;
 
-        // The stages change the listing and the engine at the same time, so they borrow them apart.
+        // The stages need the listing and the engine mutably at the same time, so it is taken out.
         let mut listing = std::mem::take(&mut self.folder.listing);
         let result = self.run_stages(mode, &mut listing, out, incoming);
         self.folder.listing = listing;
@@ -42,7 +42,7 @@ impl Engine {
         self.apply(plan, rule_change, listing, out, incoming)
     }
 
-    /// Takes in what has happened since the last round, and forgets that round's leftovers.
+    /// Processes the events since the last round, and resets the state that belonged to that round.
     fn prepare_round(&mut self, out: &Sender, incoming: &mut Receiver) -> Result<(), SyncError> {
         self.recover(out, incoming)?;
         self.apply_notifications(incoming)?;
@@ -59,7 +59,8 @@ impl Engine {
         self.remote.pushed.clear();
         self.remote.pushed_bytes = 0;
 
-        // What a failed round has achieved still counts. Its own error is the one to report.
+        // The changes that a failed round has completed are still recorded. If that fails too, the
+        // round's own error is the one to report.
         if result.is_err() {
             let _ = self.ledger.abandon_round();
             return result;

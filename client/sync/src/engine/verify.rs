@@ -36,6 +36,7 @@ impl Engine {
         let local = self.verify_local()?;
         let remote = self.verify_remote(out, incoming)?;
         let unmarked = self.verify_dirty_paths();
+
         let repaired = local + remote + unmarked;
         if repaired > 0 {
             let folder = self.folder.path.display();
@@ -54,16 +55,25 @@ impl Engine {
         let known = self.ledger.index().cloned();
         let request = v1::FilesScan { known, verify: true, ..v1::FilesScan::default() };
         let verification = self.request_scan(request, out, incoming)?;
-        let missed = verification.as_ref().map_or(0, |found| found.missed.min(ENTRIES_MAX as u64));
-        if verification.as_ref().is_some_and(|found| found.digest == digest(self.ledger.guest())) {
+        let missed = verification
+            .as_ref()
+            .map_or(0, |verification| verification.missed.min(ENTRIES_MAX as u64));
+        if verification
+            .as_ref()
+            .is_some_and(|verification| verification.digest == digest(self.ledger.guest()))
+        {
             return Ok(missed);
         }
+
+        // The guest's tree is not known to match the ledger's, so ask for a complete listing.
         let before = self.ledger.guest().clone();
         self.request_scan(v1::FilesScan::default(), out, incoming)?;
         // An older guest agent sends no digest, so the differences may just be recent changes.
-        let lost =
-            verification.map(|_| differing_paths(&before, self.ledger.guest(), differ_visibly));
-        Ok(missed + lost.map_or(0, |paths| paths.len() as u64))
+        if verification.is_none() {
+            return Ok(missed);
+        }
+        let lost = differing_paths(&before, self.ledger.guest(), differ_visibly);
+        Ok(missed + lost.len() as u64)
     }
 
     fn verify_dirty_paths(&mut self) -> u64 {
@@ -75,21 +85,24 @@ impl Engine {
                 && !self.owners.is_left_to_sandbox(path)
                 && !self.ledger.replacing().contains(path)
         });
-        // One-way paths and git's merged files may differ for good, and leave the dirty set on purpose.
-        let is_lost = |path: &&TreePath| {
-            let local = local.entries.get(*path);
-            let remote = self.ledger.guest().get(*path);
-            let is_recorded = self.ledger.bases().get(*path).is_some_and(|base| {
-                !differ_visibly(local, Some(&base.laptop()))
-                    && !differ_visibly(remote, Some(&base.guest()))
-            });
-            let is_merged = guard::waits_for_git(path) || guard::goes_up_only(path);
-            let may_differ = is_recorded || is_merged || self.way(path).is_some();
-            !may_differ && differ_visibly(local, remote)
-        };
-        let lost = unmarked.iter().filter(is_lost).count() as u64;
+
+        let lost = unmarked.iter().filter(|path| self.differs_unexpectedly(path)).count() as u64;
         self.pending.dirty.get_or_insert_default().append(&mut unmarked);
         lost
+    }
+
+    /// Returns whether the sides differ at a path without a reason. One-way paths and git's merged files
+    /// may differ permanently, and leave the dirty set on purpose.
+    fn differs_unexpectedly(&self, path: &TreePath) -> bool {
+        let local = self.folder.listing.scan().entries.get(path);
+        let remote = self.ledger.guest().get(path);
+        let is_recorded = self.ledger.bases().get(path).is_some_and(|base| {
+            !differ_visibly(local, Some(&base.laptop()))
+                && !differ_visibly(remote, Some(&base.guest()))
+        });
+        let is_merged = guard::waits_for_git(path) || guard::goes_up_only(path);
+        let may_differ = is_recorded || is_merged || self.only_direction(path).is_some();
+        !may_differ && differ_visibly(local, remote)
     }
 }
 
@@ -97,7 +110,8 @@ impl Engine {
 fn count(file: &Path, repaired: u64) -> io::Result<()> {
     // The sessions of all folders share the file.
     static WRITING: Mutex<()> = Mutex::new(());
-    let _writing = WRITING.lock();
+    let _guard = WRITING.lock();
+
     let text = fs::read_to_string(file).unwrap_or_default();
     let before = text.lines().find_map(|line| line.strip_prefix(METRIC)?.trim().parse().ok());
     let total = repaired.saturating_add(before.unwrap_or(0));

@@ -56,14 +56,18 @@ impl Tracker {
 
     /// Looks for the directories in a current listing. Returns whether the uploaded ones changed.
     pub(crate) fn update(&mut self, root: &Root, listing: &mut Listing) -> io::Result<bool> {
-        let found = listing.find_dependencies(root, &self.recorded)?;
+        let directories = listing.find_dependencies(root, &self.recorded)?;
         let mut uploaded = Dependencies::default();
         if self.is_unsupported || !self.marker.exists() {
-            let exists = |path: &&TreePath| root.exists(path).unwrap_or(false);
-            self.left_out = found.iter().filter(exists).cloned().collect();
+            self.left_out = directories
+                .iter()
+                .filter(|path| root.exists(path).unwrap_or(false))
+                .cloned()
+                .collect();
         } else {
-            self.recorded = found.clone();
-            (uploaded, self.left_out) = (found, Dependencies::default());
+            self.recorded = directories.clone();
+            self.left_out = Dependencies::default();
+            uploaded = directories;
         }
         Ok(std::mem::replace(&mut self.uploaded, uploaded) != self.uploaded)
     }
@@ -71,8 +75,9 @@ impl Tracker {
     /// Returns the directories that are not uploaded, and that have none of the sandbox's ignored
     /// paths.
     pub(crate) fn missing(&self, ignored_there: &[TreePath]) -> Vec<TreePath> {
-        let is_there =
-            |top: &TreePath| ignored_there.iter().any(|it| it == top || it.is_below(top));
-        self.left_out.iter().filter(|top| !is_there(top)).cloned().collect()
+        let missing = self.left_out.iter().filter(|directory| {
+            !ignored_there.iter().any(|path| path == *directory || path.is_below(directory))
+        });
+        missing.cloned().collect()
     }
 }

@@ -11,7 +11,7 @@ use towline_filesync::tree::{Root, Scan, read_index};
 
 use crate::git::worktree::Worktree;
 
-/// The latest result, which holds until the rules or an index change.
+/// The latest result, which is valid until the rules or an index change.
 #[derive(Debug, Default)]
 pub(crate) struct Exposed {
     rules: Restrictions,
@@ -35,9 +35,11 @@ impl Exposed {
         if !rules.hides_any() {
             return Vec::new();
         }
+
         let dot_gits = scan.entries.keys().filter(|path| path.name() == b".git");
         let indexes: Vec<IndexFile> =
             dot_gits.filter_map(|path| uploaded_index(folder, path.parent(), scan)).collect();
+
         if self.rules != *rules || self.indexes != indexes {
             let mut paths = Vec::new();
             for file in &indexes {
@@ -54,17 +56,19 @@ impl Exposed {
 /// Returns the index of the working tree at `top`, if the sandbox gets its repository's objects.
 fn uploaded_index(folder: &Path, top: Option<TreePath>, scan: &Scan) -> Option<IndexFile> {
     let folder = fs::canonicalize(folder).ok()?;
-    let inside = |path: &Path| {
-        TreePath::from_bytes(path.strip_prefix(&folder).ok()?.as_os_str().as_encoded_bytes()).ok()
-    };
     let directory = top.as_ref().map_or(folder.clone(), |top| folder.join(top.as_path()));
     let worktree = Worktree::configured_at(&directory).ok()??;
-    let objects = inside(&worktree.common_directory.join("objects"))?;
+    let objects = relative_path(&folder, &worktree.common_directory.join("objects"))?;
     if !scan.entries.contains_key(&objects) || scan.ways.hides(&objects) {
         return None;
     }
+
     let index = worktree.git_directory.join("index");
     let metadata = fs::metadata(&index).ok()?;
     let modified = metadata.modified().ok()?;
-    Some(IndexFile { top, path: inside(&index)?, length: metadata.len(), modified })
+    Some(IndexFile { top, path: relative_path(&folder, &index)?, length: metadata.len(), modified })
+}
+
+fn relative_path(folder: &Path, path: &Path) -> Option<TreePath> {
+    TreePath::from_bytes(path.strip_prefix(folder).ok()?.as_os_str().as_encoded_bytes()).ok()
 }

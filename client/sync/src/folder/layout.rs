@@ -25,14 +25,15 @@ use crate::git::settings::Settings;
 use crate::git::worktree::{Worktree, read_bounded};
 use crate::target::Target;
 
-/// Listings in one refresh. A nested repository's rules may reveal another one, which takes another listing.
+/// Limit on listings in one refresh. A nested repository's rules may reveal another repository, which
+/// takes another listing.
 const LISTINGS_MAX: usize = 16;
 
 /// Size limit of the global rules for a guest agent that does not read the layout.
 const EXCLUDES_BYTES_MAX: usize = 64 << 10;
 
-/// Changes when a file does: inode, size and change time.
-type Version = Option<(u64, u64, i64, i64)>;
+/// A file's inode, size and change time, which change when the file does.
+type FileVersion = Option<(u64, u64, i64, i64)>;
 
 /// Keeps the layout of one folder up to date.
 #[derive(Debug, Default)]
@@ -49,11 +50,11 @@ pub(crate) struct Layout {
     /// The content of the root's `core.excludesFile`.
     excludes: Vec<u8>,
     /// By working tree, with the version of its `config`.
-    settings: BTreeMap<PathBuf, (Version, Settings)>,
+    settings: BTreeMap<PathBuf, (FileVersion, Settings)>,
     /// The user's own configuration may have changed.
     is_expired: bool,
     /// By working tree whose index is outside the folder, with the version of that index.
-    tracked: BTreeMap<PathBuf, (Version, GitWorktree)>,
+    tracked: BTreeMap<PathBuf, (FileVersion, GitWorktree)>,
     pub(crate) dependencies: Tracker,
     pub(crate) hooks: Hooks,
     /// The dependency directories are current. They are looked for once per barrier.
@@ -88,25 +89,32 @@ impl Layout {
         self.ignores_case = root.ignores_case();
         self.update()?;
         root.set_composes(self.settings.get(&self.folder).is_some_and(|(_, git)| git.precompose));
+
+        // The layout decides what is listed, and the listing can change the layout. Repeat both until
+        // the layout stays the same.
         for _ in 0..LISTINGS_MAX {
             listing.set_layout(Some(self.current.clone()));
             let mut changed = listing.refresh(root, options, keep)?;
-            let known = self.nested.clone();
-            let is_nested = |path: &&TreePath| path.name() == b".git" && path.depth() > 1;
-            self.nested.extend(changed.iter().filter(is_nested).cloned());
+
+            let nested_before = self.nested.clone();
+            self.nested.extend(
+                changed.iter().filter(|path| path.name() == b".git" && path.depth() > 1).cloned(),
+            );
             self.nested.retain(|path| listing.scan().entries.contains_key(path));
             let has_new_rules = changed.iter().any(|path| path.name() == b".gitignore");
             if has_new_rules {
                 self.tracked.clear();
             }
             all_changed.append(&mut changed);
-            let mut may_differ = has_new_rules || known != self.nested;
+
+            let mut may_differ = has_new_rules || nested_before != self.nested;
             self.knows_dependencies &= !may_differ;
             if !self.knows_dependencies {
                 may_differ |= self.dependencies.update(root, listing)?;
                 may_differ |= self.hooks.find_generated(root, listing)?;
                 self.knows_dependencies = true;
             }
+
             if !(may_differ && self.update()?) {
                 return Ok(all_changed);
             }
@@ -159,6 +167,9 @@ impl Layout {
         self.ignore_files.clear();
         let folder = self.folder.clone();
         let around = Worktree::around(&folder)?;
+
+        // If the root's settings have changed, the user's global configuration may have. That affects
+        // every working tree, so their cached settings are dropped.
         if self.is_expired {
             let before = self.settings.remove(&folder).map(|(_, settings)| settings);
             if Some(self.settings(&folder, around.as_ref())?) != before {
@@ -166,9 +177,11 @@ impl Layout {
             }
             self.is_expired = false;
         }
-        let root = self.describe(&folder, around.as_ref())?;
-        self.excludes = root.ignore_files.last().map(|file| file.text.clone()).unwrap_or_default();
-        let mut worktrees = vec![root];
+
+        let root_worktree = self.describe(&folder, around.as_ref())?;
+        self.excludes =
+            root_worktree.ignore_files.last().map(|file| file.text.clone()).unwrap_or_default();
+        let mut worktrees = vec![root_worktree];
         let mut hooks = self.hooks_of(&folder, around.as_ref());
         let tops = self.nested.iter().filter_map(TreePath::parent);
         let tops: BTreeSet<PathBuf> = tops.map(|top| folder.join(top.as_path())).collect();
@@ -180,17 +193,23 @@ impl Layout {
         }
         self.settings.retain(|top, _| *top == folder || tops.contains(top));
         self.hooks.set(hooks.into_iter());
-        let hooks = self.hooks.generated().filter(|_| !self.dependencies.is_unsupported);
-        let dependencies =
-            self.dependencies.uploaded.iter().chain(hooks).map(|it| it.as_bytes().to_vec());
-        let dependencies = dependencies.collect();
+
+        let generated_hooks = if self.dependencies.is_unsupported {
+            Vec::new()
+        } else {
+            self.hooks.generated().collect()
+        };
+        let dependencies = self.dependencies.uploaded.iter().chain(generated_hooks);
+        let dependencies = dependencies.map(|path| path.as_bytes().to_vec()).collect();
         let upload_only = self.upload_only;
         let layout = GitLayout { worktrees, dependencies, upload_only };
+
         if layout == *self.current {
             return Ok(false);
         }
         self.encoded = layout::encode(&layout)?;
-        (self.current, self.is_unsent) = (Arc::new(layout), true);
+        self.current = Arc::new(layout);
+        self.is_unsent = true;
         Ok(true)
     }
 
@@ -205,7 +224,8 @@ impl Layout {
         paths.filter_map(|path| self.inside(&path.components().collect::<PathBuf>())).collect()
     }
 
-    /// Describes a working tree from `directory` downwards: its top, or the folder if that is a subdirectory.
+    /// Describes a working tree from `directory` downwards: its top, or the folder if that is a
+    /// subdirectory.
     fn describe(
         &mut self,
         directory: &Path,
@@ -216,11 +236,13 @@ impl Layout {
             Some(worktree) => self.describe_repository(directory, worktree)?,
             None => layout::plain_worktree(),
         };
+
         // `git init` would set `core.ignoreCase` in such a folder.
         described.ignore_case = settings.ignore_case || worktree.is_none() && self.ignores_case;
         let top = worktree.map_or(directory, |worktree| &worktree.top);
         let global = settings.excludes_file.map(|file| self.read(&file, prefix(top, directory)));
         described.ignore_files.push(global.transpose()?.unwrap_or_default());
+
         match worktree {
             Some(worktree) if !worktree.git_directory.starts_with(&self.folder) => {
                 Ok(self.with_tracked(directory, worktree, described))
@@ -234,81 +256,102 @@ impl Layout {
         directory: &Path,
         worktree: &Worktree,
     ) -> io::Result<GitWorktree> {
-        let bytes =
-            |path: Option<TreePath>| path.map_or(Vec::new(), |path| path.as_bytes().to_vec());
         let index = self.inside(&worktree.git_directory.join("index"));
         let index = index.filter(|index| guard::goes_up_only(index) || is_guarded(index));
         let mut described = GitWorktree {
-            top: bytes(self.inside(directory)),
-            index: bytes(index),
+            top: path_bytes(self.inside(directory)),
+            index: path_bytes(index),
             ..GitWorktree::default()
         };
-        for parent in directory.ancestors().skip(1).filter(|it| it.starts_with(&worktree.top)) {
+
+        // If the folder is a subdirectory of the working tree, the ignore files above it apply too.
+        for parent in
+            directory.ancestors().skip(1).filter(|parent| parent.starts_with(&worktree.top))
+        {
             let file = parent.join(".gitignore");
             // Git does not follow such a link.
             if !file.is_symlink() {
                 described.ignore_files.push(self.read(&file, prefix(parent, directory))?);
             }
         }
+
         let exclude = worktree.common_directory.join("info/exclude");
         let is_linked = fs::canonicalize(&exclude).is_ok_and(|real| real != exclude);
-        match self.inside(&exclude).filter(|_| !is_linked) {
-            None => {
-                described.ignore_files.push(self.read(&exclude, prefix(&worktree.top, directory))?);
-            }
-            inside => described.exclude = bytes(inside),
+        let exclude_in_folder = self.inside(&exclude);
+        if exclude_in_folder.is_some() && !is_linked {
+            described.exclude = path_bytes(exclude_in_folder);
+        } else {
+            described.ignore_files.push(self.read(&exclude, prefix(&worktree.top, directory))?);
         }
         Ok(described)
     }
 
     fn settings(&mut self, directory: &Path, worktree: Option<&Worktree>) -> io::Result<Settings> {
         let worktree = worktree.filter(|worktree| self.is_trusted(worktree));
-        let now = worktree.and_then(|worktree| version(&worktree.config()));
-        if let Some((_, settings)) = self.settings.get(directory).filter(|(then, _)| *then == now) {
+        let config_version = worktree.and_then(|worktree| version(&worktree.config()));
+        if let Some((_, settings)) = self
+            .settings
+            .get(directory)
+            .filter(|(cached_version, _)| *cached_version == config_version)
+        {
             return Ok(settings.clone());
         }
+
         let settings = Handle::current().block_on(Settings::read(worktree))?;
-        self.settings.insert(directory.to_owned(), (now, settings.clone()));
+        self.settings.insert(directory.to_owned(), (config_version, settings.clone()));
         Ok(settings)
     }
 
-    /// Adds the paths that an index outside the folder tracks although they are ignored or look like secrets.
+    /// Adds the paths that an index outside the folder tracks although they are ignored or look like
+    /// secrets.
     fn with_tracked(
         &mut self,
         directory: &Path,
         worktree: &Worktree,
         described: GitWorktree,
     ) -> GitWorktree {
-        let now = version(&worktree.git_directory.join("index"));
-        if let Some((then, known)) = self.tracked.get(directory)
-            && *then == now
-            && known.ignore_files == described.ignore_files
+        let index_version = version(&worktree.git_directory.join("index"));
+        if let Some((cached_version, cached)) = self.tracked.get(directory)
+            && *cached_version == index_version
+            && cached.ignore_files == described.ignore_files
         {
-            return GitWorktree { tracked: known.tracked.clone(), ..described };
+            return GitWorktree { tracked: cached.tracked.clone(), ..described };
         }
+
         // Like git, do not operate on another user's repository.
         let is_ours = fs::metadata(&worktree.git_directory)
-            .is_ok_and(|found| found.uid() == rustix::process::geteuid().as_raw());
-        let top = self.inside(directory).map_or(Vec::new(), |top| [top.as_bytes(), b"/"].concat());
-        let list = |arguments: &[&str]| -> Vec<TreePath> {
-            let mut command = git(&worktree.git_directory, &worktree.top);
-            command.args(["ls-files", "-z", "--cached"]).args(arguments).current_dir(directory);
-            let names = Handle::current().block_on(output(command, b"")).unwrap_or_else(|error| {
-                tracing::warn!(%error, "`git ls-files` failed; tracked files that are ignored do not sync");
-                Vec::new()
-            });
-            let paths = names.split(|byte| *byte == 0).map(|name| [&top[..], name].concat());
-            paths.filter_map(|path| TreePath::from_bytes(&path).ok()).collect()
-        };
+            .is_ok_and(|metadata| metadata.uid() == rustix::process::geteuid().as_raw());
         let mut tracked = Vec::new();
         if is_ours && self.is_trusted(worktree) {
-            tracked = list(&["--ignored", "--exclude-standard"]);
-            tracked.extend(list(&[]).into_iter().filter(may_be_secret));
+            tracked = self.list_tracked(directory, worktree, &["--ignored", "--exclude-standard"]);
+            tracked.extend(
+                self.list_tracked(directory, worktree, &[]).into_iter().filter(may_be_secret),
+            );
         }
+
         let tracked = tracked.iter().map(|path| path.as_bytes().to_vec()).collect();
         let described = GitWorktree { tracked, ..described };
-        self.tracked.insert(directory.to_owned(), (now, described.clone()));
+        self.tracked.insert(directory.to_owned(), (index_version, described.clone()));
         described
+    }
+
+    /// Runs `git ls-files` in a directory of a working tree. Returns paths relative to the folder.
+    fn list_tracked(
+        &self,
+        directory: &Path,
+        worktree: &Worktree,
+        arguments: &[&str],
+    ) -> Vec<TreePath> {
+        let mut command = git(&worktree.git_directory, &worktree.top);
+        command.args(["ls-files", "-z", "--cached"]).args(arguments).current_dir(directory);
+        let names = Handle::current().block_on(output(command, b"")).unwrap_or_else(|error| {
+tracing::warn!(%error, "`git ls-files` failed; tracked files that are ignored do not sync");
+Vec::new()
+});
+
+        let top = self.inside(directory).map_or(Vec::new(), |top| [top.as_bytes(), b"/"].concat());
+        let paths = names.split(|byte| *byte == 0).map(|name| [&top[..], name].concat());
+        paths.filter_map(|path| TreePath::from_bytes(&path).ok()).collect()
     }
 
     fn read(&mut self, file: &Path, prefix: Vec<u8>) -> io::Result<GitIgnoreFile> {
@@ -318,6 +361,7 @@ impl Layout {
         if text.len() > RULES_BYTES_MAX {
             return Err(Problem::TooLarge.in_file(name).into());
         }
+
         let real = fs::canonicalize(file).ok().and_then(|real| self.inside(&real));
         self.ignore_files.extend(real.into_iter().chain(self.inside(file)));
         Ok(GitIgnoreFile { name, prefix, text })
@@ -336,6 +380,11 @@ impl Layout {
     }
 }
 
+/// Encodes a path for the layout, in which no path is empty bytes.
+fn path_bytes(path: Option<TreePath>) -> Vec<u8> {
+    path.map_or(Vec::new(), |path| path.as_bytes().to_vec())
+}
+
 fn is_guarded(path: &TreePath) -> bool {
     guard::guarded(path, |_| false).is_some()
 }
@@ -347,7 +396,7 @@ fn prefix(from: &Path, to: &Path) -> Vec<u8> {
     names.flat_map(|name| [name.as_bytes(), b"/"].concat()).collect()
 }
 
-fn version(file: &Path) -> Version {
-    let found = fs::metadata(file).ok()?;
-    Some((found.ino(), found.size(), found.ctime(), found.ctime_nsec()))
+fn version(file: &Path) -> FileVersion {
+    let metadata = fs::metadata(file).ok()?;
+    Some((metadata.ino(), metadata.size(), metadata.ctime(), metadata.ctime_nsec()))
 }

@@ -77,12 +77,13 @@ impl Polling {
         if now.has_jumped_since(self.scanned_at) {
             return Some(Duration::ZERO);
         }
-        let quiet = self.scanned_at.0.saturating_duration_since(self.changed_at);
+
+        let quiet_time = self.scanned_at.0.saturating_duration_since(self.changed_at);
         let interval = match watching {
             Watching::Exact => return None,
             Watching::Hints => self.interval(HINTED),
             Watching::Unwatched => {
-                (quiet / SLOWDOWN).clamp(self.interval(ACTIVE), self.interval(IDLE))
+                (quiet_time / SLOWDOWN).clamp(self.interval(ACTIVE), self.interval(IDLE))
             }
         };
         let due = self.scanned_at.0 + self.costs[0] + interval;

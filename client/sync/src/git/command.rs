@@ -24,10 +24,13 @@ pub(crate) fn git(git_directory: &Path, top: &Path) -> Command {
     command
 }
 
-/// Runs a command and returns its standard output. If it fails, the error is the first line of its standard error.
+/// Runs a command and returns its standard output. If it fails, the error is the first line of its
+/// standard error.
 pub(crate) async fn output(mut command: Command, input: &[u8]) -> io::Result<Vec<u8>> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.kill_on_drop(true).spawn()?;
+
+    // Write the input while reading the output, because either pipe may fill up.
     let stdin = child.stdin.take();
     let feed = async {
         if let Some(mut stdin) = stdin {
@@ -37,6 +40,7 @@ pub(crate) async fn output(mut command: Command, input: &[u8]) -> io::Result<Vec
     };
     let run = async { tokio::join!(feed, child.wait_with_output()).1 };
     let output = tokio::time::timeout(GIT_TIMEOUT, run).await??;
+
     if output.status.success() {
         return Ok(output.stdout);
     }

@@ -56,28 +56,31 @@ impl Config {
     pub(crate) fn parse(text: Bytes) -> Option<Self> {
         let mut command = git(Path::new("/dev/null"), Path::new("/"));
         command.args(["config", "--file", "-", "--no-includes", "--null", "--list"]);
-        let listed = Handle::current().block_on(output(command, &text)).ok()?;
-        let setting = |record: &str| match record.split_once('\n') {
-            Some((key, value)) => Setting { key: key.to_owned(), value: Some(value.to_owned()) },
-            None => Setting { key: record.to_owned(), value: None },
-        };
-        let settings = str::from_utf8(&listed).ok()?.split_terminator('\0').map(setting).collect();
+        let records = Handle::current().block_on(output(command, &text)).ok()?;
+        let settings =
+            str::from_utf8(&records).ok()?.split_terminator('\0').map(Setting::parse).collect();
         Some(Self { text, settings })
     }
 
     /// Returns whether `new` may replace this file without a review.
     pub(crate) fn may_become(&self, new: &Self, circumstances: Circumstances<'_>) -> bool {
-        let is_free = |setting: &Setting| self.may_gain(setting, circumstances);
-        // The other settings must keep their order, because the last value of a key is in effect.
-        let mut others = new.settings.iter().filter(|setting| !is_free(setting)).peekable();
-        let loses_nothing = self.settings.iter().all(|old| {
-            let is_kept = match is_free(old) {
-                true => old.may_go(circumstances) || new.settings.contains(old),
-                false => others.next_if_eq(&old).is_some(),
+        // Settings that a sandbox may add can appear anywhere. The others must keep their order, because
+        // the last value of a key is in effect.
+        let mut fixed_settings =
+            new.settings.iter().filter(|setting| !self.may_gain(setting, circumstances)).peekable();
+        for old in &self.settings {
+            let is_retained = if self.may_gain(old, circumstances) {
+                new.settings.contains(old)
+            } else {
+                fixed_settings.next_if_eq(&old).is_some()
             };
-            is_kept || old.may_go(circumstances)
-        });
-        loses_nothing && others.next().is_none() && self.gains_only_plain_lines(new)
+            if !is_retained && !old.may_go(circumstances) {
+                return false;
+            }
+        }
+
+        // Any fixed setting that is left over is a new one.
+        fixed_settings.next().is_none() && self.gains_only_plain_lines(new)
     }
 
     /// Returns whether a sandbox may add a setting to this file.
@@ -90,6 +93,7 @@ impl Config {
         if let Some((submodule, "url" | "active")) = setting.in_section("submodule") {
             return circumstances.new_submodules.iter().any(|new| new == submodule);
         }
+
         match setting.key.as_str() {
             key if SPARSE_SWITCHES.contains(&key) => is_switch,
             "extensions.worktreeconfig" => value == "true",
@@ -105,36 +109,53 @@ impl Config {
     }
 
     fn may_gain_for_branch(&self, name: &str, value: &str) -> bool {
-        let has_remote =
-            || self.settings.iter().any(|own| own.in_section("remote") == Some((value, "url")));
-        // Renaming or copying a branch repeats its settings.
-        let is_copy = || {
-            self.settings.iter().any(|own| {
-                own.in_section("branch").is_some_and(|(_, own_name)| own_name == name)
-                    && own.value.as_deref() == Some(value)
-            })
-        };
         let is_known = match name {
             // Git takes any other value for a URL or a path.
-            "remote" | "pushremote" => value == "." || has_remote(),
+            "remote" | "pushremote" => {
+                value == "."
+                    || self
+                        .settings
+                        .iter()
+                        .any(|setting| setting.in_section("remote") == Some((value, "url")))
+            }
             "merge" => value.starts_with("refs/") && !value.contains([':', ' ']),
             "rebase" => matches!(value, "true" | "false" | "merges"),
             _ => false,
         };
-        is_known || is_copy()
+        if is_known {
+            return true;
+        }
+
+        // Renaming or copying a branch repeats its settings.
+        self.settings.iter().any(|setting| {
+            setting.in_section("branch").is_some_and(|(_, other_name)| other_name == name)
+                && setting.value.as_deref() == Some(value)
+        })
     }
 
     /// Returns whether the new lines are free of escapes and control characters, which libgit2 and
     /// the other parsers in editors might read differently.
     fn gains_only_plain_lines(&self, new: &Self) -> bool {
-        let is_newline = |byte: &u8| *byte == b'\n';
-        let is_plain = |byte: &u8| *byte == b'\t' || !byte.is_ascii_control() && *byte != b'\\';
-        let known: HashSet<&[u8]> = self.text.split(is_newline).collect();
-        new.text.split(is_newline).all(|line| line.iter().all(is_plain) || known.contains(line))
+        let old_lines: HashSet<&[u8]> = self.text.split(|byte| *byte == b'\n').collect();
+        new.text
+            .split(|byte| *byte == b'\n')
+            .all(|line| is_plain_line(line) || old_lines.contains(line))
     }
 }
 
+fn is_plain_line(line: &[u8]) -> bool {
+    line.iter().all(|byte| *byte == b'\t' || !byte.is_ascii_control() && *byte != b'\\')
+}
+
 impl Setting {
+    /// Parses `KEY LF VALUE` or just `KEY`, a record of `git config --null --list`.
+    fn parse(record: &str) -> Self {
+        match record.split_once('\n') {
+            Some((key, value)) => Self { key: key.to_owned(), value: Some(value.to_owned()) },
+            None => Self { key: record.to_owned(), value: None },
+        }
+    }
+
     /// Returns the subsection and the name, if the setting is in a subsection of this section.
     fn in_section(&self, section: &str) -> Option<(&str, &str)> {
         let rest = self.key.strip_prefix(section)?.strip_prefix('.')?;

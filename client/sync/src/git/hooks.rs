@@ -27,21 +27,21 @@ impl Hooks {
         self.generated.retain(|path| self.active.contains(path));
     }
 
-    /// Finds those that git ignores in a current listing. Returns whether they changed.
+    /// Finds the directories that git ignores in a current listing. Returns whether they changed.
     pub(crate) fn find_generated(
         &mut self,
         root: &Root,
         listing: &mut Listing,
     ) -> io::Result<bool> {
-        let mut found = BTreeSet::new();
+        let mut generated = BTreeSet::new();
         for path in &self.active {
             // The removal of a directory must be uploaded too.
             let is_removed = self.generated.contains(path) && !root.exists(path)?;
             if is_removed || listing.is_generated(root, path)? {
-                found.insert(path.clone());
+                generated.insert(path.clone());
             }
         }
-        Ok(std::mem::replace(&mut self.generated, found) != self.generated)
+        Ok(std::mem::replace(&mut self.generated, generated) != self.generated)
     }
 
     pub(crate) fn generated(&self) -> impl Iterator<Item = &TreePath> {
@@ -63,8 +63,12 @@ impl Hooks {
                     step,
                     Step::ToLaptop(_) | Step::RemoveLaptop | Step::Mode(_) | Step::Conflict
                 );
+
                 if is_download
-                    && path.components().zip(&names).all(|(name, own)| fold(name) == *own)
+                    && path
+                        .components()
+                        .zip(&names)
+                        .all(|(name, hooks_name)| fold(name) == *hooks_name)
                     && (path.depth() > directory.depth() || !is_directory(path))
                     && !is_accepted(path)
                 {

@@ -21,15 +21,16 @@ pub fn notices(folder: &Path) -> Vec<String> {
             "git does not work in the sandbox: the folder is a subdirectory of the repository `{top}`"
         )];
     }
+
     let common = &worktree.common_directory;
     let mut notices = Vec::new();
     // `ProjectFolder::repository_elsewhere` covers the other case.
     if !common.starts_with(folder.join(".git")) {
         return notices;
     }
+
     let objects = common.join("objects");
-    let read = |file: &Path| read_bounded(file, FILE_BYTES_MAX).unwrap_or_default();
-    let alternates = read(&objects.join("info/alternates"));
+    let alternates = read_or_empty(&objects.join("info/alternates"));
     let lines = alternates.split(|byte| *byte == b'\n');
     let mut stores =
         lines.filter_map(|line| fs::canonicalize(objects.join(OsStr::from_bytes(line))).ok());
@@ -40,33 +41,44 @@ pub fn notices(folder: &Path) -> Vec<String> {
             store.display()
         ));
     }
+
     if common.join("reftable").is_dir() {
         notices
             .push("this repository uses reftable: the sandbox needs git 2.45 or later".to_owned());
     }
-    let has_filter =
-        || String::from_utf8_lossy(&read(&worktree.config())).contains("[filter \"lfs\"]");
-    if common.join("lfs/objects").is_dir() && !has_filter() {
+
+    if common.join("lfs/objects").is_dir()
+        && !String::from_utf8_lossy(&read_or_empty(&worktree.config())).contains("[filter \"lfs\"]")
+    {
         notices.push(
             "this repository uses Git LFS: unless the image has git-lfs set up, git in the sandbox commits \
              large files whole; `git lfs install --local` here makes it require git-lfs"
                 .to_owned(),
         );
     }
+
     notices.extend(hooks_notice(&worktree));
     notices
 }
 
+fn read_or_empty(file: &Path) -> Vec<u8> {
+    read_bounded(file, FILE_BYTES_MAX).unwrap_or_default()
+}
+
+/// Runs git with the repository's own `core.hooksPath`, and returns its output if it succeeds.
+fn git_output(worktree: &Worktree, arguments: &[&OsStr]) -> Option<Vec<u8>> {
+    let mut git = Command::new("git");
+    git.arg("--git-dir").arg(&worktree.git_directory).args(["-c", "core.fsmonitor=false"]);
+    git.args(arguments).current_dir(&worktree.top).stdin(Stdio::null());
+    git.output().ok().filter(|output| output.status.success()).map(|output| output.stdout)
+}
+
 /// Returns a warning if git runs hooks here that it cannot find in a sandbox.
 fn hooks_notice(worktree: &Worktree) -> Option<String> {
-    let git = |arguments: &[&OsStr]| {
-        let mut git = Command::new("git");
-        git.arg("--git-dir").arg(&worktree.git_directory).args(["-c", "core.fsmonitor=false"]);
-        git.args(arguments).current_dir(&worktree.top).stdin(Stdio::null());
-        git.output().ok().filter(|output| output.status.success()).map(|output| output.stdout)
-    };
-    let setting =
-        git(&["config", "--null", "--show-origin", "--path", "core.hooksPath"].map(OsStr::new));
+    let setting = git_output(
+        worktree,
+        &["config", "--null", "--show-origin", "--path", "core.hooksPath"].map(OsStr::new),
+    );
     // The output is `file:ORIGIN NUL VALUE NUL`.
     let fields = setting.as_deref().and_then(|setting| setting.strip_prefix(b"file:"));
     let paths = fields.into_iter().flat_map(|fields| fields.split(|byte| *byte == 0));
@@ -74,6 +86,7 @@ fn hooks_notice(worktree: &Worktree) -> Option<String> {
     let origin = paths.next().and_then(|origin| fs::canonicalize(origin).ok());
     let named = paths.next().unwrap_or_else(|| worktree.common_directory.join("hooks"));
     let hooks = fs::canonicalize(named).ok().filter(|hooks| has_hook(hooks))?;
+
     let shown = hooks.display();
     let (cause, remedy) = if !hooks.starts_with(&worktree.top) {
         let remedy = "copy them into the folder and run `git config core.hooksPath DIRECTORY`";
@@ -85,7 +98,7 @@ fn hooks_notice(worktree: &Worktree) -> Option<String> {
         // Of the ignored directories, only the hooks' own is uploaded for them.
         let parent = hooks.parent()?.strip_prefix(&worktree.top).ok()?;
         let probe = hooks.parent()?.as_os_str();
-        git(&[OsStr::new("check-ignore"), OsStr::new("--quiet"), probe])?;
+        git_output(worktree, &[OsStr::new("check-ignore"), OsStr::new("--quiet"), probe])?;
         return Some(format!(
             "git hooks run in the sandbox only if it gets the ignored directory `{0}`; a line \
              `up: /{0}/` in .towignore uploads it",
@@ -99,10 +112,10 @@ fn hooks_notice(worktree: &Worktree) -> Option<String> {
 
 fn has_hook(directory: &Path) -> bool {
     fs::read_dir(directory).into_iter().flatten().flatten().any(|entry| {
-        let is_program =
-            |found: fs::Metadata| found.is_file() && found.permissions().mode() & 0o100 != 0;
         !entry.file_name().as_bytes().contains(&b'.')
-            && fs::metadata(entry.path()).is_ok_and(is_program)
+            && fs::metadata(entry.path()).is_ok_and(|metadata| {
+                metadata.is_file() && metadata.permissions().mode() & 0o100 != 0
+            })
     })
 }
 

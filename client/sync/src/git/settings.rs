@@ -27,19 +27,20 @@ impl Settings {
     /// Runs `git config`. Without a working tree, only the system's and the user's configuration
     /// count.
     pub(crate) async fn read(worktree: Option<&Worktree>) -> io::Result<Self> {
-        let all = match config(worktree, &["--null", "--list"]).await {
+        let records = match config(worktree, &["--null", "--list"]).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 // Git is not installed.
                 let excludes_file = ignore::gitignore::gitconfig_excludes_path();
                 return Ok(Self { excludes_file, ..Self::default() });
             }
-            all => all?,
+            records => records?,
         };
-        let digest = blake3::hash(&all).into();
+
+        let digest = blake3::hash(&records).into();
         let mut settings = Self { excludes_file: default_excludes(), digest, ..Self::default() };
         let mut has_excludes_file = false;
         // Records of `KEY LF VALUE NUL`; the last of a key is in effect.
-        for record in all.split(|byte| *byte == 0) {
+        for record in records.split(|byte| *byte == 0) {
             let record = String::from_utf8_lossy(record).to_lowercase();
             match record.split_once('\n').unwrap_or((record.as_str(), "true")) {
                 ("core.excludesfile", _) => has_excludes_file = true,
@@ -48,7 +49,8 @@ impl Settings {
                 _ => {}
             }
         }
-        settings.hooks_path = worktree.and_then(|worktree| hooks_path(&all, &worktree.top));
+        settings.hooks_path = worktree.and_then(|worktree| hooks_path(&records, &worktree.top));
+
         if has_excludes_file {
             // Git expands `~` and `%(prefix)` only when asked for a path.
             let path = config(worktree, &["--null", "--path", "core.excludesFile"]).await?;
@@ -92,6 +94,7 @@ async fn config(worktree: Option<&Worktree>, arguments: &[&str]) -> io::Result<V
             command
         }
     };
+
     command.arg("config").args(arguments);
     output(command, b"").await.map_err(|error| {
         io::Error::new(
@@ -103,8 +106,11 @@ async fn config(worktree: Option<&Worktree>, arguments: &[&str]) -> io::Result<V
 
 /// Returns the default of `core.excludesFile`, if its directory is accessible.
 fn default_excludes() -> Option<PathBuf> {
-    let variable =
-        |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let base = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")?.join(".config")))?;
+    let base = path_variable("XDG_CONFIG_HOME")
+        .or_else(|| Some(path_variable("HOME")?.join(".config")))?;
     Some(base.join("git/ignore")).filter(|file| file.try_exists().is_ok())
+}
+
+fn path_variable(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }

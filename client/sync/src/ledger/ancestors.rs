@@ -60,8 +60,7 @@ impl Ancestors {
         index_id: &[u8],
     ) -> Option<v1::SyncRepository> {
         let file = self.file(repository);
-        let read = |path: &Path| decode_record(&fs::read(path).ok()?);
-        let new = read(&file.with_extension("new"));
+        let new = read_record(&file.with_extension("new"));
         match new.filter(|new| new.index_id == index_id && new.boot_id == boot_id()) {
             Some(new) => {
                 self.unflushed.insert(file);
@@ -70,7 +69,7 @@ impl Ancestors {
             None => {
                 self.unflushed.remove(&file);
                 let _ = fs::remove_file(file.with_extension("new"));
-                read(&file)
+                read_record(&file)
             }
         }
     }
@@ -87,11 +86,13 @@ impl Ancestors {
             index_id: index_id.to_vec(),
             ..ancestor
         };
+
         // Only the owner can enter the state directory.
         match fs::create_dir(&self.directory) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             other => other?,
         }
+
         fs::write(file.with_extension("tmp"), encode_record(&record))?;
         crashes::write(&self.state_directory, || {
             fs::rename(file.with_extension("tmp"), file.with_extension("new"))
@@ -149,6 +150,10 @@ impl Ancestors {
     }
 }
 
+fn read_record(file: &Path) -> Option<v1::SyncRepository> {
+    decode_record(&fs::read(file).ok()?)
+}
+
 pub(crate) fn encode_record(record: &v1::SyncRepository) -> Vec<u8> {
     let body = record.encode_to_vec();
     [blake3::hash(&body).as_bytes(), &body[..]].concat()
@@ -156,6 +161,8 @@ pub(crate) fn encode_record(record: &v1::SyncRepository) -> Vec<u8> {
 
 pub(crate) fn decode_record(bytes: &[u8]) -> Option<v1::SyncRepository> {
     let (sum, body) = bytes.split_first_chunk()?;
-    let record = (blake3::hash(body) == *sum).then(|| v1::SyncRepository::decode(body).ok())??;
-    (record.version == VERSION).then_some(record)
+    if blake3::hash(body) != *sum {
+        return None;
+    }
+    v1::SyncRepository::decode(body).ok().filter(|record| record.version == VERSION)
 }

@@ -75,7 +75,8 @@ impl Packed {
             ctime_ns: sides.map(|entry| entry.stamp.ctime_ns),
             racy: sides.map(|entry| entry.racy),
         };
-        (packed.entry(LAPTOP) == *laptop && packed.entry(GUEST) == *guest).then_some(packed)
+        let is_lossless = packed.entry(LAPTOP) == *laptop && packed.entry(GUEST) == *guest;
+        if is_lossless { Some(packed) } else { None }
     }
 
     fn entry(&self, side: usize) -> Entry {
@@ -83,8 +84,9 @@ impl Packed {
         let inode = self.inode[side];
         let ctime_ns = self.ctime_ns[side];
         let stamp = Stamp { inode, size, mtime_ns, ctime_ns };
+        let content = if self.has_content[side] { self.content } else { None };
         Entry { stamp, racy: self.racy[side], ..Entry::new(kind, mode.into()) }
-            .with_content(self.content.filter(|_| self.has_content[side]))
+            .with_content(content)
     }
 }
 

@@ -44,8 +44,8 @@ impl LedgerCopy {
     pub fn write(&self, state: &Path) -> anyhow::Result<()> {
         for (name, bytes) in &self.files {
             let path = state.join(name);
-            let written = write_private(&path, bytes);
-            written.with_context(|| format!("could not write `{}`", path.display()))?;
+            let result = write_private(&path, bytes);
+            result.with_context(|| format!("could not write `{}`", path.display()))?;
         }
         Ok(())
     }
@@ -89,7 +89,11 @@ pub fn has_ledger(state: &Path) -> bool {
 /// Returns whether an entry of a state directory belongs to the ledger, so that only [`LedgerCopy`]
 /// may copy it.
 pub fn is_ledger_file(name: &OsStr) -> bool {
-    BASE_FILES.iter().chain(&LIST_FILES).chain(&[REPOSITORIES]).any(|own| name == *own)
+    BASE_FILES
+        .iter()
+        .chain(&LIST_FILES)
+        .chain(&[REPOSITORIES])
+        .any(|ledger_name| name == *ledger_name)
 }
 
 /// Copies what the sandboxes of a renamed folder share to its new path. The original stays, because

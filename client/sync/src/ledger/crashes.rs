@@ -15,9 +15,9 @@ pub(super) fn write(_: &Path, write: impl FnOnce() -> io::Result<()>) -> io::Res
 /// Performs one write of the engine that has this state directory, unless it has been killed.
 #[cfg(test)]
 pub(super) fn write(directory: &Path, write: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-    let writes_left = WRITES_LEFT.lock().get_mut(directory).map(|left| {
-        let before = *left;
-        *left = before.saturating_sub(1);
+    let writes_left = WRITES_LEFT.lock().get_mut(directory).map(|remaining| {
+        let before = *remaining;
+        *remaining = before.saturating_sub(1);
         before
     });
 

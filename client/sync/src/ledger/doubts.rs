@@ -30,7 +30,7 @@ pub(super) struct Doubts {
     pub(super) intents: Intents,
     /// The sandbox's versions that an unfinished round may have put into the folder.
     downloads: Versions,
-    /// The sandbox has restarted, and may have lost what it had not flushed.
+    /// The sandbox has restarted, and may have lost the writes that it had not flushed.
     has_sandbox_restarted: bool,
     /// The candidates for the bases that were provisional at that restart, the latest first.
     pub(super) unverified: BTreeMap<TreePath, Vec<Base>>,
@@ -104,7 +104,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// Records what an unfinished round has achieved. Its intents stay open.
+    /// Records the changes that an unfinished round has completed. Its intents stay open.
     pub(crate) fn abandon_round(&mut self) -> Result<(), SyncError> {
         self.commit()?;
         self.history.write();
@@ -118,8 +118,9 @@ impl Ledger {
 
     /// Writes all changes, and the fields of `last`.
     fn write(&mut self, last: v1::SyncJournalRecord) -> Result<(), SyncError> {
-        // The candidates for the bases exist only in memory. Without this record, the next process
-        // notices the restart again and finds the same ones.
+        // While a restart of the sandbox is being verified, the withdrawn bases exist only in memory. A
+        // record would make their removal permanent. If nothing is written and this process dies, the
+        // next one notices the restart again, and finds the same candidates.
         if self.doubts.has_sandbox_restarted {
             return Ok(());
         }
@@ -128,13 +129,13 @@ impl Ledger {
             return self.append(last);
         }
 
-        // The journal comes first, because it explains the marks. A mark that a kill had left alone
-        // would put a good base in doubt, and a deleted file could come back.
+        // Write the journal before the marks in the state file. After a kill between the two, a mark
+        // without its journal record would put a good base in doubt, and a deleted file could come back.
         self.append(last.clone())?;
         let is_marked = self.store.mark_doubtful(&mut self.state, &self.doubts.unmarked)?;
         self.doubts.unmarked.clear();
 
-        // The state file was replaced instead, which has outdated the journal.
+        // If the state file had to be replaced, the journal no longer continues it, and starts again.
         if !is_marked {
             self.journal.restart(self.state.saved.digest);
             self.append(last)?;
@@ -163,7 +164,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Has the state file mark a saved base as doubtful, once, before its path changes.
+    /// Schedules a saved base to be marked as doubtful in the state file, before its path changes. Each
+    /// base is marked only once between two saves.
     pub(crate) fn warn_older_clients(&mut self, path: &TreePath) {
         let Some(base) = self.state.bases.saved_value(path) else { return };
         if self.state.saved.doubtful.insert(path.clone()) {
@@ -293,8 +295,8 @@ impl Doubts {
             self.intents.insert(path, replaced);
         }
         self.downloads.extend(versions(record.downloads)?);
-        let sent = versions(record.uploads)?;
-        journal.with_uploads(|uploads| uploads.extend(sent));
+        let sent_versions = versions(record.uploads)?;
+        journal.with_uploads(|uploads| uploads.extend(sent_versions));
 
         self.is_round_open = !record.ends_round;
         if record.ends_round {

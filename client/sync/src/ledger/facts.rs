@@ -105,7 +105,8 @@ impl Note {
     /// Decodes a note. A gap that a later release has added counts as unknown.
     pub(super) fn from_wire(message: v1::SyncNote) -> Option<(TreePath, Self)> {
         let known = GAPS.iter().find(|(_, encoded)| *encoded == message.gap());
-        let gap = if message.gap == 0 { None } else { Some(known.map_or(Gap::Unknown, |it| it.0)) };
+        let gap =
+            if message.gap == 0 { None } else { Some(known.map_or(Gap::Unknown, |(gap, _)| *gap)) };
         let origin = if message.is_created_by_sandbox { Origin::Sandbox } else { Origin::User };
         let (path, local) = Entry::from_wire(message.local?).ok()?;
         Some((path, Self { origin, gap, local }))

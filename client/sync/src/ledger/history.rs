@@ -88,6 +88,7 @@ impl History {
         } else if length == 0 {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
         }
+
         let mut file = File::options().create(true).append(true).mode(0o600).open(newer)?;
         // A write to a full disk may have ended within a digest.
         let length = file.metadata()?.len();

@@ -43,7 +43,7 @@ struct Writer {
 
 /// The records that an earlier process has left.
 #[derive(Debug, Default)]
-pub(super) struct LeftOver {
+pub(super) struct PreviousRecords {
     pub(super) records: Vec<v1::SyncJournalRecord>,
     /// They were written since this machine last booted.
     pub(super) is_of_this_boot: bool,
@@ -51,7 +51,7 @@ pub(super) struct LeftOver {
 
 impl Journal {
     /// Opens the journal that continues the state file with this digest.
-    pub(super) fn open(directory: &Path, state_digest: Digest) -> (Self, LeftOver) {
+    pub(super) fn open(directory: &Path, state_digest: Digest) -> (Self, PreviousRecords) {
         let content = fs::read(directory.join(FILE)).unwrap_or_default();
         let (mut records, bytes) = decode(&content);
         if records.first().is_some_and(|first| first.state_digest != state_digest) {
@@ -66,10 +66,10 @@ impl Journal {
             state_digest,
             uploads: Versions::new(),
         };
-        (Self(Arc::new(Mutex::new(writer))), LeftOver { records, is_of_this_boot })
+        (Self(Arc::new(Mutex::new(writer))), PreviousRecords { records, is_of_this_boot })
     }
 
-    /// Empties the journal, after the state file has got this digest.
+    /// Empties the journal after a save, which gave the state file this digest.
     pub(super) fn restart(&self, state_digest: Digest) {
         let mut writer = self.0.lock();
         if writer.bytes > 0 {
@@ -85,8 +85,8 @@ impl Journal {
     pub(super) fn append(&self, record: &[u8]) -> Result<(), SyncError> {
         let mut writer = self.0.lock();
         let directory = writer.directory.clone();
-        let written = crashes::write(&directory, || writer.append(record));
-        written.map_err(|error| {
+        let result = crashes::write(&directory, || writer.append(record));
+        result.map_err(|error| {
             writer.file = None;
             SyncError::local(format!("save `{}`", directory.join(FILE).display()))(error)
         })

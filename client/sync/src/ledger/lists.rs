@@ -31,11 +31,14 @@ pub(super) struct Lists {
     directory: PathBuf,
     /// The dependency directories that have been uploaded. They stay upload-only.
     uploaded: Dependencies,
-    /// Half of a replacement would look like an installation in the sandbox, so it is recorded.
+    /// The dependency directories that are being replaced. Without this record, an interrupted
+    /// replacement would look like an installation by the sandbox.
     replacing: Dependencies,
-    /// The deletion stays held until it is accepted or undone, whatever else happens in the folder.
+    /// The paths of a held mass deletion. It stays held until it is accepted or undone, whatever else
+    /// happens in the folder.
     held_deletions: BTreeSet<TreePath>,
-    /// Once the objects are gone, no later round could tell that an index may refer to them.
+    /// The git directories that have lost objects. Once those are gone, no later round could tell that
+    /// an index may refer to them.
     pruned: BTreeSet<TreePath>,
 }
 
@@ -106,10 +109,10 @@ impl Lists {
         let file = self.directory.join(name);
         let bytes: Vec<u8> = paths.flat_map(|path| [path.as_bytes(), b"\0"].concat()).collect();
 
-        let written = crashes::write(&self.directory, || {
+        let result = crashes::write(&self.directory, || {
             if bytes.is_empty() { fs::remove_file(&file) } else { write_private(&file, &bytes) }
         });
-        match written {
+        match result {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(SyncError::local(format!("save `{}`", file.display()))(error))
             }

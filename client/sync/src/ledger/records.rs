@@ -51,7 +51,7 @@ pub(super) fn first(bytes: &[u8]) -> Option<Record<'_>> {
     let (length, rest) = bytes.split_first_chunk()?;
     let (checksum, rest) = rest.split_at_checked(blake3::OUT_LEN)?;
     let body = rest.get(..usize::try_from(u64::from_le_bytes(*length)).ok()?)?;
-    (blake3::hash(body).as_bytes() == checksum).then_some(Record { body, checksum })
+    if blake3::hash(body).as_bytes() == checksum { Some(Record { body, checksum }) } else { None }
 }
 
 /// Encodes a path's base, or its absence.
@@ -67,7 +67,8 @@ pub(super) fn base_to_wire(path: &TreePath, base: Option<&Base>) -> v1::SyncBase
 pub(super) fn base_from_wire(message: v1::SyncBase) -> Option<(TreePath, Option<Base>)> {
     let (path, laptop) = Entry::from_wire(message.laptop?).ok()?;
     let (_, guest) = Entry::from_wire(message.guest?).ok()?;
-    Some((path, laptop.zip(guest).map(|(laptop, guest)| Base::new(laptop, guest))))
+    let (Some(laptop), Some(guest)) = (laptop, guest) else { return Some((path, None)) };
+    Some((path, Some(Base::new(laptop, guest))))
 }
 
 /// Decodes saved paths; `None` if one is invalid.

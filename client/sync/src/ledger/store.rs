@@ -1,4 +1,4 @@
-//! The state file, which has what was known when both disks were last flushed.
+//! The state file, which has the state as of the last flush of both disks.
 //!
 //! It is readable only by its owner, and consists of a snapshot in several records, followed by a
 //! log of changes. When the log reaches half the snapshot's size, the file is replaced atomically.
@@ -33,7 +33,7 @@ pub(super) const FILE: &str = "state";
 /// The file that a session locks, in the state directory.
 pub(super) const LOCK_FILE: &str = "lock";
 
-/// Maximum wait for the lock held by another `tow`.
+/// Maximum wait for another `tow` to release the lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Interval between attempts to take the lock.
@@ -78,10 +78,10 @@ impl Store {
             return Ok(());
         }
 
-        let written = self.write_changes(state, intents).map_err(self.failure())?;
+        let bytes_written = self.write_changes(state, intents).map_err(self.failure())?;
         state.saved.doubtful = intents.keys().cloned().collect();
         state.note_saved();
-        release_memory(written);
+        release_memory(bytes_written);
         Ok(())
     }
 
@@ -129,7 +129,8 @@ impl Store {
             }
         }
 
-        // The next save writes everything, including the tree that the index refers to.
+        // The emptied file has neither the sandbox's tree nor, therefore, its index. The next save
+        // writes everything again.
         let mut head = Head { index: None, ..state.saved.head.clone() };
         head.facts.has_unknown_past = true;
         state.saved = self.replace([head.to_wire()]).map_err(self.failure())?;
@@ -200,6 +201,7 @@ pub(super) fn lock_directory(directory: &Path, waiting: impl FnOnce()) -> Result
         .mode(0o700)
         .create(directory)
         .map_err(SyncError::local(format!("create `{shown}`")))?;
+
     let lock = File::options()
         .create(true)
         .append(true)
@@ -240,7 +242,7 @@ fn snapshot(state: &State, intents: &Intents) -> impl Iterator<Item = v1::SyncSt
             bases: bases.by_ref().take(PART).collect(),
             ..v1::SyncState::default()
         };
-        has_paths(&part).then_some(part)
+        if has_paths(&part) { Some(part) } else { None }
     });
 
     let notes = state.notes.iter().map(|(path, note)| Note::to_wire(path, Some(note)));
@@ -283,6 +285,8 @@ pub(super) fn decode(bytes: &[u8], intents: &mut Intents) -> Option<State> {
         } else {
             state.saved.add(record.checksum, record.bytes());
         }
+
+        // The snapshot ends with the first record that has the head.
         let is_part_of_snapshot = message.incarnation.is_empty() && has_paths(&message);
         if state.saved.snapshot_bytes == 0 && !is_part_of_snapshot {
             state.saved.snapshot_bytes = state.saved.bytes;

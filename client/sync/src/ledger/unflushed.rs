@@ -1,7 +1,7 @@
 //! Provisional changes of a session that ended while its sandbox was away, and so could not be saved.
 //!
 //! Unlike the journal, this file is flushed, and older clients read it too. Its changes are loaded as
-//! provisional ones. It holds the BLAKE3 of the state file that it continues, and one record of that
+//! provisional ones. It contains the BLAKE3 of the state file that it continues, and one record of that
 //! file's format.
 
 use std::fs;

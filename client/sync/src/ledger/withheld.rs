@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use prost::Message as _;
@@ -25,7 +25,7 @@ use super::store::lock_directory;
 use crate::error::SyncError;
 
 pub(super) const RECORD_FILE: &str = "kept";
-/// The lock file that engines hold in shared mode while they change rules.
+/// The file that engines lock in shared mode while they change rules.
 const LOCK_FILE: &str = "changing";
 
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -38,7 +38,7 @@ struct Record {
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 struct ChangedRules {
     /// The result of [`content_hash`] after the change; `None` until it has been read.
-    left: Option<Vec<u8>>,
+    hash_after_change: Option<Vec<u8>>,
     /// The paths in the file's scope that were ignored before.
     ignored: BTreeSet<TreePath>,
 }
@@ -55,13 +55,13 @@ pub(crate) struct Withheld {
     earlier: Arc<Record>,
 }
 
-/// A lock during which no rule change is attributed to the user.
+/// While this lock exists, no engine attributes a change of the rules to the user.
 #[derive(Debug)]
 pub(crate) struct RuleChangeLock(File);
 
 impl Drop for RuleChangeLock {
     fn drop(&mut self) {
-        // Unlock explicitly: a child process being spawned also holds the descriptor.
+        // Unlock explicitly, because a child process that is being spawned shares the descriptor.
         drop(self.0.unlock());
     }
 }
@@ -78,8 +78,8 @@ impl Withheld {
 
     /// Returns whether a path was ignored until a sandbox changed the rules.
     pub(crate) fn was_ignored(&self, path: &TreePath) -> bool {
-        let mut all = self.records().flat_map(|record| record.by_rules.values());
-        all.any(|changed| changed.ignored.contains(path))
+        let mut changed_rules = self.records().flat_map(|record| record.by_rules.values());
+        changed_rules.any(|changed| changed.ignored.contains(path))
     }
 
     /// Returns whether a path was local-only when a sandbox committed.
@@ -106,9 +106,9 @@ impl Withheld {
         list: impl FnOnce() -> T,
     ) -> Result<T, SyncError> {
         self.before_scan(root)?;
-        let listed = list();
+        let result = list();
         self.after_scan()?;
-        Ok(listed)
+        Ok(result)
     }
 
     /// Records that a sandbox is about to change these rule files, under which `ignored` was
@@ -119,19 +119,20 @@ impl Withheld {
         ignored: impl IntoIterator<Item = TreePath>,
     ) -> Result<RuleChangeLock, SyncError> {
         let ignored: BTreeMap<TreePath, ()> = ignored.into_iter().map(|path| (path, ())).collect();
-        self.edit(|record, changing| {
-            changing.0.try_lock_shared()?;
+        self.edit(|record, lock| {
+            lock.0.try_lock_shared()?;
             for file in files {
-                let scope = file.parent().filter(|_| file.name() == b".gitignore");
+                // A nested `.gitignore` affects only its directory. Other rule files affect all paths.
+                let scope = if file.name() == b".gitignore" { file.parent() } else { None };
                 let changed = record.by_rules.entry(file.clone()).or_default();
-                changed.left = None;
+                changed.hash_after_change = None;
                 match scope {
                     Some(scope) => changed.ignored.extend(below(&ignored, &scope).cloned()),
                     None => changed.ignored.extend(ignored.keys().cloned()),
                 }
             }
             record.by_rules.retain(|_, changed| !changed.ignored.is_empty());
-            Ok(changing)
+            Ok(lock)
         })
     }
 
@@ -139,16 +140,21 @@ impl Withheld {
     /// has edited since.
     pub(crate) fn refresh_rules(&mut self, root: &Root) -> Result<(), SyncError> {
         self.read()?;
-        let mut all = self.record.by_rules.iter();
-        if all.all(|(file, changed)| changed.left == content_hash(root, file)) {
+        let mut changed_rules = self.record.by_rules.iter();
+        if changed_rules
+            .all(|(file, changed)| changed.hash_after_change == content_hash(root, file))
+        {
             return Ok(());
         }
-        self.edit(|record, changing| {
+
+        self.edit(|record, lock| {
             // If another engine is changing rules, the last one to finish does this.
-            if changing.0.try_lock().is_ok() {
+            if lock.0.try_lock().is_ok() {
                 record.by_rules.retain(|file, changed| {
-                    content_hash(root, file)
-                        .is_none_or(|now| *changed.left.get_or_insert(now.clone()) == now)
+                    // The first hash that can be read is the sandbox's. Any other is the user's edit.
+                    content_hash(root, file).is_none_or(|hash| {
+                        *changed.hash_after_change.get_or_insert(hash.clone()) == hash
+                    })
                 });
             }
             Ok(())
@@ -175,53 +181,64 @@ impl Withheld {
         &mut self,
         edit: impl FnOnce(&mut Record, RuleChangeLock) -> io::Result<T>,
     ) -> Result<T, SyncError> {
-        let _lock = lock_directory(&self.directory, || {})?;
+        let _directory_lock = lock_directory(&self.directory, || {})?;
         self.read()?;
+
         let path = self.directory.join(RECORD_FILE);
-        let failed = || SyncError::local(format!("save `{}`", path.display()));
+        let action = format!("save `{}`", path.display());
         let mut options = File::options();
-        let changing = options.create(true).read(true).append(true);
-        let changing = changing.open(self.directory.join(LOCK_FILE)).map_err(failed())?;
+        options.create(true).read(true).append(true);
+        let lock_file =
+            options.open(self.directory.join(LOCK_FILE)).map_err(SyncError::local(&action))?;
+
         let mut record = Record::clone(&self.record);
-        let done = edit(&mut record, RuleChangeLock(changing)).map_err(failed())?;
+        let result =
+            edit(&mut record, RuleChangeLock(lock_file)).map_err(SyncError::local(&action))?;
         if record != *self.record {
-            write_private(&path, &record.to_wire().encode_to_vec()).map_err(failed())?;
+            write_private(&path, &record.to_wire().encode_to_vec())
+                .map_err(SyncError::local(&action))?;
             self.read()?;
         }
-        Ok(done)
+        Ok(result)
     }
 
     /// Reloads the record. An unreadable record is an error, because secrets could be uploaded
     /// without it.
     fn read(&mut self) -> Result<(), SyncError> {
         let path = self.directory.join(RECORD_FILE);
-        let mut read = || {
-            let inode = match fs::metadata(&path) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-                found => Some(found?.ino()),
-            };
-            let known = self.file.as_ref().map(File::metadata).transpose()?;
-            if inode == known.map(|known| known.ino()) {
-                return Ok(());
-            }
-            let mut file = inode.map(|_| File::open(&path)).transpose()?;
-            let mut bytes = Vec::new();
-            if let Some(file) = &mut file {
-                file.read_to_end(&mut bytes)?;
-            }
-            let damaged = "the file is corrupt; review .gitignore, then remove the file";
-            let record = Record::decode(&bytes).ok_or_else(|| io::Error::other(damaged))?;
-            (self.record, self.file) = (Arc::new(record), file);
-            Ok(())
+        self.read_if_replaced(&path)
+            .map_err(|error| SyncError::local(format!("read `{}`", path.display()))(error))
+    }
+
+    fn read_if_replaced(&mut self, path: &Path) -> io::Result<()> {
+        // Each write replaces the file, so the same inode means the same record.
+        let inode = match fs::metadata(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            metadata => Some(metadata?.ino()),
         };
-        read().map_err(|error| SyncError::local(format!("read `{}`", path.display()))(error))
+        let open_file = self.file.as_ref().map(File::metadata).transpose()?;
+        if inode == open_file.map(|metadata| metadata.ino()) {
+            return Ok(());
+        }
+
+        let mut file = if inode.is_some() { Some(File::open(path)?) } else { None };
+        let mut bytes = Vec::new();
+        if let Some(file) = &mut file {
+            file.read_to_end(&mut bytes)?;
+        }
+
+        let damaged = "the file is corrupt; review .gitignore, then remove the file";
+        let record = Record::decode(&bytes).ok_or_else(|| io::Error::other(damaged))?;
+        self.record = Arc::new(record);
+        self.file = file;
+        Ok(())
     }
 }
 
 /// Returns a file's content hash, empty if there is no file; `None` if it cannot be read now.
 fn content_hash(root: &Root, file: &TreePath) -> Option<Vec<u8>> {
     match root.stat(file).ok()? {
-        Some(found) if found.kind == Kind::File => Some(content_of(root, file).ok()??.to_wire()),
+        Some(entry) if entry.kind == Kind::File => Some(content_of(root, file).ok()??.to_wire()),
         _ => Some(Vec::new()),
     }
 }
@@ -230,7 +247,7 @@ impl Record {
     fn to_wire(&self) -> v1::SyncKept {
         let rules = self.by_rules.iter().map(|(file, changed)| v1::SyncRules {
             path: file.to_wire(),
-            left: changed.left.clone(),
+            left: changed.hash_after_change.clone(),
             ignored: changed.ignored.iter().map(wire::path).collect(),
         });
         let committed = self.committed.iter().map(wire::path).collect();
@@ -240,7 +257,8 @@ impl Record {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let message = v1::SyncKept::decode(bytes).ok()?;
         let by_rules = message.rules.into_iter().map(|rules| {
-            let changed = ChangedRules { left: rules.left, ignored: paths(&rules.ignored)? };
+            let changed =
+                ChangedRules { hash_after_change: rules.left, ignored: paths(&rules.ignored)? };
             Some((TreePath::from_components(&rules.path).ok()?, changed))
         });
         Some(Self {

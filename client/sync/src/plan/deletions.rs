@@ -29,7 +29,8 @@ pub(crate) struct DeletionGuard<'a> {
 impl DeletionGuard<'_> {
     /// Returns whether a synced file is the user's work, of which its deletion would leave no copy.
     pub(crate) fn protects(&self, path: &TreePath) -> bool {
-        let is_file = self.listings.bases.get(path).is_some_and(|it| it.kind() != Kind::Directory);
+        let is_file =
+            self.listings.bases.get(path).is_some_and(|base| base.kind() != Kind::Directory);
         is_file
             && self.listings.origin(path) == Origin::User
             && !self.moved.contains(path)
@@ -46,9 +47,9 @@ impl DeletionGuard<'_> {
     /// Returns whether a plan's deletions exceed the limit during a command.
     pub(crate) fn is_bulk(&self, steps: &Steps) -> bool {
         let removals = steps.iter().filter(|(_, step)| **step == Step::RemoveLaptop);
-        let earlier = self.counts.files_removed;
-        let removed = earlier + removals.filter(|(path, _)| self.protects(path)).count();
-        removed > REMOVED_MAX && removed * 10 > self.files() + earlier
+        let removed_earlier = self.counts.files_removed;
+        let removed = removed_earlier + removals.filter(|(path, _)| self.protects(path)).count();
+        removed > REMOVED_MAX && removed * 10 > self.files() + removed_earlier
     }
 
     /// Returns whether git has a copy of a file that the sandbox deleted: it was in the previous

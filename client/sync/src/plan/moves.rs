@@ -35,16 +35,16 @@ pub(crate) struct Rename {
 
 impl MovedFiles {
     pub(crate) fn find(listings: Listings<'_>, unsettled: &BTreeSet<TreePath>) -> Self {
-        let mut gone = gone_files(Side::Guest, listings, unsettled);
-        gone.retain(|_, path| listings.origin(path) == Origin::User);
+        let mut old_paths = gone_files(Side::Guest, listings, unsettled);
+        old_paths.retain(|_, path| listings.origin(path) == Origin::User);
         let mut moved = Self::default();
-        if gone.is_empty() {
+        if old_paths.is_empty() {
             return moved;
         }
 
         // Deletions are deferred, so an earlier round may already have downloaded the new path.
         for (path, entry) in listings.guest {
-            if let Some(old_path) = identity(entry).and_then(|identity| gone.get(&identity)) {
+            if let Some(old_path) = identity(entry).and_then(|identity| old_paths.get(&identity)) {
                 moved.old_paths.insert((*old_path).clone());
                 moved.new_paths.insert(path.clone());
             }
@@ -73,14 +73,18 @@ pub(crate) fn renamed_directories(
     }
 
     let mut renames = Vec::new();
-    for ((from, to), moved) in count_moved_files(side, listings, unsettled, &new_directories) {
-        let has_same_inode =
-            listings.synced(side, &from).zip(tree.get(&to)).is_some_and(|(then, now)| {
-                then.kind == Kind::Directory && then.stamp.inode == now.stamp.inode
-            });
-        // A directory's base keeps its first inode, also if the directory is deleted and made again.
+    for ((from, to), moved_files) in count_moved_files(side, listings, unsettled, &new_directories)
+    {
+        let has_same_inode = match (listings.synced(side, &from), tree.get(&to)) {
+            (Some(synced), Some(current)) => {
+                synced.kind == Kind::Directory && synced.stamp.inode == current.stamp.inode
+            }
+            _ => false,
+        };
+        // The inode is not always enough. A directory's base keeps its first inode, even if the
+        // directory was later deleted and created again.
         let has_moved_most =
-            !is_directory(tree.get(&from)) && moved * 2 > count_synced_files(listings, &from);
+            !is_directory(tree.get(&from)) && moved_files * 2 > count_synced_files(listings, &from);
         if has_same_inode || has_moved_most {
             renames.push(Rename { from, to, is_uncertain: false });
         }
@@ -97,11 +101,13 @@ fn count_moved_files(
     unsettled: &BTreeSet<TreePath>,
     new_directories: &BTreeSet<&TreePath>,
 ) -> BTreeMap<(TreePath, TreePath), usize> {
-    let gone = gone_files(side, listings, unsettled);
+    let old_paths = gone_files(side, listings, unsettled);
     let mut counts = BTreeMap::new();
     for path in unsettled {
         let identity = listings.of(side).get(path).and_then(identity);
-        let Some(old_path) = identity.and_then(|identity| gone.get(&identity)) else { continue };
+        let Some(old_path) = identity.and_then(|identity| old_paths.get(&identity)) else {
+            continue;
+        };
 
         let mut from = (*old_path).clone();
         let mut to = path.clone();
@@ -149,18 +155,18 @@ fn renames_without_files(
 /// Drops the renames that follow from that of a parent, and those of a directory into itself.
 fn outermost_only(mut renames: Vec<Rename>) -> Vec<Rename> {
     renames.sort();
-    let mut kept: Vec<Rename> = Vec::new();
+    let mut outermost: Vec<Rename> = Vec::new();
     for rename in renames {
-        let is_implied = kept.iter().any(|outer| {
+        let is_implied = outermost.iter().any(|outer| {
             !outer.is_uncertain
                 && rename.from.renamed(&outer.from, &outer.to).as_ref() == Some(&rename.to)
         });
         if !is_implied && !rename.to.is_below(&rename.from) {
-            kept.push(rename);
+            outermost.push(rename);
         }
     }
-    kept.reverse();
-    kept
+    outermost.reverse();
+    outermost
 }
 
 /// Returns the synced files that a side no longer has at their paths.
@@ -169,13 +175,13 @@ fn gone_files<'a>(
     listings: Listings<'_>,
     unsettled: &'a BTreeSet<TreePath>,
 ) -> BTreeMap<Identity, &'a TreePath> {
-    let mut gone = BTreeMap::new();
+    let mut old_paths = BTreeMap::new();
     for path in unsettled.iter().filter(|path| !listings.of(side).contains_key(*path)) {
         if let Some(identity) = listings.synced(side, path).as_ref().and_then(identity) {
-            gone.insert(identity, path);
+            old_paths.insert(identity, path);
         }
     }
-    gone
+    old_paths
 }
 
 fn count_synced_files(listings: Listings<'_>, directory: &TreePath) -> usize {
@@ -185,11 +191,11 @@ fn count_synced_files(listings: Listings<'_>, directory: &TreePath) -> usize {
 
 fn identity(entry: &Entry) -> Option<Identity> {
     let stamp = entry.stamp;
-    (entry.kind == Kind::File && stamp.inode != 0).then_some((
-        stamp.inode,
-        stamp.size,
-        stamp.mtime_ns,
-    ))
+    if entry.kind == Kind::File && stamp.inode != 0 {
+        Some((stamp.inode, stamp.size, stamp.mtime_ns))
+    } else {
+        None
+    }
 }
 
 fn is_directory(entry: Option<&Entry>) -> bool {

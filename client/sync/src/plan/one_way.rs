@@ -42,13 +42,13 @@ impl OneWay {
         &mut self,
         dirty_paths: &mut BTreeSet<TreePath>,
         steps: &BTreeMap<TreePath, Step>,
-        ways: &DirectionRules,
+        path_rules: &DirectionRules,
     ) {
         for (path, step) in steps {
             match step {
                 Step::Held(Held::OneWay(_)) => self.0.extend(dirty_paths.take(path)),
                 // A file touched at its destination keeps a different time indefinitely.
-                Step::Adopt if ways.of(path, false).is_some() => {
+                Step::Adopt if path_rules.of(path, false).is_some() => {
                     dirty_paths.remove(path);
                 }
                 _ => {}
@@ -62,9 +62,15 @@ impl OneWay {
     }
 
     /// Explains why one of the paths differs, given its direction.
-    pub(crate) fn why(&self, path: &TreePath, way: Option<SyncDirection>) -> Option<&'static str> {
-        let way = way.filter(|_| self.0.contains(path))?;
-        Some(match way {
+    pub(crate) fn why(
+        &self,
+        path: &TreePath,
+        direction: Option<SyncDirection>,
+    ) -> Option<&'static str> {
+        if !self.0.contains(path) {
+            return None;
+        }
+        Some(match direction? {
             SyncDirection::Up => "upload-only: changes in the sandbox are not downloaded",
             SyncDirection::Down => "download-only: local changes are not uploaded",
         })

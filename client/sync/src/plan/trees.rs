@@ -70,29 +70,33 @@ impl Trees {
         excluded: &BTreeSet<TreePath>,
     ) -> Self {
         let Listings { bases, laptop, guest, features, .. } = listings;
-        let is_directory = |path: &TreePath| {
+        let paths = region(unsettled, bases, laptop, guest, |path: &TreePath| {
             let kinds =
                 [laptop.get(path), guest.get(path)].map(|entry| entry.map(|entry| entry.kind));
             kinds == [Some(Kind::Directory); 2]
-        };
+        });
+
         let mut trees = Self::default();
-        for path in region(unsettled, bases, laptop, guest, is_directory) {
+        for path in paths {
             if excluded.contains(&path) {
                 continue;
             }
             let base = bases.get(&path);
             let local = laptop.get(&path);
             let remote = guest.get(&path);
+
             if let Some(base) = base.map(Base::laptop) {
                 let content = base.content().map_or(Content::Base, Content::Known);
                 trees.bases.insert(path.clone(), node(&base, content));
             }
-            // The user's removal of a kept directory still stands, and is applied once it is empty.
+            // The user has removed this directory, and the sandbox has kept it for its ignored files.
+            // With a base, it counts as a local deletion again, which succeeds once it is empty.
             if let Some(remote) = remote
                 && listings.is_kept_directory(&path)
             {
                 trees.bases.insert(path.clone(), node(remote, Content::Base));
             }
+
             if let Some(local) = local {
                 let content = content(local, base.map(Base::laptop).as_ref());
                 trees.laptop.insert(path.clone(), node(local, content));
@@ -102,6 +106,7 @@ impl Trees {
                 trees.guest.insert(path, node(remote, content));
             }
         }
+
         if !features.has_modes {
             trees.take_modes_from_guest();
         }
@@ -109,26 +114,28 @@ impl Trees {
     }
 
     /// Removes the paths that the policy hides, so that neither side's copy changes.
-    pub(crate) fn remove_hidden(&mut self, ways: &DirectionRules) {
-        if ways.restrictions().is_empty() {
+    pub(crate) fn remove_hidden(&mut self, path_rules: &DirectionRules) {
+        if path_rules.restrictions().is_empty() {
             return;
         }
         for tree in [&mut self.bases, &mut self.laptop, &mut self.guest] {
-            tree.retain(|path, _| !ways.hides(path));
+            tree.retain(|path, _| !path_rules.hides(path));
         }
     }
 
     /// Makes the sandbox's modes stand in for those that the laptop cannot store.
     fn take_modes_from_guest(&mut self) {
-        let copy_modes = |from: &Nodes, to: &mut Nodes| {
-            for (path, node) in to {
-                let other = from.get(path).filter(|other| other.kind() == node.kind());
-                node.mode = other.map_or(node.mode, |other| other.mode);
-            }
-        };
         copy_modes(&self.guest, &mut self.bases);
         copy_modes(&self.bases, &mut self.laptop);
         copy_modes(&self.guest, &mut self.laptop);
+    }
+}
+
+/// Gives each node of `to` the mode of the node of the same path and kind in `from`, if there is one.
+fn copy_modes(from: &Nodes, to: &mut Nodes) {
+    for (path, node) in to {
+        let other = from.get(path).filter(|other| other.kind() == node.kind());
+        node.mode = other.map_or(node.mode, |other| other.mode);
     }
 }
 
@@ -139,27 +146,29 @@ pub(crate) fn unsettled(
     listings: Listings<'_>,
 ) -> BTreeSet<TreePath> {
     let Listings { bases, laptop, guest, features, .. } = listings;
-    let settled = |base: Option<&Base>, local: Option<&Entry>, remote: Option<&Entry>| {
-        base.zip(local)
-            .zip(remote)
-            .is_some_and(|((base, local), remote)| is_settled(base, local, remote, features))
-    };
     if let Some(mut paths) = dirty_paths {
-        let seen = |path: &TreePath| {
-            bases.contains_key(path) || laptop.contains_key(path) || guest.contains_key(path)
-        };
         paths.retain(|path| {
-            seen(path) && !settled(bases.get(path), laptop.get(path), guest.get(path))
+            let is_known =
+                bases.contains_key(path) || laptop.contains_key(path) || guest.contains_key(path);
+            is_known && !is_settled(bases.get(path), laptop.get(path), guest.get(path), features)
         });
         return paths;
     }
+
     zip_trees(bases, laptop, guest)
-        .filter(|(_, base, local, remote)| !settled(*base, *local, *remote))
+        .filter(|(_, base, local, remote)| !is_settled(*base, *local, *remote, features))
         .map(|(path, ..)| path.clone())
         .collect()
 }
 
-fn is_settled(base: &Base, local: &Entry, remote: &Entry, features: Features) -> bool {
+/// Returns whether both sides still have the base's version of a path, and agree on its metadata.
+fn is_settled(
+    base: Option<&Base>,
+    local: Option<&Entry>,
+    remote: Option<&Entry>,
+    features: Features,
+) -> bool {
+    let (Some(base), Some(local), Some(remote)) = (base, local, remote) else { return false };
     local.is_version(&base.laptop())
         && remote.is_version(&base.guest())
         && local.kind == remote.kind

@@ -73,6 +73,7 @@ fn copy_path_within(
     // Git and other tools act on such a path even below another directory, so it loses its
     // separators.
     let layout = if is_interpreted { Layout::Flat } else { Layout::Nested };
+
     let copy = escaped(path, &suffix, layout, max)?;
     if copy.parent().is_some_and(|directory| root.collision(&directory).is_some()) {
         return escaped(path, &suffix, Layout::Flat, max);
@@ -97,6 +98,8 @@ fn escaped(path: &TreePath, suffix: &str, layout: Layout, max: usize) -> io::Res
             byte => full.push(*byte),
         }
     }
+
+    // Shorten the last component so that the suffix fits.
     let start = full.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
     let end = full.len().min(start + max - suffix.len());
     // Some file systems refuse a name that ends inside a character.
@@ -115,26 +118,27 @@ impl ConflictCopy {
             None => (text, false),
         };
         let number = number.parse().ok()?;
-        let shown = kept.strip_prefix(CONFLICTS).ok()?.with_extension("");
-        Some(Self { path: plain(&shown), number, is_link, kept })
+        let escaped = kept.strip_prefix(CONFLICTS).ok()?.with_extension("");
+        Some(Self { path: unescape(&escaped), number, is_link, kept })
     }
 }
 
-fn plain(shown: &Path) -> PathBuf {
-    let mut plain = Vec::new();
-    let mut rest = shown.as_os_str().as_encoded_bytes();
-    while let Some((first, behind)) = rest.split_first() {
+/// Reverses the escaping of a path.
+fn unescape(escaped: &Path) -> PathBuf {
+    let mut bytes = Vec::new();
+    let mut rest = escaped.as_os_str().as_encoded_bytes();
+    while let Some((first, after)) = rest.split_first() {
         // A file system may list the name in lower case.
         let slash = rest.strip_prefix(b"%2F").or_else(|| rest.strip_prefix(b"%2f"));
-        let (byte, behind) = match (slash, rest.strip_prefix(b"%25")) {
-            (Some(behind), _) => (b'/', behind),
-            (_, Some(behind)) => (b'%', behind),
-            _ => (*first, behind),
+        let (byte, after) = match (slash, rest.strip_prefix(b"%25")) {
+            (Some(after), _) => (b'/', after),
+            (_, Some(after)) => (b'%', after),
+            _ => (*first, after),
         };
-        plain.push(byte);
-        rest = behind;
+        bytes.push(byte);
+        rest = after;
     }
-    OsString::from_vec(plain).into()
+    OsString::from_vec(bytes).into()
 }
 
 #[cfg(test)]

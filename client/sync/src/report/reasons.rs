@@ -70,8 +70,8 @@ impl Reason<'_> {
 }
 
 /// Describes a conflict and the location of its conflict copy.
-pub fn conflict_reason(kept: &Path) -> String {
-    format!("changed on both sides; this machine's stays, the sandbox's is in {}", kept.display())
+pub fn conflict_reason(copy: &Path) -> String {
+    format!("changed on both sides; this machine's stays, the sandbox's is in {}", copy.display())
 }
 
 /// Returns the display name of a side.

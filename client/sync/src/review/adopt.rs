@@ -1,7 +1,8 @@
 //! Reconstructs the base of a fork that was made without one, as over HTTP or with the SDK.
 //!
 //! The source's sync state may be newer than the fork. Used as it is, it would turn each later edit of
-//! the folder into a change of the fork that undoes it. Change times tell what each side had at the fork.
+//! the folder into a change of the fork that undoes it. Change times tell what each side had at the
+//! fork.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -30,11 +31,10 @@ enum Origin {
 }
 
 fn origin(synced: Option<&Entry>, in_fork: Option<&Entry>, forked_ns: i64) -> Origin {
-    let is_older = |entry: &Entry| entry.stamp.ctime_ns < forked_ns;
     match (synced, in_fork) {
-        (Some(synced), _) if is_older(synced) => Origin::Source,
+        (Some(synced), _) if synced.stamp.ctime_ns < forked_ns => Origin::Source,
         (Some(synced), Some(in_fork)) if synced.stamp == in_fork.stamp => Origin::Source,
-        (_, Some(in_fork)) if is_older(in_fork) => Origin::Fork,
+        (_, Some(in_fork)) if in_fork.stamp.ctime_ns < forked_ns => Origin::Fork,
         (Some(_), Some(_)) => Origin::Unknown,
         (None, _) | (_, None) => Origin::Absent,
     }
@@ -63,6 +63,7 @@ impl Review {
             let mut synced = decode_bases(&synced);
             synced.retain(|_, base| base.kind() != Kind::Directory);
             let (listed, _) = remote.list()?;
+
             let mut files = BTreeMap::new();
             let mut unchanged = Vec::new();
             let only_listed = listed.keys().filter(|path| !synced.contains_key(*path));
@@ -80,10 +81,13 @@ impl Review {
                     Origin::Absent => {}
                 }
             }
-            // A file that the fork writes meanwhile is one of its changes.
+
+            // Hash the files that the fork has not changed. One that it writes meanwhile is one of its
+            // changes, and stays out of the base.
             let hashed = remote.find(&unchanged, Detail::Contents)?.into_iter();
             let hashed = hashed.filter(|(_, entry)| entry.stamp.ctime_ns < forked_ns);
             files.extend(hashed.map(|(path, entry)| (path, agreed(entry))));
+
             base::write(&this.target, local, files.iter(), &this.file(BASE))
         })
         .await

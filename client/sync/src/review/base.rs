@@ -64,7 +64,7 @@ pub(super) struct Base {
     pub(super) files: BTreeMap<TreePath, BaseFile>,
 }
 
-/// Returns whether a path holds one of git's branches or its stash. The base lists these to detect
+/// Returns whether a path is one of git's branches or its stash. The base lists these to detect
 /// commits.
 pub(super) fn is_branch(path: &TreePath) -> bool {
     path.as_bytes().starts_with(b".git/refs/heads/") || path.as_bytes() == b".git/refs/stash"
@@ -86,41 +86,60 @@ pub(super) fn write<'a>(
 ) -> Result<(), ReviewError> {
     let repository = Repository::of(&target.folder);
     let commit = repository.as_ref().and_then(Repository::head);
-    let committed = repository.zip(commit.as_ref()).map(|(it, commit)| it.blobs(commit));
+    let committed = match (&repository, &commit) {
+        (Some(repository), Some(commit)) => repository.blobs(commit),
+        _ => BTreeMap::new(),
+    };
+
     let files = synced.filter(|(path, base)| {
         base.guest().kind != Kind::Directory && (!local.is_out_of_scope(path) || is_branch(path))
     });
-    let write = || -> io::Result<()> {
-        let file = tempfile::Builder::new().prefix(".new-").tempfile_in(&target.state)?;
-        let mut out = BufWriter::new(file.as_file());
-        out.write_all(MAGIC)?;
-        let mut end = MAGIC.len() as u64;
-        let mut offsets = BTreeMap::new();
-        let mut manifest = Manifest { commit: commit.unwrap_or_default(), files: Vec::new() };
-        for (path, base) in files {
-            let (id, bytes) = content(local, path, base);
-            let entry = Some(base.guest().with_content(id).to_wire(path));
-            let mut stored = StoredFile { entry, git_id: String::new(), offset: 0 };
-            if let Some(bytes) = bytes {
-                stored.git_id = git_id(&bytes);
-                let blob = committed.as_ref().and_then(|it| it.get(path));
-                if is_text(&bytes) && blob.is_none_or(|(_, id)| *id != stored.git_id) {
-                    stored.offset = *offsets.entry(id).or_insert(end);
-                    if stored.offset == end {
-                        // The newline gives an empty file an offset of its own.
-                        out.write_all(&bytes).and_then(|()| out.write_all(b"\n"))?;
-                        end += bytes.len() as u64 + 1;
-                    }
+    write_file(target, local, files, commit.unwrap_or_default(), &committed, path)
+        .map_err(failed("write", path))
+}
+
+/// Writes a base to a temporary file, and moves that to `destination`. `committed` has the mode and
+/// the id of each blob in `commit`.
+fn write_file<'a>(
+    target: &Target,
+    local: &Local,
+    files: impl Iterator<Item = (&'a TreePath, &'a ledger::Base)>,
+    commit: String,
+    committed: &BTreeMap<TreePath, (String, String)>,
+    destination: &Path,
+) -> io::Result<()> {
+    let file = tempfile::Builder::new().prefix(".new-").tempfile_in(&target.state)?;
+    let mut out = BufWriter::new(file.as_file());
+    out.write_all(MAGIC)?;
+
+    // Store each text that git does not have. Equal contents share one offset.
+    let mut end = MAGIC.len() as u64;
+    let mut offsets = BTreeMap::new();
+    let mut manifest = Manifest { commit, files: Vec::new() };
+    for (path, base) in files {
+        let (id, bytes) = content(local, path, base);
+        let entry = Some(base.guest().with_content(id).to_wire(path));
+        let mut stored = StoredFile { entry, git_id: String::new(), offset: 0 };
+        if let Some(bytes) = bytes {
+            stored.git_id = git_id(&bytes);
+            let blob = committed.get(path);
+            if is_text(&bytes) && blob.is_none_or(|(_, id)| *id != stored.git_id) {
+                stored.offset = *offsets.entry(id).or_insert(end);
+                if stored.offset == end {
+                    // The newline gives an empty file an offset of its own.
+                    out.write_all(&bytes)?;
+                    out.write_all(b"\n")?;
+                    end += bytes.len() as u64 + 1;
                 }
             }
-            manifest.files.push(stored);
         }
-        out.write_all(&manifest.encode_to_vec())?;
-        out.write_all(&end.to_le_bytes())?;
-        flush_drive(out.into_inner().map_err(io::IntoInnerError::into_error)?)?;
-        file.persist(path).map(drop).map_err(|error| error.error)
-    };
-    write().map_err(failed("write", path))
+        manifest.files.push(stored);
+    }
+
+    out.write_all(&manifest.encode_to_vec())?;
+    out.write_all(&end.to_le_bytes())?;
+    flush_drive(out.into_inner().map_err(io::IntoInnerError::into_error)?)?;
+    file.persist(destination).map(drop).map_err(|error| error.error)
 }
 
 /// Returns the hash of a synced file, and its content if it is small and the folder still has it.
@@ -132,13 +151,19 @@ fn content(
     if base.guest().kind != Kind::File {
         return (None, None);
     }
+
     let bytes = read_small(&local.root, path, TEXT_BYTES_MAX).ok().flatten();
-    let now = bytes.as_deref().map(ContentId::of);
-    let id = base.laptop().content().or_else(|| {
-        let id = now.or_else(|| content_of(&local.root, path).ok().flatten());
-        id.filter(|_| local.root.is_unchanged(path, &base.laptop()))
-    });
-    (id, bytes.filter(|_| now == id))
+    let current_id = bytes.as_deref().map(ContentId::of);
+
+    // If the ledger has no hash, the local file's counts, provided that it is still the synced version.
+    let mut synced_id = base.laptop().content();
+    if synced_id.is_none() {
+        let id = current_id.or_else(|| content_of(&local.root, path).ok().flatten());
+        if id.is_some() && local.root.is_unchanged(path, &base.laptop()) {
+            synced_id = id;
+        }
+    }
+    (synced_id, if current_id == synced_id { bytes } else { None })
 }
 
 impl Base {
@@ -151,6 +176,7 @@ impl Base {
         let end = file.metadata().ok()?.len().checked_sub(8)?;
         let start = u64::from_le_bytes(read_at(&file, end, 8)?.try_into().ok()?);
         read_at(&file, 0, MAGIC.len() as u64).filter(|magic| magic == MAGIC)?;
+
         let manifest =
             Manifest::decode(&read_at(&file, start, end.checked_sub(start)?)?[..]).ok()?;
         let files = manifest.files.into_iter().map(|StoredFile { entry, git_id, offset }| {
@@ -170,13 +196,19 @@ impl Base {
         let known = paths.filter_map(|path| self.files.get_key_value(path));
         let mut versions: BTreeMap<_, _> =
             known.map(|(path, file)| (path.clone(), self.version(path, file, local))).collect();
-        let missing = versions.values().filter(|it| it.bytes.is_none() && !it.git_id.is_empty());
-        let ids: Vec<&str> = missing.map(|it| it.git_id.as_str()).collect();
-        let repository = Repository::of(&local.folder).filter(|_| !ids.is_empty());
-        let blobs = repository.map(|it| it.read(&ids)).unwrap_or_default();
-        for version in versions.values_mut().filter(|it| it.bytes.is_none()) {
-            let blob = blobs.get(&version.git_id).filter(|it| ContentId::of(it) == version.id);
-            version.bytes = blob.map(|it| it.clone().into());
+
+        // Ask git for the contents that neither this file nor the folder has.
+        let missing = versions
+            .values()
+            .filter(|version| version.bytes.is_none() && !version.git_id.is_empty());
+        let ids: Vec<&str> = missing.map(|version| version.git_id.as_str()).collect();
+        let blobs = match Repository::of(&local.folder) {
+            Some(repository) if !ids.is_empty() => repository.read(&ids),
+            _ => BTreeMap::new(),
+        };
+        for version in versions.values_mut().filter(|version| version.bytes.is_none()) {
+            let blob = blobs.get(&version.git_id).filter(|blob| ContentId::of(blob) == version.id);
+            version.bytes = blob.map(|blob| blob.clone().into());
         }
         versions
     }
@@ -186,14 +218,18 @@ impl Base {
         if mode == Mode::Symlink {
             return Version::new(mode, file.entry.target().to_vec());
         }
+
         // No content has this hash, so an unknown version equals no other.
         let id = file.entry.content().unwrap_or_else(|| unknown(path));
-        let found = match file.offset {
-            0 => local.read(path).ok().flatten().map(|it| Version { mode, ..it.version }),
-            at => read_at(&self.file, at, file.entry.stamp.size).map(|it| Version::new(mode, it)),
+        let candidate = match file.offset {
+            0 => local.read(path).ok().flatten().map(|local| Version { mode, ..local.version }),
+            at => read_at(&self.file, at, file.entry.stamp.size)
+                .map(|bytes| Version::new(mode, bytes)),
         };
-        let lacking = || Version { mode, id, git_id: file.git_id.clone(), bytes: None };
-        found.filter(|it| it.id == id).unwrap_or_else(lacking)
+        match candidate {
+            Some(version) if version.id == id => version,
+            _ => Version { mode, id, git_id: file.git_id.clone(), bytes: None },
+        }
     }
 }
 
@@ -204,7 +240,9 @@ fn unknown(path: &TreePath) -> ContentId {
 }
 
 fn read_at(file: &File, offset: u64, length: u64) -> Option<Vec<u8>> {
-    let is_inside = offset.checked_add(length)? <= file.metadata().ok()?.len();
-    let mut bytes = vec![0; usize::try_from(length).ok().filter(|_| is_inside)?];
+    if offset.checked_add(length)? > file.metadata().ok()?.len() {
+        return None;
+    }
+    let mut bytes = vec![0; usize::try_from(length).ok()?];
     file.read_exact_at(&mut bytes, offset).ok().map(|()| bytes)
 }

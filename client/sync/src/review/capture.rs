@@ -26,17 +26,22 @@ pub(super) fn capture(
     listed.retain(|path, _| {
         !is_never_synced(path) && (!local.is_out_of_scope(path) || is_branch(path))
     });
-    skipped.retain(|it| !local.is_out_of_scope(&it.path));
+    skipped.retain(|skipped| !local.is_out_of_scope(&skipped.path));
+
     let mut selected = Differing::new();
     for (path, entry) in differing(base, listed, remote)? {
         match exclusion(base, local, &path, entry.as_ref())? {
-            None => drop(selected.insert(path, entry)),
+            None => {
+                selected.insert(path, entry);
+            }
             // Packing refs deletes their files.
             Some(_) if is_branch(&path) && entry.is_none() => {}
             Some((reason, is_work)) => skipped.push(Skipped { path, reason, is_work }),
         }
     }
-    skipped.sort_by_key(|it| !it.is_work);
+
+    // The list is bounded, so the paths that may be work come first.
+    skipped.sort_by_key(|skipped| !skipped.is_work);
     skipped.truncate(LISTED_MAX);
 
     let sizes = selected.iter().map(|(path, entry)| (size(base, path, entry.as_ref()), path));
@@ -45,22 +50,29 @@ pub(super) fn capture(
     {
         return Err(ReviewError::TooLarge(largest.clone()));
     }
+
     let files = selected.iter().filter_map(|(path, entry)| {
-        let file = entry.as_ref().filter(|it| it.kind == Kind::File)?;
+        let file = entry.as_ref().filter(|entry| entry.kind == Kind::File)?;
         Some((path, usize::try_from(file.stamp.size).ok()?))
     });
     let mut downloaded = remote.download(&files.collect::<Vec<_>>())?;
-    let mut before = base.versions(selected.keys(), local);
-    let files = selected.into_iter().filter_map(|(path, entry)| {
-        let link = || entry.map(|it| Version::new(Mode::Symlink, it.target().to_vec()));
-        let old = before.remove(&path);
-        let new = downloaded.remove(&path).or_else(link);
-        (!same(old.as_ref(), new.as_ref())).then(|| Change::new(path, old, new))
-    });
-    let mut files: Vec<Change> = files.collect();
 
-    let wanted: Vec<_> = files.iter().map(|it| (&it.path, it.new.as_ref())).collect();
-    let held = BTreeMap::from_iter(local.held(&wanted, &Selection::default()));
+    let mut old_versions = base.versions(selected.keys(), local);
+    let mut files = Vec::new();
+    for (path, entry) in selected {
+        let old = old_versions.remove(&path);
+        // An entry that was not downloaded is a symlink.
+        let new = downloaded
+            .remove(&path)
+            .or_else(|| entry.map(|link| Version::new(Mode::Symlink, link.target().to_vec())));
+        if !same(old.as_ref(), new.as_ref()) {
+            files.push(Change::new(path, old, new));
+        }
+    }
+
+    let new_versions: Vec<_> =
+        files.iter().map(|change| (&change.path, change.new.as_ref())).collect();
+    let held = BTreeMap::from_iter(local.held(&new_versions, &Selection::default()));
     for change in &mut files {
         change.guarded = held.get(&change.path).map(|reason| (*reason).to_owned());
     }
@@ -75,29 +87,35 @@ fn differing(
 ) -> Result<Differing, ReviewError> {
     // An unlisted file may only have become ignored.
     let unlisted: Vec<_> =
-        base.files.keys().filter(|it| !listed.contains_key(*it)).cloned().collect();
+        base.files.keys().filter(|path| !listed.contains_key(*path)).cloned().collect();
     listed.extend(remote.find(&unlisted, Detail::Metadata)?);
     let deleted = unlisted.into_iter().filter(|path| !listed.contains_key(path));
     let mut differing: Differing = deleted.map(|path| (path, None)).collect();
+
     let mut doubtful = Vec::new();
-    for (path, now) in listed {
-        let then = base.files.get(&path).map(|it| &it.entry);
-        let shape = |it: &Entry| (Mode::of(it), it.stamp.size);
-        match then {
-            Some(then) if now.is_version(then) => continue,
-            Some(then) if now.kind == Kind::File && shape(&now) == shape(then) => {
+    for (path, remote) in listed {
+        if let Some(file) = base.files.get(&path) {
+            if remote.is_version(&file.entry) {
+                continue;
+            }
+            if remote.kind == Kind::File
+                && Mode::of(&remote) == Mode::of(&file.entry)
+                && remote.stamp.size == file.entry.stamp.size
+            {
                 doubtful.push(path.clone());
             }
-            _ => {}
         }
-        differing.insert(path, Some(now));
+        differing.insert(path, Some(remote));
     }
-    for (path, now) in remote.find(&doubtful, Detail::Contents)? {
-        let then = base.files.get(&path).and_then(|it| it.entry.content());
-        if then.is_some() && now.content() == then {
+
+    // A file with the base's size and mode may only have been touched.
+    for (path, remote) in remote.find(&doubtful, Detail::Contents)? {
+        let base_content = base.files.get(&path).and_then(|file| file.entry.content());
+        if base_content.is_some() && remote.content() == base_content {
             differing.remove(&path);
         }
     }
+
     Ok(differing)
 }
 
@@ -108,7 +126,7 @@ fn exclusion(
     path: &TreePath,
     entry: Option<&Entry>,
 ) -> Result<Option<(String, bool)>, ReviewError> {
-    let is_symlink = entry.is_some_and(|it| it.kind == Kind::Symlink);
+    let is_symlink = entry.is_some_and(|entry| entry.kind == Kind::Symlink);
     Ok(if is_branch(path) {
         Some(("the sandbox's commits are not applied, only its files".to_owned(), true))
     } else if let Some(reason) = local.refusal(path, is_symlink) {
@@ -124,6 +142,6 @@ fn exclusion(
 
 /// Returns the size of a path's larger version.
 fn size(base: &Base, path: &TreePath, entry: Option<&Entry>) -> u64 {
-    let versions = base.files.get(path).map(|it| &it.entry).into_iter().chain(entry);
-    versions.map(|it| it.stamp.size).max().unwrap_or(0)
+    let versions = base.files.get(path).map(|file| &file.entry).into_iter().chain(entry);
+    versions.map(|entry| entry.stamp.size).max().unwrap_or(0)
 }

@@ -68,7 +68,7 @@ impl Version {
 
 /// Returns whether two versions are equal. `None` is a missing file.
 pub(super) fn same(one: Option<&Version>, other: Option<&Version>) -> bool {
-    one.map(|it| (it.mode, it.id)) == other.map(|it| (it.mode, it.id))
+    one.map(|version| (version.mode, version.id)) == other.map(|version| (version.mode, version.id))
 }
 
 /// Returns the id of a blob in a SHA-1 repository.
@@ -127,8 +127,9 @@ pub(super) fn texts<'a>(
     old: Option<&'a Version>,
     new: Option<&'a Version>,
 ) -> Option<(&'a [u8], &'a [u8])> {
-    let text = |version: Option<&'a Version>| version.map_or(Some(&[][..]), Version::text);
-    text(old).zip(text(new))
+    let old = old.map_or(Some(&[][..]), Version::text)?;
+    let new = new.map_or(Some(&[][..]), Version::text)?;
+    Some((old, new))
 }
 
 /// A path that changed in the sandbox but is not among the changes.
@@ -159,14 +160,17 @@ impl Changes {
 
     /// Returns a changed file that was skipped for its size, if there is one.
     pub fn oversized(&self) -> Option<&TreePath> {
-        self.skipped.iter().find(|it| it.is_work && !is_branch(&it.path)).map(|it| &it.path)
+        self.skipped
+            .iter()
+            .find(|skipped| skipped.is_work && !is_branch(&skipped.path))
+            .map(|skipped| &skipped.path)
     }
 
     /// Returns the numbers of added and removed lines.
     pub fn lines(&self) -> (u64, u64) {
-        self.files
-            .iter()
-            .fold((0, 0), |(added, removed), it| (added + it.added, removed + it.removed))
+        self.files.iter().fold((0, 0), |(added, removed), change| {
+            (added + change.added, removed + change.removed)
+        })
     }
 
     /// Returns a hash that is equal for equal changes.
@@ -197,24 +201,18 @@ impl Changes {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let version = |it: &Version| StoredVersion {
-            mode: it.mode as u32,
-            id: it.id.to_wire(),
-            git_id: it.git_id.clone(),
-            bytes: it.bytes.clone(),
-        };
-        let files = self.files.iter().map(|it| StoredChange {
-            path: it.path.as_bytes().to_vec(),
-            old: it.old.as_ref().map(version),
-            new: it.new.as_ref().map(version),
-            added: it.added,
-            removed: it.removed,
-            guarded: it.guarded.clone(),
+        let files = self.files.iter().map(|change| StoredChange {
+            path: change.path.as_bytes().to_vec(),
+            old: change.old.as_ref().map(StoredVersion::of),
+            new: change.new.as_ref().map(StoredVersion::of),
+            added: change.added,
+            removed: change.removed,
+            guarded: change.guarded.clone(),
         });
-        let skipped = self.skipped.iter().map(|it| StoredSkipped {
-            path: it.path.as_bytes().to_vec(),
-            reason: it.reason.clone(),
-            is_work: it.is_work,
+        let skipped = self.skipped.iter().map(|skipped| StoredSkipped {
+            path: skipped.path.as_bytes().to_vec(),
+            reason: skipped.reason.clone(),
+            is_work: skipped.is_work,
         });
         let stored = Stored { files: files.collect(), skipped: skipped.collect() };
         [MAGIC, &stored.encode_to_vec()].concat()
@@ -222,17 +220,18 @@ impl Changes {
 
     pub(super) fn decode(bytes: &Bytes) -> Option<Self> {
         let stored = Stored::decode(bytes.slice_ref(bytes.strip_prefix(MAGIC)?)).ok()?;
-        let version = |stored: Option<StoredVersion>| {
-            let Some(it) = stored else { return Some(None) };
-            let modes = [Mode::File, Mode::Executable, Mode::Symlink];
-            let mode = modes.into_iter().find(|mode| *mode as u32 == it.mode)?;
-            let id = ContentId::from_wire(&it.id)?;
-            Some(Some(Version { mode, id, git_id: it.git_id, bytes: it.bytes }))
-        };
-        let files = stored.files.into_iter().map(|it| {
-            let StoredChange { path, old, new, added, removed, guarded } = it;
+        let files = stored.files.into_iter().map(|change| {
+            let StoredChange { path, old, new, added, removed, guarded } = change;
             let path = TreePath::from_bytes(&path).ok()?;
-            Some(Change { path, old: version(old)?, new: version(new)?, added, removed, guarded })
+            let old = match old {
+                Some(old) => Some(old.into_version()?),
+                None => None,
+            };
+            let new = match new {
+                Some(new) => Some(new.into_version()?),
+                None => None,
+            };
+            Some(Change { path, old, new, added, removed, guarded })
         });
         let skipped = stored.skipped.into_iter().map(|StoredSkipped { path, reason, is_work }| {
             Some(Skipped { path: TreePath::from_bytes(&path).ok()?, reason, is_work })
@@ -278,6 +277,25 @@ struct StoredVersion {
     git_id: String,
     #[prost(bytes = "bytes", optional, tag = "4")]
     bytes: Option<Bytes>,
+}
+
+impl StoredVersion {
+    fn of(version: &Version) -> Self {
+        Self {
+            mode: version.mode as u32,
+            id: version.id.to_wire(),
+            git_id: version.git_id.clone(),
+            bytes: version.bytes.clone(),
+        }
+    }
+
+    /// Returns the version; `None` if its mode or its id is invalid.
+    fn into_version(self) -> Option<Version> {
+        let modes = [Mode::File, Mode::Executable, Mode::Symlink];
+        let mode = modes.into_iter().find(|mode| *mode as u32 == self.mode)?;
+        let id = ContentId::from_wire(&self.id)?;
+        Some(Version { mode, id, git_id: self.git_id, bytes: self.bytes })
+    }
 }
 
 #[derive(prost::Message)]

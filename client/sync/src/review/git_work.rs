@@ -40,24 +40,30 @@ impl Review {
         let trees = &listed.trees[..listed.trees.len().min(TREES_MAX)];
         let covered = self.covered_trees(trees, changes)?;
         let is_applied = changes.is_some_and(|changes| self.is_saved(changes));
+
         let mut losses = Vec::new();
         for tree in trees {
             let top = TreePath::from_bytes(&tree.path).ok();
             let is_covered = tree.path.is_empty() || top.is_some_and(|top| covered.contains(&top));
-            let shown = self.shown(&tree.path);
+            let display_path = self.shown(&tree.path);
             if tree.unreadable && !is_covered {
-                losses.push(Loss::Unknown(format!("git is missing, or cannot read `{shown}`")));
+                losses.push(Loss::Unknown(format!(
+                    "git is missing, or cannot read `{display_path}`"
+                )));
             }
             if tree.dirty && !is_covered {
-                losses.push(Loss::Uncommitted(shown.clone()));
+                losses.push(Loss::Uncommitted(display_path.clone()));
             }
-            // Applying a working tree's files stands in for the commits that they come from.
-            let head = Some(&tree.head).filter(|id| !(id.is_empty() || is_covered && is_applied));
+
+            // Once a working tree's files are applied, the commit that they come from counts as saved.
+            let is_head_saved = tree.head.is_empty() || is_covered && is_applied;
+            let head = if is_head_saved { None } else { Some(&tree.head) };
             let commits: Vec<&str> = tree.tips.iter().chain(head).map(String::as_str).collect();
             if !commits.is_empty() && !self.has_commits(&tree.repository, &commits) {
-                losses.push(Loss::Commits(shown));
+                losses.push(Loss::Commits(display_path));
             }
         }
+
         if listed.truncated || listed.trees.len() > TREES_MAX {
             losses.push(Loss::Unknown("it has too many git repositories".to_owned()));
         }
@@ -98,14 +104,15 @@ impl Review {
             Err(_) if repository.is_empty() => self.target.folder.clone(),
             Err(_) => return false,
         };
-        let is_id = |id: &&str| {
+        let are_ids = commits.iter().all(|id| {
             matches!(id.len(), 40 | 64) && id.bytes().all(|byte| byte.is_ascii_hexdigit())
-        };
-        if !commits.iter().all(is_id) || !top.join(".git").exists() {
+        });
+        if !are_ids || !top.join(".git").exists() {
             return false;
         }
+
         match unreached(&top, commits) {
-            Ok(listed) => listed.is_empty(),
+            Ok(output) => output.is_empty(),
             // Without git on this machine, the presence of the repository has to do.
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         }

@@ -20,7 +20,7 @@ use crate::paths::ancestors;
 use crate::target::Target;
 
 /// A path and its next version; `None` deletes it.
-pub(super) type Wanted<'a> = (&'a TreePath, Option<&'a Version>);
+pub(super) type NewVersion<'a> = (&'a TreePath, Option<&'a Version>);
 
 /// A scan of the folder.
 #[derive(Debug)]
@@ -60,11 +60,13 @@ impl Local {
 
     /// Returns the reason that a rule forbids a sandbox to change a path.
     pub(super) fn refusal(&self, path: &TreePath, is_symlink: bool) -> Option<&'static str> {
-        let ways = &self.listed().ways;
-        if ways.restrictions().protects(path, is_symlink) {
+        let path_rules = &self.listed().ways;
+        if path_rules.restrictions().protects(path, is_symlink) {
             Some("the sandbox's policy protects it")
+        } else if path_rules.of(path, false) == Some(SyncDirection::Up) {
+            Some("it is upload-only")
         } else {
-            (ways.of(path, false) == Some(SyncDirection::Up)).then_some("it is upload-only")
+            None
         }
     }
 
@@ -73,39 +75,46 @@ impl Local {
         if self.listed().entries.contains_key(path) {
             return Ok(false);
         }
-        // A name that looks like a secret's is excluded only from uploads.
-        let judged = if may_be_secret(path) { path.parent() } else { Some(path.clone()) };
-        let Some(judged) = judged else { return Ok(self.listed().leaves(path)) };
-        let is_excluded = self.listing.is_excluded_if_untracked(&self.root, &judged);
+        // A name that looks like a secret is excluded only from uploads, so its directory is judged
+        // instead.
+        let judged_path = if may_be_secret(path) { path.parent() } else { Some(path.clone()) };
+        let Some(judged_path) = judged_path else { return Ok(self.listed().leaves(path)) };
+        let is_excluded = self.listing.is_excluded_if_untracked(&self.root, &judged_path);
         is_excluded.map_err(failed("classify", path.as_path()))
     }
 
     /// Reads a file or a symlink; `None` if the path is missing or a directory.
     pub(super) fn read(&self, path: &TreePath) -> Result<Option<LocalFile>, ReviewError> {
         let entry = self.root.stat(path).map_err(failed("read", path.as_path()))?;
-        let Some(entry) = entry.filter(|it| it.kind != Kind::Directory) else { return Ok(None) };
+        let Some(entry) = entry.filter(|entry| entry.kind != Kind::Directory) else {
+            return Ok(None);
+        };
         if entry.stamp.size > FILE_BYTES_MAX as u64 {
             return Err(ReviewError::Conflict(vec![(path.clone(), "the local file is too large")]));
         }
+
         let bytes = match entry.kind {
             Kind::Symlink => Some(entry.target().to_vec()),
             _ => read_small(&self.root, path, FILE_BYTES_MAX)
                 .map_err(failed("read", path.as_path()))?,
         };
-        let bytes = bytes.filter(|_| self.root.is_unchanged(path, &entry));
-        let bytes = bytes.ok_or_else(|| ReviewError::Raced(path.clone()))?;
-        Ok(Some(LocalFile { version: Version::new(Mode::of(&entry), bytes), entry }))
+        match bytes {
+            Some(bytes) if self.root.is_unchanged(path, &entry) => {
+                Ok(Some(LocalFile { version: Version::new(Mode::of(&entry), bytes), entry }))
+            }
+            _ => Err(ReviewError::Raced(path.clone())),
+        }
     }
 
     /// Fails if a rule forbids one of the changes, or if one is guarded and not accepted.
     pub(super) fn check(
         &self,
-        wanted: &[Wanted<'_>],
+        new_versions: &[NewVersion<'_>],
         selection: &Selection,
     ) -> Result<(), ReviewError> {
-        let mut held = self.held(wanted, selection);
-        held.extend(wanted.iter().filter_map(|(path, new)| {
-            let is_symlink = new.is_some_and(|it| it.mode == Mode::Symlink);
+        let mut held = self.held(new_versions, selection);
+        held.extend(new_versions.iter().filter_map(|(path, new)| {
+            let is_symlink = new.is_some_and(|version| version.mode == Mode::Symlink);
             Some(((*path).clone(), self.refusal(path, is_symlink)?))
         }));
         if held.is_empty() { Ok(()) } else { Err(ReviewError::Held(held)) }
@@ -115,7 +124,7 @@ impl Local {
     /// folder as it is now.
     pub(super) fn held(
         &self,
-        wanted: &[Wanted<'_>],
+        new_versions: &[NewVersion<'_>],
         selection: &Selection,
     ) -> Vec<(TreePath, &'static str)> {
         let nodes = self.listed().entries.iter().map(|(path, entry)| {
@@ -127,17 +136,21 @@ impl Local {
             (path.clone(), Node { what, mode: entry.mode })
         });
         let before: Nodes = nodes.collect();
+
+        // Build the tree that the folder would have after the changes. It plays the sandbox's part.
         let mut after = before.clone();
-        for (path, _) in wanted {
-            if before.get(*path).is_some_and(|it| it.what != NodeKind::Directory) {
+        for (path, _) in new_versions {
+            if before.get(*path).is_some_and(|node| node.what != NodeKind::Directory) {
                 after.remove(*path);
             }
         }
-        for (path, new) in wanted {
+        for (path, new) in new_versions {
             let Some(new) = new else { continue };
-            below(&before, path).for_each(|inside| drop(after.remove(inside)));
+            for inside in below(&before, path) {
+                after.remove(inside);
+            }
             for parent in ancestors(path) {
-                if after.get(&parent).is_none_or(|it| it.what != NodeKind::Directory) {
+                if after.get(&parent).is_none_or(|node| node.what != NodeKind::Directory) {
                     after.insert(parent, Node { what: NodeKind::Directory, mode: 0o755 });
                 }
             }
@@ -148,71 +161,91 @@ impl Local {
             };
             after.insert((*path).clone(), Node { what, mode: new.mode as u32 & 0o777 });
         }
-        let is_file = |(path, node): &(&TreePath, &Node)| {
-            node.what != NodeKind::Directory && !self.is_out_of_scope(path)
-        };
+
         let context = PlanContext {
             git_locked: false,
             accepted: &|path| selection.accepts(path),
-            files: &|| before.iter().filter(is_file).count(),
+            files: &|| {
+                before
+                    .iter()
+                    .filter(|(path, node)| {
+                        node.what != NodeKind::Directory && !self.is_out_of_scope(path)
+                    })
+                    .count()
+            },
             removed: 0,
             kept_by_git: &|_| false,
             ways: &DirectionRules::default(),
             brings_back: None,
             has_worktree: &|_| false,
         };
+
         let mut steps = reconcile(&before, &before, &after, context);
-        let is_directory =
-            |path: &TreePath| after.get(path).is_some_and(|node| node.what == NodeKind::Directory);
-        self.layout.hooks.hold_changes(&mut steps, is_directory, |path| selection.accepts(path));
-        let reason = |path: &TreePath| match steps.get(path) {
-            Some(Step::Held(held)) => Some(held.reason()),
-            _ => None,
-        };
-        wanted.iter().filter_map(|(path, _)| Some(((*path).clone(), reason(path)?))).collect()
+        self.layout.hooks.hold_changes(
+            &mut steps,
+            |path| after.get(path).is_some_and(|node| node.what == NodeKind::Directory),
+            |path| selection.accepts(path),
+        );
+
+        let mut held_paths = Vec::new();
+        for (path, _) in new_versions {
+            if let Some(Step::Held(held)) = steps.get(*path) {
+                held_paths.push(((*path).clone(), held.reason()));
+            }
+        }
+        held_paths
     }
 
     /// Returns the changes that would turn a local file into a directory, or the reverse, although
     /// it is not deleted.
-    pub(super) fn obstacles(&self, wanted: &[Wanted<'_>]) -> Vec<(TreePath, &'static str)> {
-        let Scan { entries, left, .. } = self.listed();
+    pub(super) fn obstacles(
+        &self,
+        new_versions: &[NewVersion<'_>],
+    ) -> Vec<(TreePath, &'static str)> {
+        let Scan { entries, left: unlisted, .. } = self.listed();
         let deleted: BTreeSet<_> =
-            wanted.iter().filter(|(_, new)| new.is_none()).map(|(path, _)| *path).collect();
-        let stays = |path: &TreePath| {
-            entries.get(path).is_some_and(|it| it.kind != Kind::Directory)
-                && !deleted.contains(path)
-        };
-        let obstacle = |path: &TreePath| {
-            if ancestors(path).any(|parent| stays(&parent)) {
-                Some("one of its parents is not a directory here")
-            } else {
-                let is_used = below(entries, path).any(stays) || below(left, path).next().is_some();
-                is_used.then_some("it is a directory with other files here")
+            new_versions.iter().filter(|(_, new)| new.is_none()).map(|(path, _)| *path).collect();
+
+        let mut obstacles = Vec::new();
+        for (path, _) in new_versions.iter().filter(|(_, new)| new.is_some()) {
+            if ancestors(path).any(|parent| self.remains_as_file(&parent, &deleted)) {
+                obstacles.push(((*path).clone(), "one of its parents is not a directory here"));
+            } else if below(entries, path).any(|inside| self.remains_as_file(inside, &deleted))
+                || below(unlisted, path).next().is_some()
+            {
+                obstacles.push(((*path).clone(), "it is a directory with other files here"));
             }
-        };
-        let written = wanted.iter().filter(|(_, new)| new.is_some());
-        written.filter_map(|(path, _)| Some(((*path).clone(), obstacle(path)?))).collect()
+        }
+        obstacles
+    }
+
+    /// Returns whether a path is a local file or symlink that is not among the deleted ones.
+    fn remains_as_file(&self, path: &TreePath, deleted: &BTreeSet<&TreePath>) -> bool {
+        self.listed().entries.get(path).is_some_and(|entry| entry.kind != Kind::Directory)
+            && !deleted.contains(path)
     }
 
     /// Runs `write`, which changes these paths. If they include ignore rules, the files that are
     /// ignored now stay withheld from all sandboxes.
     pub(super) fn withholding<T>(
         &mut self,
-        wanted: &[Wanted<'_>],
+        new_versions: &[NewVersion<'_>],
         write: impl FnOnce(&Self) -> Result<T, ReviewError>,
     ) -> Result<T, ReviewError> {
-        let paths = wanted.iter().map(|(path, _)| *path);
-        let rules = paths.filter(|it| it.name() == b".gitignore" || self.layout.has_rules_from(it));
+        let paths = new_versions.iter().map(|(path, _)| *path);
+        let rules =
+            paths.filter(|path| path.name() == b".gitignore" || self.layout.has_rules_from(path));
         let rules: Vec<TreePath> = rules.cloned().collect();
         if rules.is_empty() {
             return write(self);
         }
+
         let scan = self.listing.scan();
         let ignored = scan.ignored().chain(scan.ways.dependencies().iter()).cloned();
         let lock = self.withheld.before_change(&rules, ignored)?;
-        let written = write(self);
+        let result = write(self);
         drop(lock);
         self.withheld.refresh_rules(&self.root)?;
-        written
+        result
     }
 }

@@ -1,7 +1,8 @@
 //! Plans the three-way merge of changes into the folder. Pure: the caller reads the local files.
 //!
-//! Only the listed changes are merged. They are relative to the base. If some were applied earlier and are still in the folder,
-//! the version applied then is the common ancestor, so that a sandbox's work can be applied repeatedly.
+//! Only the listed changes are merged. They are relative to the base. If some were applied earlier and
+//! are still in the folder, the version applied then is the common ancestor, so that a sandbox's work
+//! can be applied repeatedly.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +28,7 @@ pub(super) struct Edit {
     pub(super) is_merged: bool,
 }
 
-/// Returns the edits that bring the changes into the folder, or all conflicts. `earlier` holds the
+/// Returns the edits that bring the changes into the folder, or all conflicts. `earlier` has the
 /// changes as they were last applied.
 pub(super) fn plan(
     changes: &Changes,
@@ -35,7 +36,8 @@ pub(super) fn plan(
     selection: &Selection,
     mut read: impl FnMut(&TreePath) -> Result<Option<LocalFile>, ReviewError>,
 ) -> Result<Vec<Edit>, ReviewError> {
-    let applied: BTreeMap<_, _> = earlier.files.iter().map(|it| (&it.path, it)).collect();
+    let applied: BTreeMap<_, _> =
+        earlier.files.iter().map(|change| (&change.path, change)).collect();
     let mut edits = Vec::new();
     let mut conflicts = Vec::new();
     for change in &changes.files {
@@ -45,12 +47,14 @@ pub(super) fn plan(
         if selection.excludes(path) {
             continue;
         }
+
         let old = read(path)?;
-        let ours = old.as_ref().map(|it| &it.version);
+        let ours = old.as_ref().map(|file| &file.version);
         let ancestor = match applied.get(path) {
             Some(applied) if !same(ours, base) => applied.new.as_ref(),
             _ => base,
         };
+
         match merge(ancestor, ours, theirs) {
             Ok(new) if same(new.as_ref(), ours) => {}
             Ok(new) => {
@@ -60,6 +64,7 @@ pub(super) fn plan(
             Err(why) => conflicts.push((path.clone(), why)),
         }
     }
+
     if conflicts.is_empty() { Ok(edits) } else { Err(ReviewError::Conflict(conflicts)) }
 }
 
@@ -73,16 +78,20 @@ fn merge(
         return Ok(ours.cloned());
     }
     if same(ancestor, ours) {
-        let is_lost = theirs.is_some_and(|it| it.bytes.is_none());
+        let is_lost = theirs.is_some_and(|version| version.bytes.is_none());
         let lost = "restored in the sandbox to a version that this machine no longer has";
         return if is_lost { Err(lost) } else { Ok(theirs.cloned()) };
     }
+
+    // Both sides have changed the path, so it needs three regular files to merge.
     let ancestor = ancestor.ok_or("added on both sides")?;
     let ours = ours.ok_or("deleted here, and changed in the sandbox")?;
     let theirs = theirs.ok_or("changed here, and deleted in the sandbox")?;
-    if [ancestor, ours, theirs].iter().any(|it| it.mode == Mode::Symlink) {
+    if [ancestor, ours, theirs].iter().any(|version| version.mode == Mode::Symlink) {
         return Err("changed on both sides, and a symlink cannot be merged");
     }
+
+    // The mode and the content merge separately, so each may come from another side.
     let mode = if ours.mode == ancestor.mode { theirs.mode } else { ours.mode };
     if theirs.id == ancestor.id || theirs.id == ours.id {
         return Ok(Some(Version { mode, ..ours.clone() }));
@@ -90,6 +99,7 @@ fn merge(
     if ours.id == ancestor.id && theirs.bytes.is_some() {
         return Ok(Some(Version { mode, ..theirs.clone() }));
     }
+
     let (Some(ancestor), Some(ours), Some(theirs)) = (ancestor.text(), ours.text(), theirs.text())
     else {
         return Err("changed on both sides, and a binary or large file cannot be merged");
@@ -100,16 +110,20 @@ fn merge(
 
 /// Returns the changes that are in the folder after `changes` have been applied.
 pub(super) fn applied_after(changes: Changes, earlier: Changes, selection: &Selection) -> Changes {
-    let is_applied = |change: &Change| !selection.excludes(&change.path);
     let paths: BTreeSet<&TreePath> = changes
         .files
         .iter()
-        .filter(|change| is_applied(change))
+        .filter(|change| !selection.excludes(&change.path))
         .map(|change| &change.path)
         .collect();
     let mut files = earlier.files.clone();
     files.retain(|change| !paths.contains(&change.path));
-    files.extend(without_reverts(changes, &earlier).files.into_iter().filter(is_applied));
+    files.extend(
+        without_reverts(changes, &earlier)
+            .files
+            .into_iter()
+            .filter(|change| !selection.excludes(&change.path)),
+    );
     Changes { files, skipped: Vec::new() }
 }
 

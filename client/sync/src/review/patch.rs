@@ -57,8 +57,10 @@ impl Changes {
             let path = change.path.as_bytes();
             let old = change.old.as_ref();
             let new = change.new.as_ref();
-            let is_link = |it: &Version| it.mode == Mode::Symlink;
-            if old.zip(new).is_some_and(|(old, new)| is_link(old) != is_link(new)) {
+            // Git writes a change between a file and a symlink as a deletion and a creation.
+            if let (Some(old_version), Some(new_version)) = (old, new)
+                && (old_version.mode == Mode::Symlink) != (new_version.mode == Mode::Symlink)
+            {
                 file(&mut out, path, old, None, binaries);
                 file(&mut out, path, None, new, binaries);
             } else {
@@ -75,7 +77,7 @@ fn line(out: &mut Vec<u8>, text: &str) {
 }
 
 fn blob(version: Option<&Version>) -> &str {
-    version.map(|it| it.git_id.as_str()).filter(|id| !id.is_empty()).unwrap_or(NO_BLOB)
+    version.map(|version| version.git_id.as_str()).filter(|id| !id.is_empty()).unwrap_or(NO_BLOB)
 }
 
 fn file(
@@ -88,8 +90,9 @@ fn file(
     let from = quoted(&[b"a/", path].concat());
     let to = quoted(&[b"b/", path].concat());
     line(out, &format!("diff --git {from} {to}"));
+
     let mut mode = String::new();
-    match (old.map(|it| it.mode.octal()), new.map(|it| it.mode.octal())) {
+    match (old.map(|version| version.mode.octal()), new.map(|version| version.mode.octal())) {
         (None, Some(new)) => line(out, &format!("new file mode {new}")),
         (Some(old), None) => line(out, &format!("deleted file mode {old}")),
         (Some(old), Some(new)) if old != new => {
@@ -97,24 +100,26 @@ fn file(
         }
         (same, _) => mode = format!(" {}", same.unwrap_or_default()),
     }
-    if old.map(|it| it.id) == new.map(|it| it.id) {
+
+    if old.map(|version| version.id) == new.map(|version| version.id) {
         return;
     }
     line(out, &format!("index {}..{}{mode}", blob(old), blob(new)));
+
     let from = if old.is_some() { &from } else { "/dev/null" };
     let to = if new.is_some() { &to } else { "/dev/null" };
     let Some((old, new)) = texts(old, new) else {
         return match binaries {
             Binaries::Included => {
-                binary(out, new.and_then(|it| it.bytes.as_deref()).unwrap_or_default());
+                binary(out, new.and_then(|version| version.bytes.as_deref()).unwrap_or_default());
             }
             Binaries::Named => line(out, &format!("Binary files {from} and {to} differ")),
         };
     };
+
     let hunks = text::hunks(old, new);
     if !hunks.is_empty() {
-        let end = |name: &str| if name.contains(' ') { "\t" } else { "" };
-        line(out, &format!("--- {from}{}\n+++ {to}{}", end(from), end(to)));
+        line(out, &format!("--- {from}{}\n+++ {to}{}", name_end(from), name_end(to)));
     }
     for hunk in hunks {
         line(out, &hunk.header);
@@ -126,6 +131,11 @@ fn file(
             }
         }
     }
+}
+
+/// Returns the tab with which git ends a name that contains a space.
+fn name_end(name: &str) -> &'static str {
+    if name.contains(' ') { "\t" } else { "" }
 }
 
 /// Appends a file's new content: compressed with zlib, in base 85.
@@ -149,11 +159,13 @@ fn binary(out: &mut Vec<u8>, bytes: &[u8]) {
 
 /// Returns a path as git writes it: in C's notation if it has unusual bytes.
 pub(super) fn quoted(path: &[u8]) -> String {
-    let escape = |byte: &u8| match byte {
-        b'"' | b'\\' => format!("\\{}", char::from(*byte)),
-        b' '..=b'~' => char::from(*byte).to_string(),
-        _ => format!("\\{byte:03o}"),
-    };
-    let escaped: String = path.iter().map(escape).collect();
+    let escaped: String = path
+        .iter()
+        .map(|byte| match byte {
+            b'"' | b'\\' => format!("\\{}", char::from(*byte)),
+            b' '..=b'~' => char::from(*byte).to_string(),
+            _ => format!("\\{byte:03o}"),
+        })
+        .collect();
     if escaped.len() == path.len() { escaped } else { format!("\"{escaped}\"") }
 }

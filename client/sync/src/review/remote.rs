@@ -59,6 +59,7 @@ impl Remote {
     pub(super) fn list(&mut self) -> Result<(BTreeMap<TreePath, Entry>, Vec<Skipped>), SyncError> {
         (self.progress)("scanning the sandbox's files".to_owned());
         self.out.send(FilesKind::Scan, &v1::FilesScan { verify: true, ..Default::default() })?;
+
         let mut entries = BTreeMap::new();
         let mut bytes = 0;
         let scanned: v1::FilesScanned = loop {
@@ -68,7 +69,7 @@ impl Remote {
             }
             let page: v1::FilesEntries = wire::expect(&frame, FilesKind::Entries, "ENTRIES")?;
             for (path, entry) in wire::entries(page.changed)? {
-                let entry = entry.filter(|it| it.kind != Kind::Directory);
+                let entry = entry.filter(|entry| entry.kind != Kind::Directory);
                 entries.extend(entry.map(|entry| (path, entry.with_content(None))));
             }
             bytes += frame.body.len();
@@ -76,9 +77,10 @@ impl Remote {
                 return Err(violation("the listing has too many paths"));
             }
         };
-        let skipped = scanned.skipped.into_iter().take(LISTED_MAX).map(|it| {
-            let path = TreePath::from_components(&it.path).map_err(WireError::from)?;
-            Ok(Skipped { path, reason: printable(&it.reason), is_work: false })
+
+        let skipped = scanned.skipped.into_iter().take(LISTED_MAX).map(|skipped| {
+            let path = TreePath::from_components(&skipped.path).map_err(WireError::from)?;
+            Ok(Skipped { path, reason: printable(&skipped.reason), is_work: false })
         });
         Ok((entries, skipped.collect::<Result<_, SyncError>>()?))
     }
@@ -89,15 +91,19 @@ impl Remote {
         paths: &[TreePath],
         detail: Detail,
     ) -> Result<BTreeMap<TreePath, Entry>, SyncError> {
-        let mut found = BTreeMap::new();
+        let mut entries = BTreeMap::new();
         let progress = &self.progress;
         lookup(paths, detail, &self.out, &mut self.incoming, |path, entry, _| {
-            if detail == Detail::Contents && found.len().is_multiple_of(64) {
-                progress(format!("{} of {} files compared", found.len(), paths.len()));
+            if detail == Detail::Contents && entries.len().is_multiple_of(64) {
+                progress(format!("{} of {} files compared", entries.len(), paths.len()));
             }
-            found.extend(entry.filter(|it| it.kind != Kind::Directory).map(|it| (path, it)));
+            if let Some(entry) = entry
+                && entry.kind != Kind::Directory
+            {
+                entries.insert(path, entry);
+            }
         })?;
-        Ok(found)
+        Ok(entries)
     }
 
     /// Downloads files, each of which must have its listed size.
@@ -105,17 +111,17 @@ impl Remote {
         &mut self,
         files: &[(&TreePath, usize)],
     ) -> Result<BTreeMap<TreePath, Version>, ReviewError> {
-        let mut found = BTreeMap::new();
+        let mut versions = BTreeMap::new();
         for batch in files.chunks(REQUEST_PATHS_MAX) {
             let paths = batch.iter().map(|(path, _)| wire::path(path)).collect();
             self.out.send(FilesKind::Get, &v1::FilesGet { paths, ..Default::default() })?;
             let mut page = Vec::new().into_iter();
             for (path, size) in batch {
-                (self.progress)(format!("{} of {} files read", found.len(), files.len()));
-                found.insert((*path).clone(), self.file(path, *size, &mut page)?);
+                (self.progress)(format!("{} of {} files read", versions.len(), files.len()));
+                versions.insert((*path).clone(), self.file(path, *size, &mut page)?);
             }
         }
-        Ok(found)
+        Ok(versions)
     }
 
     fn file(
@@ -124,34 +130,36 @@ impl Remote {
         size: usize,
         page: &mut Page,
     ) -> Result<Version, ReviewError> {
-        let raced = || ReviewError::Raced(path.clone());
-        // Blocks of zeros are not sent.
+        // The buffer starts out zeroed, because blocks of zeros are not sent.
         let mut bytes = vec![0; size];
-        let mut put = |offset: u64, block: &[u8]| {
-            let place = usize::try_from(offset).ok().and_then(|at| bytes.get_mut(at..));
-            place?.get_mut(..block.len()).map(|place| place.copy_from_slice(block))
-        };
         let mut content = self.content(page)?;
         if content.streamed {
             while let Some((offset, block)) = self.block()? {
-                put(offset, &block).ok_or_else(raced)?;
+                copy_block(path, &mut bytes, offset, &block)?;
             }
             content = self.content(page)?;
         }
-        put(0, &content.inline).ok_or_else(raced)?;
+        copy_block(path, &mut bytes, 0, &content.inline)?;
+
         if content.outcome() == v1::FilesOutcome::Failed {
             let error = io::Error::other(printable(&content.message));
             return Err(failed("read the sandbox's", path.as_path())(error));
         }
+
         let is_done = content.outcome() == v1::FilesOutcome::Done;
         let entry = Entry::from_wire(content.entry.unwrap_or_default());
         let (answered, entry) = entry.map_err(|error| violation(&error.to_string()))?;
         if answered != *path {
             return Err(violation("a response is for the wrong path").into());
         }
-        let entry =
-            entry.filter(|it| is_done && (it.kind, it.stamp.size) == (Kind::File, size as u64));
-        Ok(Version::new(Mode::of(&entry.ok_or_else(raced)?), bytes))
+        match entry {
+            Some(entry)
+                if is_done && entry.kind == Kind::File && entry.stamp.size == size as u64 =>
+            {
+                Ok(Version::new(Mode::of(&entry), bytes))
+            }
+            _ => Err(ReviewError::Raced(path.clone())),
+        }
     }
 
     /// Receives the next block of a large file; `None` at its end.
@@ -172,6 +180,21 @@ impl Remote {
         }
         page.next().ok_or_else(|| violation("empty page"))
     }
+}
+
+/// Copies a block into a file's buffer. If it does not fit, the file has grown since it was listed.
+fn copy_block(
+    path: &TreePath,
+    bytes: &mut [u8],
+    offset: u64,
+    block: &[u8],
+) -> Result<(), ReviewError> {
+    let rest = usize::try_from(offset).ok().and_then(|offset| bytes.get_mut(offset..));
+    let Some(place) = rest.and_then(|rest| rest.get_mut(..block.len())) else {
+        return Err(ReviewError::Raced(path.clone()));
+    };
+    place.copy_from_slice(block);
+    Ok(())
 }
 
 /// The responses of a page that have not been handled yet.

@@ -54,33 +54,34 @@ impl Repository {
 
     /// Returns the mode and id of each of the folder's files in a commit; none if it is unreadable.
     pub(super) fn blobs(&self, commit: &str) -> BTreeMap<TreePath, (String, String)> {
-        let listed = self.run(&["ls-tree", "-r", "-z", commit], b"").unwrap_or_default();
-        let parse = |record: &[u8]| {
+        let records = self.run(&["ls-tree", "-r", "-z", commit], b"").unwrap_or_default();
+        let blobs = records.split(|byte| *byte == 0).filter_map(|record| {
             let (fields, path) = record.split_at(record.iter().position(|byte| *byte == b'\t')?);
             let path = TreePath::from_bytes(path[1..].strip_prefix(&self.prefix[..])?).ok()?;
             let (mode, id) = str::from_utf8(fields).ok()?.split_once(" blob ")?;
             Some((path, (mode.to_owned(), id.to_owned())))
-        };
-        listed.split(|byte| *byte == 0).filter_map(parse).collect()
+        });
+        blobs.collect()
     }
 
     /// Returns the contents of those blobs that exist, by id.
     pub(super) fn read(&self, ids: &[&str]) -> BTreeMap<String, Vec<u8>> {
         let input: String = ids.iter().flat_map(|id| [*id, "\n"]).collect();
-        let all = self.run(&["cat-file", "--batch"], input.as_bytes()).unwrap_or_default();
-        let mut rest = &all[..];
-        let mut found = BTreeMap::new();
+        let output = self.run(&["cat-file", "--batch"], input.as_bytes()).unwrap_or_default();
+
+        let mut rest = &output[..];
+        let mut blobs = BTreeMap::new();
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
             let header = String::from_utf8_lossy(&rest[..end]);
             rest = &rest[end + 1..];
             let Some((id, size)) = header.split_once(" blob ") else { continue };
-            let Some(content) = size.parse::<usize>().ok().and_then(|it| rest.get(..it)) else {
+            let Some(content) = size.parse::<usize>().ok().and_then(|size| rest.get(..size)) else {
                 break;
             };
-            found.insert(id.to_owned(), content.to_vec());
+            blobs.insert(id.to_owned(), content.to_vec());
             rest = rest.get(content.len() + 1..).unwrap_or_default();
         }
-        found
+        blobs
     }
 
     /// Creates a branch with the changes on top of `parent`, which is empty for no commit.
@@ -99,21 +100,26 @@ impl Repository {
         if self.ask(&["rev-parse", "--verify", "--quiet", &name]).is_some() {
             return Err(ReviewError::BranchExists(branch.to_owned()));
         }
+
+        // The sandbox may have started from uncommitted files. Those go into a commit of their own, so
+        // that the second commit has only the sandbox's changes.
         let committed = if parent.is_empty() { BTreeMap::new() } else { self.blobs(parent) };
         let uncommitted = changes.iter().filter(|change| {
-            let old = change.old.as_ref().map(|it| (it.mode.octal(), it.git_id.clone()));
+            let old =
+                change.old.as_ref().map(|version| (version.mode.octal(), version.git_id.clone()));
             old.as_ref() != committed.get(&change.path)
-                && change.old.as_ref().is_none_or(|it| it.bytes.is_some())
+                && change.old.as_ref().is_none_or(|version| version.bytes.is_some())
         });
-        let before: Vec<_> = uncommitted.map(|it| (&it.path, it.old.as_ref())).collect();
-        let after = changes.iter().map(|it| (&it.path, it.new.as_ref())).collect();
-        let first = (!before.is_empty()).then_some((UNCOMMITTED, before));
+        let before: Vec<_> =
+            uncommitted.map(|change| (&change.path, change.old.as_ref())).collect();
+        let after = changes.iter().map(|change| (&change.path, change.new.as_ref())).collect();
+        let first = if before.is_empty() { None } else { Some((UNCOMMITTED, before)) };
 
         let committer = self.ask(&["var", "GIT_COMMITTER_IDENT"]);
-        let person = committer.as_deref().and_then(|it| it.split_inclusive('>').next());
+        let person = committer.as_deref().and_then(|ident| ident.split_inclusive('>').next());
         let person = person.unwrap_or("Towline <>");
         let mut script = Vec::new();
-        let mut parent = Some(parent).filter(|it| !it.is_empty());
+        let mut parent = Some(parent).filter(|parent| !parent.is_empty());
         for (message, mut files) in first.into_iter().chain([(message, after)]) {
             script.extend(format!("commit {name}\ncommitter {person} now\n").bytes());
             data(&mut script, message.as_bytes());
@@ -121,12 +127,14 @@ impl Repository {
                 script.extend(format!("from {parent}\n").bytes());
             }
             files.sort_by_key(|(_, version)| version.is_some());
-            files.iter().for_each(|(path, version)| self.file(&mut script, path, *version));
+            for (path, version) in files {
+                self.file(&mut script, path, version);
+            }
         }
         script.extend(b"done\n");
-        let imported =
-            self.run(&["fast-import", "--quiet", "--done", "--date-format=now"], &script);
-        imported.map_err(SyncError::local(format!("create the branch `{branch}`")))?;
+
+        let result = self.run(&["fast-import", "--quiet", "--done", "--date-format=now"], &script);
+        result.map_err(SyncError::local(format!("create the branch `{branch}`")))?;
         Ok(())
     }
 

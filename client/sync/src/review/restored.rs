@@ -11,8 +11,8 @@ use crate::target::Target;
 const REASON: &str =
     "the sandbox was restored to before its last sync; `tow sync --sandbox` merges it";
 
-/// Leaves only the new files of such a copy as changes. Its edits are skipped, and what is only
-/// outdated or missing is no change.
+/// Leaves only the new files of such a copy as changes. Its edits are listed as skipped. A file that is
+/// merely outdated or missing does not count as a change.
 pub(super) fn without_outdated(
     mut changes: Changes,
     target: &Target,
@@ -21,6 +21,7 @@ pub(super) fn without_outdated(
     if !restoration::is_restored(incarnation) {
         return changes;
     }
+
     // A copy without a sync state has the base that it was made with.
     let is_older = ledger::read_tree(&target.state).is_some_and(|(known, index)| {
         Descent::of(incarnation, &known, index.as_ref()) == Descent::Older
@@ -28,6 +29,7 @@ pub(super) fn without_outdated(
     if !is_older {
         return changes;
     }
+
     let synced = History::new(&target.shared_state()).read();
     changes.files.retain(|change| {
         let Some(new) = &change.new else { return false };
@@ -35,6 +37,7 @@ pub(super) fn without_outdated(
             (Mode::Symlink, Some(link)) => Version::of_symlink(&change.path, link),
             _ => Version::of_file(&change.path, new.id),
         };
+
         let is_work = !synced.contains(&version);
         if is_work && change.old.is_some() {
             let path = change.path.clone();

@@ -26,8 +26,8 @@ fn lines(text: &[u8]) -> Vec<&[u8]> {
     text.split_inclusive(|byte| *byte == b'\n').collect()
 }
 
-/// Estimates whether a diff is affordable. Its cost is the length times the edit distance, for which
-/// the pairs of adjacent lines that only one side has stand in.
+/// Estimates whether a diff is affordable. Its cost is the length times the edit distance. The distance
+/// is estimated by the number of pairs of adjacent lines that only one side has.
 fn is_affordable(old: &[u8], new: &[u8]) -> bool {
     let old = lines(old);
     let new = lines(new);
@@ -35,12 +35,17 @@ fn is_affordable(old: &[u8], new: &[u8]) -> bool {
     if length.saturating_mul(length) <= STEPS_MAX {
         return true;
     }
-    let missing = |from: &[&[u8]], within: &[&[u8]]| {
-        let pairs: HashSet<_> = within.windows(2).collect();
-        from.windows(2).filter(|pair| !pairs.contains(pair)).count()
-    };
-    let distance = missing(&old, &new) + missing(&new, &old) + old.len().abs_diff(new.len());
+
+    let distance = count_missing_pairs(&old, &new)
+        + count_missing_pairs(&new, &old)
+        + old.len().abs_diff(new.len());
     length.saturating_mul(distance) <= STEPS_MAX
+}
+
+/// Counts the pairs of adjacent lines that `text` has and `other` lacks.
+fn count_missing_pairs(text: &[&[u8]], other: &[&[u8]]) -> usize {
+    let other_pairs: HashSet<_> = other.windows(2).collect();
+    text.windows(2).filter(|pair| !other_pairs.contains(pair)).count()
 }
 
 /// Returns the hunks that turn one text into another.
@@ -48,41 +53,53 @@ pub(super) fn hunks(old: &[u8], new: &[u8]) -> Vec<Hunk> {
     if old == new {
         return Vec::new();
     }
+
+    // Without a diff, one hunk removes all old lines and adds all new ones.
     if old.is_empty() || new.is_empty() || !is_affordable(old, new) {
         let old = lines(old);
         let new = lines(new);
-        let range = |count: usize| format!("{},{count}", count.min(1));
-        let header = format!("@@ -{} +{} @@", range(old.len()), range(new.len()));
+        let header = format!("@@ -{} +{} @@", whole_range(old.len()), whole_range(new.len()));
         let removed = old.into_iter();
         let added = new.into_iter();
         let lines = removed
-            .map(|it| (b'-', it.to_vec()))
-            .chain(added.map(|it| (b'+', it.to_vec())))
+            .map(|line| (b'-', line.to_vec()))
+            .chain(added.map(|line| (b'+', line.to_vec())))
             .collect();
         return vec![Hunk { header, lines }];
     }
-    let signed = |line: &Line<'_, [u8]>| match *line {
-        Line::Context(line) => (b' ', line.to_vec()),
-        Line::Delete(line) => (b'-', line.to_vec()),
-        Line::Insert(line) => (b'+', line.to_vec()),
-    };
+
     let patch = diffy::create_patch_bytes(old, new);
     let hunks = patch.hunks().iter().map(|hunk| Hunk {
         header: format!("@@ -{} +{} @@", hunk.old_range(), hunk.new_range()),
-        lines: hunk.lines().iter().map(signed).collect(),
+        lines: hunk.lines().iter().map(signed_line).collect(),
     });
     hunks.collect()
+}
+
+/// Formats the range of a whole file with this many lines, for a hunk's header.
+fn whole_range(lines: usize) -> String {
+    format!("{},{lines}", lines.min(1))
+}
+
+fn signed_line(line: &Line<'_, [u8]>) -> (u8, Vec<u8>) {
+    match *line {
+        Line::Context(line) => (b' ', line.to_vec()),
+        Line::Delete(line) => (b'-', line.to_vec()),
+        Line::Insert(line) => (b'+', line.to_vec()),
+    }
 }
 
 /// Counts the added and the removed lines.
 pub(super) fn count(old: &[u8], new: &[u8]) -> (u64, u64) {
     let hunks = hunks(old, new);
-    let count = |sign| hunks.iter().flat_map(|it| &it.lines).filter(|it| it.0 == sign).count();
-    (count(b'+') as u64, count(b'-') as u64)
+    let signs = hunks.iter().flat_map(|hunk| &hunk.lines).map(|(sign, _)| *sign);
+    let added = signs.clone().filter(|sign| *sign == b'+').count();
+    let removed = signs.filter(|sign| *sign == b'-').count();
+    (added as u64, removed as u64)
 }
 
 /// Merges two edits of a text; `None` if they conflict.
 pub(super) fn merge(ancestor: &[u8], ours: &[u8], theirs: &[u8]) -> Option<Vec<u8>> {
     let is_affordable = is_affordable(ancestor, ours) && is_affordable(ancestor, theirs);
-    is_affordable.then(|| diffy::merge_bytes(ancestor, ours, theirs).ok()).flatten()
+    if is_affordable { diffy::merge_bytes(ancestor, ours, theirs).ok() } else { None }
 }

@@ -21,26 +21,34 @@ pub(super) fn write(local: &mut Local, edits: &[Edit]) -> Result<Applied, Review
     if edits.is_empty() {
         return Ok(Applied::default());
     }
-    let wanted: Vec<_> = edits.iter().map(|it| (&it.path, it.new.as_ref())).collect();
-    let obstacles = local.obstacles(&wanted);
+
+    let new_versions: Vec<_> = edits.iter().map(|edit| (&edit.path, edit.new.as_ref())).collect();
+    let obstacles = local.obstacles(&new_versions);
     if !obstacles.is_empty() {
         return Err(ReviewError::Conflict(obstacles));
     }
-    let backup = local.withholding(&wanted, |local| {
-        let unwritable = || failed("write to", &local.folder);
-        let stage = Stage::open(&local.root, None, false).map_err(unwritable())?;
-        let now = unix_time();
-        let now_ns = i64::try_from(now.as_nanos()).unwrap_or_default();
+
+    let backup = local.withholding(&new_versions, |local| {
+        let stage =
+            Stage::open(&local.root, None, false).map_err(failed("write to", &local.folder))?;
+        let now_ns = i64::try_from(unix_time().as_nanos()).unwrap_or_default();
         let mut writer = Writer { local, stage, now_ns };
-        let written = writer.write(edits);
-        writer.stage.close().map_err(unwritable())?;
-        written
+        let result = writer.write(edits);
+        writer.stage.close().map_err(failed("write to", &local.folder))?;
+        result
     })?;
-    let describe = |edit: &Edit| match edit.is_merged {
-        true => "merged",
-        false => status(edit.old.as_ref().map(|it| &it.version), edit.new.as_ref()),
-    };
-    Ok(Applied { files: edits.iter().map(|it| (it.path.clone(), describe(it))).collect(), backup })
+
+    let files = edits.iter().map(|edit| (edit.path.clone(), describe(edit))).collect();
+    Ok(Applied { files, backup })
+}
+
+/// Returns `added`, `modified`, `merged` or `deleted`.
+fn describe(edit: &Edit) -> &'static str {
+    if edit.is_merged {
+        "merged"
+    } else {
+        status(edit.old.as_ref().map(|file| &file.version), edit.new.as_ref())
+    }
 }
 
 struct Writer<'a> {
@@ -54,30 +62,39 @@ impl Writer<'_> {
     fn write(&mut self, edits: &[Edit]) -> Result<Option<TreePath>, ReviewError> {
         let mut steps = Vec::new();
         for edit in edits {
-            let old = edit.old.as_ref().map(|it| &it.entry);
+            let old = edit.old.as_ref().map(|file| &file.entry);
             let staged = edit.new.as_ref().map(|new| self.staged(new, old)).transpose();
             steps.push((edit, staged.map_err(failed("write", edit.path.as_path()))?));
         }
+
+        // The new files and the backups must be on the disk before anything is replaced.
         let folder = &self.local.folder;
         let (backup, copies) =
             self.back_up(edits).map_err(failed("write to", &folder.join(REPLACED)))?;
         self.stage.sync_with(&copies).map_err(failed("flush", folder))?;
+
         // Deletions make room for paths that change between file and directory.
         steps.sort_by_key(|(_, staged)| staged.is_some());
-        let mut done = Vec::new();
+        let mut completed = Vec::new();
         for (edit, staged) in steps {
-            match self.replace(&edit.path, edit.old.as_ref().map(|it| &it.entry), staged) {
-                Ok(now) => done.push((edit, now)),
+            match self.replace(&edit.path, edit.old.as_ref().map(|file| &file.entry), staged) {
+                Ok(new_entry) => completed.push((edit, new_entry)),
                 Err(error) => {
-                    done.iter().rev().try_for_each(|(edit, now)| self.undo(edit, now.as_ref()))?;
+                    completed
+                        .iter()
+                        .rev()
+                        .try_for_each(|(edit, new_entry)| self.undo(edit, new_entry.as_ref()))?;
                     return Err(error);
                 }
             }
         }
-        edits.iter().filter(|it| it.new.is_none()).for_each(|it| self.prune(&it.path));
+
+        for edit in edits.iter().filter(|edit| edit.new.is_none()) {
+            self.prune(&edit.path);
+        }
         self.local
             .root
-            .sync_paths(edits.iter().map(|it| &it.path))
+            .sync_paths(edits.iter().map(|edit| &edit.path))
             .map_err(failed("flush", folder))?;
         Ok(backup)
     }
@@ -85,7 +102,7 @@ impl Writer<'_> {
     /// Stages a version. It keeps the permissions of the file that it replaces, except for execution.
     fn staged(&mut self, version: &Version, replaced: Option<&Entry>) -> io::Result<Staged> {
         let bytes = version.bytes.as_deref().ok_or(io::ErrorKind::NotFound)?;
-        let mode = match (version.mode, replaced.filter(|it| it.kind == Kind::File)) {
+        let mode = match (version.mode, replaced.filter(|entry| entry.kind == Kind::File)) {
             (Mode::Symlink, _) => return self.stage.symlink(bytes),
             (mode, None) => mode as u32,
             (mode, Some(old)) if mode == Mode::of(old) => old.mode,
@@ -107,26 +124,31 @@ impl Writer<'_> {
     /// Returns the directory of the copies, if there are any, and their paths.
     fn back_up(&mut self, edits: &[Edit]) -> io::Result<(Option<TreePath>, Vec<TreePath>)> {
         let repository = Repository::of(&self.local.folder);
-        let committed = repository.map(|it| it.blobs("HEAD")).unwrap_or_default();
+        let committed = repository.map(|repository| repository.blobs("HEAD")).unwrap_or_default();
         let name = format!("{REPLACED}/{}", self.now_ns / 1_000_000);
-        let inside = |path: &[u8]| TreePath::from_bytes(path).map_err(io::Error::other);
+
         let mut directory = None;
         let mut copies = Vec::new();
         for edit in edits {
-            let Some(old) = edit.old.as_ref().map(|it| &it.version) else { continue };
+            let Some(old) = edit.old.as_ref().map(|file| &file.version) else { continue };
             if committed.get(&edit.path).is_some_and(|(_, id)| *id == old.git_id) {
                 continue;
             }
-            let copy = inside(&[name.as_bytes(), b"/", edit.path.as_bytes()].concat())?;
+            let copy =
+                TreePath::from_bytes(&[name.as_bytes(), b"/", edit.path.as_bytes()].concat())
+                    .map_err(io::Error::other)?;
             let staged = self.file(old.bytes.as_deref().unwrap_or_default(), 0o600)?;
             if self.stage.try_aside(&copy, staged)?.is_some() {
                 return Err(io::ErrorKind::AlreadyExists.into());
             }
             copies.push(copy);
-            directory = Some(inside(name.as_bytes())?);
+            directory = Some(TreePath::from_bytes(name.as_bytes()).map_err(io::Error::other)?);
         }
-        if let Some(own) = directory.as_ref().and_then(|it| ancestors(it).last()) {
-            self.stage.hide(&own)?;
+
+        if let Some(top_directory) =
+            directory.as_ref().and_then(|directory| ancestors(directory).last())
+        {
+            self.stage.hide(&top_directory)?;
         }
         Ok((directory, copies))
     }
@@ -144,7 +166,7 @@ impl Writer<'_> {
             (Some(staged), None) => self.create(path, staged),
         };
         match outcome.map_err(failed("write", path.as_path()))? {
-            Outcome::Done(now) => Ok(now),
+            Outcome::Done(new_entry) => Ok(new_entry),
             Outcome::Changed(_) | Outcome::NotEmpty => Err(ReviewError::Raced(path.clone())),
         }
     }
@@ -164,10 +186,10 @@ impl Writer<'_> {
         })
     }
 
-    fn undo(&mut self, edit: &Edit, now: Option<&Entry>) -> Result<(), ReviewError> {
+    fn undo(&mut self, edit: &Edit, current: Option<&Entry>) -> Result<(), ReviewError> {
         let staged = edit.old.as_ref().map(|old| self.staged(&old.version, Some(&old.entry)));
         let staged = staged.transpose().map_err(failed("restore", edit.path.as_path()))?;
-        self.replace(&edit.path, now, staged)?;
+        self.replace(&edit.path, current, staged)?;
         self.prune(&edit.path);
         Ok(())
     }
@@ -179,7 +201,7 @@ impl Writer<'_> {
 
     /// Removes a path if it is an empty directory, and returns whether it did.
     fn remove_directory(&mut self, path: &TreePath) -> bool {
-        let removed = self.stage.remove(path, Some(&Entry::new(Kind::Directory, 0)));
-        matches!(removed, Ok(Outcome::Done(_)))
+        let outcome = self.stage.remove(path, Some(&Entry::new(Kind::Directory, 0)));
+        matches!(outcome, Ok(Outcome::Done(_)))
     }
 }

@@ -1,5 +1,5 @@
-//! Opens the stream to a new sandbox's guest during the initial upload. The node holds that stream
-//! until the guest runs, so its handshake takes no round trip of its own.
+//! Opens the stream to a new sandbox's guest during the initial upload. The node keeps that stream
+//! waiting until the guest runs, so its handshake takes no round trip of its own.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use towline_proto::v1::FilesHello;
 use super::{Attempt, OpenError, Opener, Stream, open};
 use crate::engine::Engine;
 
-/// An older stream is not used, because the node will soon stop holding it.
+/// An older stream is not used, because the node will soon stop keeping it open.
 const AGE_MAX: Duration = Duration::from_secs(10);
 const ATTEMPT: Attempt = Attempt { was_refused: false, is_new: true };
 
@@ -31,8 +31,8 @@ pub(super) fn prepare<'a, O: Opener>(
     Box::pin(async move {
         let hello = receiver.await.ok()?;
         let mut stream = open(opener, ATTEMPT).await.ok()?;
-        let holding = FilesHello { hold_commands: true, ..hello.clone() };
-        stream.writer.send(&wire::frame(FilesKind::Hello, &holding)).await.ok()?;
+        let early_hello = FilesHello { hold_commands: true, ..hello.clone() };
+        stream.writer.send(&wire::frame(FilesKind::Hello, &early_hello)).await.ok()?;
         Some(EarlyStream { stream, hello, opened_at: Instant::now() })
     })
 }

@@ -30,10 +30,11 @@ impl Default for RetryState {
 
 impl RetryState {
     /// Records that the sandbox responded on a stream that lasted this long.
-    pub(super) fn answered(&mut self, held: Duration) {
-        match held > STABLE_STREAM_AGE {
-            true => *self = Self::default(),
-            false => self.last_response = Instant::now(),
+    pub(super) fn answered(&mut self, stream_age: Duration) {
+        if stream_age > STABLE_STREAM_AGE {
+            *self = Self::default();
+        } else {
+            self.last_response = Instant::now();
         }
     }
 
@@ -57,7 +58,7 @@ impl RetryState {
     /// Returns the duration of the outage, if it is long enough to report.
     pub(super) fn outage(&self) -> Option<String> {
         let outage = self.last_response.elapsed();
-        (outage >= OUTAGE_REPORT_DELAY).then(|| human::duration(outage))
+        if outage >= OUTAGE_REPORT_DELAY { Some(human::duration(outage)) } else { None }
     }
 
     /// Returns the progress message for pending requests.

@@ -16,12 +16,15 @@ pub(super) fn source<O: Opener>(opener: Arc<O>) -> StreamSource {
         let opener = Arc::clone(&opener);
         let task = runtime.spawn(async move {
             let attempt = Attempt { was_refused: false, is_new: false };
-            let Ok(Stream { reader, writer, held }) = open(&*opener, attempt).await else { return };
+            let Ok(Stream { reader, writer, held: stream_guard }) = open(&*opener, attempt).await
+            else {
+                return;
+            };
 
             // No barrier is requested on this stream.
             let (_requests, mut request_rx) = mpsc::channel(1);
             link::with_stream(reader, writer, &mut request_rx, work).await;
-            drop(held);
+            drop(stream_guard);
         });
         task.abort_handle()
     })

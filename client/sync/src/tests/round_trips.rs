@@ -111,9 +111,10 @@ async fn between(laptop: Ends, guest: Ends, edited: PathBuf) {
 }
 
 pub(super) fn plain(decompressor: &mut Decompressor, frame: &Frame) -> Frame {
-    match wire::is(frame, FilesKind::Packed) {
-        true => decompressor.decompress(frame).unwrap(),
-        false => frame.clone(),
+    if wire::is(frame, FilesKind::Packed) {
+        decompressor.decompress(frame).unwrap()
+    } else {
+        frame.clone()
     }
 }
 

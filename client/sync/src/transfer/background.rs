@@ -49,7 +49,7 @@ impl BackgroundDownload {
         wake: impl FnOnce() + Send + 'static,
     ) -> Self {
         let path = request.path.clone();
-        let (ended, outcome) = mpsc::channel();
+        let (outcome_tx, outcome) = mpsc::channel();
 
         let task = streams(Box::new(move |out, mut incoming| {
             let mut stage = LazyStage::default();
@@ -67,7 +67,7 @@ impl BackgroundDownload {
                     Outcome::Broken(parts)
                 }
             };
-            if ended.send(outcome).is_ok() {
+            if outcome_tx.send(outcome).is_ok() {
                 wake();
             }
         }));
@@ -83,7 +83,7 @@ impl BackgroundDownload {
         }
     }
 
-    /// Closes the stream, and returns what has arrived.
+    /// Closes the stream, and returns the outcome, which has any data that has arrived.
     pub(crate) fn stop(self) -> Outcome {
         self.task.abort();
         self.outcome.recv().unwrap_or_else(|_| Outcome::Broken(Parts::default()))

@@ -32,10 +32,10 @@ impl Files<'_> {
     fn load(self, frame: &mut Chunked, have: &[bool], out: &Sender) -> Result<(), SyncError> {
         let Some(digests) = self.digests else { return Ok(()) };
         digests.note_reply(have);
-        let loaded = frame.load(have, |path, offset, buffer| {
+        let result = frame.load(have, |path, offset, buffer| {
             FileReader::open(self.root, path)?.read_exact_at(buffer, offset)
         });
-        loaded.map_err(|error| {
+        result.map_err(|error| {
             digests.discard();
             out.abort(error);
             SyncError::Cut { doing: "reading a file that the node lacks", source: None }
@@ -78,16 +78,20 @@ impl<'a> FrameSink<'a> {
     /// Sends or queues a frame. Returns true if it was offered; the caller must then read the
     /// stream until the reply arrives.
     pub(crate) fn send(&mut self, mut next: Chunked) -> Result<bool, SyncError> {
-        let Some(answers) = self.answers.as_ref().filter(|_| self.direct_bytes >= DIRECT_BYTES)
-        else {
-            self.files.load(&mut next, &[], &self.out)?;
-            self.direct_bytes = self.direct_bytes.saturating_add(next.frame.body.len());
-            return self.out.frame(next.frame).map(|()| false);
+        let answers = match &self.answers {
+            Some(answers) if self.direct_bytes >= DIRECT_BYTES => answers,
+            _ => {
+                self.files.load(&mut next, &[], &self.out)?;
+                self.direct_bytes = self.direct_bytes.saturating_add(next.frame.body.len());
+                return self.out.frame(next.frame).map(|()| false);
+            }
         };
+
         let offers = self.offers.take().map_or_else(Offers::new, Ok);
         let offers = self.offers.insert(offers.map_err(SyncError::local("compress a file"))?);
-        // Complete only one frame per offer. Queued behind all answered frames, this offer would
-        // leave the link idle for a round trip.
+
+        // Complete at most one answered offer here, unless room is needed. If this offer were queued
+        // behind the data of all answered ones, the link would sit idle while its reply travels.
         if let Ok(answer) = answers.try_recv() {
             self.files.complete(offers, &answer, &self.out)?;
         }

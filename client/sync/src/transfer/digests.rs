@@ -79,12 +79,14 @@ impl DigestCache {
         }
         let Some(content) = entry.content() else { return };
         let Ok(count) = u32::try_from(blocks.len()) else { return };
+
         let key = key(path, entry.stamp);
         let mut record = [&key[..], &count.to_le_bytes(), &content.to_wire()].concat();
         for (offset, digest) in blocks {
             record.put_u64_le(*offset);
             record.put_slice(digest.as_bytes());
         }
+
         let record = Bytes::from(record);
         if self.records.lock().insert(key, record.clone()) != Some(record) {
             self.is_modified.store(true, Ordering::Relaxed);
@@ -114,6 +116,7 @@ impl DigestCache {
         if !self.is_modified.into_inner() {
             return Ok(());
         }
+
         let records = self.records.into_inner();
         let mut bytes = Vec::new();
         for record in listed.iter().filter_map(|(path, entry)| records.get(&key(path, entry.stamp)))
@@ -144,7 +147,7 @@ pub(crate) fn write_checked(directory: &Path, name: &str, bytes: &[u8]) -> io::R
 /// Returns the bytes of such a file without the checksum, unless it is damaged.
 pub(crate) fn verified(mut bytes: Bytes) -> Option<Bytes> {
     let checksum = bytes.split_off(bytes.len().checked_sub(OUT_LEN)?);
-    (blake3::hash(&bytes) == checksum[..]).then_some(bytes)
+    if blake3::hash(&bytes) == checksum[..] { Some(bytes) } else { None }
 }
 
 pub(crate) fn key(path: &TreePath, stamp: Stamp) -> Key {
@@ -161,7 +164,10 @@ fn decode(bytes: Bytes) -> Option<HashMap<Key, Bytes>> {
     let mut records = HashMap::new();
     while let Some((&key, mut rest)) = bytes.split_first_chunk() {
         let length = HEADER_LEN + rest.try_get_u32_le().ok()? as usize * BLOCK_LEN;
-        records.insert(key, (length <= bytes.len()).then(|| bytes.split_to(length))?);
+        if length > bytes.len() {
+            return None;
+        }
+        records.insert(key, bytes.split_to(length));
     }
     Some(records)
 }

@@ -104,9 +104,11 @@ pub(crate) fn fetch(
         // The requests go out on a thread of their own, because the responses could otherwise fill
         // the stream in both directions. An edit's content is usually pushed, and needs neither.
         let (opened_bases, bases) = mpsc::sync_channel(BASES_MAX);
-        let requester = (!missing.is_empty()).then(|| {
-            scope.spawn(move || send_requests(&missing, &parts, root, out, &opened_bases))
-        });
+        let requester = if missing.is_empty() {
+            None
+        } else {
+            Some(scope.spawn(move || send_requests(&missing, &parts, root, out, &opened_bases)))
+        };
 
         let mut responses = Responses { incoming, inbox, page: Vec::new().into_iter(), progress };
         for (index, request) in requests.iter().enumerate() {
@@ -114,14 +116,14 @@ pub(crate) fn fetch(
             let basis = if was_requested && request.has_basis { bases.recv().ok() } else { None };
             let fetched = responses.next(&request.path, basis.as_ref())?;
 
-            let stream = was_requested.then_some(&*responses.incoming);
+            let stream = if was_requested { Some(&*responses.incoming) } else { None };
             take(index, fetched, responses.inbox.stage, stream)?;
             responses.progress.finished(request.size);
         }
 
         match requester.map(std::thread::ScopedJoinHandle::join) {
             None => Ok(()),
-            Some(Ok(sent)) => sent,
+            Some(Ok(result)) => result,
             Some(Err(panic)) => std::panic::resume_unwind(panic),
         }
     })
@@ -192,16 +194,16 @@ impl Responses<'_, '_> {
             Some(content) => v1::FilesContent { streamed: false, ..content },
             None => self.content()?,
         };
-        let announced = checked(&first, path)?;
+        let announced = checked_entry(&first, path)?;
         if !first.streamed {
             return self.finish(&first, announced, None);
         }
 
         let announced =
             announced.ok_or_else(|| protocol_error("content was streamed for a missing file"))?;
-        let mut received = Received::begin(path, &announced, first.from, &mut self.inbox)?;
+        let mut received = IncomingFile::begin(path, &announced, first.from, &mut self.inbox)?;
         match self.blocks(&mut received, basis) {
-            Ok(last) => self.finish(&last, checked(&last, path)?, Some(received)),
+            Ok(last) => self.finish(&last, checked_entry(&last, path)?, Some(received)),
             Err(error) => {
                 // The next stream resumes from this offset.
                 if let Some(stage) = self.inbox.stage.0.take() {
@@ -212,12 +214,12 @@ impl Responses<'_, '_> {
         }
     }
 
-    /// Completes a file with the guest's last word on it.
+    /// Completes a file with the guest's final message about it.
     fn finish(
         &mut self,
         content: &v1::FilesContent,
         entry: Option<Entry>,
-        received: Option<Received>,
+        received: Option<IncomingFile>,
     ) -> Result<Fetched, SyncError> {
         let has_gap = received.as_ref().is_some_and(|received| received.has_gap);
         let is_whole = content.outcome() == v1::FilesOutcome::Done && !has_gap;
@@ -236,7 +238,7 @@ impl Responses<'_, '_> {
                 return Err(protocol_error("a file's size differs from the announced size"));
             }
             Some(received) => received,
-            None => Received::new(entry.stamp.size, &mut self.inbox)?,
+            None => IncomingFile::new(entry.stamp.size, &mut self.inbox)?,
         };
         if content.inline.len() > BLOCK {
             return Err(protocol_error("inline content exceeds one block"));
@@ -252,7 +254,7 @@ impl Responses<'_, '_> {
     /// Receives the blocks of a large file, and returns its trailer.
     fn blocks(
         &mut self,
-        received: &mut Received,
+        received: &mut IncomingFile,
         basis: Option<&Basis>,
     ) -> Result<v1::FilesContent, SyncError> {
         loop {
@@ -288,7 +290,7 @@ impl Responses<'_, '_> {
 }
 
 /// A file that is being received.
-struct Received {
+struct IncomingFile {
     part: Part,
     size: u64,
     /// The bytes that may be written before the free space is checked again.
@@ -299,7 +301,7 @@ struct Received {
     has_gap: bool,
 }
 
-impl Received {
+impl IncomingFile {
     fn new(size: u64, inbox: &mut Inbox<'_>) -> Result<Self, SyncError> {
         let part = inbox.stage.get(inbox.root)?.part(size);
         Ok(Self::of(part.map_err(SyncError::local("create a file in the folder"))?, size))
@@ -376,7 +378,10 @@ fn split(frame: &Frame) -> Result<(u64, bytes::Bytes), SyncError> {
 }
 
 /// Decodes the entry of a response, which must be for the requested path.
-fn checked(content: &v1::FilesContent, requested: &TreePath) -> Result<Option<Entry>, SyncError> {
+fn checked_entry(
+    content: &v1::FilesContent,
+    requested: &TreePath,
+) -> Result<Option<Entry>, SyncError> {
     let entry = content.entry.clone().ok_or_else(|| protocol_error("a response has no entry"))?;
     let (path, entry) = wire::entries(vec![entry])?.remove(0);
     if path != *requested {

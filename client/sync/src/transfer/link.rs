@@ -102,7 +102,7 @@ pub(crate) struct Sender {
     frames: mpsc::Sender<Frame>,
     /// The receiving half's queue.
     inputs: mpsc::WeakSender<Input>,
-    /// Held while a frame goes out: packed frames must stay in order.
+    /// Locked while a frame goes out, because packed frames must stay in order.
     compressor: Arc<Mutex<Option<Compressor>>>,
 }
 
@@ -134,7 +134,10 @@ impl Receiver {
     /// Returns a channel for the node's replies to offers, which is fed while this stream is read;
     /// `None` if the node has no chunk store.
     pub(crate) fn begin_offers(&mut self) -> Option<blocking::Receiver<v1::ChunksHave>> {
-        let (answer, answers) = self.has_store.then(|| blocking::sync_channel(OFFERS_MAX))?;
+        if !self.has_store {
+            return None;
+        }
+        let (answer, answers) = blocking::sync_channel(OFFERS_MAX);
         self.offering = Some((answer, 0));
         Some(answers)
     }
@@ -158,8 +161,10 @@ impl Receiver {
     }
 
     fn forward_offer_reply(&mut self, frame: &Frame) -> Result<(), SyncError> {
-        let offering = self.offering.as_mut().filter(|_| frame.body.len() <= PAGE_ENTRIES_MAX);
-        let (answer, answered) = offering.ok_or_else(|| unsolicited(frame))?;
+        if frame.body.len() > PAGE_ENTRIES_MAX {
+            return Err(unsolicited(frame));
+        }
+        let (answer, answered) = self.offering.as_mut().ok_or_else(|| unsolicited(frame))?;
         *answered += 1;
         match answer.try_send(frame.decode().map_err(WireError::from)?) {
             Err(blocking::TrySendError::Full(_)) => Err(unsolicited(frame)),
@@ -200,8 +205,8 @@ impl Receiver {
     pub(crate) fn pause(&mut self, length: Duration) -> Result<(), SyncError> {
         let began = Instant::now();
         while self.requests.is_empty() && !self.is_closed {
-            let left = length.saturating_sub(began.elapsed());
-            if left.is_zero() || !self.poll_input(Some(left))? {
+            let remaining = length.saturating_sub(began.elapsed());
+            if remaining.is_zero() || !self.poll_input(Some(remaining))? {
                 break;
             }
         }
@@ -246,6 +251,8 @@ impl Receiver {
                 return Ok(None);
             }
         };
+
+        // Errors and the frames of the node's chunk store do not count as responses.
         if frame.is(FrameKind::Error) {
             let error: StreamError = frame.decode().map_err(WireError::from)?;
             return Err(SyncError::Refused {
@@ -260,6 +267,7 @@ impl Receiver {
         if frame.is(FrameKind::ChunksHave) {
             return self.forward_offer_reply(&frame).map(|()| None);
         }
+
         if wire::is(&frame, FilesKind::Packed) {
             let decompressor = match self.decompressor.take() {
                 Some(decompressor) => decompressor,
@@ -270,17 +278,20 @@ impl Receiver {
         if !wire::is(&frame, FilesKind::News) {
             return Ok(Some(frame));
         }
+
+        // A notification is buffered until the engine asks for it. The guest is untrusted, so the buffer
+        // is bounded.
         let notifications: v1::FilesNews = wire::expect(&frame, FilesKind::News, "NEWS")?;
-        let items = |entries: &v1::FilesEntries| {
+        let items = 1 + notifications.entries.as_ref().map_or(0, |entries| {
             entries.changed.len() + entries.unlisted.len() + entries.contents.len()
-        };
-        let items = 1 + notifications.entries.as_ref().map_or(0, items);
+        });
         self.notification_bytes += frame.body.len() + items * NOTIFICATION_ITEM_BYTES;
         if self.notification_bytes > NOTIFICATION_BYTES_MAX {
             // The next stream starts with a scan.
             let source = Some(io::Error::other("too many change notifications"));
             return Err(SyncError::Cut { doing, source });
         }
+
         if notifications == v1::FilesNews::default() {
             // A keepalive.
             return Ok(None);
@@ -297,12 +308,14 @@ impl Receiver {
 
     /// Takes the complete notification batches, each with the number of responses that preceded it.
     pub(crate) fn notifications(&mut self) -> Vec<(u64, v1::FilesNews)> {
-        let is_last = |(_, notifications): &(u64, v1::FilesNews)| notifications.scanned.is_some();
-        let whole = self.notifications.iter().rposition(is_last).map_or(0, |at| at + 1);
-        if whole == self.notifications.len() {
+        // A batch ends with the notification that has `scanned`.
+        let last_end =
+            self.notifications.iter().rposition(|(_, notification)| notification.scanned.is_some());
+        let complete = last_end.map_or(0, |at| at + 1);
+        if complete == self.notifications.len() {
             self.notification_bytes = 0;
         }
-        self.notifications.drain(..whole).collect()
+        self.notifications.drain(..complete).collect()
     }
 
     /// Returns whether any notification is still buffered.
@@ -316,9 +329,10 @@ impl Receiver {
             alarm.rearm(Duration::ZERO);
             return Ok(());
         }
+
         let Some(descriptor) = local.descriptor() else { return Ok(()) };
         let changes = self.changes.clone();
-        let _inside = self.handle.enter();
+        let _runtime_guard = self.handle.enter();
         let alarm = ReadinessNotifier::new(descriptor, DEBOUNCE, move || {
             let changes = changes.upgrade();
             async move {
@@ -460,9 +474,12 @@ where
         has_store: false,
         offering: None,
     };
+
     let work = tokio::task::spawn_blocking(move || work(sender, receiver));
+
+    // Each pump closes its channel when it ends, and then waits forever. Only the work ends the call.
     let feed = async {
-        let mut may_ask = true;
+        let mut takes_requests = true;
         loop {
             // Both branches are cancel-safe.
             let input = tokio::select! {
@@ -471,22 +488,23 @@ where
                     Ok(None) => break,
                     Err(error) => Input::Frame(Err(error)),
                 },
-                request = request_rx.recv(), if may_ask => match request {
+                request = request_rx.recv(), if takes_requests => match request {
                     Some(request) => Input::Request(request),
                     None => {
-                        may_ask = false;
+                        takes_requests = false;
                         Input::End
                     }
                 },
             };
-            let last = matches!(input, Input::Frame(Err(_)));
-            if to_work.send(input).await.is_err() || last {
+            let is_last = matches!(input, Input::Frame(Err(_)));
+            if to_work.send(input).await.is_err() || is_last {
                 break;
             }
         }
         drop(to_work);
         forever().await;
     };
+
     let drain = async {
         while let Some(frame) = from_work.recv().await {
             if writer.send(&frame).await.is_err() {
@@ -497,11 +515,12 @@ where
         let _ = writer.finish().await;
         forever().await;
     };
+
     tokio::select! {
         () = feed => unreachable!("never completes"),
         () = drain => unreachable!("never completes"),
-        done = work => match done {
-            Ok(done) => done,
+        result = work => match result {
+            Ok(result) => result,
             Err(error) => std::panic::resume_unwind(error.into_panic()),
         },
     }

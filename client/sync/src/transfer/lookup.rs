@@ -47,11 +47,11 @@ pub(crate) fn find(
     out: &Sender,
     incoming: &mut Receiver,
 ) -> Result<BTreeMap<TreePath, Entry>, SyncError> {
-    let mut found = BTreeMap::new();
+    let mut entries = BTreeMap::new();
     query(kind, paths, Detail::Metadata, out, incoming, |path, entry, _| {
-        found.extend(entry.map(|entry| (path, entry)));
+        entries.extend(entry.map(|entry| (path, entry)));
     })?;
-    Ok(found)
+    Ok(entries)
 }
 
 fn query(
@@ -65,10 +65,13 @@ fn query(
     if paths.is_empty() {
         return Ok(());
     }
+
     let contents = detail == Detail::Contents;
     let deleted_since_restore = detail == Detail::DeletedSinceRestore;
     // The guest hashes contents before it responds, so small requests keep responses flowing.
     let at_once = if contents { 1 } else { REQUEST_PATHS_MAX };
+
+    // The channel has one token for each outstanding request, which bounds their number.
     let (requested, answered) = mpsc::sync_channel(REQUESTS_IN_FLIGHT_MAX);
     std::thread::scope(|scope| {
         let out = out.clone();
@@ -82,22 +85,24 @@ fn query(
             }
             Ok(())
         });
-        // Dropped as soon as this fails, which stops the asking thread.
+
+        // Move the receiver into the scope. An early return then drops it, which stops the requester.
         let answered = answered;
         for paths in paths.chunks(at_once) {
-            let found: v1::FilesFound =
+            let response: v1::FilesFound =
                 incoming.expect(FilesKind::Found, "waiting for its FOUND")?;
             let _ = answered.recv();
-            let found = wire::entries(found.entries)?;
-            if !found.iter().map(|(path, _)| path).eq(paths.iter()) {
+            let entries = wire::entries(response.entries)?;
+            if !entries.iter().map(|(path, _)| path).eq(paths.iter()) {
                 return Err(SyncError::Protocol("a response is for the wrong paths".to_owned()));
             }
-            for (path, entry) in found {
+            for (path, entry) in entries {
                 take(path, entry, incoming);
             }
         }
+
         match requester.join() {
-            Ok(requested) => requested,
+            Ok(result) => result,
             Err(panic) => std::panic::resume_unwind(panic),
         }
     })

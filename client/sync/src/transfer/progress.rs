@@ -82,16 +82,17 @@ impl TransferProgress {
 fn line(done: Amount, all: Amount, elapsed: Duration) -> String {
     let mut parts = vec![format!("{} of {} files", done.files, all.files)];
     // Files may have grown since they were counted.
-    let moved = done.bytes.min(all.bytes);
+    let bytes_done = done.bytes.min(all.bytes);
     if all.bytes > 0 {
-        parts.push(format!("{} of {}", human::bytes(moved), human::bytes(all.bytes)));
+        parts.push(format!("{} of {}", human::bytes(bytes_done), human::bytes(all.bytes)));
     }
+
     let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX).max(1);
-    let per_second = moved.saturating_mul(1000) / elapsed_ms;
-    if elapsed >= ESTIMATE_DELAY && per_second > 0 && moved < all.bytes {
-        let left = Duration::from_secs((all.bytes - moved).div_ceil(per_second));
+    let per_second = bytes_done.saturating_mul(1000) / elapsed_ms;
+    if elapsed >= ESTIMATE_DELAY && per_second > 0 && bytes_done < all.bytes {
+        let remaining = Duration::from_secs((all.bytes - bytes_done).div_ceil(per_second));
         parts.push(format!("{}/s", human::bytes(per_second)));
-        parts.push(format!("{} left", human::duration(left)));
+        parts.push(format!("{} left", human::duration(remaining)));
     }
     parts.join(", ")
 }

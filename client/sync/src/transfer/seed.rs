@@ -77,9 +77,13 @@ impl Seed {
                 records.extend(content.to_wire());
             }
         }
+
         digests::write_checked(&self.directory, &file_name(id), &records)?;
+
         let mut files: Vec<_> = fs::read_dir(&self.directory)?.flatten().collect();
-        files.sort_by_cached_key(|file| file.metadata().and_then(|found| found.modified()).ok());
+        files.sort_by_cached_key(|file| {
+            file.metadata().and_then(|metadata| metadata.modified()).ok()
+        });
         files.iter().rev().skip(SEEDS_MAX).try_for_each(|file| fs::remove_file(file.path()))
     }
 }

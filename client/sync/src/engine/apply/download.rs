@@ -29,7 +29,7 @@ use crate::transfer::link::{Receiver, Sender};
 pub(crate) struct Downloads {
     /// The partial files of interrupted transfers.
     pub(crate) parts: Parts,
-    /// The files that were kept for a late writer since the last barrier.
+    /// The files replaced since the last barrier that were saved because a program still wrote to them.
     pub(in crate::engine) rescued: Vec<Rescued>,
 }
 
@@ -37,7 +37,7 @@ pub(crate) struct Downloads {
 #[derive(Debug)]
 struct Download {
     request: FileRequest,
-    place: Destination,
+    destination: Destination,
 }
 
 /// The destination of a fetched file.
@@ -54,8 +54,8 @@ enum Destination {
 struct Modes {
     /// The mode that both sides get.
     merged: u32,
-    /// The sandbox's mode that went into the merge. As the base's mode, it shows which side changed
-    /// it.
+    /// The sandbox's mode that went into the merge. It is recorded as the base's mode, so that a later
+    /// round can tell which side has changed the mode.
     listed: u32,
 }
 
@@ -107,16 +107,23 @@ impl Engine {
         self.apply_removals(plan, local, stage)?;
         self.apply_metadata(&plan.steps, local, modes, stage)?;
 
-        let mut wanted = self.wanted(&plan.steps, local);
+        // A finished background download already has its file's content, which is not fetched again.
+        let mut downloads = self.files_to_fetch(&plan.steps, local);
         if let Some((path, fetched, own_stage)) = self.large_files.arrived.take()
-            && let Some(index) = wanted.iter().position(|it| it.request.path == path)
+            && let Some(index) = downloads.iter().position(|download| download.request.path == path)
         {
-            self.place_from_background(&wanted.remove(index), fetched, own_stage, local)?;
+            self.place_from_background(&downloads.remove(index), fetched, own_stage, local)?;
         }
 
-        self.fetch_all(&wanted, stage, out, incoming, |this, download, fetched, stage, stream| {
-            this.place(download, fetched, local, stage, stream)
-        })?;
+        self.fetch_all(
+            &downloads,
+            stage,
+            out,
+            incoming,
+            |this, download, fetched, stage, stream| {
+                this.place(download, fetched, local, stage, stream)
+            },
+        )?;
         self.fetch_groups(&plan.steps, local, stage, out, incoming)
     }
 
@@ -126,7 +133,7 @@ impl Engine {
         stage.close().map_err(SyncError::local("finish changes in the folder"))
     }
 
-    /// Reports the replaced files that a program had opened for writing after all.
+    /// Reports the replaced files that turned out to be open for writing, and were therefore saved.
     pub(crate) fn report_rescued(&mut self, stage: &mut Stage) {
         for rescued in stage.rescue() {
             self.schedule_flush(&rescued.kept);
@@ -144,11 +151,14 @@ impl Engine {
     ) -> Result<(), SyncError> {
         let removed_before = self.report.removed_here;
         for (path, _) in plan.steps.iter().rev().filter(|(_, step)| **step == Step::RemoveLaptop) {
+            // The members of a database group are removed together with the group's download.
             if self.databases.moves(path) {
                 continue;
             }
-            let remove = |stage: &mut Stage| stage.remove(path, local.entries.get(path));
-            let outcome = self.change_entry(path, local, stage.get(&self.folder.root)?, remove);
+
+            let outcome = self.change_entry(path, local, stage.get(&self.folder.root)?, |stage| {
+                stage.remove(path, local.entries.get(path))
+            });
             match self.record_outcome(path, outcome)? {
                 Some(Outcome::Done(_)) => {
                     self.ledger.remove_base(path);
@@ -164,6 +174,7 @@ impl Engine {
                 Some(Outcome::Changed(_)) | None => {}
             }
         }
+
         if self.report.removed_here > removed_before {
             self.retry_collisions();
         }
@@ -180,12 +191,17 @@ impl Engine {
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
         for (path, step) in steps {
-            let now = local.entries.get(path);
+            let local_entry = local.entries.get(path);
             let Some(remote) = self.ledger.guest().get(path).cloned() else { continue };
+
+            // The conflict copy of a symlink contains its target, which the listing already has.
             if *step == Step::Conflict && remote.kind == Kind::Symlink {
                 self.save_bytes_conflict(path, &remote, remote.target(), stage)?;
                 continue;
             }
+
+            // Journal the new version before it is applied. After a crash, recovery can then recognise
+            // it as a download instead of a local edit.
             if matches!(step, Step::ToLaptop(_)) && remote.kind != Kind::File {
                 if self.skips_for_collision(path, local) {
                     continue;
@@ -200,10 +216,11 @@ impl Engine {
 
             let outcome = match step {
                 Step::ToLaptop(mode) if remote.kind == Kind::Directory => {
-                    let create =
-                        |stage: &mut Stage| stage.directory(path, *mode | OWNER_ACCESS, now);
-                    let outcome =
-                        self.change_entry(path, local, stage.get(&self.folder.root)?, create);
+                    // The directory starts out writable, so that its children can be created.
+                    let stage = stage.get(&self.folder.root)?;
+                    let outcome = self.change_entry(path, local, stage, |stage| {
+                        stage.directory(path, *mode | OWNER_ACCESS, local_entry)
+                    });
                     if let Ok(Outcome::Done(Some(created))) = &outcome
                         && *mode & OWNER_ACCESS != OWNER_ACCESS
                     {
@@ -218,47 +235,52 @@ impl Engine {
                 Step::ToLaptop(_) if remote.kind == Kind::Symlink => {
                     let stage = stage.get(&self.folder.root)?;
                     stage.symlink(remote.target()).and_then(|link| {
-                        self.change_entry(path, local, stage, |stage| stage.put(path, link, now))
+                        self.change_entry(path, local, stage, |stage| {
+                            stage.put(path, link, local_entry)
+                        })
                     })
                 }
-                Step::Mode(mode) => match now {
-                    Some(now) if now.mode != *mode && now.kind == Kind::Directory => {
+                Step::Mode(mode) => match local_entry {
+                    Some(local_entry)
+                        if local_entry.mode != *mode && local_entry.kind == Kind::Directory =>
+                    {
                         modes.push(DirectoryMode {
                             path: path.clone(),
-                            directory: now.clone(),
+                            directory: local_entry.clone(),
                             mode: *mode,
                         });
                         continue;
                     }
-                    Some(now) if now.mode != *mode => {
-                        stage.get(&self.folder.root)?.set(path, *mode, now.stamp.mtime_ns, now)
-                    }
+                    Some(local_entry) if local_entry.mode != *mode => stage
+                        .get(&self.folder.root)?
+                        .set(path, *mode, local_entry.stamp.mtime_ns, local_entry),
                     _ => continue,
                 },
-                Step::Adopt => match now {
+                Step::Adopt => match local_entry {
                     // Touched in the sandbox. Build tools depend on modification times.
-                    Some(now)
-                        if self.touched_remotely(path, now, &remote)
+                    Some(local_entry)
+                        if self.touched_remotely(path, local_entry, &remote)
                             && local.ways.of(path, false) != Some(SyncDirection::Up) =>
                     {
                         stage.get(&self.folder.root)?.set(
                             path,
-                            now.mode,
+                            local_entry.mode,
                             remote.stamp.mtime_ns,
-                            now,
+                            local_entry,
                         )
                     }
                     _ => continue,
                 },
                 _ => continue,
             };
-            if let Some(done) = self.record_replacement(path, outcome)? {
+
+            if let Some(new_entry) = self.record_replacement(path, outcome)? {
                 if matches!(step, Step::ToLaptop(_)) {
                     self.report.came_down += 1;
                 }
                 let content =
                     self.ledger.bases().get(path).and_then(|base| base.laptop().content());
-                self.record_agreement(path, done.with_content(content), remote);
+                self.record_agreement(path, new_entry.with_content(content), remote);
                 self.ledger.commit()?;
             }
         }
@@ -266,9 +288,9 @@ impl Engine {
     }
 
     /// Returns whether the sandbox changed only the modification time of a file.
-    fn touched_remotely(&self, path: &TreePath, now: &Entry, remote: &Entry) -> bool {
-        now.kind == Kind::File
-            && !self.has_time_of(now, remote)
+    fn touched_remotely(&self, path: &TreePath, local: &Entry, remote: &Entry) -> bool {
+        local.kind == Kind::File
+            && !self.has_time_of(local, remote)
             && self.changed_remotely(path)
             && !guard::goes_up_only(path)
     }
@@ -279,14 +301,14 @@ impl Engine {
     }
 
     /// Returns the files to fetch, in the order in which they are needed.
-    fn wanted(&mut self, steps: &BTreeMap<TreePath, Step>, local: &Scan) -> Vec<Download> {
-        let mut wanted = Vec::new();
+    fn files_to_fetch(&mut self, steps: &BTreeMap<TreePath, Step>, local: &Scan) -> Vec<Download> {
+        let mut downloads = Vec::new();
         for (path, step) in steps {
             let Some(remote) = self.ledger.guest().get(path) else { continue };
             if remote.kind != Kind::File || self.databases.moves(path) {
                 continue;
             }
-            let place = match step {
+            let destination = match step {
                 Step::ToLaptop(merged) => {
                     Destination::Folder(Modes { merged: *merged, listed: remote.mode })
                 }
@@ -295,8 +317,8 @@ impl Engine {
             };
 
             let mut request = self.file_request(path, local);
-            if matches!(place, Destination::ConflictCopy) {
-                // The local file has an edit that the sandbox has not seen.
+            if matches!(destination, Destination::ConflictCopy) {
+                // The sandbox has not seen the local edit, so the file is no basis for a delta.
                 request.has_basis = false;
                 request.only_closed = false;
             } else if self.skips_for_collision(path, local) {
@@ -307,19 +329,19 @@ impl Engine {
                 self.pending.raced.insert(path.clone());
                 continue;
             }
-            wanted.push(Download { request, place });
+            downloads.push(Download { request, destination });
         }
 
         // Fetch git objects before the refs that point to them.
-        wanted.sort_by_key(|download| guard::waits_for_git(&download.request.path));
-        wanted
+        downloads.sort_by_key(|download| guard::waits_for_git(&download.request.path));
+        downloads
     }
 
     /// Fetches files and passes each to `take`, with the stream unless the guest had pushed the
     /// content.
     fn fetch_all(
         &mut self,
-        wanted: &[Download],
+        downloads: &[Download],
         stage: &mut LazyStage,
         out: &Sender,
         incoming: &mut Receiver,
@@ -331,7 +353,8 @@ impl Engine {
             Option<&Receiver>,
         ) -> Result<(), SyncError>,
     ) -> Result<(), SyncError> {
-        let requests: Vec<FileRequest> = wanted.iter().map(|it| it.request.clone()).collect();
+        let requests: Vec<FileRequest> =
+            downloads.iter().map(|download| download.request.clone()).collect();
         let root =
             self.folder.root.try_clone().map_err(SyncError::local("open the folder again"))?;
         let mut parts = std::mem::take(&mut self.downloads.parts);
@@ -344,7 +367,7 @@ impl Engine {
         };
 
         let result = fetch(&requests, inbox, out, incoming, |index, fetched, stage, stream| {
-            take(self, &wanted[index], fetched, stage, stream)
+            take(self, &downloads[index], fetched, stage, stream)
         });
         self.downloads.parts = parts;
         result
@@ -352,8 +375,9 @@ impl Engine {
 
     /// Puts a file from a background download in place.
     ///
-    /// The guest's notifications came on another stream, and may describe a newer version. That one
-    /// must stay in the ledger's tree, or it would never be downloaded.
+    /// The guest's notifications came on another stream, and may describe a newer version than the one
+    /// that was fetched. The newer entry is put back into the ledger's tree afterwards. Otherwise that
+    /// version would never be downloaded.
     fn place_from_background(
         &mut self,
         download: &Download,
@@ -377,13 +401,13 @@ impl Engine {
     /// Moves a fetched file to its destination.
     fn place(
         &mut self,
-        wanted: &Download,
+        download: &Download,
         fetched: Fetched,
         local: &Scan,
         stage: &mut LazyStage,
-        requested: Option<&Receiver>,
+        stream: Option<&Receiver>,
     ) -> Result<(), SyncError> {
-        let path = &wanted.request.path;
+        let path = &download.request.path;
         let (remote, file, content) = match fetched {
             Fetched::File { entry, file, content } => (entry, file, content),
             Fetched::Changed => {
@@ -396,11 +420,14 @@ impl Engine {
                 return Ok(());
             }
         };
-        if let Some(incoming) = requested {
+
+        // Only a response on the session's stream supersedes that stream's earlier notifications.
+        if let Some(incoming) = stream {
             self.answered(path, Some(&remote), incoming);
         }
         self.report.bytes += remote.stamp.size;
-        match wanted.place {
+
+        match download.destination {
             Destination::Folder(modes) => {
                 self.put(path, modes, remote, content, file, local, stage)
             }
@@ -419,35 +446,42 @@ impl Engine {
         local: &Scan,
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
+        // A guarded git file was admitted for the content that was examined, and for no other.
         if self.repositories.admissions.was_swapped(path, content) {
             stage.get(&self.folder.root)?.discard(file);
             self.pending.raced.insert(path.clone());
             return Ok(());
         }
-        let now = local.entries.get(path);
-        if let Some(now) = now.filter(|now| self.has_local_content(path, now, content)) {
+
+        let local_entry = local.entries.get(path);
+        if let Some(local_entry) =
+            local_entry.filter(|local_entry| self.has_local_content(path, local_entry, content))
+        {
             // The content is unchanged, so apply only the time and mode.
             stage.get(&self.folder.root)?.discard(file);
-            return self.put_time(path, modes, content, now, remote, stage);
+            return self.put_time(path, modes, content, local_entry, remote, stage);
         }
 
-        self.ledger.announce_late(path, now)?;
+        // Journal the replacement before it happens, so that recovery can recognise it after a crash.
+        self.ledger.announce_late(path, local_entry)?;
         self.ledger.announce_download(path, remote.clone().with_content(Some(content)))?;
 
-        let was_linked = now.is_some() && self.folder.root.is_hard_linked(path);
+        let was_linked = local_entry.is_some() && self.folder.root.is_hard_linked(path);
         let stage = stage.get(&self.folder.root)?;
         let mtime_ns = remote.stamp.mtime_ns;
         let outcome = stage.finish(file, modes.merged, mtime_ns).and_then(|staged| {
-            self.change_entry(path, local, stage, |stage| stage.put(path, staged, now))
+            self.change_entry(path, local, stage, |stage| stage.put(path, staged, local_entry))
         });
-        if let Some(done) = self.record_replacement(path, outcome)? {
+
+        if let Some(new_entry) = self.record_replacement(path, outcome)? {
             self.report.came_down += 1;
             if was_linked {
                 self.report.unlinked.push((path.clone(), Side::Laptop));
             }
-            let mut laptop = done.with_content(Some(content));
+            let mut laptop = new_entry.with_content(Some(content));
             if !self.has_time_of(&laptop, &remote) || laptop.stamp.size != remote.stamp.size {
-                // Already edited again, so the stamp does not describe the sandbox's version.
+                // The file was edited again right after it arrived. Its stamp no longer describes the
+                // sandbox's version, so the base gets an empty stamp that no file matches.
                 laptop.stamp = towline_filesync::Stamp::default();
             }
             self.record_fetched(path, modes, laptop, remote);
@@ -456,21 +490,22 @@ impl Engine {
     }
 
     /// Returns whether the listed local version is known to have this content.
-    fn has_local_content(&self, path: &TreePath, now: &Entry, content: ContentId) -> bool {
+    fn has_local_content(&self, path: &TreePath, local: &Entry, content: ContentId) -> bool {
         let base = self.ledger.bases().get(path).map(Base::laptop);
-        let known = match now.content() {
+        let known_content = match local.content() {
             Some(id) => Some(id),
-            None => base.filter(|base| now.has_content_of(base)).and_then(|base| base.content()),
+            None => base.filter(|base| local.has_content_of(base)).and_then(|base| base.content()),
         };
-        now.kind == Kind::File && known == Some(content)
+        local.kind == Kind::File && known_content == Some(content)
     }
 
+    /// Applies the time and mode of a fetched file whose content the local file already has.
     fn put_time(
         &mut self,
         path: &TreePath,
         modes: Modes,
         content: ContentId,
-        now: &Entry,
+        local: &Entry,
         remote: Entry,
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
@@ -480,26 +515,26 @@ impl Engine {
         let is_time_old =
             base.is_some_and(|base| base.guest().stamp.mtime_ns == remote.stamp.mtime_ns);
         let mut mtime_ns = remote.stamp.mtime_ns;
-        if is_time_old && !self.has_time_of(now, &remote) {
-            mtime_ns = now.stamp.mtime_ns;
+        if is_time_old && !self.has_time_of(local, &remote) {
+            mtime_ns = local.stamp.mtime_ns;
             self.remote.changes.remove(path);
             self.pending.raced.insert(path.clone());
         }
 
-        if now.mode != modes.merged {
+        if local.mode != modes.merged {
             self.ledger.announce_download(path, remote.clone().with_content(Some(content)))?;
         }
-        let done = if (now.mode, now.stamp.mtime_ns) == (modes.merged, mtime_ns) {
-            now.clone()
+        let new_entry = if (local.mode, local.stamp.mtime_ns) == (modes.merged, mtime_ns) {
+            local.clone()
         } else {
-            let outcome = stage.get(&self.folder.root)?.set(path, modes.merged, mtime_ns, now);
-            let Some(Outcome::Done(Some(done))) = self.record_outcome(path, outcome)? else {
+            let outcome = stage.get(&self.folder.root)?.set(path, modes.merged, mtime_ns, local);
+            let Some(Outcome::Done(Some(new_entry))) = self.record_outcome(path, outcome)? else {
                 return Ok(());
             };
             self.report.came_down += 1;
-            done
+            new_entry
         };
-        self.record_fetched(path, modes, done.with_content(Some(content)), remote);
+        self.record_fetched(path, modes, new_entry.with_content(Some(content)), remote);
         Ok(())
     }
 
@@ -510,6 +545,7 @@ impl Engine {
         outcome: io::Result<Outcome>,
     ) -> Result<Option<Outcome>, SyncError> {
         self.ledger.after_local_change()?;
+
         match outcome {
             // Its parent directory could not be created, which is already reported.
             Ok(Outcome::Changed(None))
@@ -518,9 +554,9 @@ impl Engine {
                 self.pending.failed_locally.insert(path.clone());
                 Ok(None)
             }
-            Ok(Outcome::Changed(now)) => {
+            Ok(Outcome::Changed(current)) => {
                 self.pending.raced.insert(path.clone());
-                Ok(Some(Outcome::Changed(now)))
+                Ok(Some(Outcome::Changed(current)))
             }
             Ok(outcome) => Ok(Some(outcome)),
             Err(error) if is_full(&error) => {
@@ -540,8 +576,8 @@ impl Engine {
         outcome: io::Result<Outcome>,
     ) -> Result<Option<Entry>, SyncError> {
         match self.record_outcome(path, outcome)? {
-            Some(Outcome::Done(done)) => Ok(done),
-            // A child was just edited, and so was not deleted.
+            Some(Outcome::Done(new_entry)) => Ok(new_entry),
+            // A child of the directory was just edited, and so was not deleted. Plan the path again.
             Some(Outcome::NotEmpty)
                 if self
                     .pending
@@ -570,14 +606,15 @@ impl Engine {
 
     /// Records a fetched file as the base, noting a local mode that must still be uploaded.
     fn record_fetched(&mut self, path: &TreePath, modes: Modes, laptop: Entry, remote: Entry) {
-        let has_own = remote.mode != modes.merged;
+        let has_own_mode = remote.mode != modes.merged;
         let is_edited = !self.has_time_of(&laptop, &remote);
-        if remote.mode != modes.listed || has_own && is_edited {
+        if remote.mode != modes.listed || has_own_mode && is_edited {
             // Changed again on either side; the next round merges it.
             self.pending.raced.insert(path.clone());
-        } else if has_own {
+        } else if has_own_mode {
             self.pending.own_modes.insert(path.clone(), laptop.clone());
         }
+
         self.record_agreement(path, Entry { mode: modes.listed, ..laptop }, remote);
     }
 }

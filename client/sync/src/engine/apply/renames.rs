@@ -39,8 +39,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Returns whether a local directory was renamed, rather than made. A rename sets its change
-    /// time alone, whereas making it or adding to it sets the modification time too.
+    /// Returns whether a local directory was renamed, rather than created. A rename sets only its change
+    /// time, whereas creating it or adding to it sets the modification time too.
     fn was_renamed(&self, directory: &TreePath) -> bool {
         let Ok(metadata) = fs::symlink_metadata(self.folder.path.join(directory.as_path())) else {
             return false;
@@ -71,8 +71,9 @@ impl Engine {
             return Ok(());
         }
 
-        // A rule may ignore a file only at its old path. The sandbox must not obtain that file by
-        // renaming its directory, so the move counts as its change of the rules.
+        // A rule may ignore a file only at its old path, so that the moved file would be uploaded. The
+        // sandbox must not obtain an ignored file by renaming its directory. The move is therefore
+        // recorded like a change of the ignore rules by the sandbox, which keeps the destinations local.
         let rule_files = Vec::from_iter(TreePath::from_bytes(b".gitignore"));
         let destinations = moves.iter().map(|(_, destination)| destination.clone());
         drop(self.ledger.withheld.before_change(&rule_files, destinations)?);

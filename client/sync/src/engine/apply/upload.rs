@@ -56,7 +56,7 @@ impl Job {
     /// Returns the number of bytes to transfer.
     fn bytes(&self) -> u64 {
         match &self.kind {
-            JobKind::Put(now, _) => now.stamp.size,
+            JobKind::Put(local, _) => local.stamp.size,
             JobKind::Remove | JobKind::Set(..) => 0,
         }
     }
@@ -91,22 +91,27 @@ impl Engine {
         if jobs.is_empty() {
             return Ok(());
         }
+
         self.unflushed.is_remote = true;
         let bytes = jobs.iter().map(Job::bytes).fold(0, u64::saturating_add);
         let progress_meter = TransferProgress::new(&self.progress, jobs.len(), bytes);
+
         // The sandbox discards its partial files after this batch.
         let prefixes = std::mem::take(&mut self.remote.parts);
         let root =
             self.folder.root.try_clone().map_err(SyncError::local("open the folder again"))?;
         let (sent_tx, sent) = mpsc::channel();
+
         let answers = incoming.begin_offers();
         // File systems without modes, such as FAT, also lack the change times that validate a digest.
         let uses_cache = answers.is_some()
             && bytes >= CACHED_BATCH_BYTES_MIN
             && self.folder.root.features().has_modes;
-        let digests = uses_cache.then(|| DigestCache::load(self.ledger.shared_directory()));
-        let seed = self.initial.seed.clone().filter(|_| self.initial.is_running);
+        let digests =
+            if uses_cache { Some(DigestCache::load(self.ledger.shared_directory())) } else { None };
+        let seed = if self.initial.is_running { self.initial.seed.clone() } else { None };
         let files = Files { root: &root, digests: digests.as_ref(), seed: seed.as_deref() };
+
         let uploader = Uploader::new(
             FrameSink::new(files, out.clone(), answers),
             prefixes,
@@ -116,22 +121,28 @@ impl Engine {
         );
         let is_atomic = self.databases.is_supported;
         let jobs = &jobs[..];
+
+        // One thread sends the changes while this one records their results.
         std::thread::scope(|scope| {
             let sending = scope.spawn(move || {
                 // Reading and hashing run beside the compression, which is the slowest stage.
                 let preloaded = read_ahead(scope, jobs.iter().map(move |job| job.preload(files)));
                 uploader.send_all(jobs, preloaded, is_atomic)
             });
-            let taken = self.take_results(sent, incoming);
+            let results = self.take_results(sent, incoming);
+
             // Closing this channel and `sent` stops the sending thread.
             incoming.end_offers();
-            taken?;
+            results?;
             match sending.join() {
                 Ok(sent) => sent,
                 Err(panic) => std::panic::resume_unwind(panic),
             }
         })?;
-        if let Some(Err(error)) = digests.map(|digests| digests.save(&local.entries)) {
+
+        if let Some(digests) = digests
+            && let Err(error) = digests.save(&local.entries)
+        {
             tracing::debug!(%error, "could not save the folder's digests");
         }
         Ok(())
@@ -141,13 +152,13 @@ impl Engine {
     /// delete with it. Returns whether the job is such a removal.
     fn keep_for_older_guest(&mut self, job: &Job) -> bool {
         let mut ignored = self.remote.ignored.iter().flatten();
-        let is_kept = matches!(job.kind, JobKind::Remove)
+        let has_ignored_files = matches!(job.kind, JobKind::Remove)
             && ignored.any(|path| path.is_below(&job.path))
             && !self.folder.git.dependencies.uploaded.contains(&job.path);
-        if is_kept {
+        if has_ignored_files {
             self.ledger.drop_base(&job.path, Gap::KeptForIgnored, None);
         }
-        is_kept
+        has_ignored_files
     }
 
     fn take_results(
@@ -160,7 +171,7 @@ impl Engine {
         for sent in sent {
             self.take_result(sent, &mut answers)?;
 
-            // The next page of results may be a large file away.
+            // The next page of results may arrive only after a large file, so commit what is known now.
             if answers.page.len() == 0 {
                 self.ledger.commit()?;
             }
@@ -174,41 +185,52 @@ impl Engine {
         let mut puts = Vec::new();
         let mut groups: BTreeMap<TreePath, Vec<Job>> = BTreeMap::new();
         for (path, step) in steps {
-            let now = local.entries.get(path);
+            let local_entry = local.entries.get(path);
             let remote = self.ledger.guest().get(path);
-            let kind = match (step, now) {
+            let kind = match (step, local_entry) {
                 (Step::RemoveGuest, _) => JobKind::Remove,
                 (Step::Conflict, _) if !self.is_conflict_saved(path) => continue,
                 (Step::Conflict, None) => JobKind::Remove,
-                (Step::Conflict, Some(now)) => JobKind::Put(now.clone(), now.mode),
-                (Step::ToGuest(mode), Some(now)) => JobKind::Put(now.clone(), *mode),
+                (Step::Conflict, Some(local_entry)) => {
+                    JobKind::Put(local_entry.clone(), local_entry.mode)
+                }
+                (Step::ToGuest(mode), Some(local_entry)) => {
+                    JobKind::Put(local_entry.clone(), *mode)
+                }
                 (Step::ToLaptop(mode), _) => match self.pending.own_modes.get(path) {
-                    Some(now) if local.ways.of(path, false) != Some(SyncDirection::Down) => {
-                        JobKind::Set(now.clone(), *mode)
+                    Some(local_entry)
+                        if local.ways.of(path, false) != Some(SyncDirection::Down) =>
+                    {
+                        JobKind::Set(local_entry.clone(), *mode)
                     }
                     _ => continue,
                 },
-                (Step::Mode(mode), Some(now))
+                (Step::Mode(mode), Some(local_entry))
                     if remote.is_some_and(|remote| remote.mode != *mode) =>
                 {
-                    JobKind::Set(self.settled(path, now), *mode)
+                    JobKind::Set(self.with_known_content(path, local_entry), *mode)
                 }
-                (Step::Adopt, Some(now))
-                    if remote.is_some_and(|remote| self.touched_locally(path, now, remote))
+                (Step::Adopt, Some(local_entry))
+                    if remote
+                        .is_some_and(|remote| self.touched_locally(path, local_entry, remote))
                         && local.ways.of(path, false) != Some(SyncDirection::Down) =>
                 {
                     JobKind::Set(
-                        self.settled(path, now),
-                        remote.map_or(now.mode, |remote| remote.mode),
+                        self.with_known_content(path, local_entry),
+                        remote.map_or(local_entry.mode, |remote| remote.mode),
                     )
                 }
                 _ => continue,
             };
+
             let is_removal = matches!(kind, JobKind::Remove);
             let job = Job { path: path.clone(), expected: remote.cloned(), kind, group_size: 0 };
-            let transfer = self.databases.moves(path).then(|| group_of(path));
-            match transfer.as_ref().and_then(|it| self.databases.transfers.get_key_value(it)) {
-                // The conflict copies are not saved yet.
+            let database = if self.databases.moves(path) { Some(group_of(path)) } else { None };
+            match database
+                .as_ref()
+                .and_then(|database| self.databases.transfers.get_key_value(database))
+            {
+                // The sandbox's files must stay until their conflict copies are saved.
                 Some((_, transfer)) if !transfer.conflict_copies.is_empty() => {}
                 Some((database, transfer))
                     if transfer.from == Side::Laptop
@@ -220,27 +242,38 @@ impl Engine {
                 _ => puts.push(job),
             }
         }
+
+        // Children are removed before their directory, and git's refs arrive after its objects.
         removals.reverse();
         puts.sort_by_key(|job| guard::waits_for_git(&job.path));
-        removals.extend(puts);
-        for (database, jobs) in groups {
-            removals.extend(self.group_jobs(&database, jobs, local));
+        let mut jobs = removals;
+        jobs.extend(puts);
+        for (database, group) in groups {
+            jobs.extend(self.group_jobs(&database, group, local));
         }
-        removals
+        jobs
     }
 
-    /// Completes a group's jobs: its unchanged files are checked too. Old sidecar files go first.
+    /// Completes a group's jobs with one for each unchanged member, so that the guest checks that file's
+    /// version too. The removals of old sidecar files are sorted first.
     fn group_jobs(&self, database: &TreePath, mut jobs: Vec<Job>, local: &Scan) -> Vec<Job> {
-        for path in self.databases.transfers.get(database).into_iter().flat_map(|it| &it.members) {
-            if let (Some(now), Some(remote)) =
+        for path in self
+            .databases
+            .transfers
+            .get(database)
+            .into_iter()
+            .flat_map(|transfer| &transfer.members)
+        {
+            if let (Some(local_entry), Some(remote)) =
                 (local.entries.get(path), self.ledger.guest().get(path))
                 && jobs.iter().all(|job| job.path != *path)
             {
-                let kind = JobKind::Set(self.settled(path, now), remote.mode);
+                let kind = JobKind::Set(self.with_known_content(path, local_entry), remote.mode);
                 let expected = Some(remote.clone());
                 jobs.push(Job { path: path.clone(), expected, kind, group_size: 0 });
             }
         }
+
         jobs.sort_by_key(|job| (!matches!(job.kind, JobKind::Remove), job.path.clone()));
         let group_size = jobs.len();
         jobs.into_iter().map(|job| Job { group_size, ..job }).collect()
@@ -250,21 +283,25 @@ impl Engine {
     /// sandbox's version.
     fn is_conflict_saved(&self, path: &TreePath) -> bool {
         let is_file = self.ledger.guest().get(path).is_some_and(|remote| remote.kind == Kind::File);
-        let is_kept = || self.report.conflicts.iter().any(|(other, _)| other == path);
-        !self.pending.failed_locally.contains(path)
-            && (!is_file || is_kept() && !self.pending.raced.contains(path))
+        if self.pending.failed_locally.contains(path) {
+            return false;
+        }
+        !is_file
+            || (self.report.conflicts.iter().any(|(other, _)| other == path)
+                && !self.pending.raced.contains(path))
     }
 
     /// Returns the local entry of a file on which both sides agree, with its hash if known.
-    fn settled(&self, path: &TreePath, now: &Entry) -> Entry {
-        let known = self.ledger.bases().get(path).and_then(|base| base.laptop().content());
-        now.clone().with_content(now.content().or(known))
+    fn with_known_content(&self, path: &TreePath, local: &Entry) -> Entry {
+        let base_content = self.ledger.bases().get(path).and_then(|base| base.laptop().content());
+        local.clone().with_content(local.content().or(base_content))
     }
 
-    fn touched_locally(&self, path: &TreePath, now: &Entry, remote: &Entry) -> bool {
+    /// Returns whether only the local side has changed the modification time of a file.
+    fn touched_locally(&self, path: &TreePath, local: &Entry, remote: &Entry) -> bool {
         // Git depends on the modification time of its index.
-        now.kind == Kind::File
-            && !self.has_time_of(now, remote)
+        local.kind == Kind::File
+            && !self.has_time_of(local, remote)
             && !self.changed_remotely(path)
             && !guard::goes_up_only(path)
     }
@@ -285,6 +322,7 @@ impl Engine {
             }
             Sent::Job(sent) => *sent,
         };
+
         let path = &job.path;
         let result = answers.next(path)?;
         if result.outcome == v1::FilesOutcome::Done {
@@ -293,6 +331,7 @@ impl Engine {
                 self.report.unlinked.push((path.clone(), Side::Guest));
             }
         }
+
         match (result.outcome, laptop) {
             (v1::FilesOutcome::Done, None) => {
                 self.ledger.set_guest(path.clone(), None);
@@ -317,8 +356,9 @@ impl Engine {
             }
             (v1::FilesOutcome::Changed | v1::FilesOutcome::NotEmpty, _) => {
                 self.pending.raced.insert(path.clone());
-                if let (None, Some(now)) = (&job.expected, result.entry) {
-                    self.unlisted.remote.entry(path.clone()).or_insert((now.stamp, 0));
+                // The sandbox has an entry that its listing lacks. It is either new or ignored there.
+                if let (None, Some(remote)) = (&job.expected, result.entry) {
+                    self.unlisted.remote.entry(path.clone()).or_insert((remote.stamp, 0));
                 }
             }
             (v1::FilesOutcome::Failed, _) => {
@@ -380,15 +420,16 @@ impl Engine {
     ) -> Result<(), SyncError> {
         let remote = remote.ok_or_else(|| protocol_error("a successful put returned no entry"))?;
         let mut base = remote.clone();
-        let as_sent = remote.kind == laptop.kind
+        let is_as_sent = remote.kind == laptop.kind
             && (remote.kind != Kind::File
                 || (remote.stamp.size == laptop.stamp.size
                     && remote.stamp.mtime_ns == laptop.stamp.mtime_ns));
-        if !as_sent {
+        if !is_as_sent {
             // A process in the sandbox changed it again, so the stamp is not of the uploaded
             // version.
             base.stamp = towline_filesync::Stamp::default();
         }
+
         if matches!(job.kind, JobKind::Put(..)) {
             self.report.went_up += 1;
             self.report.bytes += laptop.stamp.size;
@@ -396,6 +437,7 @@ impl Engine {
                 self.ledger.deletions_mut().files_added += 1;
             }
         }
+
         let mut laptop = self.as_staged(&job.path, laptop);
         if let JobKind::Put(listed, mode) = &job.kind {
             if laptop.mode != *mode && self.folder.root.features().has_modes {
@@ -405,8 +447,10 @@ impl Engine {
             // Record the mode that the plan used, which shows which side changed it.
             laptop.mode = listed.mode;
         }
+
         self.record_agreement(&job.path, laptop, base);
-        if !as_sent {
+        // The base has an empty stamp, but the sandbox's tree must have the real one.
+        if !is_as_sent {
             self.ledger.set_guest(job.path.clone(), Some(remote.with_content(None)));
         }
         Ok(())
@@ -459,6 +503,7 @@ impl Results<'_> {
             }
             self.turn_page()?;
         };
+
         let outcome = result.outcome();
         let entry = result.entry.ok_or_else(|| protocol_error("a result has no entry"))?;
         let (path, entry) = wire::entries(vec![entry])?.remove(0);

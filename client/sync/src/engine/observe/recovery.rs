@@ -26,7 +26,8 @@ impl Engine {
             self.note_gap(&path, Gap::Unknown);
         }
 
-        // These go from the oldest candidates to the newest, so that the newest true one stays.
+        // Each step can set a path's base. They run from the oldest candidates to the newest, so that
+        // the newest version that can be proven is the one that remains.
         self.find_arrived_downloads();
         self.verify_provisional_bases(out, incoming)?;
         self.find_arrived_uploads(out, incoming)
@@ -108,7 +109,8 @@ impl Engine {
 
     /// Returns whether the entry at a version's destination proves that the version was put there.
     fn has_arrived(&self, path: &TreePath, destination: &Entry, version: &Entry) -> bool {
-        // The destination had the base's content all along, so then only the mode is proof.
+        // If the version has the base's content, the destination had that content before the transfer.
+        // The content then proves nothing, and the mode must match too.
         let base = self.ledger.bases().get(path);
         let is_content_new = !base.is_some_and(|base| has_same_content(&base.laptop(), version));
 

@@ -10,7 +10,7 @@ use crate::engine::Engine;
 use crate::error::SyncError;
 use crate::folder::polling::Moment;
 use crate::plan::has_rules;
-use crate::plan::trees;
+use crate::plan::trees::{self, Listings};
 use crate::request::{Progress, no_progress};
 
 impl Engine {
@@ -37,11 +37,13 @@ impl Engine {
         if std::mem::take(&mut self.folder.is_scanned) {
             return Ok(false);
         }
+
         (self.progress)("scanning local files".to_owned());
         let began = Moment::now();
         if self.folder.polling.is_due(local.watching(), began) {
             local.request_scan();
         }
+
         let earlier = self.folder.reopen()?;
         self.folder.root.continue_from(&earlier, self.ledger.bases().keys());
 
@@ -49,19 +51,19 @@ impl Engine {
         let dirty = self.pending.dirty.take();
         self.ledger.withheld.before_scan(&self.folder.root)?;
         let bases = self.ledger.bases();
-        let changed =
-            self.folder.git.refresh(&self.folder.root, local, &|it| bases.contains_key(it));
+        let changed_paths =
+            self.folder.git.refresh(&self.folder.root, local, &|path| bases.contains_key(path));
         self.ledger.withheld.after_scan()?;
-        let changed = changed.map_err(SyncError::local("list the folder"))?;
+        let changed_paths = changed_paths.map_err(SyncError::local("list the folder"))?;
         self.ledger.set_uploaded(&self.folder.git.dependencies.recorded)?;
         self.pending.dirty = dirty;
 
-        let has_changed = !changed.is_empty();
+        let has_changed = !changed_paths.is_empty();
         if !local.is_from_hints() {
             self.folder.polling.record(began, Moment::now(), has_changed);
         }
         if let Some(dirty_paths) = &mut self.pending.dirty {
-            dirty_paths.extend(changed);
+            dirty_paths.extend(changed_paths);
         }
         Ok(has_changed)
     }
@@ -70,8 +72,8 @@ impl Engine {
     pub(crate) fn verify_local(&mut self) -> Result<u64, SyncError> {
         let mut local = std::mem::take(&mut self.folder.listing);
         let missed = self.scan_local(&mut local).and_then(|_| {
-            let keep = |path: &TreePath| self.ledger.bases().contains_key(path);
-            let missed = local.verify(&self.folder.root, &keep);
+            let missed =
+                local.verify(&self.folder.root, &|path| self.ledger.bases().contains_key(path));
             self.scan_local(&mut local)?;
             missed.map_err(SyncError::local("list the folder"))
         });
@@ -89,6 +91,7 @@ impl Engine {
             local.distrust_hints();
         }
         self.scan_local(local)?;
+
         if local.is_from_hints() && !self.has_only_uploads(local) {
             local.distrust_hints();
             self.scan_local(local)?;
@@ -113,22 +116,28 @@ impl Engine {
     fn has_only_uploads(&self, local: &Listing) -> bool {
         let Some(dirty_paths) = self.pending.dirty.clone() else { return false };
         let listings = self.listings(local.scan());
-        let is_same_remotely =
-            |path: &TreePath| match (listings.bases.get(path), listings.guest.get(path)) {
-                (Some(base), Some(now)) => now.is_version(&Entry { racy: false, ..base.guest() }),
-                (base, now) => base.is_none() && now.is_none(),
-            };
-        let is_ordinary = |path: &TreePath| {
-            !has_rules(path)
-                && !self.folder.git.has_rules_from(path)
-                && guard::git_directory(path).is_none()
-                && path.name() != b".git"
-        };
-        let is_upload = |path: &TreePath| {
-            listings.laptop.contains_key(path) && is_ordinary(path) && is_same_remotely(path)
-        };
         self.repositories.are_synced()
             && self.ledger.pruned_repositories().is_empty()
-            && trees::unsettled(Some(dirty_paths), listings).iter().all(is_upload)
+            && trees::unsettled(Some(dirty_paths), listings).iter().all(|path| {
+                listings.laptop.contains_key(path)
+                    && self.is_ordinary(path)
+                    && is_unchanged_remotely(path, listings)
+            })
+    }
+
+    /// Returns whether a path neither contains ignore rules nor is part of a git directory.
+    fn is_ordinary(&self, path: &TreePath) -> bool {
+        !has_rules(path)
+            && !self.folder.git.has_rules_from(path)
+            && guard::git_directory(path).is_none()
+            && path.name() != b".git"
+    }
+}
+
+/// Returns whether the sandbox still has the base's version of a path, or lacks a path without a base.
+fn is_unchanged_remotely(path: &TreePath, listings: Listings<'_>) -> bool {
+    match (listings.bases.get(path), listings.guest.get(path)) {
+        (Some(base), Some(remote)) => remote.is_version(&Entry { racy: false, ..base.guest() }),
+        (base, remote) => base.is_none() && remote.is_none(),
     }
 }

@@ -37,9 +37,10 @@ pub(crate) struct Unlisted {
 impl Engine {
     /// Records the new paths that are about to be downloaded.
     pub(crate) fn note_arriving(&mut self, steps: &BTreeMap<TreePath, Step>, local: &Scan) {
-        let coming = steps.iter().filter(|(_, step)| matches!(step, Step::ToLaptop(_)));
-        let new = coming.map(|(path, _)| path).filter(|path| !local.entries.contains_key(*path));
-        self.unlisted.arrived.extend(new.cloned());
+        let downloads = steps.iter().filter(|(_, step)| matches!(step, Step::ToLaptop(_)));
+        let new_paths =
+            downloads.map(|(path, _)| path).filter(|path| !local.entries.contains_key(*path));
+        self.unlisted.arrived.extend(new_paths.cloned());
     }
 
     /// Prunes the newly downloaded paths. A file can arrive before the local rule that ignores it
@@ -47,18 +48,19 @@ impl Engine {
     pub(crate) fn prune_arrived(&mut self, local: &Scan) {
         self.unlisted.arrived.retain(|path| {
             let Some(base) = self.ledger.bases().get(path) else { return false };
-            let now = || self.folder.root.stat(path).ok().flatten();
             !local.entries.contains_key(path)
                 && self.ledger.guest().contains_key(path)
-                && now().is_some_and(|now| {
+                && self.folder.root.stat(path).ok().flatten().is_some_and(|now| {
                     now.kind != Kind::Directory && now.stamp == base.laptop().stamp
                 })
         });
     }
 
-    /// Relists a synced file that one side deleted and that the other has since ignored but not
-    /// modified. Deletions are deferred and git's index is not, so the file would otherwise remain
-    /// forever.
+    /// Lists a synced file again if one side has deleted it, and the other now ignores it but has not
+    /// modified it.
+    ///
+    /// Deletions are deferred, whereas git's index syncs at once. A file can thus become untracked and
+    /// ignored before its deletion arrives, and would otherwise remain forever.
     pub(crate) fn list_left_behind(
         &mut self,
         unsettled: &BTreeSet<TreePath>,
@@ -66,15 +68,22 @@ impl Engine {
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
-        let lists = [&listing.scan().entries, self.ledger.guest()];
-        let is_in_no_list = |path: &&TreePath| {
-            self.ledger.bases().get(*path).is_some_and(|base| base.laptop().kind == Kind::File)
-                && lists.iter().all(|list| {
-                    !list.contains_key(*path)
-                        && path.parent().is_none_or(|it| list.contains_key(&it))
+        // Find the synced files that neither side lists, although both list their directory.
+        let listings = [&listing.scan().entries, self.ledger.guest()];
+        let mut paths = Vec::new();
+        for path in unsettled {
+            let is_synced_file =
+                self.ledger.bases().get(path).is_some_and(|base| base.laptop().kind == Kind::File);
+            if is_synced_file
+                && listings.iter().all(|entries| {
+                    !entries.contains_key(path)
+                        && path.parent().is_none_or(|parent| entries.contains_key(&parent))
                 })
-        };
-        let paths: Vec<TreePath> = unsettled.iter().filter(is_in_no_list).cloned().collect();
+            {
+                paths.push(path.clone());
+            }
+        }
+
         lookup(&paths, Detail::Metadata, out, incoming, |path, remote, incoming| {
             let Some(base) = self.ledger.bases().get(&path) else { return };
             match (self.folder.root.stat(&path), remote) {
@@ -101,49 +110,61 @@ impl Engine {
     ) -> Result<BTreeSet<TreePath>, SyncError> {
         let listings = self.listings(local);
         let mut excluded = unlisted_local(&self.folder.root, unsettled, listings);
-        let unlisted = excluded.iter().filter(|path| !local.leaves(path));
-        let look =
-            |path: &TreePath| self.folder.root.identity(path).unwrap_or(Some(Stamp::default()));
-        let made: BTreeMap<TreePath, Option<Stamp>> =
-            unlisted.map(|path| (path.clone(), look(path))).collect();
+
+        // The scan has a reason for most of those paths. For the others, remember the current stamp.
+        let mut unexplained: BTreeMap<TreePath, Option<Stamp>> = BTreeMap::new();
+        for path in excluded.iter().filter(|path| !local.leaves(path)) {
+            let stamp = self.folder.root.identity(path).unwrap_or(Some(Stamp::default()));
+            unexplained.insert(path.clone(), stamp);
+        }
         excluded.extend(trees::ignored_only_directories(unsettled, listings));
+
+        // Collect the paths to look up in the sandbox. Those that are known to be ignored there are
+        // checked again only outside of live rounds.
         let mut missing = trees::missing_remote(unsettled, listings);
-        let is_local = |path: &TreePath| local.entries.contains_key(path);
-        self.unlisted
-            .remote
-            .retain(|path, _| is_local(path) && !self.ledger.guest().contains_key(path));
-        // Paths known to be ignored in the sandbox are rechecked only outside of live rounds.
-        let known = self
-            .unlisted
-            .remote
-            .iter()
-            .filter(|(path, _)| !self.ledger.bases().contains_key(*path));
-        for (path, (_, lists)) in known {
-            match round_mode == RoundMode::Live && *lists > 0 {
-                true => drop(excluded.insert(path.clone())),
-                false => missing.push(path.clone()),
+        self.unlisted.remote.retain(|path, _| {
+            local.entries.contains_key(path) && !self.ledger.guest().contains_key(path)
+        });
+        for (path, (_, missed_listings)) in &self.unlisted.remote {
+            if self.ledger.bases().contains_key(path) {
+                continue;
+            }
+            if round_mode == RoundMode::Live && *missed_listings > 0 {
+                excluded.insert(path.clone());
+            } else {
+                missing.push(path.clone());
             }
         }
-        // A path may have been created after the scan, unless the next scan also omits it.
-        let is_new = |(path, stamp): &(&TreePath, &Option<Stamp>)| {
-            stamp.is_none() || self.unlisted.local.get(*path) != Some(*stamp)
-        };
-        self.pending.raced.extend(made.iter().filter(is_new).map(|(path, _)| path.clone()));
-        self.unlisted.local = made;
-        lookup(&missing, Detail::Metadata, out, incoming, |path, found, _| {
-            let Some(found) = found else {
+
+        // An unexplained local path may have been created after the scan. It is tried again until two
+        // scans in a row have omitted the same version.
+        for (path, stamp) in &unexplained {
+            if stamp.is_none() || self.unlisted.local.get(path) != Some(stamp) {
+                self.pending.raced.insert(path.clone());
+            }
+        }
+        self.unlisted.local = unexplained;
+
+        // A path that exists in the sandbox was not deleted there, whatever its listing says.
+        lookup(&missing, Detail::Metadata, out, incoming, |path, remote, _| {
+            let Some(remote) = remote else {
                 self.unlisted.remote.remove(&path);
                 return;
             };
+
             let synced_kind = self.ledger.bases().get(&path).map(|base| base.guest().kind);
             let is_new = synced_kind.is_none();
-            let (stamp, lists) =
-                self.unlisted.remote.entry(path.clone()).or_insert((found.stamp, 0));
+            let (stamp, missed_listings) =
+                self.unlisted.remote.entry(path.clone()).or_insert((remote.stamp, 0));
+
             // The stamp of a symlink or a directory is only its inode, which a new one can reuse.
-            let may_be_recreated = found.kind == Kind::Symlink
-                || found.kind == Kind::Directory && synced_kind != Some(Kind::Directory);
-            let is_same = std::mem::replace(stamp, found.stamp) == found.stamp && !may_be_recreated;
-            if *lists == 0 || *lists < IGNORED_AFTER_LISTINGS && !is_new && !is_same {
+            let may_be_recreated = remote.kind == Kind::Symlink
+                || remote.kind == Kind::Directory && synced_kind != Some(Kind::Directory);
+            let is_same =
+                std::mem::replace(stamp, remote.stamp) == remote.stamp && !may_be_recreated;
+            if *missed_listings == 0
+                || *missed_listings < IGNORED_AFTER_LISTINGS && !is_new && !is_same
+            {
                 // Possibly recreated after the sandbox reported it deleted; the next listing
                 // decides.
                 self.pending.raced.insert(path.clone());

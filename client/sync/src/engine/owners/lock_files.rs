@@ -70,8 +70,8 @@ pub(super) fn track_ignored_directories(ignored: Option<&[TreePath]>, ledger: &m
     }
 }
 
-/// Sync cannot see an installation in an ignored directory. A lock file from the sandbox is taken for
-/// the sign of one.
+/// Sync cannot see an installation in an ignored directory. When a lock file arrives from the sandbox,
+/// assume that the sandbox has installed from it.
 fn follow_in_ignored_directories(lock_file: &TreePath, ledger: &mut Ledger) {
     for (directory, installation) in ledger.installations().clone() {
         if installation.is_ignored && lock_files_of(&directory, ledger).contains(lock_file) {
@@ -101,7 +101,8 @@ pub(super) fn check(
         report.outdated_dependencies.entry(first.clone()).or_default().push(directory.clone());
     }
 
-    // The user may now install there unseen, after which the old lock file would be the wrong one.
+    // The user may now install in the ignored directory, which sync would not notice. Assume that this
+    // happens, so that a later return to the old lock file is reported too.
     if installation.is_ignored {
         installation.installed_for = Some(digest);
     }

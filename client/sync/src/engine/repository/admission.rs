@@ -39,7 +39,7 @@ pub(crate) struct Admissions {
     admitted: BTreeMap<TreePath, Option<Entry>>,
     /// The sandbox's version of the held files that were examined.
     files: BTreeMap<TreePath, File>,
-    /// The configurations that were parsed since nothing was held; `None` for a malformed one.
+    /// A cache of parsed configurations, by their content; `None` for a malformed one.
     configs: HashMap<ContentId, Option<Arc<Config>>>,
 }
 
@@ -65,8 +65,8 @@ impl Admissions {
     /// Returns whether a download differs from the content for which it was admitted. The file is
     /// then examined again.
     pub(crate) fn was_swapped(&mut self, path: &TreePath, content: ContentId) -> bool {
-        let examined = self.files.get(path).filter(|_| self.admitted.contains_key(path));
-        let differs = examined.is_some_and(|file| ContentId::of(&file.bytes) != content);
+        let differs = self.admitted.contains_key(path)
+            && self.files.get(path).is_some_and(|file| ContentId::of(&file.bytes) != content);
         if differs {
             self.files.remove(path);
         }
@@ -79,8 +79,8 @@ impl Admissions {
     }
 
     fn config(&mut self, text: Bytes) -> Option<Arc<Config>> {
-        let known = self.configs.entry(ContentId::of(&text));
-        known.or_insert_with(|| Config::parse(text).map(Arc::new)).clone()
+        let cached = self.configs.entry(ContentId::of(&text));
+        cached.or_insert_with(|| Config::parse(text).map(Arc::new)).clone()
     }
 }
 
@@ -96,18 +96,23 @@ impl Engine {
     ) -> Result<bool, SyncError> {
         let held = steps.iter().filter(|(_, step)| **step == Step::Held(Held::Git));
         let held: Vec<TreePath> = held.map(|(path, _)| path.clone()).collect();
+
         // An accepted `.git` is not held, but still names the git directory that comes with it.
-        let is_accepted = |(path, step): &(&TreePath, &Step)| {
-            path.name() == b".git" && matches!(step, Step::ToLaptop(_))
-        };
-        let accepted = steps.iter().filter(is_accepted).map(|(path, _)| path);
+        let accepted = steps
+            .iter()
+            .filter(|(path, step)| path.name() == b".git" && matches!(step, Step::ToLaptop(_)))
+            .map(|(path, _)| path);
         self.fetch_for_examination(held.iter().chain(accepted), out, incoming)?;
+
+        // The order matters: worktrees, sparse settings and sample hooks are harmless only in a
+        // repository whose `config` exists or is already admitted.
         let mut units = self.find_units(steps, local);
         for path in held.iter().filter(|path| path.name() == b"config") {
             if self.is_harmless_config(path, &[], local) {
                 self.admit(path);
             }
         }
+
         self.add_registrations(&mut units, steps, local);
         for unit in &units {
             let admitted: Vec<TreePath> = match unit.change {
@@ -118,11 +123,13 @@ impl Engine {
             };
             admitted.iter().for_each(|path| self.admit(path));
         }
+
         for path in &held {
             if self.is_sparse_setting(path, local) || self.is_sample_hook(path, local) {
                 self.admit(path);
             }
         }
+
         self.repositories.units = units;
         Ok(!self.repositories.admissions.admitted.is_empty())
     }
@@ -136,7 +143,7 @@ impl Engine {
         self.repositories.admissions.admitted.contains_key(path)
     }
 
-    /// Fetches those of the files whose content decides, unless their version is known.
+    /// Fetches the files that are judged by their content, unless that version was fetched before.
     fn fetch_for_examination<'a>(
         &mut self,
         paths: impl Iterator<Item = &'a TreePath>,
@@ -144,28 +151,33 @@ impl Engine {
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
         let admissions = &mut self.repositories.admissions;
-        let mut known = std::mem::take(&mut admissions.files);
-        let mut wanted = Vec::new();
+        let mut cached_files = std::mem::take(&mut admissions.files);
+        let mut to_fetch = Vec::new();
         let mut bytes = 0;
         for path in paths.filter(|path| EXAMINED.contains(&path.name())) {
-            let is_small = |entry: &&Entry| {
-                entry.kind == Kind::File && entry.stamp.size <= FILE_BYTES_MAX as u64
-            };
-            let Some(entry) = self.ledger.guest().get(path).filter(is_small) else { continue };
+            let Some(entry) = self.ledger.guest().get(path) else { continue };
+            if entry.kind != Kind::File || entry.stamp.size > FILE_BYTES_MAX as u64 {
+                continue;
+            }
+
             bytes += entry.stamp.size;
             if bytes > ROUND_BYTES_MAX {
                 break;
             }
-            match known.remove(path).filter(|file| entry.is_version(&file.entry)) {
-                Some(file) => drop(admissions.files.insert(path.clone(), file)),
-                None => wanted.push((path.clone(), entry.clone())),
+            match cached_files.remove(path).filter(|file| entry.is_version(&file.entry)) {
+                Some(file) => {
+                    admissions.files.insert(path.clone(), file);
+                }
+                None => to_fetch.push((path.clone(), entry.clone())),
             }
         }
+
         // Only the configurations of unchanged files are worth keeping.
-        if !wanted.is_empty() || admissions.files.is_empty() {
+        if !to_fetch.is_empty() || admissions.files.is_empty() {
             admissions.configs.clear();
         }
-        let mut fetched = self.fetch_files(&wanted, out, incoming)?;
+
+        let mut fetched = self.fetch_files(&to_fetch, out, incoming)?;
         self.repositories.admissions.files.append(&mut fetched);
         Ok(())
     }
@@ -174,7 +186,7 @@ impl Engine {
     pub(super) fn read_listed(&self, path: &TreePath, local: &Scan) -> Option<Vec<u8>> {
         let listed = local.entries.get(path)?;
         let bytes = read_small(&self.folder.root, path, FILE_BYTES_MAX).ok()??;
-        self.folder.root.is_unchanged(path, listed).then_some(bytes)
+        if self.folder.root.is_unchanged(path, listed) { Some(bytes) } else { None }
     }
 
     /// Returns whether a held `config` is that of a repository, and differs only harmlessly.
@@ -200,25 +212,29 @@ impl Engine {
         circumstances: Circumstances<'_>,
         local: &Scan,
     ) -> bool {
-        let old = match local.entries.contains_key(path) {
-            true => self.read_listed(path, local),
-            false => Some(Vec::new()),
+        let old = if local.entries.contains_key(path) {
+            self.read_listed(path, local)
+        } else {
+            Some(Vec::new())
         };
+
         let admissions = &mut self.repositories.admissions;
         let new = admissions.files.get(path).filter(|file| is_private(&file.entry)).cloned();
-        let Some((old, new)) = old.zip(new) else { return false };
-        let versions = admissions.config(old.into()).zip(admissions.config(new.bytes));
-        versions.is_some_and(|(old, new)| old.may_become(&new, circumstances))
+        let (Some(old), Some(new)) = (old, new) else { return false };
+
+        let old = admissions.config(old.into());
+        let new = admissions.config(new.bytes);
+        let (Some(old), Some(new)) = (old, new) else { return false };
+        old.may_become(&new, circumstances)
     }
 
     /// Returns whether a directory has ignored paths that would be uploaded if it became, or ceased
     /// to be, a working tree with its own rules. `None` is the folder.
     fn has_ignored(&self, top: Option<TreePath>, local: &Scan) -> bool {
         let Some(top) = top else {
-            let is_own =
-                |around: Option<Worktree>| around.is_none_or(|it| it.top == self.folder.path);
-            let keeps_rules = Worktree::around(&self.folder.path).is_ok_and(is_own)
-                && !self.folder.root.ignores_case();
+            let is_top_or_outside = Worktree::around(&self.folder.path)
+                .is_ok_and(|around| around.is_none_or(|worktree| worktree.top == self.folder.path));
+            let keeps_rules = is_top_or_outside && !self.folder.root.ignores_case();
             return !keeps_rules && local.ignored().next().is_some();
         };
         below(&local.left, &top).any(|path| local.left[path] == Exclusion::Ignored)
@@ -226,21 +242,22 @@ impl Engine {
 
     /// Returns whether the laptop has a configured repository in this git directory, or gets one.
     fn is_configured(&self, directory: &TreePath, local: &Scan) -> bool {
-        let exists =
-            |config: TreePath| local.entries.contains_key(&config) || self.is_admitted(&config);
-        is_git_directory(directory) && directory.join(b"config").is_ok_and(exists)
+        is_git_directory(directory)
+            && directory.join(b"config").is_ok_and(|config| {
+                local.entries.contains_key(&config) || self.is_admitted(&config)
+            })
     }
 
     /// Returns the guarded files of a new linked worktree, if they only connect it with a repository
     /// in the folder.
     fn harmless_worktree_files(&self, unit: &Unit, steps: &Steps, local: &Scan) -> Vec<TreePath> {
         let Some(directory) = &unit.git_directory else { return Vec::new() };
-        let text = |name: &[u8]| self.repositories.admissions.text(&directory.join(name).ok()?);
-        let points_back = text(b"gitdir")
+        let points_back = self
+            .examined_text(directory, b"gitdir")
             .and_then(|target| self.resolve(target, Some(directory)))
             .is_some_and(|target| target == unit.dot_git);
         let is_harmless = points_back
-            && text(b"commondir") == Some(b"../..\n")
+            && self.examined_text(directory, b"commondir") == Some(b"../..\n")
             && repository_of_worktree(directory).is_some_and(|own| self.is_configured(&own, local))
             && below(&local.entries, directory)
                 .all(|path| local.entries[path].kind == Kind::Directory)
@@ -248,18 +265,29 @@ impl Engine {
         if !is_harmless {
             return Vec::new();
         }
-        let is_data = |path: &&TreePath| {
+
+        // Admit the files that link the worktree, and those that would not be guarded in a main `.git`.
+        let data_files = below(steps, directory).filter(|path| {
             let inside = &path.as_bytes()[directory.as_bytes().len()..];
             let in_main = TreePath::from_bytes(&[b".git", inside].concat());
             matches!(inside, b"/gitdir" | b"/commondir" | b"/locked")
                 || in_main.is_ok_and(|path| guard::guarded(&path, |_| false).is_none())
-        };
-        let is_new = |path: &TreePath| {
+        });
+        let mut paths: Vec<TreePath> = data_files
+            .chain([directory, &unit.dot_git])
+            .cloned()
+            .chain(directory.parent())
+            .collect();
+        paths.retain(|path| {
             !local.entries.contains_key(path)
                 && self.ledger.guest().get(path).is_some_and(|entry| entry.kind != Kind::Symlink)
-        };
-        let files = below(steps, directory).filter(is_data).chain([directory, &unit.dot_git]);
-        files.cloned().chain(directory.parent()).filter(is_new).collect()
+        });
+        paths
+    }
+
+    /// Returns the sandbox's content of a file in a directory, if it was fetched for examination.
+    fn examined_text(&self, directory: &TreePath, name: &[u8]) -> Option<&[u8]> {
+        self.repositories.admissions.text(&directory.join(name).ok()?)
     }
 
     /// Returns the guarded files of a repository or worktree that was removed with its working files.
@@ -267,11 +295,14 @@ impl Engine {
         if !unit.has_working_files() || self.has_ignored(unit.dot_git.parent(), local) {
             return Vec::new();
         }
-        let is_gone = |path: &&TreePath| !self.ledger.guest().contains_key(*path);
+
+        let guest = self.ledger.guest();
         let mut paths = vec![unit.dot_git.clone()];
-        if let Some(directory) = unit.git_directory.as_ref().filter(is_gone) {
-            paths.extend(below(steps, directory).filter(is_gone).cloned());
-            paths.extend(unit.directories(steps).filter(is_gone).cloned());
+        if let Some(directory) = &unit.git_directory
+            && !guest.contains_key(directory)
+        {
+            let git_paths = below(steps, directory).chain(unit.directories(steps));
+            paths.extend(git_paths.filter(|path| !guest.contains_key(*path)).cloned());
         }
         paths
     }
@@ -288,22 +319,21 @@ impl Engine {
         if !directory.is_some_and(|directory| self.is_checkout(&directory, local)) {
             return false;
         }
-        let kinds = [local.entries.get(path), self.ledger.guest().get(path)];
-        let is = |kind: Kind| kinds.iter().flatten().all(|entry| entry.kind == kind);
+
+        let entries = [local.entries.get(path), self.ledger.guest().get(path)];
         match path.name() {
-            b"info" => is(Kind::Directory),
-            _ if is_patterns => is(Kind::File),
+            b"info" => entries.iter().flatten().all(|entry| entry.kind == Kind::Directory),
+            _ if is_patterns => entries.iter().flatten().all(|entry| entry.kind == Kind::File),
             _ => self.changes_harmlessly(path, Circumstances::default(), local),
         }
     }
 
     /// Returns whether a git directory belongs to a working tree that both sides have, or get.
     fn is_checkout(&self, directory: &TreePath, local: &Scan) -> bool {
-        let is_shared = |gitdir: TreePath| {
-            self.is_admitted(&gitdir) || self.linked_worktree(&gitdir, local).is_some()
-        };
         match repository_of_worktree(directory) {
-            Some(_) => directory.join(b"gitdir").is_ok_and(is_shared),
+            Some(_) => directory.join(b"gitdir").is_ok_and(|gitdir| {
+                self.is_admitted(&gitdir) || self.linked_worktree(&gitdir, local).is_some()
+            }),
             None => self.is_configured(directory, local),
         }
     }
@@ -311,23 +341,30 @@ impl Engine {
     /// Returns whether a held path is one of the inactive hooks that `git init` copies, or their
     /// directory.
     fn is_sample_hook(&self, path: &TreePath, local: &Scan) -> bool {
-        let is_sample = |path: &TreePath| path.name().ends_with(b".sample");
         let hooks = match self.ledger.guest().get(path).map(|entry| entry.kind) {
             Some(Kind::Directory) => Some(path.clone()),
             Some(Kind::File) if is_sample(path) => path.parent(),
             _ => None,
         };
         let Some(hooks) = hooks.filter(|hooks| hooks.name() == b"hooks") else { return false };
-        let Some(dot_git) = hooks.parent().filter(|it| it.name() == b".git") else { return false };
-        let is_new =
-            |config: TreePath| self.is_admitted(&config) && !local.entries.contains_key(&config);
-        // An interrupted transfer leaves a nested repository with only some of them.
+        let Some(dot_git) = hooks.parent().filter(|parent| parent.name() == b".git") else {
+            return false;
+        };
+
+        let is_new_repository = dot_git
+            .join(b"config")
+            .is_ok_and(|config| self.is_admitted(&config) && !local.entries.contains_key(&config));
+        // An interrupted transfer leaves a nested repository with only some of its sample hooks.
         let is_incomplete = dot_git.depth() > 1 && local.entries.contains_key(&hooks);
         !local.entries.contains_key(path)
             && self.is_configured(&dot_git, local)
-            && (dot_git.join(b"config").is_ok_and(is_new) || is_incomplete)
+            && (is_new_repository || is_incomplete)
             && below(&local.entries, &hooks).all(is_sample)
     }
+}
+
+fn is_sample(path: &TreePath) -> bool {
+    path.name().ends_with(b".sample")
 }
 
 /// Returns whether a path has the place of a repository's or a submodule's git directory, outside of

@@ -28,7 +28,7 @@ const REFRESH: [&str; 5] = ["update-index", "-q", "--ignore-submodules", "--unme
 pub(super) struct Checkout {
     /// `worktrees/NAME/`, or empty for the main working tree.
     pub(super) prefix: Vec<u8>,
-    /// The git directory, which holds `HEAD` and the index.
+    /// The git directory, which contains `HEAD` and the index.
     pub(super) directory: PathBuf,
     top: PathBuf,
     /// `top` relative to the folder; `None` for the folder itself.
@@ -92,15 +92,11 @@ impl Checkout {
     /// versions of resolved conflicts. The staged content stays as it is.
     pub(super) fn repair_index(&self) -> io::Result<()> {
         let no_filters = self.options_without_filters()?;
-        let git = |arguments: &[&str]| {
-            let mut git = self.git(&no_filters);
-            git.args(arguments);
-            run(git, b"")
-        };
+
         // This fails while paths are unmerged. The next commit writes the trees then.
-        let _ = git(&["write-tree"]);
+        let _ = self.run_with(&no_filters, &["write-tree"], b"");
         if !self.is_index_complete() {
-            git(&["update-index", "--clear-resolve-undo"])?;
+            self.run_with(&no_filters, &["update-index", "--clear-resolve-undo"], b"")?;
         }
         Ok(())
     }
@@ -122,17 +118,19 @@ impl Checkout {
             Some(before) => before.to_vec(),
             None => run(self.git(["hash-object", "-t", "tree", "--stdin"]), b"")?,
         };
+
         let mut git = self.git(["diff-tree", "-r", "-z", "--no-renames"]);
         // An empty name stands for an empty index, which saves reading the real one.
         git.env("GIT_INDEX_FILE", "");
         git.args([before.trim_ascii(), after].map(OsStr::from_bytes));
         let output = run(git, b"")?;
+
         // Records alternate between `:MODE MODE ID ID LETTER` and a path.
         let mut records = output.split(|byte| *byte == 0);
         let mut changes = Vec::new();
         while let (Some(record), Some(path)) = (records.next(), records.next()) {
             let id = record.split(|byte| *byte == b' ').nth(2);
-            let removed = id.filter(|_| record.ends_with(b"D")).map(<[u8]>::to_vec);
+            let removed = if record.ends_with(b"D") { id.map(<[u8]>::to_vec) } else { None };
             changes.extend(self.folder_path(path).map(|path| Change { path, removed }));
         }
         Ok(changes)
@@ -150,39 +148,41 @@ impl Checkout {
         for change in changes {
             let file = folder.join(change.path.as_path());
             let name = file.as_os_str().as_bytes();
-            let is_file = || file.symlink_metadata().is_ok_and(|found| found.is_file());
             // Git reads one path per line.
-            if change.removed.is_some() && !name.contains(&b'\n') && is_file() {
+            if change.removed.is_some()
+                && !name.contains(&b'\n')
+                && file.symlink_metadata().is_ok_and(|metadata| metadata.is_file())
+            {
                 input.extend([name, b"\n"].concat());
                 removed.push(change);
             }
         }
+
         if removed.is_empty() {
             return Ok(Vec::new());
         }
+
         let ids = run(self.git(["hash-object", "--no-filters", "--stdin-paths"]), &input)?;
         let pairs = removed.into_iter().zip(ids.split(|byte| *byte == b'\n'));
-        let same = pairs.filter(|(change, id)| change.removed.as_deref() == Some(id));
-        Ok(same.map(|(change, _)| change.path.clone()).collect())
+        let unmodified = pairs.filter(|(change, id)| change.removed.as_deref() == Some(id));
+        Ok(unmodified.map(|(change, _)| change.path.clone()).collect())
     }
 
     /// Replaces a directory of a sparse index with its files.
     pub(super) fn expand(&self, index: &mut Staged, directory: &[u8]) -> io::Result<()> {
         let Some(stages) = index.remove(directory) else { return Ok(()) };
-        let listed = run(
+        let output = run(
             self.git(["ls-tree", "-r", "-z", "--full-tree", &hex::encode(&stages[0].id)]),
             b"",
         )?;
-        let parse = |record: &[u8]| {
-            let (fields, path) = record.split_at(record.iter().position(|byte| *byte == b'\t')?);
-            let mut fields = str::from_utf8(fields).ok()?.split(' ');
-            let mode = u32::from_str_radix(fields.next()?, 8).ok()?;
-            let digits = fields.nth(1)?;
-            let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
-            let id = (0..digits.len()).step_by(2).map(byte).collect::<Option<_>>()?;
-            Some(([directory, &path[1..]].concat(), vec![StagedObject { mode, id, ..stages[0] }]))
-        };
-        index.extend(listed.split(|byte| *byte == 0).filter_map(parse));
+        for record in output.split(|byte| *byte == 0) {
+            if let Some((path, mode, id)) = parse_tree_record(record) {
+                index.insert(
+                    [directory, path].concat(),
+                    vec![StagedObject { mode, id, ..stages[0] }],
+                );
+            }
+        }
         Ok(())
     }
 
@@ -195,8 +195,10 @@ impl Checkout {
         flags: &[Flagged],
         id_size: usize,
     ) -> io::Result<()> {
+        // The script first removes all stages of each path, and then adds the new ones. It cannot
+        // express an intent to add, so those paths are collected separately.
         let mut script = Vec::new();
-        let mut intended = Vec::new();
+        let mut intents_to_add = Vec::new();
         for path in updates.keys() {
             script.extend([b"0 ", &b"00".repeat(id_size)[..], b"\t", path, b"\0"].concat());
         }
@@ -204,7 +206,7 @@ impl Checkout {
             let name = [&path[..], b"\0"].concat();
             for object in stages {
                 if object.is_intent_to_add {
-                    intended.extend(&name);
+                    intents_to_add.extend(&name);
                     continue;
                 }
                 script.extend(
@@ -214,30 +216,41 @@ impl Checkout {
                 script.extend(&name);
             }
         }
+
         let no_filters = self.options_without_filters()?;
-        let git = |arguments: &[&str], input: &[u8]| {
-            let mut git = self.git(&no_filters);
-            git.args(arguments).env("GIT_LITERAL_PATHSPECS", "1");
-            run(git, input)
-        };
         if !script.is_empty() {
-            git(&["update-index", "-z", "--index-info"], &script)?;
+            self.run_with_literal_paths(
+                &no_filters,
+                &["update-index", "-z", "--index-info"],
+                &script,
+            )?;
         }
-        // The staged content is right without this, which fails if a file has just changed.
-        if !intended.is_empty() {
+
+        // This fails if a file has just changed. The staged content is right even then.
+        if !intents_to_add.is_empty() {
             let add = ["add", "-N", "-f", "--pathspec-from-file=-", "--pathspec-file-nul"];
-            let _ = git(&[&NOT_SPARSE[..], &add].concat(), &intended);
+            let _ = self.run_with_literal_paths(
+                &no_filters,
+                &[&NOT_SPARSE[..], &add].concat(),
+                &intents_to_add,
+            );
         }
+
         for (flagged, is_set) in
             flags.iter().flat_map(|flagged| [(flagged, false), (flagged, true)])
         {
             let names = flagged.to_change(is_set, updates);
             if !names.is_empty() {
                 let option = flagged.flag.option(is_set);
-                git(&["update-index", option, "-z", "--stdin"], &records(names))?;
+                self.run_with_literal_paths(
+                    &no_filters,
+                    &["update-index", option, "-z", "--stdin"],
+                    &records(names),
+                )?;
             }
         }
-        let _ = git(&REFRESH, b"");
+
+        let _ = self.run_with_literal_paths(&no_filters, &REFRESH, b"");
         Ok(())
     }
 
@@ -250,16 +263,17 @@ impl Checkout {
 
     /// Clears the skip-worktree flag of those of these paths that are in the index.
     pub(super) fn stop_skipping(&self, names: &BTreeSet<&[u8]>) -> io::Result<()> {
-        let no_filters = self.options_without_filters()?;
-        let git = |arguments: &[&str], input: &[u8]| {
-            let mut git = self.git(&no_filters);
-            git.args(NOT_SPARSE).args(arguments);
-            run(git, input)
-        };
-        let tracked = git(&["ls-files", "-z"], b"")?;
+        let mut options = self.options_without_filters()?;
+        options.extend(NOT_SPARSE.map(String::from));
+
+        let tracked = self.run_with(&options, &["ls-files", "-z"], b"")?;
         let input = records(tracked.split(|byte| *byte == 0).filter(|name| names.contains(name)));
         if !input.is_empty() {
-            git(&["update-index", "--no-skip-worktree", "-z", "--stdin"], &input)?;
+            self.run_with(
+                &options,
+                &["update-index", "--no-skip-worktree", "-z", "--stdin"],
+                &input,
+            )?;
         }
         Ok(())
     }
@@ -278,12 +292,45 @@ impl Checkout {
         Ok(options)
     }
 
+    /// Runs a git command. `options` are git's own, and precede the command's `arguments`.
+    fn run_with(
+        &self,
+        options: &[String],
+        arguments: &[&str],
+        input: &[u8],
+    ) -> io::Result<Vec<u8>> {
+        let mut git = self.git(options);
+        git.args(arguments);
+        run(git, input)
+    }
+
+    /// Like [`Self::run_with`], but git does not interpret paths as patterns.
+    fn run_with_literal_paths(
+        &self,
+        options: &[String],
+        arguments: &[&str],
+        input: &[u8],
+    ) -> io::Result<Vec<u8>> {
+        let mut git = self.git(options);
+        git.args(arguments).env("GIT_LITERAL_PATHSPECS", "1");
+        run(git, input)
+    }
+
     fn git(&self, arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Command {
         let mut git = command::git(&self.directory, &self.top);
         // A synced sandbox can write `refs/replace`.
         git.args(arguments).env("GIT_NO_REPLACE_OBJECTS", "1");
         git
     }
+}
+
+/// Parses `MODE TYPE ID\tPATH`, a record of `git ls-tree`, into its path, mode and object id.
+fn parse_tree_record(record: &[u8]) -> Option<(&[u8], u32, Vec<u8>)> {
+    let (fields, path) = record.split_at(record.iter().position(|byte| *byte == b'\t')?);
+    let mut fields = str::from_utf8(fields).ok()?.split(' ');
+    let mode = u32::from_str_radix(fields.next()?, 8).ok()?;
+    let id = hex::decode(fields.nth(1)?).ok()?;
+    Some((&path[1..], mode, id))
 }
 
 /// Returns paths as git reads them with `-z`.

@@ -56,67 +56,82 @@ pub(super) fn git_directory_of(path: &TreePath, local: &Scan) -> Option<TreePath
     if !path.components().any(|name| name == b".git") {
         return None;
     }
-    let has = |directory: &TreePath, name: &[u8]| {
-        directory.join(name).is_ok_and(|path| local.entries.contains_key(&path))
-    };
+
     ancestors(path).find(|directory| {
-        has(directory, b"objects")
-            && has(directory, b"HEAD")
+        has_child(directory, b"objects", local)
+            && has_child(directory, b"HEAD", local)
             && directory
                 .join(b"HEAD")
                 .is_ok_and(|head| guard::git_directory(&head).as_ref() == Some(directory))
     })
 }
 
+fn has_child(directory: &TreePath, name: &[u8], local: &Scan) -> bool {
+    directory.join(name).is_ok_and(|path| local.entries.contains_key(&path))
+}
+
+/// Returns the path of a name in a directory. The name may have several components.
+fn path_in(directory: &TreePath, name: &str) -> Option<TreePath> {
+    TreePath::from_bytes(&[directory.as_bytes(), b"/", name.as_bytes()].concat()).ok()
+}
+
 impl Engine {
     /// Describes the repository in a git directory; `None` if its files sync one by one.
     pub(super) fn repository_at(&self, directory: &TreePath, local: &Scan) -> Option<Repository> {
-        let child = |name: &str| {
-            TreePath::from_bytes(&[directory.as_bytes(), b"/", name.as_bytes()].concat()).ok()
-        };
-        let is_complete = self.is_on_both_sides(&child("HEAD")?, Kind::File, local)
-            && self.is_on_both_sides(&child("objects")?, Kind::Directory, local)
-            && self.is_on_both_sides(&child("refs")?, Kind::Directory, local);
-        let tables = child("reftable/tables.list")?;
+        // Both sides must have a complete git directory, and store their refs in the same format.
+        let is_complete = self.is_on_both_sides(&path_in(directory, "HEAD")?, Kind::File, local)
+            && self.is_on_both_sides(&path_in(directory, "objects")?, Kind::Directory, local)
+            && self.is_on_both_sides(&path_in(directory, "refs")?, Kind::Directory, local);
+        let tables = path_in(directory, "reftable/tables.list")?;
         let is_reftable = local.entries.contains_key(&tables);
         if !is_complete || is_reftable != self.ledger.guest().contains_key(&tables) {
             return None;
         }
+
         let top = match directory.name() {
             b".git" => directory.parent(),
             // A submodule that is not checked out has no working tree.
-            _ => Some(self.folder.git.top_of(&child("index")?)?),
+            _ => Some(self.folder.git.top_of(&path_in(directory, "index")?)?),
         };
         let mut checkouts = vec![Checkout::new(&self.folder.path, directory, Vec::new(), top)];
-        let worktrees = child("worktrees")?;
+
+        let worktrees = path_in(directory, "worktrees")?;
         let pointers = below(&local.entries, &worktrees)
             .filter(|path| path.depth() == worktrees.depth() + 2 && path.name() == b"gitdir");
         let linked = pointers.filter_map(|gitdir| {
-            let own = gitdir.parent()?;
-            let has_head = self.is_on_both_sides(&own.join(b"HEAD").ok()?, Kind::File, local);
-            let top = self.linked_worktree(gitdir, local).filter(|_| has_head)?.parent()?;
-            let prefix = [b"worktrees/", own.name(), b"/"].concat();
+            let git_directory = gitdir.parent()?;
+            let has_head =
+                self.is_on_both_sides(&git_directory.join(b"HEAD").ok()?, Kind::File, local);
+            let top = self.linked_worktree(gitdir, local)?.parent()?;
+            if !has_head {
+                return None;
+            }
+            let prefix = [b"worktrees/", git_directory.name(), b"/"].concat();
             Some(Checkout::new(&self.folder.path, directory, prefix, Some(top)))
         });
         checkouts.extend(linked.take(WORKTREES_MAX));
+
         let repository = Repository {
             directory: directory.clone(),
             checkouts,
             is_reftable,
             changed: Vec::new(),
         };
-        let has =
-            |name: &str| child(name).is_some_and(|path| self.is_part_of(&repository, &path, local));
-        (has("HEAD") && has("index") && has("refs")).then_some(repository)
+
+        // A rule may take one of these out of the repository's sync, which cannot work without it.
+        let has_essential_parts = ["HEAD", "index", "refs"].into_iter().all(|name| {
+            path_in(directory, name).is_some_and(|path| self.is_part_of(&repository, &path, local))
+        });
+        if has_essential_parts { Some(repository) } else { None }
     }
 
     /// Returns the `.git` of a linked worktree if both sides have it.
     pub(crate) fn linked_worktree(&self, gitdir: &TreePath, local: &Scan) -> Option<TreePath> {
-        let is_shared = |path: &TreePath| {
-            local.entries.contains_key(path) && self.ledger.guest().contains_key(path)
-        };
-        dot_git_of(&self.folder.path, gitdir)
-            .filter(|dot_git| is_shared(gitdir) && is_shared(dot_git))
+        let dot_git = dot_git_of(&self.folder.path, gitdir)?;
+        let is_shared = [gitdir, &dot_git]
+            .into_iter()
+            .all(|path| local.entries.contains_key(path) && self.ledger.guest().contains_key(path));
+        if is_shared { Some(dot_git) } else { None }
     }
 
     fn is_on_both_sides(&self, path: &TreePath, kind: Kind, local: &Scan) -> bool {
@@ -135,18 +150,23 @@ impl Engine {
         let Some(role) = Role::of(&inner) else { return false };
         let (prefix, inside) = split_checkout(inner.as_bytes());
         let entries = [local.entries.get(path), self.ledger.guest().get(path)];
-        let is_kind = |kind: Kind| entries.iter().flatten().any(|entry| entry.kind == kind);
-        // The guards judge storage by its path. An operation's state is judged by its content.
-        let is_guarded = || {
-            let in_main = repository.folder_path(inside);
-            in_main.is_none_or(|path| guard::guarded(&path, |_| false).is_some())
-        };
+        let is_symlink = entries.iter().flatten().any(|entry| entry.kind == Kind::Symlink);
+        let is_directory = entries.iter().flatten().any(|entry| entry.kind == Kind::Directory);
+        if !repository.has_checkout(prefix) || is_symlink {
+            return false;
+        }
+
+        // The guards judge refs and other storage by the path that it would have in the main checkout.
+        // The state of an operation is exempt, because it is judged by its content.
         let is_storage = inside.contains(&b'/') && role != Role::Operation;
-        repository.has_checkout(prefix)
-            && !is_kind(Kind::Symlink)
-            && !((is_storage || inside == b"HEAD") && is_guarded())
-            && !local.ways.hides(path)
-            && local.ways.of(path, is_kind(Kind::Directory)).is_none()
+        if is_storage || inside == b"HEAD" {
+            let in_main = repository.folder_path(inside);
+            if in_main.is_none_or(|path| guard::guarded(&path, |_| false).is_some()) {
+                return false;
+            }
+        }
+
+        !local.ways.hides(path) && local.ways.of(path, is_directory).is_none()
     }
 
     /// Returns the entries of one side's listing that are part of a repository, by their path in

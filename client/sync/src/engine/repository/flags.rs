@@ -55,17 +55,17 @@ impl Flagged {
     /// Returns the paths on which the flag must be set or cleared after the index got these updates.
     /// An updated path has lost its flags.
     pub(super) fn to_change<'a>(&'a self, is_set: bool, updates: &Staged) -> Vec<&'a [u8]> {
-        let needs_flag = |name: &&Vec<u8>| match updates.get(*name) {
-            Some(stages) => stages.iter().any(|object| object.stage == 0),
-            None => !self.before.contains(*name),
-        };
-        let names: Vec<&Vec<u8>> = match is_set {
-            true => self.after.iter().filter(needs_flag).collect(),
-            false => self
-                .before
+        let names: Vec<&Vec<u8>> = if is_set {
+            let missing_flag = self.after.iter().filter(|name| match updates.get(*name) {
+                Some(stages) => stages.iter().any(|object| object.stage == 0),
+                None => !self.before.contains(*name),
+            });
+            missing_flag.collect()
+        } else {
+            self.before
                 .difference(&self.after)
                 .filter(|name| !updates.contains_key(*name))
-                .collect(),
+                .collect()
         };
         names.into_iter().map(Vec::as_slice).collect()
     }
@@ -73,7 +73,8 @@ impl Flagged {
 
 /// Returns the paths that git does not expect in the working tree.
 pub(super) fn skipped(index: &Staged) -> Names {
-    let flagged = index.iter().filter(|(_, stages)| stages.iter().any(|it| it.skips_worktree));
+    let flagged =
+        index.iter().filter(|(_, stages)| stages.iter().any(|object| object.skips_worktree));
     flagged.map(|(name, _)| name.clone()).collect()
 }
 
@@ -105,11 +106,15 @@ pub(super) fn has_more_flags(
     guest: Option<&Index>,
     laptop: impl FnOnce() -> Option<Index>,
 ) -> bool {
-    let flagged = |index: Option<&Index>| [Skipped::of(index).0, assumed_unchanged(index)];
-    let in_guest = flagged(guest);
+    let in_guest = flagged_names(guest);
     if in_guest.iter().all(Names::is_empty) {
         return false;
     }
-    let on_laptop = flagged(laptop().as_ref());
+    let on_laptop = flagged_names(laptop().as_ref());
     in_guest.iter().zip(&on_laptop).any(|(remote, local)| !remote.is_subset(local))
+}
+
+/// Returns the paths that an index skips, and those that it assumes to be unchanged.
+fn flagged_names(index: Option<&Index>) -> [Names; 2] {
+    [Skipped::of(index).0, assumed_unchanged(index)]
 }

@@ -54,10 +54,13 @@ pub(super) fn merge(indexes: &Versions<Staged>, has_laptop_staged: bool) -> Merg
         if stages.laptop == stages.guest {
             continue;
         }
+
+        // Flags are merged separately, so they do not count as content.
         let mut contents = stages.map(|stages| {
-            let content =
-                |object: &StagedObject| StagedObject { skips_worktree: false, ..object.clone() };
-            stages.iter().map(content).collect::<Vec<_>>()
+            stages
+                .iter()
+                .map(|object| StagedObject { skips_worktree: false, ..object.clone() })
+                .collect::<Vec<_>>()
         });
         if !has_laptop_staged {
             contents.base.clone_from(&contents.laptop);
@@ -83,6 +86,7 @@ pub(super) fn for_guest(
     let checksum_size = edit_cached_status(&mut copy, |path, status| {
         let [ctime, ctime_ns, mtime, mtime_ns, device, inode, mode, _, _, size] = *status;
         let cached = [ctime, ctime_ns, mtime, mtime_ns, inode, size];
+        // A status is rewritten only if git has cached exactly the local version that was synced.
         if let Some((laptop, guest)) = synced(path)
             && fields(laptop) == cached
             && guest.mtime_ns == laptop.mtime_ns
@@ -92,6 +96,8 @@ pub(super) fn for_guest(
                 [ctime, ctime_ns, mtime, mtime_ns, device, inode, mode, owner.uid, owner.gid, size];
         }
     });
+
+    // The index ends with a checksum of its content, whose size identifies the algorithm.
     if let Some(size) = checksum_size {
         let algorithm =
             if size == 20 { &digest::SHA1_FOR_LEGACY_USE_ONLY } else { &digest::SHA256 };
@@ -101,14 +107,20 @@ pub(super) fn for_guest(
     copy
 }
 
+/// Returns a stamp as an index caches it: change time, modification time, inode and size.
+#[expect(clippy::cast_possible_truncation, reason = "git truncates them too")]
+fn fields(stamp: Stamp) -> [u32; 6] {
+    let [ctime, ctime_ns] = split_time(stamp.ctime_ns);
+    let [mtime, mtime_ns] = split_time(stamp.mtime_ns);
+    [ctime, ctime_ns, mtime, mtime_ns, stamp.inode as u32, stamp.size as u32]
+}
+
+/// Splits a time into seconds and nanoseconds.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
     reason = "git truncates them too"
 )]
-fn fields(stamp: Stamp) -> [u32; 6] {
-    let split = |time: i64| [(time / 1_000_000_000) as u32, (time % 1_000_000_000) as u32];
-    let [ctime, ctime_ns] = split(stamp.ctime_ns);
-    let [mtime, mtime_ns] = split(stamp.mtime_ns);
-    [ctime, ctime_ns, mtime, mtime_ns, stamp.inode as u32, stamp.size as u32]
+fn split_time(time_ns: i64) -> [u32; 2] {
+    [(time_ns / 1_000_000_000) as u32, (time_ns % 1_000_000_000) as u32]
 }

@@ -12,15 +12,15 @@ use super::snapshot::{File, Role, Snapshot, Versions, in_checkout, is_same};
 /// Returns the sandbox's files with the ancestor's in place of refs that git cannot read, as after
 /// a crash. The next upload then replaces them.
 pub(super) fn without_damage(guest: &Snapshot, base: &Snapshot) -> Snapshot {
-    let mut sound = guest.clone();
+    let mut repaired = guest.clone();
     for role in [Role::LooseRef, Role::PackedRefs] {
         for (path, _) in
             guest.files(role).filter(|(_, file)| !refs::is_well_formed(role, &file.bytes))
         {
-            sound.set(path, base.0.get(path).cloned());
+            repaired.set(path, base.0.get(path).cloned());
         }
     }
-    sound
+    repaired
 }
 
 /// Returns whether both sides changed how refs are stored, so that their files cannot be mixed.
@@ -43,15 +43,19 @@ pub(super) fn merge_files(snapshots: &Versions<&Snapshot>, takes_refs: bool) -> 
         {
             continue;
         }
+
         if is_same(files.laptop, files.base) {
             changes.push((path, files.guest.cloned()));
         } else if role == Role::Reflog
             && !files.all().into_iter().flatten().any(|file| file.is_directory())
         {
             let log = refs::merge_logs(files.map(|file| file.map_or(&[][..], |file| &file.bytes)));
-            changes.push((path, (!log.is_empty()).then(|| File::new(log))));
+            let file = if log.is_empty() { None } else { Some(File::new(log)) };
+            changes.push((path, file));
         }
     }
+
+    // Removals go first and bottom-up, because a file may take the place of a directory.
     let mut merged = snapshots.laptop.clone();
     let (removals, puts): (Vec<_>, Vec<_>) =
         changes.into_iter().partition(|(_, file)| file.is_none());
@@ -77,8 +81,8 @@ pub(super) fn merge_stash(merged: &mut refs::Merged, log: &[u8], laptop: &Refs) 
 
 /// Returns the commits and tags that updates make reachable and that the laptop has no ref to.
 pub(super) fn new_tips<'a>(updates: &'a Updates, laptop: &Refs) -> BTreeSet<&'a [u8]> {
-    let permanent = |(name, _): &(&Vec<u8>, _)| name.starts_with(b"refs/");
-    let known: BTreeSet<&Vec<u8>> = laptop.iter().filter(permanent).map(|(_, id)| id).collect();
+    let known: BTreeSet<&Vec<u8>> =
+        laptop.iter().filter(|(name, _)| name.starts_with(b"refs/")).map(|(_, id)| id).collect();
     let values = updates
         .iter()
         .filter(|(name, _)| refs::is_permanent(name))
@@ -109,8 +113,8 @@ pub(super) fn unsafe_file(
     let changed =
         laptop.differences(merged).into_iter().filter(|(_, role)| *role == Role::Operation);
     changed.map(|(path, _)| path).find(|path| {
-        let is_unsafe = |file: &File| !operation::is_safe(path, file, laptop.0.get(path));
-        merged.0.get(path).is_some_and(is_unsafe) && !is_accepted(path)
+        merged.0.get(path).is_some_and(|file| !operation::is_safe(path, file, laptop.0.get(path)))
+            && !is_accepted(path)
     })
 }
 
@@ -131,6 +135,7 @@ impl Obstacle {
             (None, Some(guest)) => format!("finish or abort `git {guest}` in the sandbox"),
             (None, None) => "remove it in the sandbox".to_owned(),
         };
+
         let (cause, alternative) = match self {
             Self::Unsafe(path) => (
                 format!("git could run code from `{}`", String::from_utf8_lossy(path.name())),
@@ -145,6 +150,7 @@ impl Obstacle {
                 String::new(),
             ),
         };
+
         format!("{cause}, so the repository's branches and index wait; {operations}{alternative}")
     }
 

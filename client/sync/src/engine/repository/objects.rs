@@ -1,8 +1,8 @@
 //! Keeps file sync from removing git objects that are still needed.
 //!
-//! `git gc` removes what its own side does not refer to. That says nothing about the other side's
-//! new commits, so its removals spread only if the other side has none, and only after the packs
-//! that replace them.
+//! `git gc` removes the objects that its own side does not refer to, but new commits on the other side
+//! may still need them. Its removals therefore propagate only if the other side has no such changes,
+//! and only after the packs that replace the objects have arrived.
 //!
 //! An index also refers to objects that it does not stage: cached trees, and the versions of
 //! resolved conflicts. These differ between the sides, and `git gc` and `git fsck` fail if one is
@@ -34,8 +34,8 @@ pub(super) fn removes_objects(
     let Some(objects) = repository.folder_path(b"objects") else { return false };
     below(steps, &objects).any(|path| {
         let name = path.name();
-        let holds_objects = name.starts_with(b"pack-") || name.iter().all(u8::is_ascii_hexdigit);
-        holds_objects && steps.get(path) == Some(removal)
+        let is_object_file = name.starts_with(b"pack-") || name.iter().all(u8::is_ascii_hexdigit);
+        is_object_file && steps.get(path) == Some(removal)
     })
 }
 
@@ -103,6 +103,7 @@ impl Engine {
         let Some(objects) = repository.folder_path(b"objects") else { return Vec::new() };
         let paths: Vec<TreePath> = below(steps, &objects).cloned().collect();
         let mut postponed = Vec::new();
+
         for (side, removal) in
             [(Side::Laptop, Step::RemoveLaptop), (Side::Guest, Step::RemoveGuest)]
         {
@@ -115,11 +116,14 @@ impl Engine {
                 );
                 arrives && path.parent().is_some_and(|parent| parent.name() == b"pack")
             });
+
             match sides {
                 _ if removed.is_empty() => {}
+                // This side has changes that may need the objects. Send the objects back to the side
+                // that removed them, and drop their bases so that they count as new.
                 Some(Ok(sides)) if sides.has_changed(repository, side) => {
                     for path in removed {
-                        let restored = match side {
+                        let restoring_step = match side {
                             Side::Laptop => {
                                 local.entries.get(path).map(|entry| Step::ToGuest(entry.mode))
                             }
@@ -129,10 +133,11 @@ impl Engine {
                                 .get(path)
                                 .map(|entry| Step::ToLaptop(entry.mode)),
                         };
-                        steps.insert(path.clone(), restored.unwrap_or(Step::Forget));
+                        steps.insert(path.clone(), restoring_step.unwrap_or(Step::Forget));
                         self.exclude([path]);
                     }
                 }
+                // The repository could not be read, so it is unknown whether the objects are needed.
                 Some(Err(_)) => postponed.extend(removed.into_iter().cloned()),
                 _ if awaits_pack => {
                     self.pending.raced.extend(removed.iter().copied().cloned());
@@ -141,13 +146,14 @@ impl Engine {
                 _ => {}
             }
         }
+
         for path in &postponed {
             steps.remove(path);
         }
         postponed
     }
 
-    /// Lets the laptop's version win where both sides wrote a file of git's that holds no work.
+    /// Lets the laptop's version win where both sides wrote a file of git's that contains no user work.
     pub(super) fn drop_needless_conflicts(
         &self,
         steps: &mut BTreeMap<TreePath, Step>,

@@ -1,4 +1,4 @@
-//! Git operations in progress: the files that hold their state, and which of those are safe to take
+//! Git operations in progress: the files that store their state, and which of those are safe to take
 //! from a sandbox.
 //!
 //! Pure. Only known files pass, and only with content from which git runs no program and writes no
@@ -87,6 +87,7 @@ pub(super) fn is_safe(path: &TreePath, file: &File, local: Option<&File>) -> boo
     let names: Vec<&[u8]> = inside.split(|byte| *byte == b'/').collect();
     let text = file.bytes.trim_ascii();
     let local = local.map_or(&[][..], |local| &local.bytes);
+
     match names[..] {
         _ if file.is_directory() => is_one_of(DIRECTORIES, inside),
         // Git passes these to other commands, and its older versions do so through a shell.
@@ -147,11 +148,12 @@ pub(super) fn in_progress(snapshot: &Snapshot, refs: &Refs, prefix: &[u8]) -> Op
         ("sequencer", "cherry-pick"),
         ("BISECT_START", "bisect"),
     ];
-    let exists = |name: &str| {
+
+    let marker = markers.into_iter().find(|(name, _)| {
         snapshot.get(prefix, name).is_some()
             || refs.contains_key(&[prefix, name.as_bytes()].concat())
-    };
-    markers.into_iter().find(|(name, _)| exists(name)).map(|(_, command)| command)
+    });
+    marker.map(|(_, command)| command)
 }
 
 /// Returns whether each side has moved a checkout in its own way: its HEAD, the commit there, or
@@ -173,5 +175,6 @@ pub(super) fn has_diverged(
             parts.push(snapshots.map(|side| side.0.get(path).map(|file| &file.bytes[..])));
         }
     }
+
     parts.iter().any(Versions::is_new_on_laptop) && parts.iter().any(Versions::is_new_in_guest)
 }

@@ -51,7 +51,7 @@ impl IndexPlan {
 
 impl Engine {
     /// Merges the sandbox's side into the laptop's. The sandbox's side then is the ancestor.
-    /// `withheld` holds the paths that are listed but not uploaded.
+    /// `withheld` has the paths that are listed but not uploaded.
     pub(super) fn pull(
         &mut self,
         repository: &Repository,
@@ -62,6 +62,8 @@ impl Engine {
         if sides.is_restored {
             return self.pull_restored(repository, sides);
         }
+
+        // There is nothing to merge if git in the sandbox has only refreshed its indexes.
         let base = &sides.ancestor.snapshot;
         let differences = base.differences(&sides.guest);
         if differences.iter().all(|(_, role)| role.is_index())
@@ -71,63 +73,77 @@ impl Engine {
             sides.ancestor.snapshot.clone_from(&sides.guest);
             return Ok(());
         }
+
+        // Merge the refs and the other files in memory. Nothing is written before every checkout has
+        // passed the checks below.
         let guest = if repository.is_reftable {
             sides.guest.clone()
         } else {
             merge::without_damage(&sides.guest, base)
         };
         let snapshots = Versions { base, laptop: &sides.laptop, guest: &guest };
-        let failed = || blocked(&repository.directory);
-        let values = snapshots.try_map(|side| read_refs(repository, side)).map_err(failed())?;
+        let values = snapshots
+            .try_map(|side| read_refs(repository, side))
+            .map_err(blocked(&repository.directory))?;
         let (target, merged) = merge_refs(repository, &snapshots, &values)?;
 
-        let is_accepted = |path: &TreePath| {
+        let unsafe_file = merge::unsafe_file(&sides.laptop, &target, |path| {
             repository.folder_path(path.as_bytes()).is_some_and(|path| self.guards.accepts(&path))
-        };
-        let unsafe_file = merge::unsafe_file(&sides.laptop, &target, is_accepted);
-        let after = merged.applied_to(&values.laptop);
+        });
+        let merged_refs = merged.applied_to(&values.laptop);
+
         let mut plans = Vec::new();
         for checkout in &repository.checkouts {
             let prefix = &checkout.prefix[..];
-            let (mut plan, has_collision) = plan_index(checkout, sides).map_err(failed())?;
-            plan.updates.retain(|path, stages| {
-                let path = checkout.folder_path(path).filter(|_| !stages.is_empty());
-                let left_out = path.filter(|path| self.stays_untracked(path, withheld, listing));
-                let is_applied = left_out.is_none();
-                plan.left_out.extend(left_out);
-                is_applied
+            let (mut plan, has_collision) =
+                plan_index(checkout, sides).map_err(blocked(&repository.directory))?;
+            plan.updates.retain(|name, stages| {
+                if !stages.is_empty()
+                    && let Some(path) = checkout.folder_path(name)
+                    && self.stays_untracked(&path, withheld, listing)
+                {
+                    plan.left_out.push(path);
+                    return false;
+                }
+                true
             });
+
+            // An operation in progress can move only as a whole. If it cannot, the repository waits.
             let on_laptop = operation::in_progress(snapshots.laptop, &values.laptop, prefix);
             let in_guest = operation::in_progress(snapshots.guest, &values.guest, prefix);
-            let continues = operation::in_progress(&target, &after, prefix).is_some();
-            let is_here = |path: &TreePath| split_checkout(path.as_bytes()).0 == prefix;
+            let has_operation = operation::in_progress(&target, &merged_refs, prefix).is_some();
             let obstacle = if on_laptop.or(in_guest).is_some()
                 && operation::has_diverged(&snapshots, &values, prefix)
-                || continues && has_collision
+                || has_operation && has_collision
             {
                 Some(Obstacle::Diverged)
-            } else if let Some(path) = plan.left_out.first().filter(|_| continues) {
+            } else if has_operation && let Some(path) = plan.left_out.first() {
                 Some(Obstacle::LocalOnly(path.clone()))
             } else {
-                unsafe_file.clone().filter(is_here).map(Obstacle::Unsafe)
+                unsafe_file
+                    .clone()
+                    .filter(|path| split_checkout(path.as_bytes()).0 == prefix)
+                    .map(Obstacle::Unsafe)
             };
             if let Some(obstacle) = obstacle {
                 let path =
                     obstacle.path(prefix).and_then(|path| repository.folder_path(path.as_bytes()));
                 let path = path.unwrap_or_else(|| repository.directory.clone());
-                let on_laptop = on_laptop.filter(|_| obstacle == Obstacle::Diverged);
+                let on_laptop = if obstacle == Obstacle::Diverged { on_laptop } else { None };
                 let reason = obstacle.describe(on_laptop, in_guest, &path);
                 return Err(Stop::Blocked(path, reason));
             }
-            if !continues {
-                let commit = refs::head_commit(&after, prefix);
+
+            if !has_operation {
+                let commit = refs::head_commit(&merged_refs, prefix);
                 self.drop_forced_additions(checkout, commit, &mut plan, listing)
-                    .map_err(failed())?;
+                    .map_err(blocked(&repository.directory))?;
             }
             self.drop_hiding_flags(repository, checkout, &mut plan);
             plans.push(plan);
         }
 
+        // The ledger must protect the local-only paths before the commits that track them arrive.
         self.follow_commits(repository, &values.laptop, &merged, &plans, withheld, listing)?;
         self.apply_merge(repository, sides, &target, &plans)?;
         self.finish_pull(repository, sides, merged.conflicts)
@@ -136,14 +152,14 @@ impl Engine {
     /// Keeps the commits that only a restored sandbox has. The laptop's refs and indexes stay as they
     /// are, and then replace the sandbox's.
     fn pull_restored(&mut self, repository: &Repository, sides: &mut Sides) -> Result<(), Stop> {
-        let failed = || blocked(&repository.directory);
         let main = &repository.checkouts[0];
         let mut values = Versions {
-            // It has only the files whose content had been synced.
+            // The ancestor has only the files whose content had been synced, so it may be unreadable.
             base: read_refs(repository, &sides.ancestor.snapshot).unwrap_or_default(),
-            laptop: read_refs(repository, &sides.laptop).map_err(failed())?,
-            guest: read_refs(repository, &sides.guest).map_err(failed())?,
+            laptop: read_refs(repository, &sides.laptop).map_err(blocked(&repository.directory))?,
+            guest: read_refs(repository, &sides.guest).map_err(blocked(&repository.directory))?,
         };
+
         // A checkpoint of a running sandbox may have a ref without its objects.
         values.guest.retain(|name, value| {
             values.base.get(name) == Some(value)
@@ -151,15 +167,18 @@ impl Engine {
                 || refs::is_object_id(value)
                     && main.check_complete([&value[..]].into_iter()).is_ok()
         });
+
         let merged = refs::merge_restored(&values, |older, newer| main.is_ancestor(older, newer));
         let mut target = sides.laptop.clone();
         if !repository.is_reftable {
             refs::write(&mut target, &merged.updates, &sides.guest);
         } else if !merged.updates.is_empty() {
-            let tables = tables(repository, &target, b"").map_err(failed())?;
-            tables.update(&merged.updates).map_err(failed())?;
-            tables.store(&mut target).map_err(failed())?;
+            let tables =
+                tables(repository, &target, b"").map_err(blocked(&repository.directory))?;
+            tables.update(&merged.updates).map_err(blocked(&repository.directory))?;
+            tables.store(&mut target).map_err(blocked(&repository.directory))?;
         }
+
         self.apply_merge(repository, sides, &target, &[])?;
         sides.ancestor.staged.values_mut().for_each(|staged| *staged = None);
         self.finish_pull(repository, sides, merged.conflicts)
@@ -215,7 +234,10 @@ impl Engine {
                 forced.insert(path, name);
             }
         }
-        if let Some(commit) = commit.filter(|_| !forced.is_empty()) {
+
+        if !forced.is_empty()
+            && let Some(commit) = commit
+        {
             for committed in checkout.changes(None, commit)? {
                 forced.remove(&committed.path);
             }
@@ -238,6 +260,7 @@ impl Engine {
             .index_path(&checkout.prefix)
             .is_some_and(|index| self.guards.accepts(&index));
         let is_sparse = LazyCell::new(|| checkout.is_sparse());
+
         for Flagged { flag, before, after } in &mut plan.flags {
             after.retain(|name| {
                 if before.contains(name) {
@@ -247,6 +270,7 @@ impl Engine {
                 if !plan.merged_paths.contains(name) && !plan.updates.contains_key(name) {
                     return false;
                 }
+
                 if *flag == Flag::AssumeUnchanged || self.ledger.guest().contains_key(&path) {
                     // In a sparse checkout, git itself clears this flag from a path that exists.
                     if *flag == Flag::SkipWorktree && *is_sparse {
@@ -255,11 +279,13 @@ impl Engine {
                     plan.holds_flags |= !is_accepted;
                     return is_accepted;
                 }
-                // The directory of a submodule may stay. A file stays if it was edited here.
-                let found = self.folder.root.stat(&path).ok().flatten();
-                let is_kept = found.is_some_and(|entry| entry.kind != Kind::Directory);
-                plan.must_upload |= is_kept;
-                !is_kept
+
+                // The sandbox skips a path that it does not have. A local file there stayed because it
+                // was edited, and must not be hidden. A submodule's directory may stay without harm.
+                let local = self.folder.root.stat(&path).ok().flatten();
+                let has_local_file = local.is_some_and(|entry| entry.kind != Kind::Directory);
+                plan.must_upload |= has_local_file;
+                !has_local_file
             });
         }
     }
@@ -278,6 +304,7 @@ impl Engine {
         let after = merged.applied_to(before);
         let mut local_only: Vec<TreePath> =
             plans.iter().flat_map(|plan| plan.left_out.clone()).collect();
+
         for checkout in &repository.checkouts {
             let old = refs::head_commit(before, &checkout.prefix);
             let Some(new) =
@@ -285,6 +312,7 @@ impl Engine {
             else {
                 continue;
             };
+
             // The old commit may be missing, or already pruned.
             let changes = checkout.changes(old, new).or_else(|_| checkout.changes(None, new));
             let changes = changes.map_err(blocked(&repository.directory))?;
@@ -295,8 +323,10 @@ impl Engine {
                     local_only.push(change.path.clone());
                 }
             }
-            let copies = checkout.unmodified(&self.folder.path, &changes).unwrap_or_default();
-            self.ledger.deletions_mut().kept_by_git.extend(copies);
+
+            // A removed file whose content git still has does not count towards a mass deletion.
+            let recoverable = checkout.unmodified(&self.folder.path, &changes).unwrap_or_default();
+            self.ledger.deletions_mut().kept_by_git.extend(recoverable);
         }
         Ok(self.note_commits(local_only, listing.scan())?)
     }
@@ -310,6 +340,7 @@ impl Engine {
         plans: &[IndexPlan],
     ) -> Result<(), Stop> {
         let edits = sides.laptop.edits_to(target);
+
         // A local git command may have run since the laptop's side was read.
         for (inner, file) in &sides.laptop.0 {
             if file.is_directory() || Role::is_touched_by_readers(inner) {
@@ -320,6 +351,7 @@ impl Engine {
                 return Err(Stop::Raced);
             }
         }
+
         for phase in PHASES {
             let edits: Vec<_> = edits.iter().filter(|edit| edit.phase == phase).collect();
             self.write_laptop(repository, &edits, &mut sides.laptop)?;
@@ -342,10 +374,13 @@ impl Engine {
         if plan.must_upload {
             sides.ancestor.staged.insert(checkout.prefix.clone(), None);
         }
-        sides.held_flags.extend(plan.holds_flags.then(|| checkout.prefix.clone()));
+        if plan.holds_flags {
+            sides.held_flags.push(checkout.prefix.clone());
+        }
         if !plan.changes_index() {
             return Ok(());
         }
+
         let index = in_checkout(&checkout.prefix, "index").ok_or(Stop::Raced)?;
         let path = repository.folder_path(index.as_bytes()).ok_or(Stop::Raced)?;
         if let Err(error) = checkout.update_index(&plan.updates, &plan.flags, plan.id_size) {
@@ -353,13 +388,17 @@ impl Engine {
             return Err(if is_locked { Stop::Raced } else { blocked(&path)(error) });
         }
         self.report.came_down += 1;
+
         let staged = crate::folder::content_id(&self.folder.root, &path);
         if plan.is_following && !plan.must_upload {
             sides.ancestor.staged.insert(checkout.prefix.clone(), staged);
         }
+
         // A split index may have a new shared part, which only the next scan lists.
         match self.read_local_file(repository, &index) {
-            Ok(file) => drop(sides.laptop.0.insert(index, file)),
+            Ok(file) => {
+                sides.laptop.0.insert(index, file);
+            }
             Err(_) => sides.is_stale = true,
         }
         sides.is_stale |= sides.laptop.index(&checkout.prefix).is_none();
@@ -409,11 +448,14 @@ fn merge_refs(
             Stop::Blocked(repository.directory.clone(), reason)
         },
     )?;
+
+    // If only one side has changed its refs, its files are taken as they are. Otherwise the files
+    // cannot be mixed, and the merged values are written instead.
     let by_value = merge::have_both_changed_refs(snapshots);
     let mut target = merge::merge_files(snapshots, !by_value);
     if by_value && repository.is_reftable {
-        let written = write_tables(repository, snapshots, values, &mut merged, &mut target);
-        written.map_err(blocked(&repository.directory))?;
+        let result = write_tables(repository, snapshots, values, &mut merged, &mut target);
+        result.map_err(blocked(&repository.directory))?;
     } else if by_value {
         let stashes = values.map(|side| side.get(STASH));
         if stashes.is_new_on_laptop()
@@ -445,6 +487,7 @@ fn write_tables(
             stash = Some(log);
         }
     }
+
     for checkout in &repository.checkouts {
         let tables = tables(repository, target, &checkout.prefix)?;
         tables.update(&merged.updates)?;
@@ -468,8 +511,11 @@ fn plan_index(checkout: &Checkout, sides: &Sides) -> io::Result<(IndexPlan, bool
     if parsed.guest.is_none() {
         return Ok((IndexPlan { must_upload: has_local_file, ..IndexPlan::default() }, false));
     }
+
     let synced = sides.ancestor.staged.get(&checkout.prefix).copied().flatten();
     let is_following = synced == Some(sides.laptop.staged_id(&checkout.prefix));
+
+    // Directories of a sparse index that differ are expanded, so that they can be merged by file.
     let mut indexes = parsed.map(|index: &Option<Index>| index::staged(index.as_ref()));
     for (number, directory) in index::differing_directories(&indexes).into_iter().enumerate() {
         if number == SPARSE_DIRECTORIES_MAX || indexes.guest.len() > ENTRIES_MAX {
@@ -481,24 +527,24 @@ fn plan_index(checkout: &Checkout, sides: &Sides) -> io::Result<(IndexPlan, bool
             checkout.expand(side, &directory)?;
         }
     }
+
     let merged = index::merge(&indexes, !is_following);
-    let first = indexes.laptop.values().chain(indexes.guest.values()).flatten().next();
+    let first_object = indexes.laptop.values().chain(indexes.guest.values()).flatten().next();
     let assumed = parsed.map(|index| flags::assumed_unchanged(index.as_ref()));
     let flags = vec![
         Flagged::merge(Flag::SkipWorktree, indexes.map(flags::skipped), !is_following),
         Flagged::merge(Flag::AssumeUnchanged, assumed, !is_following),
     ];
-    let is_merged =
-        |name: &&Vec<u8>| indexes.laptop.get(*name).is_some_and(|stages| stages[0].stage == 0);
+
     let plan = IndexPlan {
         merged_paths: flags
             .iter()
             .flat_map(|flagged| &flagged.after)
-            .filter(is_merged)
+            .filter(|name| indexes.laptop.get(*name).is_some_and(|stages| stages[0].stage == 0))
             .cloned()
             .collect(),
         flags,
-        id_size: first.map_or(0, |object| object.id.len()),
+        id_size: first_object.map_or(0, |object| object.id.len()),
         added: merged
             .updates
             .keys()

@@ -1,4 +1,4 @@
-//! Replaces the sandbox's side of a repository with the laptop's, which holds the merge of both.
+//! Replaces the sandbox's side of a repository with the laptop's, which contains the merge of both.
 
 use std::collections::BTreeSet;
 
@@ -24,35 +24,45 @@ impl Engine {
         incoming: &mut Receiver,
     ) -> Result<Vec<TreePath>, Stop> {
         let mut edits = sides.ancestor.snapshot.edits_to(&sides.laptop);
-        let staging: Vec<&Checkout> = repository
+        let index_checkouts: Vec<&Checkout> = repository
             .checkouts
             .iter()
             .filter(|checkout| {
                 sides.has_laptop_staged(checkout) || sides.copied.contains(&checkout.prefix)
             })
             .collect();
-        for checkout in &staging {
+        for checkout in &index_checkouts {
             edits.extend(self.index_edits(checkout, &sides));
         }
+
         if !edits.is_empty() {
-            let written = PHASES.into_iter().try_for_each(|phase| {
+            let write_result = PHASES.into_iter().try_for_each(|phase| {
                 let edits: Vec<&Edit> = edits.iter().filter(|edit| edit.phase == phase).collect();
                 self.write_guest(repository, &edits, &mut sides.ancestor.snapshot, out, incoming)?;
-                for Checkout { prefix, .. } in staging.iter().filter(|_| phase == Phase::Prepare) {
-                    let staged = sides.laptop.staged_id(prefix);
-                    sides.ancestor.staged.insert(prefix.clone(), Some(staged));
+                if phase == Phase::Prepare {
+                    for Checkout { prefix, .. } in &index_checkouts {
+                        let staged = sides.laptop.staged_id(prefix);
+                        sides.ancestor.staged.insert(prefix.clone(), Some(staged));
+                    }
                 }
                 Ok::<(), Stop>(())
             });
+
+            // The ancestor has each edit that succeeded, so it is saved even if a later one failed.
             self.save_ancestor(repository, &mut sides)?;
-            written?;
+            write_result?;
         }
+
         self.record_parts(repository, &sides);
-        let is_replaced =
-            |prefix: &Vec<u8>| staging.iter().any(|checkout| checkout.prefix == *prefix);
-        let held = sides.held_flags.iter().filter(|prefix| !is_replaced(prefix));
+
+        // An index that was just replaced has lost the flags that were held. The others lose their base,
+        // so that they still count as changed after a restart.
+        let held = sides
+            .held_flags
+            .iter()
+            .filter(|prefix| !index_checkouts.iter().any(|checkout| checkout.prefix == **prefix));
         let held: Vec<TreePath> = held.filter_map(|prefix| repository.index_path(prefix)).collect();
-        // Without its base, the index still counts as changed after a restart.
+
         self.exclude(&held);
         Ok(held)
     }
@@ -65,13 +75,18 @@ impl Engine {
         });
         let mut files: Vec<_> =
             shared.map(|(path, file)| (path.clone(), Some(file.clone()))).collect();
-        let synced = |path: &[u8]| {
-            let base = self.ledger.bases().get(&checkout.folder_path(path)?)?;
-            (base.laptop().kind == Kind::File).then(|| (base.laptop().stamp, base.guest().stamp))
-        };
+
         let mut index = sides.laptop.get(&checkout.prefix, "index").cloned();
         if let (Some(index), Some(owner)) = (&mut index, self.repositories.owner) {
-            index.bytes = index::for_guest(&index.bytes, owner, synced).into();
+            index.bytes = index::for_guest(&index.bytes, owner, |path| {
+                let base = self.ledger.bases().get(&checkout.folder_path(path)?)?;
+                if base.laptop().kind == Kind::File {
+                    Some((base.laptop().stamp, base.guest().stamp))
+                } else {
+                    None
+                }
+            })
+            .into();
         }
         files.extend(in_checkout(&checkout.prefix, "index").map(|path| (path, index)));
         files.into_iter().map(|(path, file)| Edit { phase: Phase::Prepare, path, file }).collect()
@@ -80,28 +95,24 @@ impl Engine {
     /// Records the versions on which both sides agree as bases, by which the next change is noticed.
     fn record_parts(&mut self, repository: &Repository, sides: &Sides) {
         let guest = &sides.ancestor.snapshot;
-        let is_gone = |path: &&TreePath| {
-            let inner = repository.inner_path(path);
-            inner.is_some_and(|inner| {
-                !sides.laptop.0.contains_key(&inner) || !guest.0.contains_key(&inner)
-            })
-        };
-        let known = below(self.ledger.bases(), &repository.directory);
+
+        // Remove the bases of the repository's former parts that either side no longer has.
         let changed: BTreeSet<&TreePath> = repository.changed.iter().collect();
-        let was_part = |path: &&TreePath| {
-            changed.contains(*path)
-                || repository
-                    .inner_path(path)
-                    .is_some_and(|inner| sides.guest.0.contains_key(&inner))
-        };
-        let gone: Vec<TreePath> = known.filter(was_part).filter(is_gone).cloned().collect();
-        gone.iter().for_each(|path| self.ledger.remove_base(path));
+        let mut removed_paths = Vec::new();
+        for path in below(self.ledger.bases(), &repository.directory) {
+            let Some(inner) = repository.inner_path(path) else { continue };
+            let was_part = changed.contains(path) || sides.guest.0.contains_key(&inner);
+            if was_part && (!sides.laptop.0.contains_key(&inner) || !guest.0.contains_key(&inner)) {
+                removed_paths.push(path.clone());
+            }
+        }
+        for path in &removed_paths {
+            self.ledger.remove_base(path);
+        }
+
         for (inner, local) in &sides.laptop.0 {
-            let Some((path, remote)) =
-                repository.folder_path(inner.as_bytes()).zip(guest.0.get(inner))
-            else {
-                continue;
-            };
+            let Some(path) = repository.folder_path(inner.as_bytes()) else { continue };
+            let Some(remote) = guest.0.get(inner) else { continue };
             let is_recorded = self.ledger.bases().get(&path).is_some_and(|base| {
                 local.entry.is_version(&base.laptop()) && remote.entry.is_version(&base.guest())
             });

@@ -28,12 +28,11 @@ pub(super) fn is_object_id(value: &[u8]) -> bool {
 
 /// Returns whether this is a well-formed name below `refs/`, as in git-check-ref-format(1).
 pub(super) fn is_ref_name(name: &[u8]) -> bool {
-    let is_allowed = |byte: &u8| *byte > b' ' && !b"\x7f~^:?*[\\".contains(byte);
-    let is_component =
-        |part: &[u8]| !part.is_empty() && !part.starts_with(b".") && !part.ends_with(b".lock");
     name.starts_with(b"refs/")
-        && name.iter().all(is_allowed)
-        && name.split(|byte| *byte == b'/').all(is_component)
+        && name.iter().all(|byte| *byte > b' ' && !b"\x7f~^:?*[\\".contains(byte))
+        && name
+            .split(|byte| *byte == b'/')
+            .all(|part| !part.is_empty() && !part.starts_with(b".") && !part.ends_with(b".lock"))
         && !name.ends_with(b".")
         && !name.windows(2).any(|pair| pair == b".." || pair == b"@{")
 }
@@ -44,18 +43,21 @@ pub(super) fn is_well_formed(role: Role, bytes: &[u8]) -> bool {
     if role == Role::LooseRef {
         return is_object_id(value) || value.strip_prefix(b"ref: ").is_some_and(is_ref_name);
     }
-    let is_line = |line: &[u8]| {
-        line.starts_with(b"# pack-refs with:")
-            || line.strip_prefix(b"^").is_some_and(is_object_id)
-            || packed_ref(line).is_some()
-    };
-    bytes.is_empty() || bytes.ends_with(b"\n") && value.split(|byte| *byte == b'\n').all(is_line)
+    bytes.is_empty()
+        || bytes.ends_with(b"\n") && value.split(|byte| *byte == b'\n').all(is_packed_line)
+}
+
+/// Returns whether a line of `packed-refs` is its header, a peeled tag or a ref.
+fn is_packed_line(line: &[u8]) -> bool {
+    line.starts_with(b"# pack-refs with:")
+        || line.strip_prefix(b"^").is_some_and(is_object_id)
+        || packed_ref(line).is_some()
 }
 
 /// Parses a line of `packed-refs` into a name and an id.
 fn packed_ref(line: &[u8]) -> Option<(&[u8], &[u8])> {
     let (id, name) = line.split_at(line.iter().position(|byte| *byte == b' ')?);
-    (is_object_id(id) && name.starts_with(b" refs/")).then(|| (&name[1..], id))
+    if is_object_id(id) && name.starts_with(b" refs/") { Some((&name[1..], id)) } else { None }
 }
 
 fn read_packed(snapshot: &Snapshot) -> Refs {
@@ -73,8 +75,8 @@ pub(super) fn read(snapshot: &Snapshot) -> Refs {
     refs
 }
 
-/// Stores updates in a snapshot. A ref is loose only if the sandbox's is, because the guards have
-/// passed that path, and is packed otherwise.
+/// Stores updates in a snapshot. A ref is written as a loose file only if the sandbox has that file,
+/// because only then have the guards checked its path. Any other ref goes into `packed-refs`.
 pub(super) fn write(snapshot: &mut Snapshot, updates: &Updates, guest: &Snapshot) {
     let before = read_packed(snapshot);
     let mut packed = before.clone();
@@ -83,19 +85,30 @@ pub(super) fn write(snapshot: &mut Snapshot, updates: &Updates, guest: &Snapshot
         let path = TreePath::from_bytes(name).ok();
         let remote = path.as_ref().and_then(|path| guest.0.get(path));
         let remote = remote.filter(|file| Some(file.bytes.trim_ascii()) == value.as_deref());
-        path.iter().for_each(|path| snapshot.set(path, None));
-        match (path.zip(remote), value) {
-            (Some(file), _) => loose.push(file),
-            (None, Some(id)) => drop(packed.insert(name.clone(), id.clone())),
-            (None, None) => drop(packed.remove(name)),
+        if let Some(path) = &path {
+            snapshot.set(path, None);
+        }
+        if let (Some(path), Some(file)) = (path, remote) {
+            loose.push((path, file));
+        } else if let Some(id) = value {
+            packed.insert(name.clone(), id.clone());
+        } else {
+            packed.remove(name);
         }
     }
+
+    // Loose refs are written after all removals, which may have freed their names.
     for (path, file) in loose {
         snapshot.set(&path, Some(file.clone()));
     }
-    if let Some(path) = in_checkout(b"", "packed-refs").filter(|_| packed != before) {
+
+    if packed != before
+        && let Some(path) = in_checkout(b"", "packed-refs")
+    {
         let mut bytes = b"# pack-refs with: sorted \n".to_vec();
-        packed.iter().for_each(|(name, id)| bytes.extend([&id[..], b" ", name, b"\n"].concat()));
+        for (name, id) in &packed {
+            bytes.extend([&id[..], b" ", name, b"\n"].concat());
+        }
         snapshot.set(&path, Some(File::new(bytes)));
     }
 }
@@ -145,11 +158,13 @@ impl Merged {
     }
 
     fn add_conflict(&mut self, name: &[u8], value: &[u8]) {
-        let kept_as = is_object_id(value).then(|| {
+        let mut kept_as = None;
+        if is_object_id(value) {
             let short = name.strip_prefix(b"refs/heads/").or_else(|| name.strip_prefix(b"refs/"));
-            [CONFLICTS, short.unwrap_or(name), b"-", &value[..8]].concat()
-        });
-        self.updates.extend(kept_as.clone().map(|kept_as| (kept_as, Some(value.to_vec()))));
+            let conflict_ref = [CONFLICTS, short.unwrap_or(name), b"-", &value[..8]].concat();
+            self.updates.insert(conflict_ref.clone(), Some(value.to_vec()));
+            kept_as = Some(conflict_ref);
+        }
         self.conflicts.push(Conflict { name: name.to_vec(), value: value.to_vec(), kept_as });
     }
 }
@@ -167,30 +182,41 @@ pub(super) fn merge(
         if !values.is_new_in_guest() {
             continue;
         }
-        // A side that moved the ref back did so on purpose, and a fast-forward would undo that.
-        let mut is_behind = |older: &[u8], newer: &[u8]| {
-            is_object_id(older)
-                && is_object_id(newer)
-                && is_ancestor(older, newer)
-                && !values.base.is_some_and(|base| is_object_id(base) && is_ancestor(older, base))
-        };
+
         match (values.laptop, values.guest) {
             (laptop, guest) if laptop == values.base || laptop.is_none() => {
                 merged.updates.insert(name.clone(), guest.cloned());
             }
             (Some(laptop), Some(guest)) if is_permanent(name) => {
-                if is_behind(laptop, guest) {
+                if can_fast_forward(laptop, guest, values.base, &mut is_ancestor) {
                     merged.updates.insert(name.clone(), Some(guest.clone()));
-                } else if !is_behind(guest, laptop) {
+                } else if !can_fast_forward(guest, laptop, values.base, &mut is_ancestor) {
                     merged.add_conflict(name, guest);
                 }
             }
             _ => {}
         }
     }
+
     keep_checked_out_branches(refs, &mut merged);
     reject_nested_names(&refs.laptop, &mut merged);
     merged
+}
+
+/// Returns whether a ref that both sides moved can go from one side's `older` to the other's `newer`.
+///
+/// It cannot if `older` is also an ancestor of the base. That side then moved the ref back on purpose,
+/// and a fast-forward would undo that.
+fn can_fast_forward(
+    older: &[u8],
+    newer: &[u8],
+    base: Option<&Vec<u8>>,
+    is_ancestor: &mut impl FnMut(&[u8], &[u8]) -> bool,
+) -> bool {
+    is_object_id(older)
+        && is_object_id(newer)
+        && is_ancestor(older, newer)
+        && !base.is_some_and(|base| is_object_id(base) && is_ancestor(older, base))
 }
 
 /// Merges the refs of a sandbox that may be older than the laptop. No ref of the laptop moves. A value
@@ -205,23 +231,29 @@ pub(super) fn merge_restored(
         if !is_new || !is_permanent(name) || !is_object_id(value) {
             continue;
         }
-        let own = match name.strip_suffix(b"HEAD").filter(|_| split_checkout(name).1 == b"HEAD") {
-            Some(prefix) => head_commit(&refs.laptop, prefix),
-            None => refs.laptop.get(name).map(Vec::as_slice),
+
+        let (prefix, inside) = split_checkout(name);
+        let laptop_value = if inside == b"HEAD" {
+            head_commit(&refs.laptop, prefix)
+        } else {
+            refs.laptop.get(name).map(Vec::as_slice)
         };
+
+        // Creating a branch that a symbolic ref already names would move that ref too.
         let symbolic = [b"ref: ", &name[..]].concat();
-        let is_free = || {
-            own.is_none()
-                && name.starts_with(b"refs/")
-                && name != STASH
-                && !refs.laptop.values().any(|other| *other == symbolic)
-        };
-        if is_free() {
+        let is_free = laptop_value.is_none()
+            && name.starts_with(b"refs/")
+            && name != STASH
+            && !refs.laptop.values().any(|other| *other == symbolic);
+        if is_free {
             merged.updates.insert(name.clone(), Some(value.clone()));
-        } else if !own.is_some_and(|own| is_object_id(own) && is_ancestor(value, own)) {
+        } else if !laptop_value
+            .is_some_and(|commit| is_object_id(commit) && is_ancestor(value, commit))
+        {
             merged.add_conflict(name, value);
         }
     }
+
     reject_nested_names(&refs.laptop, &mut merged);
     merged
 }
@@ -231,11 +263,11 @@ fn keep_checked_out_branches(refs: &Versions<Refs>, merged: &mut Merged) {
     let result = merged.applied_to(&refs.laptop);
     for (head, value) in result.iter().filter(|(name, _)| split_checkout(name).1 == b"HEAD") {
         let Some(branch) = value.strip_prefix(b"ref: ") else { continue };
-        let mut users = [&refs.laptop, &refs.guest]
+        let mut switched_sides = [&refs.laptop, &refs.guest]
             .into_iter()
             .filter(|side| side.get(head) == Some(value) && refs.base.get(head) != Some(value));
         if !result.contains_key(branch)
-            && let Some(commit) = users.find_map(|side| side.get(branch))
+            && let Some(commit) = switched_sides.find_map(|side| side.get(branch))
         {
             merged.updates.remove(branch);
             if !refs.laptop.contains_key(branch) {
@@ -265,13 +297,16 @@ fn reject_nested_names(laptop: &Refs, merged: &mut Merged) {
 /// Merges two reflogs: entries that either side dropped are gone, and the laptop's new entries come
 /// last. Each entry's old id is set to the id before it, as `git stash drop` does.
 pub(super) fn merge_logs(logs: Versions<&[u8]>) -> Vec<u8> {
+    // Entries are compared without their first field, the old id, which `git stash drop` rewrites.
     let entries = logs.map(|log| {
         let lines = log.split(|byte| *byte == b'\n');
-        let after_old_id = |line: &[u8]| Some(line.iter().position(|byte| *byte == b' ')? + 1);
-        lines.filter_map(|line| Some(&line[after_old_id(line)?..])).collect::<Vec<&[u8]>>()
+        let without_old_ids =
+            lines.filter_map(|line| Some(&line[line.iter().position(|byte| *byte == b' ')? + 1..]));
+        without_old_ids.collect::<Vec<&[u8]>>()
     });
+
     let known = entries.map(|entries| entries.iter().copied().collect::<BTreeSet<&[u8]>>());
-    let kept = entries
+    let common = entries
         .laptop
         .iter()
         .filter(|entry| known.base.contains(*entry) && known.guest.contains(*entry));
@@ -280,9 +315,10 @@ pub(super) fn merge_logs(logs: Versions<&[u8]>) -> Vec<u8> {
         .iter()
         .filter(|entry| !known.base.contains(*entry) && !known.laptop.contains(*entry));
     let from_laptop = entries.laptop.iter().filter(|entry| !known.base.contains(*entry));
+
     let mut merged = Vec::new();
     let mut previous = None;
-    for entry in kept.chain(from_guest).chain(from_laptop) {
+    for entry in common.chain(from_guest).chain(from_laptop) {
         let id = entry.split(|byte| *byte == b' ').next().unwrap_or_default();
         let old = previous.replace(id.to_vec()).unwrap_or_else(|| vec![b'0'; id.len()]);
         merged.extend([&old[..], b" ", entry, b"\n"].concat());

@@ -29,6 +29,7 @@ impl Tables {
         fs::create_dir(top.join("refs"))?;
         fs::create_dir(top.join("reftable"))?;
         fs::write(top.join("HEAD"), "ref: refs/heads/.invalid\n")?;
+
         let mut format = "sha1";
         for (path, file) in tables_of(snapshot, prefix) {
             if path.name() == b"tables.list" && file.bytes.contains(&b'/') {
@@ -40,6 +41,7 @@ impl Tables {
             }
             fs::write(top.join("reftable").join(OsStr::from_bytes(path.name())), &file.bytes)?;
         }
+
         let extensions = format!("[extensions]\nrefstorage = reftable\nobjectformat = {format}\n");
         fs::write(
             top.join("config"),
@@ -51,14 +53,16 @@ impl Tables {
     pub(super) fn read(&self) -> io::Result<Refs> {
         let format =
             "--format=%(refname) %(if)%(symref)%(then)ref: %(symref)%(else)%(objectname)%(end)";
-        let listed =
+        let output =
             self.git(&[b"for-each-ref", b"--include-root-refs", format.as_bytes()], b"")?;
+
         let mut refs = Refs::new();
-        for line in listed.split(|byte| *byte == b'\n') {
+        for line in output.split(|byte| *byte == b'\n') {
             if let Some(at) = line.iter().position(|byte| *byte == b' ') {
                 refs.insert([&self.prefix[..], &line[..at]].concat(), line[at + 1..].to_vec());
             }
         }
+
         // The list omits a HEAD whose branch has no commit, or is in the main checkout's tables.
         if let Ok(branch) = self.git(&[b"symbolic-ref", b"HEAD"], b"") {
             let head = [&self.prefix[..], b"HEAD"].concat();
@@ -79,8 +83,8 @@ impl Tables {
             STASH,
             b"--",
         ];
-        let listed = self.git(&list, b"")?;
-        Ok(listed.split_inclusive(|byte| *byte == b'\n').rev().flatten().copied().collect())
+        let output = self.git(&list, b"")?;
+        Ok(output.split_inclusive(|byte| *byte == b'\n').rev().flatten().copied().collect())
     }
 
     /// Replaces the stash with the entries of a reflog.
@@ -109,6 +113,7 @@ impl Tables {
                 },
             }
         }
+
         // One transaction cannot delete `a` and create `a/b`.
         for script in [deletions, moves].iter().filter(|script| !script.is_empty()) {
             self.git(
@@ -126,7 +131,10 @@ impl Tables {
     pub(super) fn store(&self, snapshot: &mut Snapshot) -> io::Result<()> {
         let old: Vec<TreePath> =
             tables_of(snapshot, &self.prefix).map(|(path, _)| path.clone()).collect();
-        old.iter().for_each(|path| snapshot.set(path, None));
+        for path in &old {
+            snapshot.set(path, None);
+        }
+
         for table in fs::read_dir(self.directory.path().join("reftable"))? {
             let table = table?;
             let path = [&self.prefix[..], b"reftable/", table.file_name().as_bytes()].concat();

@@ -1,4 +1,4 @@
-//! Reads what a sync of one repository starts from: both sides, and their common ancestor.
+//! Reads the inputs of one repository's sync: both sides, and their common ancestor.
 
 use towline_filesync::decide::Side;
 use towline_filesync::tree::Scan;
@@ -22,7 +22,7 @@ pub(super) struct Sides {
     saved: Ancestor,
     pub(super) laptop: Snapshot,
     pub(super) guest: Snapshot,
-    /// `laptop` lacks changes that the pull made git write.
+    /// The pull has made git write files that the `laptop` snapshot lacks.
     pub(super) is_stale: bool,
     /// The sandbox's side is from a checkpoint, and has not been synced since.
     pub(super) is_restored: bool,
@@ -30,7 +30,7 @@ pub(super) struct Sides {
     /// there takes every file for modified until it refreshes the index.
     pub(super) copied: Vec<Vec<u8>>,
     /// The files that a change of a sparse checkout adds or removes in this round.
-    pub(super) moving: Vec<TreePath>,
+    pub(super) sparse_files: Vec<TreePath>,
     /// The prefixes of the checkouts whose new flags wait for the user's acceptance.
     pub(super) held_flags: Vec<Vec<u8>>,
 }
@@ -38,7 +38,7 @@ pub(super) struct Sides {
 impl Sides {
     /// Returns whether a side has changed its refs, its operation or its staged content.
     pub(super) fn has_changed(&self, repository: &Repository, side: Side) -> bool {
-        let (now, has_staged) = match side {
+        let (snapshot, has_staged) = match side {
             Side::Laptop => (
                 &self.laptop,
                 repository.checkouts.iter().any(|checkout| self.has_laptop_staged(checkout)),
@@ -46,7 +46,10 @@ impl Sides {
             Side::Guest => (&self.guest, self.has_guest_staged(repository)),
         };
         has_staged
-            || now.differences(&self.ancestor.snapshot).iter().any(|(_, role)| !role.is_index())
+            || snapshot
+                .differences(&self.ancestor.snapshot)
+                .iter()
+                .any(|(_, role)| !role.is_index())
     }
 
     pub(super) fn has_laptop_staged(&self, checkout: &Checkout) -> bool {
@@ -54,7 +57,8 @@ impl Sides {
         synced != Some(self.laptop.staged_id(&checkout.prefix))
     }
 
-    /// Git also rewrites an index only to refresh its cache of the files' status.
+    /// Returns whether the sandbox has changed the staged content. Different bytes alone do not show
+    /// that, because git also rewrites an index to refresh its cache of the files' status.
     pub(super) fn has_guest_staged(&self, repository: &Repository) -> bool {
         let base = &self.ancestor.snapshot;
         repository.checkouts.iter().any(|Checkout { prefix, .. }| {
@@ -77,35 +81,44 @@ impl Engine {
         if local.git_locked() || self.remote.is_git_locked {
             return Err(Stop::Locked);
         }
+
+        // An operation that is changing may end by itself, so a live round does not read its state.
         let mut inner = repository.changed.iter().filter_map(|path| repository.inner_path(path));
         if round_mode == RoundMode::Live
             && inner.any(|path| Role::of(&path) == Some(Role::Operation))
         {
             return Err(Stop::Busy);
         }
+
+        // The saved ancestor may have paths and checkouts that no longer sync as part of the repository.
         let mut ancestor = self.load_ancestor(&repository.directory);
         let saved = ancestor.clone();
         let is_restored =
             saved.staged.is_empty() && self.ledger.ancestors.is_restored(&repository.directory);
-        let is_part = |inner: &TreePath| {
+        ancestor.snapshot.0.retain(|inner, _| {
             repository
                 .folder_path(inner.as_bytes())
                 .is_some_and(|path| self.is_part_of(repository, &path, local))
-        };
-        ancestor.snapshot.0.retain(|inner, _| is_part(inner));
+        });
         ancestor.staged.retain(|prefix, _| repository.has_checkout(prefix));
+
         let laptop = self.read_laptop(repository, local)?;
         self.infer_ancestor(repository, &mut ancestor, &laptop, Side::Laptop);
         let guest = self.read_guest(repository, &ancestor.snapshot, local, out, incoming)?;
         self.infer_ancestor(repository, &mut ancestor, &guest, Side::Guest);
-        let is_copied = |prefix: &Vec<u8>| {
+
+        let mut copied = Vec::new();
+        for Checkout { prefix, .. } in &repository.checkouts {
             let index = laptop.get(prefix, "index");
-            !ancestor.staged.contains_key(prefix)
+            if !ancestor.staged.contains_key(prefix)
                 && index.is_some()
                 && is_same(index, guest.get(prefix, "index"))
-        };
-        let prefixes = repository.checkouts.iter().map(|checkout| checkout.prefix.clone());
-        let copied = prefixes.filter(is_copied).collect();
+            {
+                copied.push(prefix.clone());
+            }
+        }
+
+        // For a checkout that has so far synced only as files, decide whether to upload its index.
         for Checkout { prefix, .. } in &repository.checkouts {
             ancestor.staged.entry(prefix.clone()).or_insert_with(|| {
                 let is_known =
@@ -113,9 +126,10 @@ impl Engine {
                 // File sync does not adapt an index to the sandbox, which an operation needs.
                 let is_idle =
                     operation::in_progress(&laptop, &refs::read(&laptop), prefix).is_none();
-                (is_known && is_idle).then(|| laptop.staged_id(prefix))
+                if is_known && is_idle { Some(laptop.staged_id(prefix)) } else { None }
             });
         }
+
         Ok(Sides {
             ancestor,
             saved,
@@ -124,7 +138,7 @@ impl Engine {
             is_stale: false,
             is_restored,
             copied,
-            moving: Vec::new(),
+            sparse_files: Vec::new(),
             held_flags: Vec::new(),
         })
     }
@@ -135,22 +149,26 @@ impl Engine {
         &self,
         repository: &Repository,
         ancestor: &mut Ancestor,
-        now: &Snapshot,
+        snapshot: &Snapshot,
         side: Side,
     ) {
-        for (inner, file) in &now.0 {
+        for (inner, file) in &snapshot.0 {
             let (prefix, _) = split_checkout(inner.as_bytes());
-            let path = repository
-                .folder_path(inner.as_bytes())
-                .filter(|_| !ancestor.staged.contains_key(prefix));
-            let Some(base) = path.and_then(|path| self.ledger.bases().get(&path)) else { continue };
-            let then = if side == Side::Laptop { base.laptop() } else { base.guest() };
-            let content = base.laptop().content();
-            // If git replaced an index just after its upload, the base has the id of its bytes.
-            let has_content = |known: ContentId| {
-                Some(known) == content_of(now, inner) || known == ContentId::of(&file.bytes)
-            };
-            if file.entry.is_version(&then) || content.is_some_and(has_content) {
+            if ancestor.staged.contains_key(prefix) {
+                continue;
+            }
+            let Some(path) = repository.folder_path(inner.as_bytes()) else { continue };
+            let Some(base) = self.ledger.bases().get(&path) else { continue };
+
+            // The base of an index normally has the id of its staged content. If git replaced the index
+            // just after its upload, the base has the id of its bytes instead.
+            let synced_entry = if side == Side::Laptop { base.laptop() } else { base.guest() };
+            let is_unchanged = file.entry.is_version(&synced_entry)
+                || base.laptop().content().is_some_and(|synced| {
+                    Some(synced) == content_of(snapshot, inner)
+                        || synced == ContentId::of(&file.bytes)
+                });
+            if is_unchanged {
                 let inferred = File { entry: base.guest(), bytes: file.bytes.clone() };
                 ancestor.snapshot.0.entry(inner.clone()).or_insert(inferred);
             }
@@ -167,8 +185,8 @@ impl Engine {
             return Ok(());
         }
         sides.saved.clone_from(&sides.ancestor);
-        let saved = self.store_ancestor(&repository.directory, &sides.ancestor);
-        saved.map_err(SyncError::local("save the sync state of a repository"))
+        let result = self.store_ancestor(&repository.directory, &sides.ancestor);
+        result.map_err(SyncError::local("save the sync state of a repository"))
     }
 
     /// Drops the linked worktree with this HEAD from the ancestor. A later worktree of the same name
@@ -183,13 +201,14 @@ impl Engine {
         if prefix.is_empty() || name != b"HEAD" {
             return Ok(());
         }
+
         let mut ancestor = self.load_ancestor(directory);
         if ancestor.staged.remove(prefix).is_none() {
             return Ok(());
         }
         ancestor.snapshot.0.retain(|path, _| !path.as_bytes().starts_with(prefix));
-        let saved = self.store_ancestor(directory, &ancestor);
-        saved.map_err(SyncError::local("save the sync state of a repository"))
+        let result = self.store_ancestor(directory, &ancestor);
+        result.map_err(SyncError::local("save the sync state of a repository"))
     }
 }
 

@@ -131,14 +131,17 @@ impl Snapshot {
 
     /// Parses a checkout's index; `None` if it is missing or malformed.
     pub(super) fn index(&self, prefix: &[u8]) -> Option<Index> {
-        let read_shared = |name: &str| Some(self.get(prefix, name)?.bytes.to_vec());
-        Index::parse(&self.get(prefix, "index")?.bytes, read_shared)
+        Index::parse(&self.get(prefix, "index")?.bytes, |name: &str| {
+            Some(self.get(prefix, name)?.bytes.to_vec())
+        })
     }
 
     /// Returns the id of the content that a checkout's index stages. A missing index stages nothing.
     pub(super) fn staged_id(&self, prefix: &[u8]) -> ContentId {
-        let unparsed = || ContentId::of(self.get(prefix, "index").map_or(&[], |file| &file.bytes));
-        self.index(prefix).map_or_else(unparsed, |index| index.staged())
+        match self.index(prefix) {
+            Some(index) => index.staged(),
+            None => ContentId::of(self.get(prefix, "index").map_or(&[], |file| &file.bytes)),
+        }
     }
 
     /// Returns the paths that differ from another snapshot, each with its role.
@@ -152,22 +155,31 @@ impl Snapshot {
     /// Sets or removes a path, and creates its parents. Does nothing if other files are in the way.
     pub(super) fn set(&mut self, path: &TreePath, file: Option<File>) {
         let inside: Vec<TreePath> = below(&self.0, path).cloned().collect();
-        let is_file = |path: &TreePath| self.0.get(path).is_some_and(|file| !file.is_directory());
-        if inside.iter().any(is_file) || ancestors(path).any(|above| is_file(&above)) {
+        if inside.iter().any(|below| self.is_file(below))
+            || ancestors(path).any(|above| self.is_file(&above))
+        {
             return;
         }
+
         if !file.as_ref().is_some_and(File::is_directory) {
-            inside.iter().for_each(|path| drop(self.0.remove(path)));
+            for path in &inside {
+                self.0.remove(path);
+            }
         }
         let Some(file) = file else {
             self.0.remove(path);
             return;
         };
+
         for parent in ancestors(path).filter(|parent| Role::of(parent).is_some()) {
             let directory = File { entry: Entry::new(Kind::Directory, 0o755), bytes: Bytes::new() };
             self.0.entry(parent).or_insert(directory);
         }
         self.0.insert(path.clone(), file);
+    }
+
+    fn is_file(&self, path: &TreePath) -> bool {
+        self.0.get(path).is_some_and(|file| !file.is_directory())
     }
 
     /// Returns the edits that make this snapshot equal to `target`, except for indexes.
@@ -187,6 +199,7 @@ impl Snapshot {
                 };
                 removals.push(Edit { phase, path: path.clone(), file: None });
             }
+
             if new.is_some() {
                 let phase = match role {
                     Role::PackedRefs => Phase::Prepare,
@@ -197,7 +210,9 @@ impl Snapshot {
                 puts.push(Edit { phase, path, file: new.cloned() });
             }
         }
-        // A branch must exist before HEAD names it, and `MERGE_HEAD` announces the other files.
+
+        // Write the heads last. A branch must exist before `HEAD` names it, and git takes `MERGE_HEAD`
+        // as the sign that the other files of a merge are there.
         puts.sort_by_key(|edit| {
             edit.path.name().ends_with(b"HEAD")
                 && edit.file.as_ref().is_some_and(|file| !file.is_directory())

@@ -39,45 +39,61 @@ impl Engine {
     ) -> Result<(), Stop> {
         let snapshots =
             Versions { base: &sides.ancestor.snapshot, laptop: &sides.laptop, guest: &sides.guest };
-        let mut all_moving = Vec::new();
+        let mut sparse_files = Vec::new();
         for checkout in &repository.checkouts {
             if !snapshots.all().iter().any(|side| may_be_sparse(side, &checkout.prefix)) {
                 continue;
             }
+
+            // Find the changed paths that only one side's index skips, and those of them whose flag the
+            // sandbox has changed.
             let skipped = snapshots.map(|side| Skipped::of(side.index(&checkout.prefix).as_ref()));
-            let mut moving = Vec::new();
+            let mut affected_paths = Vec::new();
             let mut from_guest = Vec::new();
             for (path, step) in steps.iter().filter(|(_, step)| is_change(**step)) {
                 let Some(name) = checkout.name_of(path) else { continue };
                 let is_skipped = skipped.map(|side| side.contains(name));
-                moving.extend((is_skipped.laptop != is_skipped.guest).then(|| path.clone()));
-                from_guest.extend(is_skipped.is_new_in_guest().then(|| (path.clone(), *step)));
+                if is_skipped.laptop != is_skipped.guest {
+                    affected_paths.push(path.clone());
+                }
+                if is_skipped.is_new_in_guest() {
+                    from_guest.push((path.clone(), *step));
+                }
             }
-            let is_removal =
-                |path: &TreePath| matches!(steps[path], Step::RemoveLaptop | Step::RemoveGuest);
-            let is_held = |held: Held| from_guest.iter().any(|(_, step)| *step == Step::Held(held));
+
             // Deletions wait for an idle folder.
-            if round_mode == RoundMode::Live
-                && (moving.iter().any(is_removal) || is_held(Held::MassDeletion))
-            {
-                postponed.extend(take(steps, &moving));
+            let has_mass_deletion =
+                from_guest.iter().any(|(_, step)| *step == Step::Held(Held::MassDeletion));
+            let has_removal = affected_paths
+                .iter()
+                .any(|path| matches!(steps[path], Step::RemoveLaptop | Step::RemoveGuest));
+            if round_mode == RoundMode::Live && (has_removal || has_mass_deletion) {
+                postponed.extend(take(steps, &affected_paths));
                 return Err(Stop::Busy);
             }
-            let has_found_copies = self.note_staged_copies(checkout, &sides.laptop, &from_guest);
-            if has_found_copies.map_err(blocked(&repository.directory))?
-                && is_held(Held::MassDeletion)
-            {
+
+            let has_staged_copies = self
+                .note_staged_copies(checkout, &sides.laptop, &from_guest)
+                .map_err(blocked(&repository.directory))?;
+            if has_staged_copies && has_mass_deletion {
                 // The next plan does not count those files as lost.
-                postponed.extend(take(steps, &moving));
+                postponed.extend(take(steps, &affected_paths));
                 return Err(Stop::Raced);
             }
-            if [Held::Git, Held::Tool, Held::Symlink, Held::MassDeletion].into_iter().any(is_held) {
+
+            let needs_review = from_guest.iter().any(|(_, step)| {
+                matches!(
+                    step,
+                    Step::Held(Held::Git | Held::Tool | Held::Symlink | Held::MassDeletion)
+                )
+            });
+            if needs_review {
                 hold(repository, checkout, &from_guest, steps);
                 return Err(Stop::Held);
             }
-            all_moving.append(&mut moving);
+            sparse_files.append(&mut affected_paths);
         }
-        sides.moving = all_moving;
+        sides.sparse_files = sparse_files;
         Ok(())
     }
 
@@ -89,63 +105,66 @@ impl Engine {
         laptop: &Snapshot,
         from_guest: &[(TreePath, Step)],
     ) -> std::io::Result<bool> {
-        let is_removal =
-            |step: &Step| matches!(step, Step::RemoveLaptop | Step::Held(Held::MassDeletion));
-        let removed = from_guest.iter().filter(|(_, step)| is_removal(step)).map(|(path, _)| path);
+        let removed = from_guest
+            .iter()
+            .filter(|(_, step)| matches!(step, Step::RemoveLaptop | Step::Held(Held::MassDeletion)))
+            .map(|(path, _)| path);
         let removed: BTreeSet<&TreePath> =
             removed.filter(|path| !self.ledger.deletions().kept_by_git.contains(*path)).collect();
         if removed.is_empty() {
             return Ok(false);
         }
+
         let Some(index) = laptop.index(&checkout.prefix) else { return Ok(false) };
         let changes = index.objects().filter_map(|(name, object)| {
             let path = checkout.folder_path(name).filter(|path| removed.contains(path))?;
             Some(Change { path, removed: Some(hex::encode(object.id).into_bytes()) })
         });
         let copies = checkout.unmodified(&self.folder.path, &changes.collect::<Vec<_>>())?;
-        let has_found = !copies.is_empty();
+        let has_copies = !copies.is_empty();
         self.ledger.deletions_mut().kept_by_git.extend(copies);
-        Ok(has_found)
+        Ok(has_copies)
     }
 
     /// Returns the reason that a repository must wait for the files of a sparse checkout, if any.
     pub(super) fn awaits_files(&self, sides: &Sides) -> Option<Stop> {
-        if sides.moving.iter().any(|path| self.pending.raced.contains(path)) {
+        if sides.sparse_files.iter().any(|path| self.pending.raced.contains(path)) {
             return Some(Stop::Raced);
         }
-        let is_file = |path: &&TreePath| {
-            self.ledger.bases().get(*path).is_none_or(|base| base.laptop().kind != Kind::Directory)
-        };
-        let mut files = sides.moving.iter().filter(is_file);
-        files.any(|path| self.pending.deferred.contains(path)).then_some(Stop::Busy)
+        let has_deferred_file = sides.sparse_files.iter().any(|path| {
+            self.ledger.bases().get(path).is_none_or(|base| base.laptop().kind != Kind::Directory)
+                && self.pending.deferred.contains(path)
+        });
+        if has_deferred_file { Some(Stop::Busy) } else { None }
     }
 
     /// Clears the flag of each skipped path at which a file has just arrived, as git does in a sparse
     /// checkout. A sandbox could otherwise hide a change by skipping a file before it writes it.
     pub(super) fn reveal_new_files(&self, steps: &Steps, local: &Scan) {
-        let is_new = |(path, step): &(&TreePath, &Step)| {
-            matches!(step, Step::ToLaptop(_)) && !local.entries.contains_key(*path)
-        };
-        let new: Vec<&TreePath> = steps.iter().filter(is_new).map(|(path, _)| path).collect();
-        if new.is_empty() {
+        let new_paths: Vec<&TreePath> = steps
+            .iter()
+            .filter(|(path, step)| {
+                matches!(step, Step::ToLaptop(_)) && !local.entries.contains_key(*path)
+            })
+            .map(|(path, _)| path)
+            .collect();
+        if new_paths.is_empty() {
             return;
         }
+
         for (top, index) in self.folder.git.indexes() {
+            // Most indexes cannot have the flag, which their first bytes show without a full parse.
             let mut start = [0; PLAIN_INDEX.len()];
             let read = FileReader::open(&self.folder.root, &index)
                 .and_then(|file| file.read_exact_at(&mut start, 0));
-            let Some(directory) = index.parent().filter(|_| read.is_ok()) else { continue };
-            let is_split = || {
-                let shared = directory.join(b"sharedindex.").ok();
-                let next = shared.and_then(|shared| local.entries.range(shared..).next());
-                next.is_some_and(|(path, _)| path.name().starts_with(b"sharedindex."))
-            };
-            if start == *PLAIN_INDEX && !is_split() {
+            let (Ok(_), Some(directory)) = (read, index.parent()) else { continue };
+            if start == *PLAIN_INDEX && !has_shared_index(&directory, local) {
                 continue;
             }
+
             let checkout = Checkout::new(&self.folder.path, &directory, Vec::new(), top);
             let skipped = Skipped::of(read_index(&self.folder.root, &index).as_ref());
-            let names = new.iter().filter_map(|path| checkout.name_of(path));
+            let names = new_paths.iter().filter_map(|path| checkout.name_of(path));
             let hidden: BTreeSet<&[u8]> = names.filter(|name| skipped.contains(name)).collect();
             if !hidden.is_empty()
                 && let Err(error) = checkout.stop_skipping(&hidden)
@@ -154,6 +173,13 @@ impl Engine {
             }
         }
     }
+}
+
+/// Returns whether a git directory has the shared part of a split index.
+fn has_shared_index(directory: &TreePath, local: &Scan) -> bool {
+    let Ok(first_name) = directory.join(b"sharedindex.") else { return false };
+    let next = local.entries.range(first_name..).next();
+    next.is_some_and(|(path, _)| path.name().starts_with(b"sharedindex."))
 }
 
 fn may_be_sparse(side: &Snapshot, prefix: &[u8]) -> bool {
@@ -169,12 +195,13 @@ fn is_change(step: Step) -> bool {
 /// Takes the steps of these paths out of a plan, with the removals of their directories. Returns
 /// their paths.
 fn take(steps: &mut Steps, paths: &[TreePath]) -> Vec<TreePath> {
-    let is_removal =
-        |path: &TreePath| matches!(steps.get(path), Some(Step::RemoveLaptop | Step::RemoveGuest));
-    let directories = paths.iter().flat_map(ancestors).filter(is_removal);
-    let taken: BTreeSet<TreePath> = directories.chain(paths.iter().cloned()).collect();
-    steps.retain(|path, _| !taken.contains(path));
-    taken.into_iter().collect()
+    let directories = paths
+        .iter()
+        .flat_map(ancestors)
+        .filter(|path| matches!(steps.get(path), Some(Step::RemoveLaptop | Step::RemoveGuest)));
+    let taken_paths: BTreeSet<TreePath> = directories.chain(paths.iter().cloned()).collect();
+    steps.retain(|path, _| !taken_paths.contains(path));
+    taken_paths.into_iter().collect()
 }
 
 /// Holds the sandbox's change of a sparse checkout under the name of its index.
@@ -184,19 +211,24 @@ fn hold(
     files: &[(TreePath, Step)],
     steps: &mut Steps,
 ) {
-    let in_git =
-        |name: &str| repository.folder_path(in_checkout(&checkout.prefix, name)?.as_bytes());
-    let files = || files.iter().map(|(path, _)| path.clone());
-    let settings = SETTINGS.into_iter().filter_map(in_git);
-    let parts = files().chain(settings).map(|path| (path, true));
-    let directories = files().flat_map(|path| ancestors(&path).collect::<Vec<_>>());
-    for (path, is_file) in parts.chain(directories.map(|path| (path, false))) {
-        match steps.get_mut(&path) {
-            Some(step @ Step::RemoveLaptop) => *step = Step::Held(Held::PartOfOperation),
-            // A directory that arrives empty does no harm, and other new files may need it.
-            Some(step @ Step::ToLaptop(_)) if is_file => *step = Step::Held(Held::PartOfOperation),
-            _ => {}
+    let settings = SETTINGS
+        .into_iter()
+        .filter_map(|name| repository.folder_path(in_checkout(&checkout.prefix, name)?.as_bytes()));
+    for path in files.iter().map(|(path, _)| path.clone()).chain(settings) {
+        if let Some(step @ (Step::RemoveLaptop | Step::ToLaptop(_))) = steps.get_mut(&path) {
+            *step = Step::Held(Held::PartOfOperation);
         }
     }
-    steps.extend(in_git("index").map(|index| (index, Step::Held(Held::SparseCheckout))));
+
+    // Of their directories, only the removals are held. A directory that arrives empty does no harm,
+    // and other new files may need it.
+    for directory in files.iter().flat_map(|(path, _)| ancestors(path)) {
+        if let Some(step @ Step::RemoveLaptop) = steps.get_mut(&directory) {
+            *step = Step::Held(Held::PartOfOperation);
+        }
+    }
+
+    if let Some(index) = repository.index_path(&checkout.prefix) {
+        steps.insert(index, Step::Held(Held::SparseCheckout));
+    }
 }

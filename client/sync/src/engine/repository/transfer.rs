@@ -36,6 +36,7 @@ impl Engine {
     ) -> Result<Snapshot, Stop> {
         let listed = self.parts_in(repository, &local.entries, local);
         check_size(repository, &listed)?;
+
         let mut snapshot = Snapshot::default();
         for (inner, entry) in listed {
             let file = self.read_local_file(repository, &inner)?;
@@ -44,6 +45,8 @@ impl Engine {
             }
             snapshot.0.insert(inner, file);
         }
+
+        // Git may have packed refs since the scan, which leaves the listing of loose refs incomplete.
         for path in
             witnesses(repository).iter().filter(|path| self.is_part_of(repository, path, local))
         {
@@ -67,6 +70,8 @@ impl Engine {
         if entry.kind != Kind::File {
             return Ok(File { entry, bytes: Bytes::new() });
         }
+
+        // A change of the file during the read explains a read error too, so it is checked first.
         let read =
             read_small(&self.folder.root, &path, usize::try_from(entry.stamp.size).unwrap_or(0));
         if !self.folder.root.is_unchanged(&path, &entry) {
@@ -88,25 +93,30 @@ impl Engine {
     ) -> Result<Snapshot, Stop> {
         let listed = self.parts_in(repository, self.ledger.guest(), local);
         check_size(repository, &listed)?;
+
         let mut snapshot = Snapshot::default();
-        let mut wanted = Vec::new();
+        let mut to_fetch = Vec::new();
         for (inner, entry) in listed {
             match known.0.get(&inner).filter(|file| entry.is_version(&file.entry)) {
-                Some(file) => drop(snapshot.0.insert(inner, file.clone())),
+                Some(file) => {
+                    snapshot.0.insert(inner, file.clone());
+                }
                 None if entry.kind == Kind::Directory => {
                     snapshot.0.insert(inner, File { entry, bytes: Bytes::new() });
                 }
-                None => wanted.extend(
+                None => to_fetch.extend(
                     repository.folder_path(inner.as_bytes()).map(|path| (inner, path, entry)),
                 ),
             }
         }
+
+        // Every response must be read to keep the stream in step, so a failure is returned at the end.
         let mut stop = None;
-        for wanted in wanted.chunks(REQUEST_PATHS_MAX) {
-            let paths = wanted.iter().map(|(_, path, _)| wire::path(path)).collect();
+        for batch in to_fetch.chunks(REQUEST_PATHS_MAX) {
+            let paths = batch.iter().map(|(_, path, _)| wire::path(path)).collect();
             out.send(FilesKind::Get, &v1::FilesGet { paths, ..Default::default() })?;
             let mut page = Vec::new().into_iter();
-            for (inner, path, listed) in wanted {
+            for (inner, path, listed) in batch {
                 match receive_file(path, listed, &mut page, incoming)? {
                     Ok(file) => {
                         self.answered(path, Some(&file.entry), incoming);
@@ -119,11 +129,14 @@ impl Engine {
         if let Some(stop) = stop {
             return Err(stop);
         }
+
+        // As on the laptop, make sure that git has not packed refs since they were listed.
         if snapshot.differences(known).iter().any(|(_, role)| role.stores_refs()) {
             let mut paths = witnesses(repository);
             paths.retain(|path| self.is_part_of(repository, path, local));
-            let found = find(FilesKind::Lookup, &paths, out, incoming)?;
-            if !paths.iter().all(|path| is_listed(found.get(path), self.ledger.guest().get(path))) {
+            let current = find(FilesKind::Lookup, &paths, out, incoming)?;
+            if !paths.iter().all(|path| is_listed(current.get(path), self.ledger.guest().get(path)))
+            {
                 return Err(Stop::Raced);
             }
         }
@@ -133,23 +146,29 @@ impl Engine {
     /// Fetches the listed versions of small files. One that has changed is left out, and tried again.
     pub(super) fn fetch_files(
         &mut self,
-        wanted: &[(TreePath, Entry)],
+        to_fetch: &[(TreePath, Entry)],
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<BTreeMap<TreePath, File>, SyncError> {
         let mut files = BTreeMap::new();
-        for wanted in wanted.chunks(REQUEST_PATHS_MAX) {
-            let paths = wanted.iter().map(|(path, _)| wire::path(path)).collect();
+        for batch in to_fetch.chunks(REQUEST_PATHS_MAX) {
+            let paths = batch.iter().map(|(path, _)| wire::path(path)).collect();
             out.send(FilesKind::Get, &v1::FilesGet { paths, ..Default::default() })?;
+
             let mut page = Vec::new().into_iter();
-            for (path, listed) in wanted {
+            for (path, listed) in batch {
                 match receive_file(path, listed, &mut page, incoming)? {
-                    Ok(file) => drop(files.insert(path.clone(), file)),
-                    Err(Stop::Raced) => drop(self.pending.raced.insert(path.clone())),
+                    Ok(file) => {
+                        files.insert(path.clone(), file);
+                    }
+                    Err(Stop::Raced) => {
+                        self.pending.raced.insert(path.clone());
+                    }
                     Err(_) => {}
                 }
             }
         }
+
         Ok(files)
     }
 
@@ -163,8 +182,9 @@ impl Engine {
         if edits.is_empty() {
             return Ok(());
         }
-        let failed = || blocked(&repository.directory);
-        let mut stage = Stage::open(&self.folder.root, None, false).map_err(failed())?;
+
+        let mut stage =
+            Stage::open(&self.folder.root, None, false).map_err(blocked(&repository.directory))?;
         for edit in edits {
             let path = repository.folder_path(edit.path.as_bytes()).ok_or(Stop::Raced)?;
             let expected = laptop.0.get(&edit.path).map(|file| &file.entry);
@@ -172,6 +192,7 @@ impl Engine {
                 None => stage.remove(&path, expected),
                 Some(file) => put(&mut stage, &path, file, expected),
             };
+
             match (outcome.map_err(blocked(&path))?, &edit.file) {
                 (Outcome::Done(Some(entry)), Some(file)) => {
                     self.report.came_down += 1;
@@ -182,13 +203,14 @@ impl Engine {
                     self.report.removed_here += 1;
                     laptop.0.remove(&edit.path);
                 }
-                // The directory holds a path that syncs as a file.
+                // The directory contains a path that syncs as a file.
                 (Outcome::NotEmpty, None) => {}
                 _ => return Err(Stop::Raced),
             }
         }
+
         self.report_rescued(&mut stage);
-        stage.close().map_err(failed())
+        stage.close().map_err(blocked(&repository.directory))
     }
 
     /// Applies edits to the sandbox, and records those that succeed in `guest`.
@@ -208,6 +230,8 @@ impl Engine {
             if std::mem::take(&mut self.initial.releases_after_edits) {
                 out.send(FilesKind::ReleaseCommands, &())?;
             }
+
+            // Take the results of the whole batch, even after a failure: later edits may have succeeded.
             let mut stop = None;
             let mut awaited = edits.iter().zip(&paths);
             let mut has_ended = !self.remote.features.is_live;
@@ -225,11 +249,15 @@ impl Engine {
                     return Err(protocol_error("too few results").into());
                 }
             }
-            stop.map_or(Ok(()), Err)?;
+
+            if let Some(stop) = stop {
+                return Err(stop);
+            }
         }
         Ok(())
     }
 
+    /// Records the sandbox's answer to one edit in `guest`. Returns why the edit failed, if it did.
     fn take_edit_result(
         &mut self,
         result: v1::FilesResult,
@@ -244,6 +272,7 @@ impl Engine {
                 self.answered(path, Some(&entry), incoming);
                 self.report.went_up += 1;
                 self.report.bytes += file.bytes.len() as u64;
+
                 let sent = &file.entry.stamp;
                 if sent.mtime_ns != entry.stamp.mtime_ns || sent.size != entry.stamp.size {
                     // Git may have replaced it already, so it must be fetched.
@@ -256,7 +285,7 @@ impl Engine {
                 self.report.removed_there += 1;
                 guest.0.remove(&edit.path);
             }
-            // The directory holds a path that syncs as a file.
+            // The directory contains a path that syncs as a file.
             (v1::FilesOutcome::NotEmpty, _, None) => {}
             (v1::FilesOutcome::Failed, ..) => return Ok(Some(failure(path, &result.message))),
             _ => return Ok(Some(Stop::Raced)),
@@ -265,9 +294,13 @@ impl Engine {
     }
 }
 
-fn is_listed(now: Option<&Entry>, listed: Option<&Entry>) -> bool {
-    now.zip(listed)
-        .map_or(now.is_none() && listed.is_none(), |(now, listed)| now.survived_as(listed))
+/// Returns whether a path is still as it was listed, which includes being absent.
+fn is_listed(current: Option<&Entry>, listed: Option<&Entry>) -> bool {
+    match (current, listed) {
+        (Some(current), Some(listed)) => current.survived_as(listed),
+        (None, None) => true,
+        _ => false,
+    }
 }
 
 fn check_size(repository: &Repository, listed: &BTreeMap<TreePath, Entry>) -> Result<(), Stop> {
@@ -294,10 +327,13 @@ fn put(
     if file.is_directory() {
         return stage.directory(path, file.entry.mode | 0o700, expected);
     }
+
     let mut staged = stage.file(file.bytes.len() as u64)?;
     for (number, block) in file.bytes.chunks(BLOCK).enumerate() {
         staged.block((number * BLOCK) as u64, block)?;
     }
+
+    // A file that the merge has created has no time yet.
     let now = unix_time();
     let mtime_ns = match file.entry.stamp.mtime_ns {
         0 => i64::try_from(now.as_nanos()).unwrap_or_default(),
@@ -318,7 +354,9 @@ fn send_edits(
     for (at, (edit, path)) in edits.iter().zip(paths).enumerate() {
         // A path is edited twice if a file and a directory change places.
         let is_removed = edits[..at].iter().any(|earlier| earlier.path == edit.path);
-        let expected = guest.0.get(&edit.path).filter(|_| !is_removed).map(|file| &file.entry);
+        let expected =
+            if is_removed { None } else { guest.0.get(&edit.path).map(|file| &file.entry) };
+
         let what = match &edit.file {
             Some(file) => What::Put(file.entry.clone().with_content(None).to_wire(path)),
             None => What::Remove(wire::path(path)),
@@ -331,6 +369,7 @@ fn send_edits(
             v1::FilesOp { expected, what: Some(what), inline, streamed, from: 0, from_seed: false };
         page_bytes += prost::Message::encoded_len(&op);
         page.ops.push(op);
+
         if streamed || page_bytes >= PAGE_BYTES {
             out.send(FilesKind::Ops, &std::mem::take(&mut page))?;
             page_bytes = 0;
@@ -352,14 +391,9 @@ fn receive_file(
     page: &mut std::vec::IntoIter<v1::FilesContent>,
     incoming: &mut Receiver,
 ) -> Result<Result<File, Stop>, SyncError> {
-    // Blocks of zeros are not sent. Data beyond the listed size is of another version.
+    // The buffer starts out zeroed, because blocks of zeros are not sent.
     let mut bytes = vec![0; usize::try_from(listed.stamp.size).unwrap_or(0)];
-    let mut write = |offset: u64, block: &[u8]| {
-        let rest = usize::try_from(offset).ok().and_then(|offset| bytes.get_mut(offset..));
-        if let Some(place) = rest.and_then(|rest| rest.get_mut(..block.len())) {
-            place.copy_from_slice(block);
-        }
-    };
+
     let mut content = next_content(page, incoming)?;
     if content.streamed {
         let mut next_offset = 0;
@@ -375,11 +409,12 @@ fn receive_file(
                 return Err(protocol_error("a block is out of order or beyond the limit"));
             }
             next_offset = offset + BLOCK as u64;
-            write(offset, &block);
+            copy_block(&mut bytes, offset, &block);
         }
         content = next_content(page, incoming)?;
     }
-    write(0, &content.inline);
+
+    copy_block(&mut bytes, 0, &content.inline);
     Ok(match (content.outcome(), entry_for(path, content.entry)?) {
         (v1::FilesOutcome::Done, Some(entry)) if entry.survived_as(listed) => {
             Ok(File { entry: entry.with_content(None), bytes: bytes.into() })
@@ -387,6 +422,15 @@ fn receive_file(
         (v1::FilesOutcome::Failed, _) => Err(failure(path, &content.message)),
         _ => Err(Stop::Raced),
     })
+}
+
+/// Copies a block into a file's buffer. A block that does not fit belongs to another version of the file
+/// than the listed one, and is dropped.
+fn copy_block(bytes: &mut [u8], offset: u64, block: &[u8]) {
+    let rest = usize::try_from(offset).ok().and_then(|offset| bytes.get_mut(offset..));
+    if let Some(place) = rest.and_then(|rest| rest.get_mut(..block.len())) {
+        place.copy_from_slice(block);
+    }
 }
 
 fn next_content(

@@ -18,7 +18,7 @@ use crate::plan::RoundMode;
 
 type Steps = BTreeMap<TreePath, Step>;
 
-/// What the sandbox did with a unit.
+/// The sandbox's change to a unit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
     Added,
@@ -50,10 +50,16 @@ impl Unit {
         self.git_directory.as_ref() == Some(&self.dot_git)
     }
 
+    /// Returns the git directory if it lies apart from `.git`, as for a submodule or linked worktree.
+    fn separate_git_directory(&self) -> Option<&TreePath> {
+        if self.has_own_git_directory() { None } else { self.git_directory.as_ref() }
+    }
+
     /// Returns a separate git directory and its parents up to the repository's, if they have steps.
     pub(super) fn directories<'a>(&self, steps: &'a Steps) -> impl Iterator<Item = &'a TreePath> {
-        let separate = self.git_directory.iter().filter(|_| !self.has_own_git_directory());
-        let upwards = separate.flat_map(|own| std::iter::once(own.clone()).chain(ancestors(own)));
+        let separate = self.separate_git_directory().into_iter();
+        let upwards = separate
+            .flat_map(|directory| std::iter::once(directory.clone()).chain(ancestors(directory)));
         let inside = upwards.take_while(|path| path.name() != b".git");
         inside.filter_map(|path| steps.get_key_value(&path).map(|(path, _)| path))
     }
@@ -64,8 +70,9 @@ impl Unit {
         let is_part = self.has_own_git_directory()
             || !self.has_working_files()
             || self.change == Change::Removed;
-        let scope = Some(&self.scope).filter(|scope| is_part && steps.contains_key(*scope));
-        let separate = self.git_directory.iter().filter(|_| !self.has_own_git_directory());
+        let scope =
+            if is_part && steps.contains_key(&self.scope) { Some(&self.scope) } else { None };
+        let separate = self.separate_git_directory().into_iter();
         scope
             .into_iter()
             .chain(below(steps, &self.scope))
@@ -83,12 +90,13 @@ impl Unit {
 
     /// For a submodule, returns the `config` of its superproject, and its name there.
     fn registered_as(&self, local: &Scan) -> Option<(TreePath, String)> {
-        let directory = self.git_directory.as_ref().filter(|own| own.name() != b".git")?;
+        let directory =
+            self.git_directory.as_ref().filter(|directory| directory.name() != b".git")?;
         ancestors(directory).filter(|above| above.name() == b"modules").find_map(|modules| {
             let config = modules.parent()?.join(b"config").ok()?;
             let name =
                 str::from_utf8(&directory.as_bytes()[modules.as_bytes().len() + 1..]).ok()?;
-            local.entries.contains_key(&config).then(|| (config, name.to_owned()))
+            if local.entries.contains_key(&config) { Some((config, name.to_owned())) } else { None }
         })
     }
 }
@@ -100,6 +108,8 @@ impl Engine {
         let mut units: Vec<Unit> =
             dot_gits.filter_map(|(path, step)| self.unit_at(path, *step, local)).collect();
         units.sort_by(|one, other| one.scope.cmp(&other.scope));
+
+        // Units that share a git directory are the two ends of a move. Accepting one accepts both.
         let mut by_directory: BTreeMap<TreePath, Vec<&mut Unit>> = BTreeMap::new();
         for unit in &mut units {
             if let Some(directory) = unit.git_directory.clone() {
@@ -120,6 +130,7 @@ impl Engine {
         if !is_git_directory(dot_git) || local.ways.of(dot_git, true).is_some() {
             return None;
         }
+
         let was_synced = self.ledger.bases().contains_key(dot_git);
         let (change, entry, other_side) =
             match (local.entries.get(dot_git), self.ledger.guest().get(dot_git)) {
@@ -132,9 +143,10 @@ impl Engine {
             (_, Step::ToGuest(_) | Step::Compare) => return None,
             _ => self.pointed_to(dot_git, change, local),
         };
+
         let top = dot_git.parent().filter(|top| below(other_side, top).next().is_none());
         let is_accepted = self.guards.accepts(dot_git)
-            || git_directory.as_ref().is_some_and(|own| self.guards.accepts(own));
+            || git_directory.as_ref().is_some_and(|directory| self.guards.accepts(directory));
         Some(Unit {
             change,
             dot_git: dot_git.clone(),
@@ -157,8 +169,11 @@ impl Engine {
         let directory = self.resolve(text.strip_prefix(b"gitdir: ")?, dot_git.parent().as_ref())?;
         let is_submodule = directory.name() != b".git" && is_git_directory(&directory);
         let has_head = listing.contains_key(&directory.join(b"HEAD").ok()?);
-        (has_head && (is_submodule || repository_of_worktree(&directory).is_some()))
-            .then_some(directory)
+        if has_head && (is_submodule || repository_of_worktree(&directory).is_some()) {
+            Some(directory)
+        } else {
+            None
+        }
     }
 
     /// Returns the path in the folder that a line names. It is absolute, or relative to a directory
@@ -169,10 +184,12 @@ impl Engine {
         if rest.iter().any(u8::is_ascii_control) || rest.ends_with(b" ") {
             return None;
         }
+
         if rest.starts_with(b"/") {
             let inside = rest.strip_prefix(self.folder.path.as_os_str().as_bytes())?;
             return TreePath::from_bytes(inside.strip_prefix(b"/")?).ok();
         }
+
         let mut names: Vec<&[u8]> = directory.into_iter().flat_map(TreePath::components).collect();
         while let Some(after) = rest.strip_prefix(b"../") {
             names.pop()?;
@@ -193,11 +210,14 @@ impl Engine {
                 units.push(unit);
             }
         }
+
         for (config, (names, units)) in by_config {
             if steps.get(&config) == Some(&Step::Held(Held::Git))
                 && self.is_harmless_config(&config, &names, local)
             {
-                units.into_iter().for_each(|unit| unit.registration = Some(config.clone()));
+                for unit in units {
+                    unit.registration = Some(config.clone());
+                }
             }
         }
     }
@@ -217,19 +237,22 @@ impl Engine {
     ) -> Vec<TreePath> {
         let mut postponed = Vec::new();
         for unit in std::mem::take(&mut self.repositories.units) {
-            let is_part = |path: &&TreePath| self.is_changed_with(&unit, path, steps);
-            let parts: BTreeSet<TreePath> = unit.paths(steps).filter(is_part).cloned().collect();
+            let parts: BTreeSet<TreePath> = unit
+                .paths(steps)
+                .filter(|path| self.is_changed_with(&unit, path, steps))
+                .cloned()
+                .collect();
             if !parts.contains(&unit.dot_git) {
                 // It is in another unit, which is held or waits.
                 continue;
             }
-            let is_locked = |path: &TreePath| steps[path] == Step::Held(Held::GitLocked);
+
             if parts
                 .iter()
                 .any(|path| needs_review(&unit, path, steps[path], local.entries.get(path)))
             {
                 hold(&unit, parts, steps);
-            } else if parts.iter().any(is_locked) {
+            } else if parts.iter().any(|path| steps[path] == Step::Held(Held::GitLocked)) {
                 steps.extend(parts.into_iter().map(|path| (path, Step::Held(Held::GitLocked))));
             } else if round_mode == RoundMode::Live {
                 steps.retain(|path, _| !parts.contains(path));

@@ -1,4 +1,4 @@
-//! New paths whose names the folder's file system takes for those of other files.
+//! New paths whose names collide with those of existing files on the folder's file system.
 //!
 //! Such a path stays in the sandbox and is reported, and the other file is left alone. It is
 //! downloaded once that file is gone, which is how a rename that changes only case arrives.
@@ -17,18 +17,21 @@ impl Engine {
         if local.entries.contains_key(path) {
             return false;
         }
-        // The user's later edits of `.gitignore` would go to this file, whose rules sync does not read.
+
+        // If the file system ignores case, the user's later edits of `.gitignore` would go to a file
+        // such as `.GitIgnore`. Sync reads no rules from that name, so the edits would have no effect.
         let is_misspelled = path.name() != b".gitignore" && folds_to(path.name(), b".gitignore");
         if is_misspelled && self.folder.root.ignores_case() {
             let why = "this folder's file system takes the name for `.gitignore`; rename it";
             self.fail(path, why.to_owned());
             return true;
         }
+
         let Some(collision) = self.folder.root.collision(path) else { return false };
         if self.pending.deferred.contains(&collision.listed)
             && !self.pending.failed_locally.contains(&collision.listed)
         {
-            // The other file is about to be removed.
+            // The other file may be removed by a deferred step, so wait for that instead of failing.
             self.pending.deferred.insert(path.clone());
         } else {
             self.fail(path, collision.to_string());
@@ -42,11 +45,12 @@ impl Engine {
         if !self.folder.root.may_fold() {
             return;
         }
+
         let waiting = self.pending.failed_locally.intersection(&self.pending.deferred);
-        let free: BTreeSet<TreePath> =
+        let freed_paths: BTreeSet<TreePath> =
             waiting.filter(|path| self.folder.root.collision(path).is_none()).cloned().collect();
-        self.pending.failed_locally.retain(|path| !free.contains(path));
-        self.report.failed.retain(|(path, _)| !free.contains(path));
-        self.pending.raced.extend(free);
+        self.pending.failed_locally.retain(|path| !freed_paths.contains(path));
+        self.report.failed.retain(|(path, _)| !freed_paths.contains(path));
+        self.pending.raced.extend(freed_paths);
     }
 }

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use towline_filesync::tree::StagedFile;
+use towline_filesync::tree::{Root, Stage, StagedFile};
 use towline_filesync::{Entry, Kind, TreePath};
 
 use crate::engine::Engine;
@@ -24,12 +24,12 @@ impl Engine {
         bytes: &[u8],
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
-        let open = stage.get(&self.folder.root)?;
-        let begun = open.file(bytes.len() as u64).and_then(|mut file| {
+        let open_stage = stage.get(&self.folder.root)?;
+        let file = open_stage.file(bytes.len() as u64).and_then(|mut file| {
             file.block(0, bytes)?;
             Ok(file)
         });
-        let file = begun.map_err(SyncError::local(format!("save a conflict copy of `{path}`")))?;
+        let file = file.map_err(SyncError::local(format!("save a conflict copy of `{path}`")))?;
         self.save_conflict(path, remote, file, stage)
     }
 
@@ -52,39 +52,17 @@ impl Engine {
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
         let stage = stage.get(&self.folder.root)?;
-        let root = &self.folder.root;
-
-        let keep = || -> io::Result<TreePath> {
-            let mut staged =
-                stage.finish(file, remote.mode & 0o666 | 0o600, remote.stamp.mtime_ns)?;
-            for number in 1..=CONFLICT_COPIES_MAX {
-                let copy = conflicts::copy_path(root, path, number, remote.kind)?;
-                if root.collision(&copy).is_some() {
-                    continue;
-                }
-                match stage.try_aside(&copy, staged)? {
-                    None => {
-                        // If this fails the copy shows up in git, which is better than losing it.
-                        ancestors(&copy).last().map(|ours| stage.hide(&ours).ok());
-                        return Ok(copy);
-                    }
-                    Some(again) => staged = again,
-                }
-            }
-            Err(io::Error::other("too many conflict copies exist"))
-        };
-
-        let kept = keep();
-        self.report_conflict(path, kept)
+        let copy = put_conflict_copy(stage, &self.folder.root, path, remote, file);
+        self.report_conflict(path, copy)
     }
 
     /// Reports a conflict, or the failure to save its copy.
     pub(super) fn report_conflict(
         &mut self,
         path: &TreePath,
-        kept: io::Result<TreePath>,
+        copy: io::Result<TreePath>,
     ) -> Result<(), SyncError> {
-        match kept {
+        match copy {
             Ok(copy) => {
                 self.schedule_flush(&copy);
                 self.report.conflicts.push((path.clone(), PathBuf::from(copy.as_path())));
@@ -106,4 +84,34 @@ impl Engine {
         }
         Ok(())
     }
+}
+
+/// Moves a staged file to the first free name for a conflict copy of `path`, and returns that name.
+fn put_conflict_copy(
+    stage: &mut Stage,
+    root: &Root,
+    path: &TreePath,
+    remote: &Entry,
+    file: StagedFile,
+) -> io::Result<TreePath> {
+    // The copy is never executable, and its owner can always read and write it.
+    let mut staged = stage.finish(file, remote.mode & 0o666 | 0o600, remote.stamp.mtime_ns)?;
+
+    for number in 1..=CONFLICT_COPIES_MAX {
+        let copy = conflicts::copy_path(root, path, number, remote.kind)?;
+        if root.collision(&copy).is_some() {
+            continue;
+        }
+        match stage.try_aside(&copy, staged)? {
+            None => {
+                // If this fails the copy shows up in git, which is better than losing it.
+                if let Some(top_directory) = ancestors(&copy).last() {
+                    stage.hide(&top_directory).ok();
+                }
+                return Ok(copy);
+            }
+            Some(unplaced) => staged = unplaced,
+        }
+    }
+    Err(io::Error::other("too many conflict copies exist"))
 }

@@ -33,9 +33,11 @@ impl Engine {
         stage: &mut Stage,
         change: impl FnOnce(&mut Stage) -> io::Result<Outcome>,
     ) -> io::Result<Outcome> {
-        let is_listed_read_only =
-            |parent: &TreePath| local.entries.get(parent).is_some_and(is_read_only_directory);
-        let Some(parent) = path.parent().filter(is_listed_read_only) else { return change(stage) };
+        let read_only_parent = path
+            .parent()
+            .filter(|parent| local.entries.get(parent).is_some_and(is_read_only_directory));
+        let Some(parent) = read_only_parent else { return change(stage) };
+
         // An entry that changed after the scan is left alone, so its parent needs no access.
         if let Some(listed) = local.entries.get(path)
             && !self.folder.root.stat(path)?.is_some_and(|now| now.survived_as(listed))
@@ -45,12 +47,15 @@ impl Engine {
         let Some(before) = self.folder.root.stat(&parent)?.filter(is_read_only_directory) else {
             return change(stage);
         };
+
         let mtime_ns = before.stamp.mtime_ns;
         let writable = before.mode | OWNER_ACCESS;
         // If this fails, as in another user's directory, the change itself reports the error.
-        let unlocked = stage.set(&parent, writable, mtime_ns, &before);
+        let unlock_outcome = stage.set(&parent, writable, mtime_ns, &before);
         let outcome = change(stage);
-        if matches!(unlocked, Ok(Outcome::Done(_)))
+
+        // Restore the parent's mode, unless somebody else has changed it in the meantime.
+        if matches!(unlock_outcome, Ok(Outcome::Done(_)))
             && self.folder.root.stat(&parent)?.is_some_and(|now| now.mode == writable)
         {
             stage.set(&parent, before.mode, mtime_ns, &before)?;
@@ -77,8 +82,8 @@ impl Engine {
                     &directory,
                 ),
             };
-            if let Some(done) = self.record_replacement(&path, outcome)? {
-                self.record_agreement(&path, done, remote);
+            if let Some(new_entry) = self.record_replacement(&path, outcome)? {
+                self.record_agreement(&path, new_entry, remote);
             }
         }
         Ok(())

@@ -45,13 +45,21 @@ pub(super) struct SmallFile {
 impl SmallFile {
     /// Wraps content that has been read, and caches its digest.
     fn new(files: Files<'_>, path: &TreePath, entry: Entry, inline: Vec<u8>) -> Self {
-        let source = files.digests.filter(|_| inline.len() >= CHUNK_MIN).map(|digests| {
+        let mut source = None;
+        if let Some(digests) = files.digests
+            && inline.len() >= CHUNK_MIN
+        {
             let digest = blake3::hash(&inline);
             digests.add(path, &entry, &[(0, digest)]);
-            Source { digest, unread: None }
-        });
+            source = Some(Source { digest, unread: None });
+        }
         Self { entry, inline, source }
     }
+}
+
+/// Returns whether an entry is a file of at most one block, which is sent inside its op.
+fn is_small(entry: &Entry) -> bool {
+    entry.kind == Kind::File && entry.stamp.size <= BLOCK as u64
 }
 
 /// Returns zeros in place of a file's block.
@@ -64,7 +72,8 @@ impl Job {
     /// Returns whether this version of the file may be sent. A group's files are valid only as
     /// listed.
     fn takes(&self, read: &Entry) -> bool {
-        self.group_size == 0 || matches!(&self.kind, JobKind::Put(it, _) if read.survived_as(it))
+        self.group_size == 0
+            || matches!(&self.kind, JobKind::Put(listed, _) if read.survived_as(listed))
     }
 
     /// Looks up the listed version's digests. A group's files are always read.
@@ -91,11 +100,12 @@ impl Job {
     }
 
     fn read_small(&self, files: Files<'_>) -> Option<SmallFile> {
-        let is_small = |entry: &Entry| entry.kind == Kind::File && entry.stamp.size <= BLOCK as u64;
         if !matches!(&self.kind, JobKind::Put(listed, _) if is_small(listed)) {
             return None;
         }
-        // A file that the node probably lacks is better read here than by the thread that compresses.
+
+        // If the node probably has the content, the cached digest is offered without reading the file.
+        // Otherwise it is better to read it here than in the thread that compresses.
         if files.digests.is_some_and(DigestCache::node_has_most)
             && let Some((entry, blocks)) = self.cached(files)
             && let [(_, digest)] = blocks[..]
@@ -103,6 +113,7 @@ impl Job {
             let source = Some(Source { digest, unread: Some((self.path.clone(), 0)) });
             return Some(SmallFile { inline: placeholder(&entry, 0).to_vec(), entry, source });
         }
+
         let mut inline = Vec::new();
         let read = read_blocks(files.root, &self.path, |now, _, block| {
             inline = block.to_vec();
@@ -162,7 +173,8 @@ impl<'a> Uploader<'a> {
         }
     }
 
-    /// `is_atomic`: the guest answers a group only when it has all of it, so no answer is awaited before.
+    /// Sends all jobs. If `is_atomic`, the guest answers for a group only once it has all of its jobs.
+    /// The jobs of a group are then passed to the receiving thread only after the last one was sent.
     pub(super) fn send_all(
         mut self,
         jobs: &[Job],
@@ -173,6 +185,8 @@ impl<'a> Uploader<'a> {
         let mut rest_of_group = 0;
         for (index, preloaded) in preloaded.enumerate() {
             let job = jobs[index].clone();
+
+            // A job outside of any group counts as a group of one.
             if rest_of_group == 0 {
                 rest_of_group = job.group_size.max(1);
                 self.is_torn = false;
@@ -184,6 +198,7 @@ impl<'a> Uploader<'a> {
                     self.frame(wire::frame(FilesKind::Group, &group).into())?;
                 }
             }
+
             rest_of_group -= 1;
             let size = job.bytes();
             unreported.push(if self.is_torn {
@@ -192,6 +207,7 @@ impl<'a> Uploader<'a> {
                 self.send(job, preloaded)?
             });
             self.progress_meter.finished(size);
+
             if is_atomic && rest_of_group > 0 {
                 continue;
             }
@@ -200,6 +216,7 @@ impl<'a> Uploader<'a> {
                 return Ok(());
             }
         }
+
         self.page.last = true;
         self.flush()?;
         self.drain()?;
@@ -239,25 +256,25 @@ impl<'a> Uploader<'a> {
                 self.add(&job, What::Remove(wire::path(&job.path)), Vec::new())?;
                 Ok(Sent::Job(Box::new((job, None))))
             }
-            JobKind::Set(now, mode) => {
+            JobKind::Set(local, mode) => {
                 if job.expected.as_ref().is_some_and(|remote| remote.mode != mode) {
-                    self.note_version(&job, &now);
+                    self.note_version(&job, &local);
                 }
-                let wanted = Entry { mode, ..now.clone() };
-                self.add(&job, What::Set(wanted.to_wire(&job.path)), Vec::new())?;
-                Ok(Sent::Job(Box::new((job, Some(now)))))
+                let new_entry = Entry { mode, ..local.clone() };
+                self.add(&job, What::Set(new_entry.to_wire(&job.path)), Vec::new())?;
+                Ok(Sent::Job(Box::new((job, Some(local)))))
             }
-            JobKind::Put(now, mode) if now.kind != Kind::File => {
-                self.note_version(&job, &now);
-                let wanted = Entry { mode, ..now.clone() };
-                self.add(&job, What::Put(wanted.to_wire(&job.path)), Vec::new())?;
-                Ok(Sent::Job(Box::new((job, Some(now)))))
+            JobKind::Put(local, mode) if local.kind != Kind::File => {
+                self.note_version(&job, &local);
+                let new_entry = Entry { mode, ..local.clone() };
+                self.add(&job, What::Put(new_entry.to_wire(&job.path)), Vec::new())?;
+                Ok(Sent::Job(Box::new((job, Some(local)))))
             }
             JobKind::Put(_, mode) => match preloaded {
                 Some(Preloaded::InSeed(entry)) => {
                     self.note_version(&job, &entry);
-                    let wanted = Entry { mode, holds: None, ..entry }.to_wire(&job.path);
-                    self.push(v1::FilesOp { from_seed: true, ..job.op(What::Put(wanted)) })?;
+                    let new_entry = Entry { mode, holds: None, ..entry }.to_wire(&job.path);
+                    self.push(v1::FilesOp { from_seed: true, ..job.op(What::Put(new_entry)) })?;
                     Ok(Sent::Job(Box::new((job, Some(entry)))))
                 }
                 Some(Preloaded::Small(file)) => self.send_inline(job, mode, file),
@@ -267,10 +284,10 @@ impl<'a> Uploader<'a> {
     }
 
     fn send_inline(&mut self, job: Job, mode: u32, file: SmallFile) -> Result<Sent, SyncError> {
-        let wanted = Entry { mode, holds: None, ..file.entry };
+        let new_entry = Entry { mode, holds: None, ..file.entry };
         self.sources.extend(file.source);
         self.note_version(&job, &file.entry);
-        self.add(&job, What::Put(wanted.to_wire(&job.path)), file.inline)?;
+        self.add(&job, What::Put(new_entry.to_wire(&job.path)), file.inline)?;
         Ok(Sent::Job(Box::new((job, Some(file.entry)))))
     }
 
@@ -283,6 +300,7 @@ impl<'a> Uploader<'a> {
                 && files.root.is_unchanged(&job.path, entry)
         });
         let Some((entry, blocks)) = cached else { return self.read_and_send(job, mode) };
+
         self.announce(&job, &Entry { holds: None, ..entry }, mode, 0)?;
         for (offset, digest) in blocks {
             self.progress_meter.reached(offset);
@@ -291,6 +309,7 @@ impl<'a> Uploader<'a> {
                 Chunked::data(offset, placeholder(&entry, offset)).with_sources(vec![source]),
             )?;
         }
+
         self.note_version(&job, &entry);
         self.end_file(&v1::FilesEnd { whole: true, entry: None })?;
         Ok(Sent::Job(Box::new((job, Some(entry)))))
@@ -307,7 +326,9 @@ impl<'a> Uploader<'a> {
         if let Some(blocks) = blocks {
             let digest = blake3::hash(block);
             blocks.push((offset, digest));
-            sources.extend((block.len() >= CHUNK_MIN).then_some(Source { digest, unread: None }));
+            if block.len() >= CHUNK_MIN {
+                sources.push(Source { digest, unread: None });
+            }
         }
         self.frame(Chunked::data(offset, block).with_sources(sources))
     }
@@ -319,11 +340,12 @@ impl<'a> Uploader<'a> {
     fn read_and_send(&mut self, job: Job, mode: u32) -> Result<Sent, SyncError> {
         let files = self.out.files;
         // A resumed transfer lacks the digests of its first blocks.
-        let digests = files.digests.filter(|_| !self.prefixes.contains_key(&job.path));
+        let digests = if self.prefixes.contains_key(&job.path) { None } else { files.digests };
         let mut blocks = Blocks::new();
         let mut inline = Vec::new();
         let mut streamed = false;
-        let mut broken = None;
+        let mut send_error = None;
+
         if job.bytes() >= FLUSH_BEFORE_BYTES {
             // The read may outlast the timeout for the results of the queued ops.
             self.flush()?;
@@ -331,12 +353,16 @@ impl<'a> Uploader<'a> {
         if job.bytes() >= DRAIN_BEFORE_BYTES {
             self.drain()?;
         }
-        let read = self.open(&job.path).and_then(|reading| {
-            reading.blocks(|now, offset, block| {
+
+        // A file of one block is collected and sent inline below. A larger one is announced with its
+        // first block, and then streamed.
+        let read = self.open(&job.path).and_then(|reader| {
+            reader.blocks(|now, offset, block| {
                 if now.stamp.size <= BLOCK as u64 {
                     inline = block.to_vec();
                     return Ok(());
                 }
+
                 self.progress_meter.reached(offset);
                 let sent = match (std::mem::replace(&mut streamed, true), block) {
                     // The sandbox already has the bytes before this offset.
@@ -349,25 +375,28 @@ impl<'a> Uploader<'a> {
                     block => self.send_block(offset, block, digests.and(Some(&mut blocks))),
                 });
                 sent.map_err(|error| {
-                    broken = Some(error);
+                    send_error = Some(error);
                     io::Error::from(io::ErrorKind::BrokenPipe)
                 })
             })
         });
-        if let Some(error) = broken {
+        if let Some(error) = send_error {
             return Err(error);
         }
-        let whole = read.as_ref().is_ok_and(|read| !read.changed && job.takes(&read.entry));
-        self.is_torn = !whole;
+
+        // A file that changed during the read is torn. The guest must not put it in place.
+        let is_whole = read.as_ref().is_ok_and(|read| !read.changed && job.takes(&read.entry));
+        self.is_torn = !is_whole;
         if streamed {
-            if whole && let Ok(read) = &read {
+            if is_whole && let Ok(read) = &read {
                 self.note_version(&job, &read.entry);
             }
-            self.end_file(&v1::FilesEnd { whole, entry: None })?;
+            self.end_file(&v1::FilesEnd { whole: is_whole, entry: None })?;
         }
-        if whole && let (Some(digests), Ok(read)) = (digests, &read) {
+        if is_whole && let (Some(digests), Ok(read)) = (digests, &read) {
             digests.add(&job.path, &read.entry, &blocks);
         }
+
         match read {
             // The op was announced, so a result follows; it reports no change unless the file was
             // whole.
@@ -375,7 +404,7 @@ impl<'a> Uploader<'a> {
             Err(_) if streamed => {
                 Ok(Sent::Job(Box::new((job, Some(Entry::new(Kind::File, mode))))))
             }
-            Ok(_) if !whole => Ok(Sent::Raced(job.path)),
+            Ok(_) if !is_whole => Ok(Sent::Raced(job.path)),
             Ok(read) => {
                 let file = SmallFile::new(files, &job.path, read.entry, inline);
                 self.send_inline(job, mode, file)
@@ -387,18 +416,18 @@ impl<'a> Uploader<'a> {
 
     /// Opens a file and skips the prefix that the sandbox already has.
     fn open(&mut self, path: &TreePath) -> io::Result<FileReader> {
-        let mut reading = FileReader::open(self.out.files.root, path)?;
+        let mut reader = FileReader::open(self.out.files.root, path)?;
         if let Some(prefixes) = self.prefixes.remove(path) {
-            reading.pass_over(&prefixes, |offset| self.progress_meter.reached(offset))?;
+            reader.pass_over(&prefixes, |offset| self.progress_meter.reached(offset))?;
         }
-        Ok(reading)
+        Ok(reader)
     }
 
     /// Announces that the blocks of a file follow, starting at `from`.
     fn announce(&mut self, job: &Job, now: &Entry, mode: u32, from: u64) -> Result<(), SyncError> {
-        let wanted = Entry { mode, ..now.clone() };
+        let new_entry = Entry { mode, ..now.clone() };
         let op =
-            v1::FilesOp { streamed: true, from, ..job.op(What::Put(wanted.to_wire(&job.path))) };
+            v1::FilesOp { streamed: true, from, ..job.op(What::Put(new_entry.to_wire(&job.path))) };
         self.page.ops.push(op);
         self.flush()
     }
