@@ -40,11 +40,14 @@ pub fn is_cache(path: &[u8]) -> bool {
 pub fn outputs(ignored: &[Vec<u8>]) -> Vec<&[u8]> {
     // A directory that ignores itself is listed by its entries.
     let tagged: Vec<&[u8]> = ignored.iter().filter_map(|path| path.strip_suffix(TAG)).collect();
-    let is_tagged = |path: &[u8]| {
-        tagged.iter().any(|top| path.strip_prefix(*top).is_some_and(|rest| rest.starts_with(b"/")))
-    };
     let paths = ignored.iter().map(Vec::as_slice);
-    paths.filter(|path| !is_cache(path) && !is_tagged(path) && !is_installed(path)).collect()
+    paths
+        .filter(|path| !is_cache(path) && !is_below_any(path, &tagged) && !is_installed(path))
+        .collect()
+}
+
+fn is_below_any(path: &[u8], directories: &[&[u8]]) -> bool {
+    directories.iter().any(|top| path.strip_prefix(*top).is_some_and(|rest| rest.starts_with(b"/")))
 }
 
 /// Returns whether a path is a directory of installed packages or lies in one.

@@ -45,7 +45,7 @@ pub trait ChunkStore {
     fn put(&mut self, chunks: &[(Hash, &[u8])]);
 }
 
-/// A frame and the ranges of its body that hold file content.
+/// A frame and the ranges of its body that contain file content.
 #[derive(Debug)]
 pub struct Chunked {
     /// The whole frame.
@@ -60,7 +60,7 @@ pub struct Chunked {
 pub struct Source {
     /// The BLAKE3 of the chunk.
     pub digest: Hash,
-    /// The chunk's file and offset, if the frame holds only a placeholder for it.
+    /// The chunk's file and offset, if the frame has only a placeholder for it.
     pub unread: Option<(TreePath, u64)>,
 }
 
@@ -98,10 +98,11 @@ impl Chunked {
         read: impl Fn(&TreePath, u64, &mut [u8]) -> io::Result<()>,
     ) -> io::Result<()> {
         for (index, Source { digest, unread }) in self.sources.iter().enumerate() {
-            let Some((path, offset)) = unread.as_ref().filter(|_| have.get(index) != Some(&true))
-            else {
+            let Some((path, offset)) = unread else { continue };
+            if have.get(index) == Some(&true) {
                 continue;
-            };
+            }
+
             let mut body = Vec::from(std::mem::take(&mut self.frame.body));
             let chunk = &mut body[self.chunks[index].clone()];
             read(path, *offset, chunk)?;
@@ -114,8 +115,10 @@ impl Chunked {
     }
 
     fn digest(&self, index: usize) -> Hash {
-        let hash = || blake3::hash(&self.frame.body[self.chunks[index].clone()]);
-        self.sources.get(index).map_or_else(hash, |source| source.digest)
+        match self.sources.get(index) {
+            Some(source) => source.digest,
+            None => blake3::hash(&self.frame.body[self.chunks[index].clone()]),
+        }
     }
 
     fn new(frame: Frame, chunks: impl Iterator<Item = Range<usize>>) -> Self {
@@ -161,13 +164,17 @@ impl Offers {
     /// Queues a frame and returns the offer to send.
     pub fn offer(&mut self, next: Chunked) -> Frame {
         let mut end = 0;
-        let number = |bytes| u32::try_from(bytes).unwrap_or(u32::MAX);
-        let chunks = next.chunks.iter().enumerate().map(|(index, chunk)| v1::Chunk {
-            gap: number(chunk.start - std::mem::replace(&mut end, chunk.end)),
-            size: number(chunk.len()),
-            blake3: next.digest(index).as_bytes().to_vec(),
-        });
-        let offer = v1::ChunksOffer { chunks: chunks.collect() };
+        let mut chunks = Vec::with_capacity(next.chunks.len());
+        for (index, chunk) in next.chunks.iter().enumerate() {
+            chunks.push(v1::Chunk {
+                gap: u32::try_from(chunk.start - end).unwrap_or(u32::MAX),
+                size: u32::try_from(chunk.len()).unwrap_or(u32::MAX),
+                blake3: next.digest(index).as_bytes().to_vec(),
+            });
+            end = chunk.end;
+        }
+        let offer = v1::ChunksOffer { chunks };
+
         self.bytes += next.frame.body.len();
         self.pending.push_back(next);
         Frame::message(FrameKind::ChunksOffer, &offer)
@@ -180,10 +187,13 @@ impl Offers {
 
     /// Consumes the reply to the oldest offer and returns the part of its frame still to send.
     pub fn rest(&mut self, answer: &v1::ChunksHave) -> Result<Frame, WireError> {
-        let oldest = self.pending.pop_front().filter(|it| it.chunks.len() == answer.have.len());
+        let oldest =
+            self.pending.pop_front().filter(|oldest| oldest.chunks.len() == answer.have.len());
         let Chunked { frame, chunks, .. } =
             oldest.ok_or(WireError::Chunks("reply matches no offer"))?;
         self.bytes -= frame.body.len();
+
+        // Cut out the chunks that the node has.
         let mut body = Vec::new();
         let mut from = 0;
         for (chunk, _) in chunks.iter().zip(&answer.have).filter(|(_, has)| **has) {
@@ -191,6 +201,7 @@ impl Offers {
             from = chunk.end;
         }
         body.extend_from_slice(&frame.body[from..]);
+
         let rest = self.compressor.compress(&Frame { kind: frame.kind, body: body.into() });
         let rest = rest.map_err(|_| WireError::Packed("cannot be encoded"))?;
         Ok(Frame::raw(FrameKind::ChunksRest, [&[rest.kind][..], &rest.body].concat()))
@@ -202,7 +213,7 @@ impl Offers {
     }
 }
 
-/// The node's end of a stream. It holds at most 16 MiB of chunks and one compression window, and
+/// The node's end of a stream. It retains at most 16 MiB of chunks and one compression window, and
 /// nothing between batches. It is unusable after an error.
 #[derive(Debug, Default)]
 pub struct Assembler {
@@ -216,7 +227,8 @@ struct Offered {
     gap: usize,
     size: usize,
     digest: Hash,
-    held: Option<Bytes>,
+    /// The chunk's content, if the store had it at the time of the offer.
+    stored: Option<Bytes>,
 }
 
 impl Assembler {
@@ -230,18 +242,22 @@ impl Assembler {
         for chunk in offer.decode::<v1::ChunksOffer>()?.chunks {
             let gap = chunk.gap as usize;
             let size = chunk.size as usize;
-            let digest = Hash::from_slice(&chunk.blake3).ok().filter(|_| size >= CHUNK_MIN);
-            let digest = digest.ok_or(WireError::Chunks("chunk is too short or has no digest"))?;
+            let digest = match Hash::from_slice(&chunk.blake3) {
+                Ok(digest) if size >= CHUNK_MIN => digest,
+                _ => return Err(WireError::Chunks("chunk is too short or has no digest")),
+            };
             self.bytes = self.bytes.saturating_add(size);
-            offered.push(Offered { gap, size, digest, held: None });
+            offered.push(Offered { gap, size, digest, stored: None });
         }
         if self.bytes > WINDOW || self.offers.len() >= OFFERS_MAX {
             return Err(WireError::Chunks("too many outstanding offers"));
         }
+
+        // The store is read only after the limits are checked, because its chunks stay in memory.
         for chunk in &mut offered {
-            chunk.held = store.get(&chunk.digest, chunk.size);
+            chunk.stored = store.get(&chunk.digest, chunk.size);
         }
-        let have = offered.iter().map(|chunk| chunk.held.is_some()).collect();
+        let have = offered.iter().map(|chunk| chunk.stored.is_some()).collect();
         self.offers.push_back(offered);
         Ok(Frame::message(FrameKind::ChunksHave, &v1::ChunksHave { have }))
     }
@@ -278,34 +294,42 @@ impl Assembler {
     }
 }
 
+/// Rebuilds a frame's body from the stored chunks and the rest, and stores the chunks that are new.
 fn join(
     offered: &[Offered],
     mut rest: &[u8],
     store: &mut impl ChunkStore,
 ) -> Result<Bytes, WireError> {
-    let held: usize = offered.iter().filter_map(|chunk| chunk.held.as_ref()).map(Bytes::len).sum();
-    if held + rest.len() > FRAME_BODY_MAX {
+    let stored_bytes: usize =
+        offered.iter().filter_map(|chunk| chunk.stored.as_ref()).map(Bytes::len).sum();
+    if stored_bytes + rest.len() > FRAME_BODY_MAX {
         return Err(WireError::Chunks("reassembled frame is too long"));
     }
-    let mut body = Vec::with_capacity(held + rest.len());
-    let mut new = Vec::new();
-    let mut take = |len| rest.split_off(..len).ok_or(WireError::Chunks("frame is too short"));
+
+    let mut body = Vec::with_capacity(stored_bytes + rest.len());
+    let mut new_chunks = Vec::new();
     for chunk in offered {
-        body.extend_from_slice(take(chunk.gap)?);
-        if let Some(held) = &chunk.held {
-            body.extend_from_slice(held);
+        body.extend_from_slice(take_bytes(&mut rest, chunk.gap)?);
+        if let Some(stored) = &chunk.stored {
+            body.extend_from_slice(stored);
             continue;
         }
-        let bytes = take(chunk.size)?;
+        let bytes = take_bytes(&mut rest, chunk.size)?;
+
         if blake3::hash(bytes) != chunk.digest {
             return Err(WireError::Chunks("chunk does not match its digest"));
         }
         body.extend_from_slice(bytes);
-        new.push((chunk.digest, bytes));
+        new_chunks.push((chunk.digest, bytes));
     }
+
     body.extend_from_slice(rest);
-    store.put(&new);
+    store.put(&new_chunks);
     Ok(body.into())
+}
+
+fn take_bytes<'a>(rest: &mut &'a [u8], length: usize) -> Result<&'a [u8], WireError> {
+    rest.split_off(..length).ok_or(WireError::Chunks("frame is too short"))
 }
 
 /// Feeds an untrusted frame to an assembler whose store has half of all chunks. For fuzzing.
@@ -313,16 +337,18 @@ pub(crate) fn fuzz(node: &mut Assembler, frame: &Frame) {
     struct Half;
     impl ChunkStore for Half {
         fn get(&mut self, digest: &Hash, size: usize) -> Option<Bytes> {
-            (digest.as_bytes()[0] < 128).then(|| vec![0; size].into())
+            if digest.as_bytes()[0] < 128 { Some(vec![0; size].into()) } else { None }
         }
 
         fn put(&mut self, chunks: &[(Hash, &[u8])]) {
             assert!(chunks.iter().all(|(digest, bytes)| blake3::hash(bytes) == *digest));
         }
     }
-    let reply = match frame.is(FrameKind::ChunksOffer) {
-        true => node.answer(frame, &mut Half).map(Some),
-        false => node.assemble(frame, &mut Half),
+
+    let reply = if frame.is(FrameKind::ChunksOffer) {
+        node.answer(frame, &mut Half).map(Some)
+    } else {
+        node.assemble(frame, &mut Half)
     };
     match reply {
         Ok(reply) => assert!(reply.is_none_or(|reply| reply.body.len() <= FRAME_BODY_MAX)),

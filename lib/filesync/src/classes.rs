@@ -54,7 +54,7 @@ pub struct Rules {
     location: Vec<u8>,
     /// By top directory; `None` is the root.
     worktrees: BTreeMap<Option<TreePath>, Worktree>,
-    ways: DirectionRules,
+    directions: DirectionRules,
     levels: Vec<Level>,
 }
 
@@ -83,7 +83,8 @@ impl Level {
     }
 }
 
-/// The tracked paths of a git working tree, and its ignore files other than the `.gitignore` files in the folder.
+/// The tracked paths of a git working tree, and its ignore files other than the `.gitignore` files in
+/// the folder.
 #[derive(Debug)]
 pub(crate) struct Worktree {
     /// Its index, if that is in the folder.
@@ -112,23 +113,27 @@ impl Excludes {
     /// Returns whether this ignores the folder itself or a parent, and also every name in it, as
     /// the `*` of a repository of dotfiles does.
     fn ignores_whole_folder(&self) -> bool {
-        let ignores = |found: Option<Pattern<'_>>| found.is_some_and(Pattern::ignores);
         let mut ends = (0..self.prefix.len()).filter(|at| self.prefix[*at] == b'/');
-        ends.any(|end| ignores(self.patterns.matching(&self.prefix[..end], true)))
-            && ignores(self.matching(b"\x01", false))
+        // Only a pattern for every name would match the name `\x01`.
+        ends.any(|end| {
+            self.patterns.matching(&self.prefix[..end], true).is_some_and(Pattern::ignores)
+        }) && self.matching(b"\x01", false).is_some_and(Pattern::ignores)
     }
 }
 
 impl Worktree {
     /// Creates it without ignore files.
     pub(crate) fn new(described: &GitWorktree) -> Self {
-        let path = |bytes: &Vec<u8>| TreePath::from_bytes(bytes).ok();
         Self {
-            index: path(&described.index),
-            exclude: path(&described.exclude),
+            index: TreePath::from_bytes(&described.index).ok(),
+            exclude: TreePath::from_bytes(&described.exclude).ok(),
             grammar: Grammar::Git { ignore_case: described.ignore_case },
             excludes: Vec::new(),
-            tracked: described.tracked.iter().filter_map(path).collect(),
+            tracked: described
+                .tracked
+                .iter()
+                .filter_map(|path| TreePath::from_bytes(path).ok())
+                .collect(),
         }
     }
 
@@ -146,7 +151,7 @@ impl Worktree {
 }
 
 /// The file that a pattern is from.
-enum Source<'a> {
+enum PatternFile<'a> {
     Directory(&'a Level, &'static str),
     Excludes(&'a Excludes),
 }
@@ -161,17 +166,21 @@ pub struct RuleFiles {
 }
 
 impl Rules {
-    /// Rules for a tree that is one git working tree. `outside` holds the user's excludes and
+    /// Rules for a tree that is one git working tree. `outside` has the user's excludes and
     /// `.git/info/exclude`; if it is unusable, everything that is not tracked is ignored.
     pub fn new(git: bool, secrets_stay: bool, outside: &[u8], tracked: Tracked) -> Self {
         let index = b".git/index".to_vec();
         let mut worktree = Worktree::new(&GitWorktree { index, ..Default::default() });
-        let file = |text: &[u8]| GitIgnoreFile {
+        let mut file = GitIgnoreFile {
             name: "git's own excludes".into(),
-            text: text.to_vec(),
+            text: outside.to_vec(),
             ..Default::default()
         };
-        let _ = worktree.add(&file(outside)).or_else(|_| worktree.add(&file(b"*")));
+        if worktree.add(&file).is_err() {
+            file.text = b"*".to_vec();
+            let _ = worktree.add(&file);
+        }
+
         let mut rules = Self::empty(git, secrets_stay);
         rules.add(None, Worktree { tracked, ..worktree });
         rules
@@ -180,8 +189,14 @@ impl Rules {
     /// Creates rules without working trees. `git` enables `.gitignore` files; `secrets_stay` is set
     /// on the client.
     pub(crate) fn empty(git: bool, secrets_stay: bool) -> Self {
-        let (worktrees, ways, levels) = Default::default();
-        Self { git, secrets_stay, location: Vec::new(), worktrees, ways, levels }
+        Self {
+            git,
+            secrets_stay,
+            location: Vec::new(),
+            worktrees: BTreeMap::new(),
+            directions: DirectionRules::default(),
+            levels: Vec::new(),
+        }
     }
 
     /// Sets the folder's own path.
@@ -196,12 +211,12 @@ impl Rules {
 
     /// Adopts the one-way rules of the client's layout.
     pub(crate) fn set_directions(&mut self, layout: &GitLayout) {
-        self.ways.set_layout(layout);
+        self.directions.set_layout(layout);
     }
 
     /// Adopts the file rules of the sandbox's policy.
     pub(crate) fn set_restrictions(&mut self, restrictions: Restrictions) {
-        self.ways.set_restrictions(restrictions);
+        self.directions.set_restrictions(restrictions);
     }
 
     pub(crate) fn is_laptop(&self) -> bool {
@@ -227,8 +242,8 @@ impl Rules {
         }
     }
 
-    /// Enters a directory (`None`: the root) that has these rule files. It is entered even if one of them is
-    /// unusable.
+    /// Enters a directory (`None`: the root) that has these rule files. It is entered even if one of
+    /// them is unusable.
     pub fn try_enter(
         &mut self,
         directory: Option<TreePath>,
@@ -237,28 +252,44 @@ impl Rules {
     ) -> Result<(), IgnoreFileError> {
         if directory.is_none() {
             self.levels.clear();
-            self.ways.set_lines(&files.tow);
+            self.directions.set_lines(&files.tow);
         }
+
         let tow_ignored = directory.as_ref().is_some_and(|path| self.tow_ignores(path, true));
         let is_top = self.worktrees.contains_key(&directory);
-        let (tow, git) = Default::default();
-        let mut level = Level { directory, tow, git, is_top, ignored, tow_ignored };
+        let mut level = Level {
+            directory,
+            tow: Patterns::default(),
+            git: Patterns::default(),
+            is_top,
+            ignored,
+            tow_ignored,
+        };
+
+        // Both files follow the case rules of the innermost working tree.
         let innermost = self.worktrees.get(&level.directory).or_else(|| self.entered().next());
         let grammar = innermost.map_or(Grammar::Git { ignore_case: false }, |tree| tree.grammar);
         let ignore_case = grammar == Grammar::Git { ignore_case: true };
         let tow = Patterns::compile_with_case(&files.tow, Grammar::Towignore, ignore_case);
         let git = Patterns::compile(if self.git { &files.git[..] } else { &[] }, grammar);
-        let tow = tow.map(|patterns| level.tow = patterns);
-        let git = git.map(|patterns| level.git = patterns);
-        let tow = tow.map_err(|problem| problem.in_file(level.file(".towignore")));
-        let git = git.map_err(|problem| problem.in_file(level.file(".gitignore")));
+
+        // A usable file takes effect even if the other one is not.
+        let mut result = Ok(());
+        match tow {
+            Ok(patterns) => level.tow = patterns,
+            Err(problem) => result = Err(problem.in_file(level.file(".towignore"))),
+        }
+        match git {
+            Ok(patterns) => level.git = patterns,
+            Err(problem) => result = result.and(Err(problem.in_file(level.file(".gitignore")))),
+        }
         self.levels.push(level);
-        tow.and(git)
+        result
     }
 
     /// Returns the upload-only and download-only rules.
     pub fn directions(&self) -> &DirectionRules {
-        &self.ways
+        &self.directions
     }
 
     /// Leaves the directory that was entered last.
@@ -315,7 +346,7 @@ impl Rules {
     pub fn class(&self, path: &TreePath, is_directory: bool) -> Class {
         if self.tracks(path, is_directory, |tracked| tracked.contains(path))
             && !is_never_synced(path)
-            && !self.ways.hides(path)
+            && !self.directions.hides(path)
         {
             return Class::Sync;
         }
@@ -325,15 +356,17 @@ impl Rules {
     /// Classifies a path as if git did not track it.
     pub fn class_untracked(&self, path: &TreePath, is_directory: bool) -> Class {
         if is_never_synced(path)
-            || self.ways.dependencies().is_private(path)
-            || self.ways.hides(path)
+            || self.directions.dependencies().is_private(path)
+            || self.directions.hides(path)
         {
             return Class::Never;
         }
+
         let is_attributes = is_apple_double(path, is_directory);
         if path.components().any(|name| name == b".git") {
             return if is_attributes { Class::Ignored } else { Class::Sync };
         }
+
         match self.verdict(path, is_directory) {
             Some(true) => Class::Ignored,
             Some(false) => Class::Sync,
@@ -352,10 +385,11 @@ impl Rules {
         if let Some((pattern, _)) = self.tow_pattern(path, is_directory) {
             return Some(pattern.ignores());
         }
-        if self.ways.selects(path, is_directory) {
+        if self.directions.selects(path, is_directory) {
             return None;
         }
-        self.git_pattern(path, is_directory)?.0.ignores().then_some(true)
+        let (pattern, _) = self.git_pattern(path, is_directory)?;
+        if pattern.ignores() { Some(true) } else { None }
     }
 
     fn tow_ignores(&self, path: &TreePath, is_directory: bool) -> bool {
@@ -368,10 +402,10 @@ impl Rules {
         &self,
         path: &TreePath,
         is_directory: bool,
-    ) -> Option<(Pattern<'_>, Source<'_>)> {
+    ) -> Option<(Pattern<'_>, PatternFile<'_>)> {
         self.levels.iter().rev().find_map(|level| {
             let pattern = level.tow.matching(level.inside(path), is_directory)?;
-            Some((pattern, Source::Directory(level, ".towignore")))
+            Some((pattern, PatternFile::Directory(level, ".towignore")))
         })
     }
 
@@ -381,15 +415,15 @@ impl Rules {
         &self,
         path: &TreePath,
         is_directory: bool,
-    ) -> Option<(Pattern<'_>, Source<'_>)> {
+    ) -> Option<(Pattern<'_>, PatternFile<'_>)> {
         for level in self.levels.iter().rev() {
             let inside = level.inside(path);
             if let Some(pattern) = level.git.matching(inside, is_directory) {
-                return Some((pattern, Source::Directory(level, ".gitignore")));
+                return Some((pattern, PatternFile::Directory(level, ".gitignore")));
             }
             if level.is_top {
                 return self.worktrees.get(&level.directory)?.excludes.iter().find_map(|file| {
-                    Some((file.matching(inside, is_directory)?, Source::Excludes(file)))
+                    Some((file.matching(inside, is_directory)?, PatternFile::Excludes(file)))
                 });
             }
         }
@@ -400,14 +434,14 @@ impl Rules {
     /// it a direction.
     pub fn lets_through(&self, path: &TreePath, is_directory: bool) -> bool {
         self.tow_pattern(path, is_directory).is_some_and(|(pattern, _)| !pattern.ignores())
-            || self.ways.selects(path, is_directory)
+            || self.directions.selects(path, is_directory)
     }
 
     /// Returns whether a `.towignore` ignores or includes a path in the current directory, or gives
     /// it a direction.
     pub(crate) fn is_in_towignore(&self, path: &TreePath, is_directory: bool) -> bool {
         self.tow_pattern(path, is_directory).is_some()
-            || self.ways.of_lines(path, is_directory).is_some()
+            || self.directions.of_lines(path, is_directory).is_some()
     }
 
     /// Returns whether git ignores a path in the current directory, which is itself not ignored.
@@ -421,21 +455,21 @@ impl Rules {
         let tow = self.tow_pattern(path, is_directory);
         let Some((pattern, source)) = tow.or_else(|| self.git_pattern(path, is_directory)) else {
             let rule = "the built-in rule `._*`, for the extended attributes of macOS";
-            return is_apple_double(path, is_directory).then(|| rule.to_owned());
+            return if is_apple_double(path, is_directory) { Some(rule.to_owned()) } else { None };
         };
         let file = match source {
-            Source::Directory(level, name) => level.file(name),
-            Source::Excludes(file) => file.name.clone(),
+            PatternFile::Directory(level, name) => level.file(name),
+            PatternFile::Excludes(file) => file.name.clone(),
         };
-        pattern.ignores().then(|| format!("`{}` in {file}", pattern.text()))
+        if pattern.ignores() { Some(format!("`{}` in {file}", pattern.text())) } else { None }
     }
 }
 
 /// Returns whether a path is meaningful only to processes on its own side, such as a lock file.
 pub fn is_never_synced(path: &TreePath) -> bool {
     let name = path.name();
-    let is_own = |first: &[u8]| OWN_NAMES.iter().any(|own| folds_to(first, own));
-    if path.components().next().is_some_and(is_own) {
+    let first = path.components().next();
+    if first.is_some_and(|first| OWN_NAMES.iter().any(|own_name| folds_to(first, own_name))) {
         return true;
     }
     if path.components().any(|component| component == b".git") {
@@ -473,9 +507,9 @@ pub fn may_be_secret(path: &TreePath) -> bool {
 fn secret(location: &[u8], path: &TreePath) -> Class {
     let name = fold(path.name()).into_bytes();
     let parent = &path.as_bytes()[..path.as_bytes().len() - path.name().len()];
-    let listed = secret_files::find(&[location, parent, &name].concat());
+    let secret_file = secret_files::find(&[location, parent, &name].concat());
 
-    if let Some(file) = listed.filter(|file| file.reach == Reach::Sync) {
+    if let Some(file) = secret_file.filter(|file| file.reach == Reach::Sync) {
         let harmless = [&b"example"[..], b"sample", b"template", b"dist", b"defaults"];
         let is_example = file.category == Category::Environment
             && name.split(|byte| *byte == b'.').any(|word| harmless.contains(&word));

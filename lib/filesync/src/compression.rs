@@ -42,8 +42,8 @@ const RESET_THRESHOLD: usize = 4 << 20;
 pub struct Compressor {
     encoder: Encoder<'static>,
     window_log: u32,
-    /// Bytes since the stream began.
-    packed: usize,
+    /// The number of input bytes since the stream began.
+    input_bytes: usize,
     blocks_to_skip: u32,
 }
 
@@ -59,7 +59,7 @@ impl Compressor {
         encoder.set_parameter(CParameter::WindowLog(
             advertised.clamp(DEFAULT_WINDOW_LOG, WINDOW_LOG),
         ))?;
-        Ok(Self { encoder, window_log, packed: 0, blocks_to_skip: 0 })
+        Ok(Self { encoder, window_log, input_bytes: 0, blocks_to_skip: 0 })
     }
 
     /// Returns the frame to send instead. Frames must be sent in the order of these calls.
@@ -73,6 +73,7 @@ impl Compressor {
             self.blocks_to_skip = self.blocks_to_skip.saturating_sub(1);
             return Ok(frame.clone());
         }
+
         let mut packed = Vec::with_capacity(frame.body.len() / 2 + 128);
         for part in [&[frame.kind][..], &frame.body] {
             let mut input = InBuffer::around(part);
@@ -81,13 +82,16 @@ impl Compressor {
             }
         }
         while self.encoder.flush(&mut spare_capacity(&mut packed))? > 0 {}
-        self.packed += frame.body.len();
+        self.input_bytes += frame.body.len();
+
         let is_barrier =
             wire::is(frame, FilesKind::Barrier) || wire::is(frame, FilesKind::BarrierDone);
-        if is_barrier && self.packed > RESET_THRESHOLD {
+        if is_barrier && self.input_bytes > RESET_THRESHOLD {
             while self.encoder.finish(&mut spare_capacity(&mut packed), true)? > 0 {}
             *self = Self::new(self.window_log)?;
         }
+
+        // A block that did not shrink suggests that the file's next blocks will not either.
         if is_block && packed.len() > PROBE_BYTES_MIN && packed.len() >= frame.body.len() {
             self.blocks_to_skip = SKIPPED_BLOCKS;
         }
@@ -116,10 +120,12 @@ impl Decompressor {
                 return Err(WireError::Packed("exceeds the size limit"));
             }
         }
+
         // Free the finished stream's window, which the decoder would otherwise reuse.
         if has_ended && let Ok(fresh) = Self::new() {
             *self = fresh;
         }
+
         let mut body = Bytes::from(bytes);
         if body.is_empty() {
             return Err(WireError::Packed("is empty"));

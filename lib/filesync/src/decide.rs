@@ -97,22 +97,29 @@ pub fn may_be_unchanged(base: Option<&Node>, now: Option<&Node>) -> bool {
     now.is_some_and(|now| change(base, now) == Change::Unknown)
 }
 
-/// Returns the path exists on `side` only.
+/// Decides a path that exists only on `side`.
+///
+/// If that version still equals the base, the other side has deleted it, and the deletion propagates.
+/// Otherwise it is new or edited, and is copied. A file's new mode counts as an edit.
 fn one_sided(base: Option<&Node>, node: &Node, side: Side) -> Decision {
-    let has_own_mode = |base: &Node| node.mode != base.mode && node.what != NodeKind::Directory;
+    let has_new_mode =
+        base.is_some_and(|base| node.mode != base.mode && node.what != NodeKind::Directory);
     match change(base, node) {
-        Change::None if !base.is_some_and(has_own_mode) => Decision::RemoveFrom(side),
-        Change::Unknown if !base.is_some_and(has_own_mode) => Decision::Compare,
+        Change::None if !has_new_mode => Decision::RemoveFrom(side),
+        Change::Unknown if !has_new_mode => Decision::Compare,
         _ => Decision::Take(side, node.mode),
     }
 }
 
+/// Decides a path that exists on both sides.
 fn two_sided(base: Option<&Node>, laptop: &Node, guest: &Node) -> Decision {
+    // The side that has changed the mode wins. If both have, the laptop does.
     let mode = match base {
         Some(base) if laptop.mode == base.mode => guest.mode,
         _ => laptop.mode,
     };
     let agreed = if laptop.mode == guest.mode { Decision::Settled } else { Decision::Mode(mode) };
+
     match (change(base, laptop), change(base, guest)) {
         (Change::None, Change::None) => agreed,
         (_, Change::None) => Decision::Take(Side::Laptop, own_mode(mode, laptop, guest)),

@@ -13,7 +13,7 @@ use crate::path::TreePath;
 use lock_files::Ecosystem;
 pub use lock_files::LockFile;
 
-/// The last components of paths that hold installed packages.
+/// The last components of paths that contain installed packages.
 const NAMES: &[&str] = &[
     "node_modules",
     "bower_components",
@@ -96,9 +96,9 @@ impl Dependencies {
 
     /// Returns whether a path is a cache or a repository in one of the directories.
     pub(crate) fn is_private(&self, path: &TreePath) -> bool {
-        let is_node_cache = || path.components().nth_back(1) == Some(&b"node_modules"[..]);
-        (PRIVATE.contains(&path.name()) || NODE_CACHES.contains(&path.name()) && is_node_cache())
-            && self.is_inside(path)
+        let is_node_cache = NODE_CACHES.contains(&path.name())
+            && path.components().nth_back(1) == Some(&b"node_modules"[..]);
+        (PRIVATE.contains(&path.name()) || is_node_cache) && self.is_inside(path)
     }
 }
 

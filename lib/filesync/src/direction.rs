@@ -68,9 +68,11 @@ impl DirectionRules {
     /// Returns whether the policy leaves a path no direction: it is hidden, or both read-only and
     /// download-only.
     pub fn hides(&self, path: &TreePath) -> bool {
-        let is_down = |is_directory| self.of_lines(path, is_directory) == Some(SyncDirection::Down);
         self.restrictions.hides(path)
-            || self.restrictions.is_read_only(path) && (is_down(true) || is_down(false))
+            || self.restrictions.is_read_only(path)
+                && [true, false].into_iter().any(|is_directory| {
+                    self.of_lines(path, is_directory) == Some(SyncDirection::Down)
+                })
     }
 
     /// Returns the dependency directories that are uploaded.
@@ -108,6 +110,8 @@ impl DirectionRules {
         if self.patterns.is_empty() {
             return None;
         }
+
+        // The outermost component with a matching line decides. Lines do not reach into a `.git`.
         let mut above: Vec<TreePath> = vec![path.clone()];
         while let Some(parent) = above.last().and_then(TreePath::parent) {
             above.push(parent);
@@ -123,7 +127,7 @@ impl DirectionRules {
 /// Parses a line into its direction and pattern.
 pub(crate) fn parse(line: &str) -> Option<(SyncDirection, &str)> {
     let (word, pattern) = line.split_once(':')?;
-    let way = match word {
+    let direction = match word {
         "up" => SyncDirection::Up,
         "down" => SyncDirection::Down,
         _ => return None,
@@ -131,7 +135,7 @@ pub(crate) fn parse(line: &str) -> Option<(SyncDirection, &str)> {
     let pattern = pattern.trim_start();
     // These characters start a negation or a comment.
     let is_pattern = !pattern.is_empty() && !pattern.starts_with(['!', '#']);
-    is_pattern.then_some((way, pattern))
+    if is_pattern { Some((direction, pattern)) } else { None }
 }
 
 #[cfg(test)]

@@ -183,12 +183,12 @@ impl Entry {
             v1::FileKind::Directory => Kind::Directory,
             v1::FileKind::Symlink => Kind::Symlink,
         };
-        let bounds = |what| EntryError::Bounds { path: path.clone(), what };
+
         if message.mode & !0o777 != 0 {
-            return Err(bounds("mode"));
+            return Err(EntryError::Bounds { path, what: "mode" });
         }
         if message.size > FILE_BYTES_MAX {
-            return Err(bounds("size"));
+            return Err(EntryError::Bounds { path, what: "size" });
         }
         let target_fits = match kind {
             Kind::Symlink => {
@@ -199,8 +199,9 @@ impl Entry {
             Kind::File | Kind::Directory => message.target.is_empty(),
         };
         if !target_fits {
-            return Err(bounds("symlink target"));
+            return Err(EntryError::Bounds { path, what: "symlink target" });
         }
+
         let content = ContentId::from_wire(&message.hash).map(EntryData::Content);
         let holds = match kind {
             Kind::Symlink => Some(EntryData::Target(message.target)),

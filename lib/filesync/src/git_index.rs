@@ -21,7 +21,7 @@ const MODE: usize = 24;
 /// Offset of an entry's object id, which the flags follow.
 const OBJECT: usize = 40;
 
-/// The bits of the flags that hold the length of the name.
+/// The bits of the flags that contain the length of the name.
 const NAME_LENGTH: u16 = 0xfff;
 
 /// The flag of a path that `git update-index --assume-unchanged` marked.
@@ -30,7 +30,7 @@ const ASSUME_UNCHANGED: u16 = 0x8000;
 /// The flag that announces two more bytes of flags.
 const EXTENDED: u16 = 0x4000;
 
-/// The bits of the flags that hold the merge stage.
+/// The bits of the flags that contain the merge stage.
 const STAGE: u16 = 0x3000;
 
 /// The extended flag of a path that is left out of a sparse checkout.
@@ -71,13 +71,16 @@ struct Entry {
 }
 
 impl Index {
-    /// Parses an index; `None` if it is malformed. `read_shared` reads the file of the given name beside it.
+    /// Parses an index; `None` if it is malformed. `read_shared` reads the file of the given name in the
+    /// index's directory.
     pub fn parse(bytes: &[u8], read_shared: impl FnOnce(&str) -> Option<Vec<u8>>) -> Option<Self> {
         let file = ID_SIZES.into_iter().find_map(|id_size| IndexFile::parse(bytes, id_size))?;
         let id_size = file.id_size;
         let Some(mut link) = file.link else {
             return Some(Self { entries: file.entries, id_size });
         };
+
+        // A split index names its shared part, with bitmaps of that part's deleted and replaced entries.
         let id = link.split_off(..file.id_size)?;
         if id.iter().all(|byte| *byte == 0) {
             return Some(Self { entries: file.entries, id_size });
@@ -87,13 +90,14 @@ impl Index {
         let shared = IndexFile::parse(&shared, file.id_size)?.entries;
         let deleted = bitmap(&mut link, shared.len())?;
         let replaced = bitmap(&mut link, shared.len())?;
+
         // Replacements come first and have no names; the remaining entries are additions.
-        let mut own = file.entries.into_iter();
+        let mut own_entries = file.entries.into_iter();
         let mut entries = Vec::new();
         for (at, mut entry) in shared.into_iter().enumerate() {
             if replaced[at] {
                 let flags = 4 + file.id_size;
-                let mut staged = own.next()?.staged;
+                let mut staged = own_entries.next()?.staged;
                 // Its flags lack the length of the name.
                 staged[flags] |= entry.staged[flags] & NAME_LENGTH.to_be_bytes()[0];
                 staged[flags + 1] = entry.staged[flags + 1];
@@ -103,7 +107,8 @@ impl Index {
                 entries.push(entry);
             }
         }
-        entries.extend(own);
+
+        entries.extend(own_entries);
         entries.sort_by(|a, b| a.name.cmp(&b.name));
         Some(Self { entries, id_size })
     }
@@ -131,7 +136,8 @@ impl Index {
     pub fn assumed_unchanged(&self) -> impl Iterator<Item = &[u8]> {
         self.entries.iter().filter_map(|entry| {
             let flags = entry.staged.get(4 + self.id_size..)?.first_chunk()?;
-            (u16::from_be_bytes(*flags) & ASSUME_UNCHANGED != 0).then_some(&entry.name[..])
+            let is_assumed = u16::from_be_bytes(*flags) & ASSUME_UNCHANGED != 0;
+            if is_assumed { Some(&entry.name[..]) } else { None }
         })
     }
 
@@ -157,8 +163,11 @@ impl Tracked {
     /// Returns the paths of an index whose working tree is at `top`; `None` is the root.
     pub fn of(index: &Index, top: Option<&TreePath>) -> Self {
         let prefix = top.map(|top| [top.as_bytes(), b"/"].concat()).unwrap_or_default();
-        let path = |entry: &Entry| TreePath::from_bytes(&[&prefix[..], &entry.name].concat()).ok();
-        index.entries.iter().filter_map(path).collect()
+        index
+            .entries
+            .iter()
+            .filter_map(|entry| TreePath::from_bytes(&[&prefix[..], &entry.name].concat()).ok())
+            .collect()
     }
 
     /// Returns whether the path is tracked.
@@ -227,10 +236,12 @@ struct IndexFile<'a> {
 }
 
 impl<'a> IndexFile<'a> {
-    /// With the wrong `id_size` the name lengths and the end of the file do not fit, and this returns `None`.
+    /// With the wrong `id_size` the name lengths and the end of the file do not fit, and this returns
+    /// `None`.
     fn parse(bytes: &'a [u8], id_size: usize) -> Option<Self> {
         let mut header = bytes.strip_prefix(b"DIRC")?;
         let version = number(&mut header).filter(|version| (2..=4).contains(version))?;
+
         let mut at = 12;
         let mut name = Vec::new();
         let mut entries = Vec::new();
@@ -241,9 +252,11 @@ impl<'a> IndexFile<'a> {
             let flags = u16::from_be_bytes(*bytes.get(at..)?.first_chunk()?);
             at += if version >= 3 && flags & EXTENDED != 0 { 4 } else { 2 };
             let fixed = bytes.get(start..at)?;
+
+            // In version 4, a name is the previous one without some bytes at its end, plus a new suffix.
             if version == 4 {
-                let keep = name.len().checked_sub(variable_length(bytes, &mut at)?)?;
-                name.truncate(keep);
+                let prefix_length = name.len().checked_sub(variable_length(bytes, &mut at)?)?;
+                name.truncate(prefix_length);
             } else {
                 name.clear();
             }
@@ -254,6 +267,8 @@ impl<'a> IndexFile<'a> {
             if name.len() != usize::from(flags & NAME_LENGTH) || names_size > INDEX_BYTES_MAX {
                 return None;
             }
+
+            // Before version 4, an entry is padded to a multiple of eight bytes.
             at += length + 1;
             if version < 4 {
                 at = start + (at - start).next_multiple_of(8);
@@ -261,6 +276,7 @@ impl<'a> IndexFile<'a> {
             let staged = [&fixed[MODE..MODE + 4], &fixed[OBJECT..]].concat();
             entries.push(Entry { name: name.clone(), staged, offset: start });
         }
+
         let mut extensions = bytes.get(at..bytes.len().checked_sub(id_size)?)?;
         let mut link = None;
         while !extensions.is_empty() {
@@ -287,6 +303,7 @@ fn bitmap(bytes: &mut &[u8], length: usize) -> Option<Vec<bool>> {
     let word_count = number(bytes)?;
     let words = bytes.split_off(..word_count.checked_mul(8)?)?;
     let _last_marker = number(bytes)?;
+
     let mut words = words.as_chunks::<8>().0.iter().copied().map(u64::from_be_bytes);
     let mut bits = Vec::new();
     while bits.len() < length
@@ -303,7 +320,7 @@ fn bitmap(bytes: &mut &[u8], length: usize) -> Option<Vec<bool>> {
     Some(bits)
 }
 
-/// Git's offset encoding, as in packs.
+/// Reads a number in git's offset encoding, as used in packs.
 fn variable_length(index: &[u8], at: &mut usize) -> Option<usize> {
     let mut value = 0usize;
     for turn in 0..5 {

@@ -110,18 +110,21 @@ pub fn guarded(path: &TreePath, is_git_dir: impl Fn(&TreePath) -> bool) -> Optio
             return Some(Held::Tool);
         }
     }
+
     if names.last().is_some_and(|name| tools::guards_file(name)) {
         return Some(Held::Tool);
     }
     in_bare_repository(path, &names, is_git_dir)
 }
 
-/// Splits a path in a `.git` directory into the depth of its git directory and the components below that. The git
-/// directory is the `.git` itself, or a submodule's `.git/modules/NAME`, where a name may have several components.
+/// Splits a path in a `.git` directory into the depth of its git directory and the components below
+/// that. The git directory is the `.git` itself, or a submodule's `.git/modules/NAME`, where a name
+/// may have several components.
 fn split_at_git_directory(path: &TreePath) -> Option<(usize, Vec<&[u8]>)> {
     if !path.components().any(|name| name == b".git") {
         return None;
     }
+
     let mut names: Vec<&[u8]> = path.components().collect();
     let mut depth = names.iter().rposition(|name| *name == b".git")? + 1;
     if matches!(names[depth..], [b"modules", ..]) {
@@ -198,13 +201,14 @@ pub fn leaves(path: &TreePath, target: &[u8]) -> bool {
     if target.is_empty() || target[0] == b'/' {
         return true;
     }
-    let mut above = path.depth() - 1;
+
+    let mut levels_above = path.depth() - 1;
     let mut went_down = false;
     for component in target.split(|byte| *byte == b'/') {
         match component {
             b"" | b"." => {}
-            b".." if went_down || above == 0 => return true,
-            b".." => above -= 1,
+            b".." if went_down || levels_above == 0 => return true,
+            b".." => levels_above -= 1,
             _ => went_down = true,
         }
     }
@@ -224,7 +228,7 @@ pub fn symlink_held(path: &TreePath, target: &[u8]) -> Option<Held> {
 
     // A tool follows a link such as `.claude -> docs`, and then reads files whose own paths are not
     // guarded.
-    tools::has_guarded_entries(&fold(path.name())).then_some(Held::Tool)
+    if tools::has_guarded_entries(&fold(path.name())) { Some(Held::Tool) } else { None }
 }
 
 fn guarded_in_git(inside: &[String]) -> Option<Held> {
@@ -232,8 +236,9 @@ fn guarded_in_git(inside: &[String]) -> Option<Held> {
         // `.git` itself: a directory passes, anything else is caught by `dot_git_held`.
         return None;
     };
+
     let rest = &inside[1..];
-    let passes = match first.as_str() {
+    let is_allowed = match first.as_str() {
         "modules" => return guarded_in_modules(rest),
         data if GIT_DATA.contains(&data) => !redirects_git(data, rest),
         "info" => rest.is_empty() || matches!(rest, [name] if name == "exclude" || name == "refs"),
@@ -253,7 +258,7 @@ fn guarded_in_git(inside: &[String]) -> Option<Held> {
         },
         file => rest.is_empty() && (file == "index" || GIT_FILES.contains(&file)),
     };
-    (!passes).then_some(Held::Git)
+    if is_allowed { None } else { Some(Held::Git) }
 }
 
 fn is_hex(name: &str) -> bool {
@@ -264,56 +269,59 @@ fn is_hex(name: &str) -> bool {
 /// git's data. Git treats any directory with `HEAD` and `refs` as a repository and reads its
 /// config. Branches with such names are held too.
 fn redirects_git(data: &str, rest: &[String]) -> bool {
-    let alternates = |name: &String| name.contains("alternates");
     let is_alternates = data == "objects"
         && rest.first().is_some_and(|name| name == "info")
-        && rest.get(1).is_some_and(alternates);
+        && rest.get(1).is_some_and(|name| name.contains("alternates"));
     let names = match rest {
         // Reflogs are named after their refs.
         [name, names @ ..] if data == "logs" && (name == "head" || name == "refs") => names,
         [_, ..] if data == "logs" => return true,
         names => names,
     };
+
     // For a submodule named `x/objects`, this directory is the git directory.
-    let is_interpreted = |name: &String| name == "hooks" || name.starts_with("config");
+    let is_interpreted =
+        rest.first().is_some_and(|name| name == "hooks" || name.starts_with("config"));
     is_alternates
-        || rest.first().is_some_and(is_interpreted)
+        || is_interpreted
         || names.iter().any(|name| is_dot_git(name) || name == "refs" || name == "commondir")
 }
 
 /// `modules/NAME`, where a name may have several components, is a git directory of its own.
 fn guarded_in_modules(rest: &[String]) -> Option<Held> {
-    let is_known = |name: &String| {
-        GIT_DATA.contains(&name.as_str())
-            || GIT_FILES.contains(&name.as_str())
-            || name == "reftable"
-    };
     match rest {
         [] => None,
         // A file with such a name would make `modules` itself a git directory.
         [name] => {
-            let is_part = is_known(name) || ["config", "commondir"].contains(&name.as_str());
-            (is_part || is_dot_git(name)).then_some(Held::Git)
+            let is_part = is_git_data(name) || ["config", "commondir"].contains(&name.as_str());
+            if is_part || is_dot_git(name) { Some(Held::Git) } else { None }
         }
-        [_, inside @ ..] => match inside.iter().position(is_known).or_else(|| lfs_at_end(inside)) {
-            Some(at) if !inside[..at].iter().any(|name| is_dot_git(name)) => {
-                guarded_in_git(&inside[at..])
+        [_, inside @ ..] => {
+            match inside.iter().position(|name| is_git_data(name)).or_else(|| lfs_at_end(inside)) {
+                Some(at) if !inside[..at].iter().any(|name| is_dot_git(name)) => {
+                    guarded_in_git(&inside[at..])
+                }
+                // Held unless the path leads to known data.
+                _ => Some(Held::Git),
             }
-            // Held unless the path leads to known data.
-            _ => Some(Held::Git),
-        },
+        }
     }
+}
+
+/// Returns whether a name is that of a data file or a data directory in a git directory.
+fn is_git_data(name: &str) -> bool {
+    GIT_DATA.contains(&name) || GIT_FILES.contains(&name) || name == "reftable"
 }
 
 /// Returns the position of a final `lfs`. Its `objects` pass as git's do, because `lfs` may also
 /// end a submodule's name.
 fn lfs_at_end(names: &[String]) -> Option<usize> {
-    names.last().filter(|name| *name == "lfs").map(|_| names.len() - 1)
+    if names.last()? == "lfs" { Some(names.len() - 1) } else { None }
 }
 
 /// Returns [`Held::Git`] if a non-directory at this path would stand in for a `.git` directory.
 pub fn dot_git_held(path: &TreePath) -> Option<Held> {
-    is_dot_git(&fold(path.name())).then_some(Held::Git)
+    if is_dot_git(&fold(path.name())) { Some(Held::Git) } else { None }
 }
 
 /// Returns the reason to hold a path if the synced folder itself is a bare repository.
@@ -346,16 +354,17 @@ fn is_dot_git(folded: &str) -> bool {
 /// it. A case-insensitive folder gives it to git all the same, but it would escape the rules for
 /// refs and indexes, which compare exactly.
 fn is_misspelled_for_git(path: &TreePath) -> bool {
-    let is_misspelled = |name: &&[u8]| {
-        let folded = fold(name);
-        // Git has capitals for `HEAD`, `MERGE_MSG` and the like.
-        let has_capitals = folded == "head" || folded.contains('_');
-        let spelled = if has_capitals { folded.to_ascii_uppercase() } else { folded };
-        *name != spelled.as_bytes()
-    };
     path.components().any(|name| name != b".git" && is_dot_git(&fold(name)))
         || split_at_git_directory(path)
-            .is_some_and(|(_, inside)| inside.first().is_some_and(is_misspelled))
+            .is_some_and(|(_, inside)| inside.first().is_some_and(|name| !has_git_spelling(name)))
+}
+
+fn has_git_spelling(name: &[u8]) -> bool {
+    let folded = fold(name);
+    // Git has capitals for `HEAD`, `MERGE_MSG` and the like.
+    let has_capitals = folded == "head" || folded.contains('_');
+    let spelling = if has_capitals { folded.to_ascii_uppercase() } else { folded };
+    name == spelling.as_bytes()
 }
 
 #[cfg(test)]

@@ -46,7 +46,8 @@ pub fn push(listing: &mut Vec<u8>, path: &TreePath, entry: &Entry) {
 
 /// Decodes a listing; `None` if it is malformed.
 pub fn decode(mut listing: &[u8]) -> Option<BTreeMap<TreePath, Entry>> {
-    std::iter::from_fn(|| (!listing.is_empty()).then(|| take_entry(&mut listing))).collect()
+    std::iter::from_fn(|| if listing.is_empty() { None } else { Some(take_entry(&mut listing)) })
+        .collect()
 }
 
 fn take_entry(rest: &mut &[u8]) -> Option<(TreePath, Entry)> {
@@ -60,6 +61,7 @@ fn take_entry(rest: &mut &[u8]) -> Option<(TreePath, Entry)> {
         mtime_ns: rest.try_get_i64_le().ok()?,
         ctime_ns: rest.try_get_i64_le().ok()?,
     };
+
     let path = take_text(rest)?;
     let target = take_text(rest)?;
     if kind == Kind::Symlink {

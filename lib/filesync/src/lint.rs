@@ -52,21 +52,24 @@ pub(crate) fn dead_rules(
     folder: Option<&Path>,
 ) -> Vec<String> {
     let name = directory.map_or_else(|| ".towignore".into(), |path| format!("{path}/.towignore"));
-    let describe = |(number, line): (usize, Vec<u8>)| {
+    let lines = numbered_lines(file, Grammar::Towignore).unwrap_or_default();
+    let descriptions = lines.into_iter().filter_map(|(number, line)| {
         let line = str::from_utf8(&line).ok()?.trim_end();
         let flaw = flaw(line, directory, rules).or_else(|| absolute(line, folder?))?;
         let quoted: String = line.chars().take(QUOTED_MAX).collect();
         Some(format!("{name}:{number}: `{quoted}` can never match: {flaw}"))
-    };
-    let lines = numbered_lines(file, Grammar::Towignore).unwrap_or_default();
-    lines.into_iter().filter_map(describe).take(REPORTED_MAX).collect()
+    });
+    descriptions.take(REPORTED_MAX).collect()
 }
 
 /// Describes each file rule of a policy that starts with `folder`, the folder's absolute path.
 pub(crate) fn dead_restrictions(restrictions: &Restrictions, folder: &Path) -> Vec<String> {
-    let describe =
-        |pattern| format!("the policy's file rule `{pattern}` can never match: {}", Flaw::Absolute);
-    restrictions.absolute_patterns(folder).into_iter().map(describe).take(REPORTED_MAX).collect()
+    let patterns = restrictions.absolute_patterns(folder).into_iter().take(REPORTED_MAX);
+    patterns
+        .map(|pattern| {
+            format!("the policy's file rule `{pattern}` can never match: {}", Flaw::Absolute)
+        })
+        .collect()
 }
 
 fn flaw(line: &str, directory: Option<&TreePath>, rules: &Rules) -> Option<Flaw> {
@@ -91,32 +94,43 @@ fn absolute(line: &str, folder: &Path) -> Option<Flaw> {
 
 fn resembles_direction(line: &str) -> bool {
     let word = line.split_once(':').map(|(word, _)| word.trim_start_matches('!').trim_end());
-    let is = |known| word.is_some_and(|word| word.eq_ignore_ascii_case(known));
-    ["up", "down", "upload", "download"].into_iter().any(is)
+    word.is_some_and(|word| {
+        ["up", "down", "upload", "download"].iter().any(|known| word.eq_ignore_ascii_case(known))
+    })
 }
 
 fn spelling(pattern: &str) -> Option<Flaw> {
-    let has_component = |name| pattern.split('/').any(|component| component == name);
-    let is_quoted = |quote| pattern.starts_with(quote) && pattern.ends_with(quote);
-    let is_separator = |rest: &str| rest.starts_with(char::is_alphanumeric);
+    let is_quoted =
+        ['"', '\''].into_iter().any(|quote| pattern.starts_with(quote) && pattern.ends_with(quote));
+    // A backslash before a letter or digit escapes nothing, so it was meant as a separator.
     let unescaped = pattern.replace("\\\\", "");
+    let has_backslash_separator =
+        unescaped.split('\\').skip(1).any(|rest| rest.starts_with(char::is_alphanumeric));
+
     Some(if pattern.starts_with([' ', '\t']) {
         Flaw::Indented
-    } else if is_quoted('"') || is_quoted('\'') {
+    } else if is_quoted {
         Flaw::Quoted
     } else if ["\t#", " # ", "/ #", "  #"].iter().any(|start| pattern.contains(start)) {
         Flaw::Comment
-    } else if unescaped.split('\\').skip(1).any(is_separator) || pattern.starts_with(".\\") {
+    } else if has_backslash_separator || pattern.starts_with(".\\") {
         Flaw::Backslash
-    } else if has_component("..") || pattern.starts_with("~/") || pattern.starts_with("$HOME/") {
+    } else if has_component(pattern, "..")
+        || pattern.starts_with("~/")
+        || pattern.starts_with("$HOME/")
+    {
         Flaw::Outside
-    } else if has_component(".") {
+    } else if has_component(pattern, ".") {
         Flaw::Dot
     } else if pattern.contains("//") {
         Flaw::EmptyComponent
     } else {
         return None;
     })
+}
+
+fn has_component(pattern: &str, name: &str) -> bool {
+    pattern.split('/').any(|component| component == name)
 }
 
 /// Finds an ignored directory above an included path. A scan never enters it.

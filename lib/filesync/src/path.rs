@@ -50,6 +50,7 @@ impl TreePath {
         if components.len() > PATH_DEPTH_MAX {
             return Err(PathError::Depth(components.len()));
         }
+
         let mut joined = Vec::new();
         for component in components {
             let component = component.as_ref();
@@ -144,12 +145,12 @@ fn check_component(component: &[u8]) -> Result<(), PathError> {
     if component.len() > PATH_COMPONENT_MAX {
         return Err(PathError::ComponentLength(component.len()));
     }
-    let forbidden = component.is_empty()
+    let is_forbidden = component.is_empty()
         || component == b"."
         || component == b".."
         || component.contains(&b'/')
         || component.contains(&0);
-    if forbidden {
+    if is_forbidden {
         return Err(PathError::Component(component.escape_ascii().to_string()));
     }
     Ok(())
@@ -166,9 +167,13 @@ impl Ord for TreePath {
         let ours = self.as_bytes();
         let theirs = other.as_bytes();
         let at = common_prefix_len(ours, theirs);
-        let rank = |byte: &u8| if *byte == b'/' { 0 } else { *byte };
-        ours.get(at).map(rank).cmp(&theirs.get(at).map(rank))
+        ours.get(at).map(|byte| rank(*byte)).cmp(&theirs.get(at).map(|byte| rank(*byte)))
     }
+}
+
+/// Returns a byte's place in the order of paths, in which `/` comes first.
+fn rank(byte: u8) -> u8 {
+    if byte == b'/' { 0 } else { byte }
 }
 
 /// Returns the length of the common prefix. This dominates the planning time of a large folder.

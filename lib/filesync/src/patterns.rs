@@ -1,7 +1,7 @@
 //! The patterns of one ignore file: decoding, limits, and gitignore(5) grammar. Pure.
 //!
-//! The `ignore` crate does the matching. Its grammar differs from git's in braces, bracket expressions and
-//! trailing white space, so each line is translated first.
+//! The `ignore` crate does the matching. Its grammar differs from git's in braces, bracket expressions
+//! and trailing white space, so each line is translated first.
 
 use std::borrow::Cow;
 use std::ffi::OsStr;
@@ -100,13 +100,15 @@ impl Patterns {
         if file.is_empty() {
             return Ok(Self::default());
         }
+
         let mut builder = GitignoreBuilder::new("");
         if ignore_case {
             builder.case_insensitive(true).map_err(|_| Problem::TooComplex)?;
         }
         for line in lines(file, grammar)?.into_iter().flat_map(|line| spellings(line, grammar)) {
-            // The crate keeps a source path with each pattern, which here holds the line's text.
+            // The crate keeps a source path with each pattern. It is used here for the line's text.
             let source = Some(PathBuf::from(OsStr::from_bytes(line.trim_ascii_end())));
+            // A `.towignore` line goes to the crate as it is, if that accepts it. Others are translated.
             let is_added = grammar == Grammar::Towignore
                 && str::from_utf8(&line).is_ok_and(|line| {
                     !line.contains("[:") && builder.add_line(source.clone(), line).is_ok()
@@ -114,6 +116,7 @@ impl Patterns {
             if !is_added && let Some(glob) = translate(&line, push_literal) {
                 let _ = builder.add_line(source.clone(), &glob);
             }
+
             // The crate folds only ASCII.
             if ignore_case
                 && !line.is_ascii()
@@ -131,10 +134,15 @@ impl Patterns {
 
     /// Returns the last pattern that matches a path, which is relative to the file's directory.
     pub(crate) fn matching(&self, path: &[u8], is_directory: bool) -> Option<Pattern<'_>> {
-        self.matching_bytes(path, is_directory).or_else(|| {
-            let text = (self.ignore_case && !path.is_ascii()).then(|| str::from_utf8(path))?;
-            self.matching_bytes(fold_text(text.ok()?).as_bytes(), is_directory)
-        })
+        if let Some(pattern) = self.matching_bytes(path, is_directory) {
+            return Some(pattern);
+        }
+
+        // The crate folds only ASCII, so any other path is tried again in its folded form.
+        if !self.ignore_case || path.is_ascii() {
+            return None;
+        }
+        self.matching_bytes(fold_text(str::from_utf8(path).ok()?).as_bytes(), is_directory)
     }
 
     fn matching_bytes(&self, path: &[u8], is_directory: bool) -> Option<Pattern<'_>> {
@@ -173,6 +181,7 @@ pub(crate) fn numbered_lines(
     if file.len() > RULES_BYTES_MAX {
         return Err(Problem::TooLarge);
     }
+
     let text = towline_proto::text::transcode(file);
     let is_towignore = grammar == Grammar::Towignore;
     let mut lines = Vec::new();
@@ -219,6 +228,7 @@ fn translate(line: &[u8], push: fn(&mut String, char)) -> Option<String> {
     if line.is_empty() || is_lossy && !negation.is_empty() {
         return None;
     }
+
     let mut glob = format!("{negation}/{}", if is_anchored { "" } else { "**/" });
     let mut rest = &*line;
     while let Some(character) = next(&mut rest) {
@@ -238,7 +248,7 @@ fn translate(line: &[u8], push: fn(&mut String, char)) -> Option<String> {
             literal => push(&mut glob, literal),
         }
     }
-    (!glob.ends_with('/')).then(|| glob + slash)
+    if glob.ends_with('/') { None } else { Some(glob + slash) }
 }
 
 fn next(text: &mut &str) -> Option<char> {
@@ -269,14 +279,14 @@ fn push_folded(glob: &mut String, character: char) {
     fold_text(&character.to_string()).chars().for_each(|folded| push_literal(glob, folded));
 }
 
-/// Translates what follows a `[` to a plain list of characters; `None` if it is malformed.
+/// Translates the text after a `[` to a plain list of characters; `None` if it is malformed.
 fn bracket_expression(rest: &mut &str) -> Option<String> {
     let is_negated = rest.starts_with(['!', '^']);
     *rest = &rest[usize::from(is_negated)..];
-    let ascii = || (1..=0x7f_u8).map(char::from);
     let mut members = std::collections::BTreeSet::new();
     let mut range_start = None;
     let mut is_first = true;
+
     loop {
         let character = next(rest)?;
         let class = rest
@@ -285,13 +295,14 @@ fn bracket_expression(rest: &mut &str) -> Option<String> {
         range_start = match (character, range_start, class) {
             (']', ..) if !is_first => break,
             ('[', _, Some((name, after))) => {
-                members.extend(ascii().filter(posix_class(name)?));
+                members.extend(ascii_characters().filter(posix_class(name)?));
                 *rest = after;
                 None
             }
             ('-', Some(start), _) if !rest.starts_with(']') => {
                 let end = next(rest).and_then(|end| unescape(end, rest))?;
-                members.extend(ascii().chain([end]).filter(|c| (start..=end).contains(c)));
+                members
+                    .extend(ascii_characters().chain([end]).filter(|c| (start..=end).contains(c)));
                 None
             }
             _ => {
@@ -302,14 +313,21 @@ fn bracket_expression(rest: &mut &str) -> Option<String> {
         };
         is_first = false;
     }
+
     // No bracket expression matches a slash.
     members.remove(&'/');
     let negation = if is_negated { "!" } else { "" };
     let slash = if is_negated { "/" } else { "" };
-    // The crate has no escapes here: `]` must be first, `-` last, and `!` not first. No name contains NUL.
+
+    // The crate has no escapes here: `]` must be first, `-` last, and `!` not first. NUL serves as a
+    // harmless first member, because no name contains it.
     let first = if members.remove(&']') { ']' } else { '\0' };
     let last = if members.remove(&'-') { "-" } else { "" };
     Some(format!("[{negation}{first}{slash}{}{last}]", String::from_iter(members)))
+}
+
+fn ascii_characters() -> impl Iterator<Item = char> {
+    (1..=0x7f_u8).map(char::from)
 }
 
 fn unescape(character: char, rest: &mut &str) -> Option<char> {

@@ -58,7 +58,7 @@ pub const MASS_DELETION_FILES: usize = 100;
 /// The inputs of a plan other than the trees.
 #[derive(Clone, Copy)]
 pub struct PlanContext<'a> {
-    /// A git command holds a lock on either side.
+    /// A git command has taken a lock on either side.
     pub git_locked: bool,
     /// Reports whether the user accepted a guarded path.
     pub accepted: &'a dyn Fn(&TreePath) -> bool,
@@ -160,17 +160,21 @@ impl Trees<'_> {
 
     fn first_step(&self, (path, base, laptop, guest): region::Row<'_, Node, Node, Node>) -> Step {
         let decision = decide(base, laptop, guest);
-        let way = self.way(path);
+        let direction = self.only_direction(path);
         if guard::goes_up_only(path) {
             // Never downloaded, and not uploaded either inside a download-only directory.
-            let stays = way == Some(SyncDirection::Down) && decision != Decision::Settled;
-            let held = Step::Held(Held::OneWay(SyncDirection::Down));
-            return if stays { held } else { self.up_only(path, decision) };
+            if direction == Some(SyncDirection::Down) && decision != Decision::Settled {
+                return Step::Held(Held::OneWay(SyncDirection::Down));
+            }
+            return self.up_only(path, decision);
         }
-        let left = way.map_or(Ok(decision), |way| one_way::one_way(self, way, path, decision));
-        let decision = match left {
-            Ok(decision) => decision,
-            Err(held) => return Step::Held(held),
+
+        let decision = match direction {
+            Some(direction) => match one_way::one_way(self, direction, path, decision) {
+                Ok(decision) => decision,
+                Err(held) => return Step::Held(held),
+            },
+            None => decision,
         };
         let step = match decision {
             Decision::Settled if laptop.is_some() => Step::Adopt,
@@ -183,6 +187,7 @@ impl Trees<'_> {
             Decision::Compare => Step::Compare,
             Decision::Conflict => Step::Conflict,
         };
+
         match self.held(path, step) {
             // A held file is not fetched, so only a comparison shows whether it changed at all.
             Some(_) if matches!(step, Step::ToLaptop(_)) && may_be_unchanged(base, guest) => {
@@ -198,6 +203,7 @@ impl Trees<'_> {
         if self.context.git_locked {
             return Step::Held(Held::GitLocked);
         }
+
         let is_linked = path.parent().is_some_and(|git| git.name() != b".git");
         match (laptop, decision) {
             // The index is deleted together with its repository or linked worktree.
@@ -231,6 +237,7 @@ impl Trees<'_> {
         {
             return Some(Held::GitLocked);
         }
+
         let laptop_mode = self.laptop.get(path).map(|node| node.mode);
         match step {
             Step::ToLaptop(_) | Step::RemoveLaptop | Step::Conflict => {}
@@ -243,41 +250,50 @@ impl Trees<'_> {
             | Step::Compare
             | Step::Held(_) => return None,
         }
-        self.guarded(path).filter(|_| !(self.context.accepted)(path))
+
+        let held = self.guarded(path)?;
+        if (self.context.accepted)(path) { None } else { Some(held) }
     }
 
     /// Returns the reason that the guest's version of a path is guarded, if any.
     fn guarded(&self, path: &TreePath) -> Option<Held> {
         let guest = self.guest.get(path);
-        // Git periodically rewrites this file with the same content.
-        let is_renewed =
-            path.name() == b"gitdir" && guest.is_some() && self.laptop.contains_key(path);
-        let by_name = guard::guarded(path, |directory| self.is_git_directory(Some(directory)))
-            .or_else(|| self.is_git_directory(None).then(|| guard::guarded_in_bare_root(path))?)
-            .filter(|_| !self.is_of_worktree(path))
-            .map(|held| if is_renewed { Held::UpOnly } else { held });
+
+        let mut by_name = guard::guarded(path, |directory| self.is_git_directory(Some(directory)));
+        if by_name.is_none() && self.is_git_directory(None) {
+            by_name = guard::guarded_in_bare_root(path);
+        }
+        if by_name.is_some() && !self.is_of_worktree(path) {
+            // Git periodically rewrites this file with the same content.
+            let is_renewed =
+                path.name() == b"gitdir" && guest.is_some() && self.laptop.contains_key(path);
+            return if is_renewed { Some(Held::UpOnly) } else { by_name };
+        }
+
         let by_kind = match guest.map(|node| &node.what) {
             Some(NodeKind::Symlink(target)) => {
                 guard::symlink_held(path, target).or_else(|| self.new_kind_held(path))
             }
             Some(NodeKind::File { .. }) => self.new_kind_held(path),
             Some(NodeKind::Directory) => None,
-            None => guard::dot_git_held(path).filter(|_| !self.is_directory(Side::Laptop, path)),
+            None if self.is_directory(Side::Laptop, path) => None,
+            None => guard::dot_git_held(path),
         };
-        by_name.or(by_kind).or_else(|| self.completes_repository(path).then_some(Held::Git))
+        if by_kind.is_none() && self.completes_repository(path) {
+            return Some(Held::Git);
+        }
+        by_kind
     }
 
     /// Returns whether this is a new `objects` beside a `HEAD` on the laptop. The directory was not
     /// guarded without it, so the guest may have written the config that git would then read.
     fn completes_repository(&self, path: &TreePath) -> bool {
-        let has_head = || {
-            let head = self.laptop_child(path.parent().as_ref(), b"HEAD");
-            head.is_some_and(|node| node.what != NodeKind::Directory)
-        };
         folds_to(path.name(), b"objects")
             && !self.laptop.contains_key(path)
             && !path.components().any(|name| name == b".git")
-            && has_head()
+            && self
+                .laptop_child(path.parent().as_ref(), b"HEAD")
+                .is_some_and(|node| node.what != NodeKind::Directory)
     }
 
     /// Holds a `.git` that is not a directory, which redirects git, and a new `HEAD`, which turns a
@@ -285,8 +301,8 @@ impl Trees<'_> {
     fn new_kind_held(&self, path: &TreePath) -> Option<Held> {
         let in_git = path.components().any(|name| name == b".git");
         let has_head = self.laptop.contains_key(path) && !self.is_directory(Side::Laptop, path);
-        let new_head = !in_git && folds_to(path.name(), b"head") && !has_head;
-        guard::dot_git_held(path).or_else(|| new_head.then_some(Held::Git))
+        let is_new_head = !in_git && folds_to(path.name(), b"head") && !has_head;
+        if is_new_head { Some(Held::Git) } else { guard::dot_git_held(path) }
     }
 
     /// Returns whether this is a state file of a linked worktree that both sides have. For any
@@ -301,8 +317,8 @@ impl Trees<'_> {
 
     /// Returns whether this directory is a bare repository on the client.
     fn is_git_directory(&self, directory: Option<&TreePath>) -> bool {
-        let has = |name: &[u8]| self.laptop_child(directory, name).is_some();
-        has(b"HEAD") && has(b"objects")
+        self.laptop_child(directory, b"HEAD").is_some()
+            && self.laptop_child(directory, b"objects").is_some()
     }
 
     /// Returns the laptop's entry `name` in a directory; `None` stands for the folder's root.
@@ -315,7 +331,7 @@ impl Trees<'_> {
     }
 
     /// Returns the only direction in which a path syncs; `None` for both.
-    fn way(&self, path: &TreePath) -> Option<SyncDirection> {
+    fn only_direction(&self, path: &TreePath) -> Option<SyncDirection> {
         if self.context.ways.is_empty() {
             return None;
         }

@@ -37,10 +37,11 @@ struct Compiled {
 
 impl PartialEq for Restrictions {
     fn eq(&self, other: &Self) -> bool {
-        let [own, others] = [self, other].map(|it| it.compiled.as_ref().map(|it| &it.source));
-        own == others
+        let source = self.compiled.as_ref().map(|compiled| &compiled.source);
+        let other_source = other.compiled.as_ref().map(|compiled| &compiled.source);
+        source == other_source
             && self.mounts == other.mounts
-            && (own.is_none() || (&self.tree, &self.roots) == (&other.tree, &other.roots))
+            && (source.is_none() || (&self.tree, &self.roots) == (&other.tree, &other.roots))
     }
 }
 
@@ -50,12 +51,14 @@ impl Restrictions {
         if hide.is_empty() && read_only.is_empty() {
             return Ok(Self::default());
         }
+
         let all = hide.iter().chain(read_only).map(|pattern| pattern.trim_end_matches('/'));
         let parents = all.flat_map(|pattern| {
             let parents = pattern.match_indices('/').map(move |(at, _)| &pattern[..at]);
             let named = parents.filter(|parent| !parent.is_empty() && !parent.ends_with("**"));
             named.map(|parent| format!("/{}", parent.trim_start_matches('/')))
         });
+
         let compiled = Compiled {
             source: [hide.to_vec(), read_only.to_vec()],
             hide: compile(hide)?,
@@ -103,17 +106,17 @@ impl Restrictions {
 
     /// Returns whether there is a `hide` rule.
     pub fn hides_any(&self) -> bool {
-        self.compiled.as_ref().is_some_and(|it| !it.hide.is_empty())
+        self.compiled.as_ref().is_some_and(|compiled| !compiled.hide.is_empty())
     }
 
     /// Returns whether a path must not reach the sandbox.
     pub fn hides(&self, path: &TreePath) -> bool {
-        self.is_on_disk(path) || self.matches(path, |it| &it.hide, usize::MAX)
+        self.is_on_disk(path) || self.matches(path, |compiled| &compiled.hide, usize::MAX)
     }
 
     /// Returns whether a `read_only` rule covers a path.
     pub fn is_read_only(&self, path: &TreePath) -> bool {
-        self.matches(path, |it| &it.read_only, usize::MAX)
+        self.matches(path, |compiled| &compiled.read_only, usize::MAX)
     }
 
     /// Returns whether a sandbox must not write a path. A symlink in place of a restricted path's
@@ -121,42 +124,51 @@ impl Restrictions {
     pub fn protects(&self, path: &TreePath, is_symlink: bool) -> bool {
         self.hides(path)
             || self.is_read_only(path)
-            || is_symlink && self.matches(path, |it| &it.parents, 1)
+            || is_symlink && self.matches(path, |compiled| &compiled.parents, 1)
     }
 
     /// Returns the patterns that name a path by starting with `folder`, the tree's absolute path, and
     /// therefore do not restrict it.
     pub(crate) fn absolute_patterns(&self, folder: &Path) -> Vec<&str> {
         let Some(compiled) = &self.compiled else { return Vec::new() };
-        let meant_path = |pattern: &str| {
-            let inside = Path::new(pattern).strip_prefix(folder).ok()?;
-            TreePath::from_bytes(inside.as_os_str().as_bytes()).ok()
-        };
         let [hide, read_only] = &compiled.source;
-        let not_hidden = hide
-            .iter()
-            .filter(|pattern| meant_path(pattern).is_some_and(|path| !self.hides(&path)));
-        let not_protected = read_only
-            .iter()
-            .filter(|pattern| meant_path(pattern).is_some_and(|path| !self.protects(&path, false)));
+        let not_hidden = hide.iter().filter(|pattern| {
+            intended_path(pattern, folder).is_some_and(|path| !self.hides(&path))
+        });
+        let not_protected = read_only.iter().filter(|pattern| {
+            intended_path(pattern, folder).is_some_and(|path| !self.protects(&path, false))
+        });
         not_hidden.chain(not_protected).map(String::as_str).collect()
     }
 
     /// Returns whether a pattern matches one of the first `levels` of a path and its ancestors.
     fn matches(&self, path: &TreePath, of: fn(&Compiled) -> &Patterns, levels: usize) -> bool {
-        let Some(patterns) = self.compiled.as_deref().map(of).filter(|it| !it.is_empty()) else {
+        let Some(patterns) =
+            self.compiled.as_deref().map(of).filter(|patterns| !patterns.is_empty())
+        else {
             return false;
         };
-        let matches = |relative: &Path| {
-            let ancestors = relative.ancestors().take(levels).map(|it| it.as_os_str().as_bytes());
-            ancestors.filter(|it| !it.is_empty()).any(|it| patterns.matching(it, true).is_some())
-        };
+
         if self.roots.is_empty() {
-            return matches(path.as_path());
+            return matches_ancestor(patterns, path.as_path(), levels);
         }
         let absolute = self.tree.join(path.as_path());
-        self.roots.iter().filter_map(|root| absolute.strip_prefix(root).ok()).any(matches)
+        let mut relative_paths =
+            self.roots.iter().filter_map(|root| absolute.strip_prefix(root).ok());
+        relative_paths.any(|relative| matches_ancestor(patterns, relative, levels))
     }
+}
+
+/// Returns whether a pattern matches one of the first `levels` of a relative path and its ancestors.
+fn matches_ancestor(patterns: &Patterns, relative: &Path, levels: usize) -> bool {
+    let mut ancestors = relative.ancestors().take(levels).map(|path| path.as_os_str().as_bytes());
+    ancestors.any(|path| !path.is_empty() && patterns.matching(path, true).is_some())
+}
+
+/// Returns the path in the folder that a pattern names, if it starts with the folder's absolute path.
+fn intended_path(pattern: &str, folder: &Path) -> Option<TreePath> {
+    let inside = Path::new(pattern).strip_prefix(folder).ok()?;
+    TreePath::from_bytes(inside.as_os_str().as_bytes()).ok()
 }
 
 fn compile(patterns: &[String]) -> Result<Patterns, Problem> {

@@ -44,16 +44,17 @@ const TESTS: &[(&str, Test)] = &[
 
 /// Runs every check, each in a new directory inside the empty folder `scratch`.
 pub fn run(scratch: &Path) -> Vec<Check> {
-    let check = |(name, test): &(&'static str, Test)| {
+    let mut checks = Vec::new();
+    for (name, test) in TESTS {
         let directory = scratch.join(name);
         let outcome = fs::create_dir(&directory).and_then(|()| test(&directory.canonicalize()?));
-        Check { name, outcome: outcome.map_err(|error| error.to_string()) }
-    };
-    TESTS.iter().map(check).collect()
+        checks.push(Check { name, outcome: outcome.map_err(|error| error.to_string()) });
+    }
+    checks
 }
 
-fn ensure(holds: bool, otherwise: &str) -> io::Result<()> {
-    holds.then_some(()).ok_or_else(|| io::Error::other(otherwise))
+fn ensure(condition: bool, otherwise: &str) -> io::Result<()> {
+    if condition { Ok(()) } else { Err(io::Error::other(otherwise)) }
 }
 
 fn path(text: &str) -> io::Result<TreePath> {
@@ -75,9 +76,11 @@ fn symlinks(top: &Path) -> io::Result<String> {
     fs::create_dir_all(top.join("real/inner"))?;
     symlink("real", top.join("link"))?;
     let root = Root::open_canonical(top)?;
+
     ensure(put(&root, "real/inner/file", "text")?, "a file was not written")?;
     ensure(!put(&root, "link/inner/other", "text")?, "a file was written through a link")?;
     ensure(root.stat(&path("link/inner/file")?)?.is_none(), "a file was found through a link")?;
+
     let opened = Root::open_canonical(&top.join("link/inner")).err();
     let is_refused = opened.is_some_and(|error| Errno::from_io_error(&error) == Some(Errno::LOOP));
     ensure(is_refused, "a folder behind a link was not refused as such")?;
@@ -102,26 +105,33 @@ fn renames(top: &Path) -> io::Result<String> {
     let [first, second] = ["first", "second"].map(|name| top.join(name));
     fs::write(&first, "1")?;
     fs::write(&second, "2")?;
-    let rename = |flags| sys::renameat_with(sys::CWD, &first, sys::CWD, &second, flags);
-    let holds = |one: &[u8], two: &[u8]| {
-        io::Result::Ok(fs::read(&first)? == one && fs::read(&second)? == two)
-    };
-    ensure(rename(RenameFlags::NOREPLACE).is_err(), "a no-replace rename replaced a file")?;
-    ensure(holds(b"1", b"2")?, "a refused rename changed a file")?;
-    let seen = match rename(RenameFlags::EXCHANGE) {
-        Err(error) if error == Errno::INVAL || is_unsupported(error) => {
-            "this file system cannot exchange files, so sync replaces them in steps"
-        }
-        exchanged => {
-            exchanged?;
-            ensure(holds(b"2", b"1")?, "the files were not exchanged")?;
-            "files are exchanged atomically"
-        }
-    };
+
+    let result = sys::renameat_with(sys::CWD, &first, sys::CWD, &second, RenameFlags::NOREPLACE);
+    ensure(result.is_err(), "a no-replace rename replaced a file")?;
+    ensure(
+        fs::read(&first)? == b"1" && fs::read(&second)? == b"2",
+        "a refused rename changed a file",
+    )?;
+
+    let observation =
+        match sys::renameat_with(sys::CWD, &first, sys::CWD, &second, RenameFlags::EXCHANGE) {
+            Err(error) if error == Errno::INVAL || is_unsupported(error) => {
+                "this file system cannot exchange files, so sync replaces them in steps"
+            }
+            result => {
+                result?;
+                ensure(
+                    fs::read(&first)? == b"2" && fs::read(&second)? == b"1",
+                    "the files were not exchanged",
+                )?;
+                "files are exchanged atomically"
+            }
+        };
+
     let root = Root::open(top)?;
     let is_put = put(&root, "first", "new")? && put(&root, "third", "new")?;
     ensure(is_put && fs::read(&first)? == b"new", "a file was not replaced")?;
-    Ok(seen.into())
+    Ok(observation.into())
 }
 
 fn modes(top: &Path) -> io::Result<String> {
@@ -129,13 +139,14 @@ fn modes(top: &Path) -> io::Result<String> {
     let mut stage = Stage::open(&root, None, false)?;
     let file = top.join("file");
     fs::write(&file, "text")?;
+
     // The second change starts from a file that cannot be opened.
     for (mode, seconds) in [(0o000, 1_600_000_000), (0o751, 1_700_000_000)] {
         let expected = root.stat(&path("file")?)?.ok_or(io::ErrorKind::NotFound)?;
         stage.set(&path("file")?, mode, seconds * 1_000_000_000, &expected)?;
-        let found = fs::metadata(&file)?;
-        ensure(found.mtime() == seconds, "a modification time was not set")?;
-        let has_mode = found.permissions().mode() & 0o777 == mode;
+        let metadata = fs::metadata(&file)?;
+        ensure(metadata.mtime() == seconds, "a modification time was not set")?;
+        let has_mode = metadata.permissions().mode() & 0o777 == mode;
         ensure(has_mode || !root.features().has_modes, "a mode was not set")?;
     }
     Ok(if root.features().has_modes { "both are set" } else { "this file system has no modes" }
@@ -149,6 +160,7 @@ fn attributes(top: &Path) -> io::Result<String> {
         Err(error) if is_unsupported(error) => return Ok("this file system has none".into()),
         other => other?,
     }
+
     let root = Root::open(top)?;
     ensure(put(&root, "file", "new")?, "a file was not replaced")?;
     let is_kept = sys::getxattr(&file, "user.towline", &mut [0; 3][..]).is_ok();
@@ -160,8 +172,11 @@ fn descriptor_path(top: &Path) -> io::Result<String> {
     fs::create_dir(top.join("old"))?;
     let root = Root::open(&top.join("old"))?;
     fs::rename(top.join("old"), top.join("new"))?;
-    let found = root.canonical_path()?;
-    ensure(found == top.join("new"), &format!("a renamed folder is at `{}`", found.display()))?;
+    let location = root.canonical_path()?;
+    ensure(
+        location == top.join("new"),
+        &format!("a renamed folder is at `{}`", location.display()),
+    )?;
     Ok("follow a rename".into())
 }
 
@@ -171,6 +186,7 @@ fn birth_time(top: &Path) -> io::Result<String> {
     let (inode, born_ns) = birth(File::open(&folder)?)?;
     fs::write(folder.join("file"), "text")?;
     ensure(birth(File::open(&folder)?)? == (inode, born_ns), "it changed with the content")?;
+
     let Ok(born_ns @ 1..) = u64::try_from(born_ns) else {
         return Ok("this file system has none".into());
     };
@@ -193,27 +209,29 @@ fn flushes(top: &Path) -> io::Result<String> {
     let root = Root::open(top)?;
     let began = Instant::now();
     root.sync_paths([&path("directory/file")?])?;
-    let took = began.elapsed();
+    let elapsed = began.elapsed();
     root.sync()?;
-    Ok(format!("a file reached the drive in {} ms", took.as_millis()))
+    Ok(format!("a file reached the drive in {} ms", elapsed.as_millis()))
 }
 
 fn open_files(top: &Path) -> io::Result<String> {
     let log = top.join("log");
     let output = File::create(&log)?;
     let mut writer = Command::new("cat").stdin(Stdio::piped()).stdout(output).spawn()?;
+
     let root = Root::open(top)?;
     let began = Instant::now();
     let is_found = root.is_open_for_writing(&path("log")?);
-    let took = began.elapsed();
+    let elapsed = began.elapsed();
     let is_replaced = put(&root, "log", "new");
     writer.stdin.take().map(|mut input| input.write_all(b"written")).transpose()?;
     writer.wait()?;
+
     ensure(is_found, "a file that another process writes was not found open")?;
     ensure(!is_replaced? && fs::read(&log)? == b"written", "an open file was replaced")?;
     let _reader = File::open(&log)?;
     ensure(!root.is_open_for_writing(&path("log")?), "a file that is only read was found open")?;
-    Ok(format!("found another process's file in {} ms", took.as_millis()))
+    Ok(format!("found another process's file in {} ms", elapsed.as_millis()))
 }
 
 fn names(top: &Path) -> io::Result<String> {
@@ -225,11 +243,15 @@ fn names(top: &Path) -> io::Result<String> {
         ensure(root.stat(&path(name)?)?.is_some(), "a name was not found as it was written")?;
         ensure(root.stat(&path(alias)?)?.is_none(), "a file was found in another spelling")?;
         ensure(root.collision(&path(alias)?).is_some() == is_alias, "a collision was misjudged")?;
-        ignored.extend(is_alias.then_some(what));
+        if is_alias {
+            ignored.push(what);
+        }
     }
-    Ok(match ignored.is_empty() {
-        true => "this file system tells all spellings apart".into(),
-        false => format!("this file system ignores {}", ignored.join(" and ")),
+
+    Ok(if ignored.is_empty() {
+        "this file system tells all spellings apart".into()
+    } else {
+        format!("this file system ignores {}", ignored.join(" and "))
     })
 }
 

@@ -151,7 +151,7 @@ impl Root {
             Err(error) => return Err(error),
         };
         match stat_at(parent.as_fd(), path.name()) {
-            Ok(found) => Ok(found.entry),
+            Ok(result) => Ok(result.entry),
             Err(error) if is_absence(&error) => Ok(None),
             Err(error) => Err(error),
         }
@@ -172,8 +172,8 @@ impl Root {
 
     /// Returns whether a file has several hard links.
     pub fn is_hard_linked(&self, path: &TreePath) -> bool {
-        let found = self.parent(path).and_then(|parent| stat_at(parent.as_fd(), path.name()));
-        found.is_ok_and(|StatResult { stat, entry }| {
+        let result = self.parent(path).and_then(|parent| stat_at(parent.as_fd(), path.name()));
+        result.is_ok_and(|StatResult { stat, entry }| {
             stat.st_nlink > 1 && entry.is_some_and(|entry| entry.kind == Kind::File)
         })
     }
@@ -187,10 +187,10 @@ impl Root {
     /// its stamp, they tell a symlink or a directory from an earlier one whose inode it reuses.
     #[doc(hidden)] // internal
     pub fn identity(&self, path: &TreePath) -> io::Result<Option<Stamp>> {
-        let found = self
+        let result = self
             .parent(path)
             .and_then(|parent| Ok(sys::statat(&parent, path.name(), AtFlags::SYMLINK_NOFOLLOW)?));
-        match found {
+        match result {
             Ok(stat) => Ok(Some(Stamp {
                 inode: stat.st_ino,
                 ctime_ns: changed_ns(&stat),
@@ -203,8 +203,8 @@ impl Root {
 
     /// Returns the error if the root is read-only or not writable by this user.
     pub fn why_unwritable(&self) -> Option<io::Error> {
-        let asked = sys::accessat(&self.fd, c".", Access::WRITE_OK, AtFlags::EACCESS);
-        asked.err().filter(|error| [Errno::ROFS, Errno::ACCESS].contains(error)).map(Into::into)
+        let result = sys::accessat(&self.fd, c".", Access::WRITE_OK, AtFlags::EACCESS);
+        result.err().filter(|error| [Errno::ROFS, Errno::ACCESS].contains(error)).map(Into::into)
     }
 
     /// Returns the free bytes available to unprivileged users.
@@ -263,6 +263,7 @@ fn entry_of(stat: &Stat) -> Option<Entry> {
         FileType::Symlink => Kind::Symlink,
         _ => return None,
     };
+
     let mut entry = Entry::new(kind, if kind == Kind::Symlink { 0 } else { permissions(stat) });
     entry.stamp.inode = stat.st_ino;
     if kind == Kind::File {
@@ -272,6 +273,8 @@ fn entry_of(stat: &Stat) -> Option<Entry> {
             mtime_ns: modified_ns(stat),
             ctime_ns: changed_ns(stat),
         };
+
+        // A file that was modified within the last clock tick can change again without a new stamp.
         let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
         let age = i128::from(now.tv_sec) * 1_000_000_000 + i128::from(now.tv_nsec)
             - i128::from(entry.stamp.mtime_ns);

@@ -59,14 +59,14 @@ pub enum FilesKind {
     Packed = 96,
     /// `FilesNews`.
     News = 97,
-    /// `FilesLookup`, answered by a `FilesFound` in which only files that are open for writing have a kind.
-    /// Since [`GROUPS_VERSION`].
+    /// `FilesLookup`, answered by a `FilesFound` in which only files that are open for writing have a
+    /// kind. Since [`GROUPS_VERSION`].
     Writers = 98,
     /// `FilesLookup`: the next ops are on these paths, a database and its sidecar files. They are
     /// applied and answered after the last has arrived, and none is applied if one is missing or
     /// would be refused. Since [`GROUPS_VERSION`].
     Group = 99,
-    /// Empty: the commands that `FilesHello.hold_commands` holds may start.
+    /// Empty: the commands that `FilesHello.hold_commands` delays may start.
     ReleaseCommands = 79,
     /// `FilesBasis`.
     Basis = 78,
@@ -74,8 +74,8 @@ pub enum FilesKind {
     Renames = 77,
 }
 
-/// The `protocol` in HELLO and READY of ends that sync groups. A guest answers with the lower of its own version
-/// and the laptop's; older guests ignore the laptop's.
+/// The `protocol` in HELLO and READY of ends that sync groups. A guest answers with the lower of its own
+/// version and the laptop's; older guests ignore the laptop's.
 pub const GROUPS_VERSION: u32 = GUEST_PROTOCOL + 1;
 
 /// The `message` of a successful put that replaced a file with several names.
@@ -215,15 +215,15 @@ pub fn received_prefixes(
     messages: Vec<v1::FilesPart>,
 ) -> Result<BTreeMap<TreePath, ReceivedPrefix>, WireError> {
     bounded(messages.len())?;
-    let mut all = BTreeMap::new();
+    let mut prefixes = BTreeMap::new();
     for part in messages {
         let file = part.file.ok_or(WireError::Missing("the file of a part"))?;
         let (path, file) = Entry::from_wire(file)?;
         let file = file.ok_or(WireError::Missing("a kind"))?;
         let content = file.content().ok_or(WireError::Missing("the content of a part"))?;
-        all.insert(path, ReceivedPrefix { stamp: file.stamp, bytes: part.bytes, content });
+        prefixes.insert(path, ReceivedPrefix { stamp: file.stamp, bytes: part.bytes, content });
     }
-    Ok(all)
+    Ok(prefixes)
 }
 
 /// Encodes a path.
@@ -240,20 +240,22 @@ pub fn ops(message: v1::FilesOps) -> Result<Vec<Op>, WireError> {
 fn op(message: v1::FilesOp) -> Result<Op, WireError> {
     let (path, expected) =
         Entry::from_wire(message.expected.ok_or(WireError::Missing("the expected entry"))?)?;
-    let there = |entry: v1::Entry| -> Result<Entry, WireError> {
-        Entry::from_wire(entry)?.1.ok_or(WireError::Missing("a kind"))
-    };
     let change = match message.what.ok_or(WireError::Missing("an operation"))? {
         v1::files_op::What::Put(entry) if message.streamed => {
-            Change::Put(there(entry)?, Payload::Streamed(message.from))
+            Change::Put(existing_entry(entry)?, Payload::Streamed(message.from))
         }
         v1::files_op::What::Put(entry) => {
-            Change::Put(there(entry)?, Payload::Inline(message.inline.into()))
+            Change::Put(existing_entry(entry)?, Payload::Inline(message.inline.into()))
         }
-        v1::files_op::What::Set(entry) => Change::Set(there(entry)?),
+        v1::files_op::What::Set(entry) => Change::Set(existing_entry(entry)?),
         v1::files_op::What::Remove(_) => Change::Remove,
     };
     Ok(Op { path, expected, change })
+}
+
+/// Decodes an entry that must have a kind.
+fn existing_entry(message: v1::Entry) -> Result<Entry, WireError> {
+    Entry::from_wire(message)?.1.ok_or(WireError::Missing("a kind"))
 }
 
 fn bounded(items: usize) -> Result<(), WireError> {
@@ -272,6 +274,7 @@ pub fn fuzz(bytes: &[u8]) {
             let _ = decompressor.decompress(&frame);
         }
         let _ = split_data(&frame);
+
         if let Ok(message) = frame.decode::<v1::FilesEntries>() {
             let _ = paths(message.unlisted);
             for (path, entry) in entries(message.changed).unwrap_or_default() {
@@ -280,6 +283,7 @@ pub fn fuzz(bytes: &[u8]) {
                 fuzz_rules(&path, entry.as_ref());
             }
         }
+
         if let Ok(message) = frame.decode::<v1::FilesOps>() {
             let _ = ops(message);
         }
@@ -291,6 +295,7 @@ pub fn fuzz(bytes: &[u8]) {
         let _ = frame.decode::<v1::FilesContents>();
         let _ = frame.decode::<v1::FilesResults>();
     }
+
     let _ = crate::git_index::Tracked::parse(bytes);
 }
 

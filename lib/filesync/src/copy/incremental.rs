@@ -9,7 +9,7 @@
 //!    that it has, in the old file or from an interrupted copy.
 //! 4. The sender sends the blocks that the signature lacks, and the next listing when asked to.
 //!
-//! Each end distrusts the other, and holds only one listing and one request at a time.
+//! Each end distrusts the other, and keeps only one listing and one request in memory at a time.
 
 mod channel;
 mod incoming;

@@ -69,7 +69,7 @@ impl<W: Write> Packer<W> {
         stat: &Stat,
         item: Item,
     ) -> Result<(), CopyError> {
-        let appended = match item {
+        let result = match item {
             Item::File => return self.file(root, path),
             Item::Directory => {
                 let mut header = header(EntryType::Directory, stat);
@@ -83,7 +83,7 @@ impl<W: Write> Packer<W> {
         };
 
         self.totals.files += 1;
-        appended.map_err(CopyError::Output)
+        result.map_err(CopyError::Output)
     }
 
     fn file(&mut self, root: &Root, path: &TreePath) -> Result<(), CopyError> {
@@ -91,21 +91,23 @@ impl<W: Write> Packer<W> {
         let parent = root.parent(path).map_err(at(name))?;
         // The path may have been replaced meanwhile, so neither block nor follow symlinks.
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let opened = sys::openat(&parent, path.name(), flags, Mode::empty());
-        let fd = opened.map_err(|error| at(name)(error.into()))?;
+        let fd = sys::openat(&parent, path.name(), flags, Mode::empty());
+        let fd = fd.map_err(|error| at(name)(error.into()))?;
         let stat = sys::fstat(fd.as_fd()).map_err(|error| at(name)(error.into()))?;
         if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
             return Err(at(name)(io::Error::other("file changed during the copy")));
         }
+
         let size = u64::try_from(stat.st_size).unwrap_or(0);
         let mut header = header(EntryType::Regular, &stat);
         header.set_size(size);
-        let mut exact = ExactReader { inner: File::from(fd), left: size, failed: None };
-        let appended = self.archive.append_data(&mut header, path.as_path(), &mut exact);
-        if let Some(error) = exact.failed {
+        let mut exact = ExactReader { inner: File::from(fd), remaining: size, error: None };
+        let result = self.archive.append_data(&mut header, path.as_path(), &mut exact);
+        if let Some(error) = exact.error {
             return Err(at(name)(error));
         }
-        appended.map_err(CopyError::Output)?;
+        result.map_err(CopyError::Output)?;
+
         self.totals.files += 1;
         self.totals.bytes += size;
         Ok(())
@@ -127,20 +129,21 @@ fn header(kind: EntryType, stat: &Stat) -> Header {
 /// truncated.
 struct ExactReader {
     inner: File,
-    left: u64,
-    failed: Option<io::Error>,
+    remaining: u64,
+    /// The file's own error, which must be told apart from one of the archive's output.
+    error: Option<io::Error>,
 }
 
 impl Read for ExactReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let max = usize::try_from(self.left).unwrap_or(usize::MAX).min(into.len());
+        let max = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(into.len());
         if max == 0 {
             return Ok(0);
         }
         match self.inner.read(&mut into[..max]) {
             Ok(0) => self.fail(io::Error::other("file shrank during the copy")),
             Ok(len) => {
-                self.left -= len as u64;
+                self.remaining -= len as u64;
                 Ok(len)
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => Err(error),
@@ -151,7 +154,7 @@ impl Read for ExactReader {
 
 impl ExactReader {
     fn fail(&mut self, error: io::Error) -> io::Result<usize> {
-        self.failed = Some(error);
+        self.error = Some(error);
         Err(io::ErrorKind::UnexpectedEof.into())
     }
 }

@@ -43,8 +43,7 @@ pub struct Destination {
 /// Returns the archive name of a source path; `None` if the path means its content (`dir/.`, `/`).
 pub fn source_name(path: &[u8]) -> Option<&[u8]> {
     let name = path.rsplit(|&b| b == b'/').find(|name| !name.is_empty())?;
-    let content = name == b"." || name == b"..";
-    (!content).then_some(name)
+    if name == b"." || name == b".." { None } else { Some(name) }
 }
 
 /// Splits a path into its parent directory and last component.
@@ -83,6 +82,7 @@ impl Base {
         let Some(name) = source_name(path) else {
             return Ok(Source { root: Root::from_directory(self.open(path)?)?, name: None });
         };
+
         let (directory, _) = split(path).ok_or(io::ErrorKind::InvalidInput)?;
         let directory = self.open(directory)?;
         let stat = sys::statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
@@ -94,6 +94,7 @@ impl Base {
         if path.ends_with(b"/") && FileType::from_raw_mode(stat.st_mode) != FileType::Directory {
             return Err(Errno::NOTDIR.into());
         }
+
         let root = Root::from_directory(directory)?.in_any_spelling();
         Ok(Source { root, name: Some(name.to_vec()) })
     }
@@ -101,7 +102,8 @@ impl Base {
     /// Opens the destination for an entry `name`, or for a directory's content if `None`. With
     /// `make`, a missing destination directory for content is created.
     pub fn place(&self, path: &[u8], name: Option<&[u8]>, make: bool) -> io::Result<Destination> {
-        let missing = match self.open(path) {
+        // An existing directory receives the entry under its own name.
+        let is_missing = match self.open(path) {
             Ok(directory) => {
                 let only = name.map(|name| (name.to_vec(), name.to_vec()));
                 let root = Root::from_directory(directory)?;
@@ -111,6 +113,8 @@ impl Base {
             Err(error) if Errno::from_io_error(&error) == Some(Errno::NOTDIR) => false,
             Err(error) => return Err(error),
         };
+
+        // Otherwise the path's last component is the new name, in the path's parent.
         let (directory, last) = split(path).ok_or(io::ErrorKind::InvalidInput)?;
         if last == b"." || last == b".." {
             return Err(io::ErrorKind::NotFound.into());
@@ -122,14 +126,14 @@ impl Base {
                 only: Some((name.to_vec(), last.to_vec())),
                 directory_only: path.ends_with(b"/"),
             }),
-            None if missing && make => {
+            None if is_missing && make => {
                 sys::mkdirat(&directory, last, Mode::from_raw_mode(0o755))?;
                 let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                let made = sys::openat(&directory, last, flags, Mode::empty())?;
-                let root = Root::from_directory(made)?;
+                let new_directory = sys::openat(&directory, last, flags, Mode::empty())?;
+                let root = Root::from_directory(new_directory)?;
                 Ok(Destination { root, only: None, directory_only: false })
             }
-            None if missing => Err(io::ErrorKind::NotFound.into()),
+            None if is_missing => Err(io::ErrorKind::NotFound.into()),
             None => Err(Errno::NOTDIR.into()),
         }
     }

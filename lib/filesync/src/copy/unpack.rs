@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use tar::{Archive, Entry, EntryType};
 
 use super::resolve::Destination;
-use super::target::Target;
+use super::target::{Target, refused};
 use super::{CopyError, ENTRIES_MAX, Totals, at, printable};
 use crate::content::BLOCK;
 use crate::path::{PATH_BYTES_MAX, TreePath};
@@ -35,6 +35,7 @@ pub fn unpack_restricted(
         link: None,
         mtime: None,
     };
+
     let mut archive = Archive::new(from);
     let entries = archive.entries().map_err(CopyError::Archive)?.raw(true);
     let mut result = Ok(());
@@ -44,9 +45,10 @@ pub fn unpack_restricted(
             break;
         }
     }
+
     // Set directory modes and times even after an error.
-    let finished = unpacker.target.finish();
-    result.and(finished).map(|()| unpacker.totals)
+    let finish_result = unpacker.target.finish();
+    result.and(finish_result).map(|()| unpacker.totals)
 }
 
 struct Unpacker<'a> {
@@ -98,21 +100,24 @@ impl Unpacker<'_> {
         let name = self.name.take().unwrap_or_else(|| entry.path_bytes().into_owned());
         let link = self.link.take();
         let mtime = self.mtime.take();
-        let refused = |why: &str| CopyError::Refused { name: printable(&name), why: why.into() };
+
         if self.totals.files + self.totals.skipped >= ENTRIES_MAX {
-            return Err(refused(&format!("exceeds the limit of {ENTRIES_MAX} entries")));
+            return Err(refused(&name, format!("exceeds the limit of {ENTRIES_MAX} entries")));
         }
+
         let Some(path) = self.target.path(&name)? else { return Ok(()) };
         if self.target.is_protected(&path, kind == EntryType::Symlink) {
             self.totals.skipped += 1;
             return Ok(());
         }
+
         let header = entry.header();
         let mode = header.mode().map_err(CopyError::Archive)? & 0o777;
         let seconds = header.mtime().map_err(CopyError::Archive)?;
         let mtime = mtime.unwrap_or_else(|| {
             i64::try_from(seconds).unwrap_or(i64::MAX).saturating_mul(1_000_000_000)
         });
+
         // Older archives mark a directory only by its name.
         let kind = match kind {
             EntryType::Regular if name.ends_with(b"/") => EntryType::Directory,
@@ -121,6 +126,7 @@ impl Unpacker<'_> {
         if kind != EntryType::Directory {
             self.target.check_non_directory(&path, &name)?;
         }
+
         match kind {
             EntryType::Regular | EntryType::Continuous => {
                 self.file(&path, &name, mode, mtime, &mut entry)?;
@@ -133,13 +139,13 @@ impl Unpacker<'_> {
                 };
                 self.target.symlink(&path, &name, &target)?;
             }
-            EntryType::Link => return Err(refused("is a hard link, which is unsupported")),
-            EntryType::Char | EntryType::Block => return Err(refused("is a device")),
-            EntryType::Fifo => return Err(refused("is a pipe")),
+            EntryType::Link => return Err(refused(&name, "is a hard link, which is unsupported")),
+            EntryType::Char | EntryType::Block => return Err(refused(&name, "is a device")),
+            EntryType::Fifo => return Err(refused(&name, "is a pipe")),
             EntryType::GNUSparse => {
-                return Err(refused("is a GNU sparse file, which is unsupported"));
+                return Err(refused(&name, "is a GNU sparse file, which is unsupported"));
             }
-            _ => return Err(refused("has an unsupported type")),
+            _ => return Err(refused(&name, "has an unsupported type")),
         }
         self.totals.files += 1;
         Ok(())
@@ -155,21 +161,23 @@ impl Unpacker<'_> {
     ) -> Result<(), CopyError> {
         let size = entry.size();
         let mut file = self.target.start_file(path, name, size)?;
+
         let mut buffer = vec![0; BLOCK.min(usize::try_from(size).unwrap_or(BLOCK))];
         let mut offset = 0;
         while offset < size {
             let length = usize::try_from((size - offset).min(BLOCK as u64)).unwrap_or(BLOCK);
             let block = &mut buffer[..length];
-            let wrote = match entry.read_exact(block) {
+            let result = match entry.read_exact(block) {
                 Ok(()) => file.block(offset, block).map_err(at(name)),
                 Err(error) => Err(CopyError::Archive(error)),
             };
-            if let Err(error) = wrote {
+            if let Err(error) = result {
                 self.target.stage.discard(file);
                 return Err(error);
             }
             offset += length as u64;
         }
+
         self.target.finish_file(path, name, file, mode, mtime)?;
         self.totals.bytes += size;
         Ok(())
@@ -187,7 +195,7 @@ fn extension(entry: &mut Entry<'_, impl Read>, max: u64) -> Result<Vec<u8>, Copy
     Ok(bytes)
 }
 
-/// GNU's long names end with a NUL.
+/// Cuts a GNU long name at the NUL that ends it.
 fn text(mut bytes: Vec<u8>) -> Vec<u8> {
     if let Some(end) = bytes.iter().position(|&b| b == 0) {
         bytes.truncate(end);

@@ -61,8 +61,8 @@ impl<'a> Walk<'a> {
         directory: Option<&TreePath>,
         visit: &mut Visit<'_>,
     ) -> Result<(), CopyError> {
-        let shown = directory.map_or(b".".as_slice(), TreePath::as_bytes);
-        let mut names = self.source.root.names(directory).map_err(at(shown))?;
+        let display_path = directory.map_or(b".".as_slice(), TreePath::as_bytes);
+        let mut names = self.source.root.names(directory).map_err(at(display_path))?;
         names.sort_unstable();
 
         for name in names {

@@ -61,16 +61,19 @@ impl LockFile {
     pub fn describing(directory: &TreePath, exists: impl Fn(&TreePath) -> bool) -> Vec<TreePath> {
         let ecosystem = Ecosystem::of(directory);
         let parents = std::iter::successors(directory.parent(), TreePath::parent);
-        let lock_files_in = |parent: Option<TreePath>| -> Vec<TreePath> {
+        // The final `None` is the folder's root.
+        for parent in parents.map(Some).chain([None]) {
             let files = LOCK_FILES.iter().filter(|file| file.ecosystem == ecosystem);
             let paths = files.filter_map(|file| match &parent {
                 Some(parent) => parent.join(file.name.as_bytes()).ok(),
                 None => TreePath::from_bytes(file.name.as_bytes()).ok(),
             });
-            paths.filter(&exists).collect()
-        };
-        let mut found = parents.map(Some).chain([None]).map(lock_files_in);
-        found.find(|paths| !paths.is_empty()).unwrap_or_default()
+            let lock_files: Vec<TreePath> = paths.filter(&exists).collect();
+            if !lock_files.is_empty() {
+                return lock_files;
+            }
+        }
+        Vec::new()
     }
 }
 

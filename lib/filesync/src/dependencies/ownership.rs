@@ -39,11 +39,11 @@ impl Changes {
     /// Compares each side's entry with its entry at the last upload. A directory's own entry is no
     /// change, because caches leave empty directories behind.
     pub fn of(base: Option<[&Entry; 2]>, local: Option<&Entry>, sandbox: Option<&Entry>) -> Self {
-        let is_content = |entry: &&Entry| entry.kind != Kind::Directory;
-        let local_base = base.map(|[local, _]| local).filter(is_content);
-        let sandbox_base = base.map(|[_, sandbox]| sandbox).filter(is_content);
-        let local = local.filter(is_content);
-        let sandbox = sandbox.filter(is_content);
+        let local_base = without_directory(base.map(|[local, _]| local));
+        let sandbox_base = without_directory(base.map(|[_, sandbox]| sandbox));
+        let local = without_directory(local);
+        let sandbox = without_directory(sandbox);
+
         // Package managers link files to their caches, which changes the change time of every link.
         let is_same_locally = is_same(local, local_base, |now, then| {
             let has_same_hash = now.content().is_some() && now.content() == then.content();
@@ -93,6 +93,10 @@ impl BitOr for Changes {
     }
 }
 
+fn without_directory(entry: Option<&Entry>) -> Option<&Entry> {
+    entry.filter(|entry| entry.kind != Kind::Directory)
+}
+
 fn is_same(a: Option<&Entry>, b: Option<&Entry>, equal: impl Fn(&Entry, &Entry) -> bool) -> bool {
     match (a, b) {
         (Some(a), Some(b)) => equal(a, b),
@@ -106,7 +110,7 @@ fn is_same(a: Option<&Entry>, b: Option<&Entry>, equal: impl Fn(&Entry, &Entry) 
 pub enum Installation {
     /// The tree is itself a Python environment.
     Root,
-    /// The directories of a Node.js workspace, which link to each other. Holds its lock file.
+    /// The directories of a Node.js workspace, which link to each other. The path is its lock file.
     Workspace(TreePath),
     /// A single directory.
     Directory(TreePath),
@@ -129,23 +133,25 @@ impl Installation {
 #[doc(hidden)] // internal
 pub fn directory_of(
     path: &TreePath,
-    ways: &DirectionRules,
+    rules: &DirectionRules,
     exists: impl Fn(&TreePath) -> bool,
 ) -> Option<TreePath> {
-    if let Some(directory) = ways.dependencies().containing(path) {
+    if let Some(directory) = rules.dependencies().containing(path) {
         return Some(directory.clone());
     }
-    let goes_up = |path: &TreePath| ways.of(path, true) == Some(SyncDirection::Up);
-    if !goes_up(path) {
+    if rules.of(path, true) != Some(SyncDirection::Up) {
         return None;
     }
+
+    // The outermost upload-only ancestor that looks like a dependency directory is the one.
     let is_in_environment = has_marker(None, &exists);
-    let is_dependency = |candidate: &TreePath| {
+    let candidates = std::iter::successors(Some(path.clone()), TreePath::parent);
+    let directories = candidates.filter(|candidate| {
         let is_known = is_named(candidate) || is_named_file(candidate);
         (is_in_environment || is_known || has_marker(Some(candidate), &exists))
-            && goes_up(candidate)
-    };
-    std::iter::successors(Some(path.clone()), TreePath::parent).filter(is_dependency).last()
+            && rules.of(candidate, true) == Some(SyncDirection::Up)
+    });
+    directories.last()
 }
 
 /// Returns whether an ignored directory has the usual name of a dependency directory.
@@ -156,6 +162,8 @@ pub fn has_usual_name(directory: &TreePath) -> bool {
 
 /// Returns whether a directory is a Python environment; `None` is the root.
 fn has_marker(directory: Option<&TreePath>, exists: impl Fn(&TreePath) -> bool) -> bool {
-    let path = |name: &[u8]| directory.map_or(TreePath::from_bytes(name), |top| top.join(name));
-    MARKERS.iter().any(|name| path(name).is_ok_and(|marker| exists(&marker)))
+    MARKERS.iter().any(|name| {
+        let marker = directory.map_or(TreePath::from_bytes(name), |top| top.join(name));
+        marker.is_ok_and(|marker| exists(&marker))
+    })
 }

@@ -1,7 +1,7 @@
 //! Groups: a database and its sidecar files, which are only valid together and so get one decision.
 //!
-//! Pure. SQLite replays a `-wal` or `-journal` onto any database beside it, and DuckDB a `.wal`, so a mix of
-//! two sides' files corrupts the database.
+//! Pure. SQLite replays a `-wal` or `-journal` onto any database beside it, and DuckDB a `.wal`, so a
+//! mix of two sides' files corrupts the database.
 
 use std::collections::BTreeMap;
 
@@ -24,8 +24,11 @@ fn strip_suffix(name: &[u8]) -> Option<&[u8]> {
 /// Returns the database that a path would be a sidecar file of, judging by its name.
 pub fn database_of(path: &TreePath) -> Option<TreePath> {
     let database = strip_suffix(path.as_bytes())?;
-    // No file is in two groups.
-    TreePath::from_bytes(database).ok().filter(|_| strip_suffix(database).is_none())
+    // A sidecar file cannot be a database itself, so that no file is in two groups.
+    if strip_suffix(database).is_some() {
+        return None;
+    }
+    TreePath::from_bytes(database).ok()
 }
 
 /// Returns the database of the group that a path would be in: its own path unless it is a sidecar
@@ -83,13 +86,11 @@ pub enum Verdict {
 /// Decides a group's action from its members' own steps; `None` if none is a transfer. `accepted`
 /// is set if the user accepted the group.
 pub fn decide(steps: &[Step], accepted: bool) -> Option<Verdict> {
-    let has_changed =
-        |side| steps.iter().any(|step| *step == Step::Conflict || source(*step) == Some(side));
     let held = steps.iter().filter_map(|step| match step {
         Step::Held(held) => Some(*held),
         _ => None,
     });
-    Some(match (has_changed(Side::Laptop), has_changed(Side::Guest), held.min()) {
+    Some(match (has_changed(steps, Side::Laptop), has_changed(steps, Side::Guest), held.min()) {
         (false, false, _) => return None,
         _ if steps.contains(&Step::Compare) => Verdict::Compare,
         (true, true, None) => Verdict::Conflict,
@@ -101,6 +102,11 @@ pub fn decide(steps: &[Step], accepted: bool) -> Option<Verdict> {
         (false, true, Some(Held::OneWay(SyncDirection::Down))) => Verdict::Held(Held::OtherHere),
         (_, _, Some(held)) => Verdict::Held(held),
     })
+}
+
+/// Returns whether a side has changed any member of a group.
+fn has_changed(steps: &[Step], side: Side) -> bool {
+    steps.iter().any(|step| *step == Step::Conflict || source(*step) == Some(side))
 }
 
 /// Rewrites the members' steps so that the other side ends up with exactly the files of `from`.

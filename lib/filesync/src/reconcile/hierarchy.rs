@@ -17,18 +17,24 @@ pub(super) fn keep_needed_directories(trees: &Trees<'_>, steps: &mut BTreeMap<Tr
     let mut needed_remotely: BTreeSet<TreePath> = BTreeSet::new();
     // Directories needed only for one-way paths that were modified at their destination.
     let mut needed_one_sided: BTreeSet<TreePath> = BTreeSet::new();
+
+    // Children come first, so each directory's step sees what survives in it.
     for (path, step) in steps.iter_mut().rev() {
         if needed.contains(path) {
             *step = keep(trees, path, *step);
         } else if needed_one_sided.contains(path) {
             *step = keep_one_sided(trees, path, *step);
         }
+
         // The guest's deletion is held, but the client has a new entry in the directory.
-        if let (Step::Held(_), true) = (&step, needed_remotely.contains(path))
-            && let (Some(directory), None) = (trees.laptop.get(path), trees.guest.get(path))
+        if matches!(step, Step::Held(_))
+            && needed_remotely.contains(path)
+            && let Some(directory) = trees.laptop.get(path)
+            && !trees.guest.contains_key(path)
         {
             *step = Step::ToGuest(directory.mode);
         }
+
         if let (Step::ToGuest(_), Some(parent)) = (&step, path.parent()) {
             needed_remotely.insert(parent);
         }
@@ -44,26 +50,28 @@ pub(super) fn keep_needed_directories(trees: &Trees<'_>, steps: &mut BTreeMap<Tr
 
 /// Returns the step for a directory that is still needed.
 fn keep(trees: &Trees<'_>, path: &TreePath, step: Step) -> Step {
-    let mode = |side| trees.node(side, path).map_or(0o755, |node| node.mode);
-    let [laptop, guest] = [Side::Laptop, Side::Guest].map(|side| trees.is_directory(side, path));
+    let laptop_mode = trees.laptop.get(path).map_or(0o755, |node| node.mode);
+    let guest_mode = trees.guest.get(path).map_or(0o755, |node| node.mode);
+    let is_on_laptop = trees.is_directory(Side::Laptop, path);
+    let is_in_guest = trees.is_directory(Side::Guest, path);
+
     match step {
-        Step::RemoveGuest | Step::RemoveLaptop if trees.way(path).is_some() => {
+        Step::RemoveGuest | Step::RemoveLaptop if trees.only_direction(path).is_some() => {
             keep_one_sided(trees, path, step)
         }
-        Step::RemoveGuest if guest => Step::ToLaptop(mode(Side::Guest)),
-        Step::RemoveLaptop if laptop => Step::ToGuest(mode(Side::Laptop)),
-        Step::ToLaptop(_) if laptop && !guest => match trees.way(path) {
+        Step::RemoveGuest if is_in_guest => Step::ToLaptop(guest_mode),
+        Step::RemoveLaptop if is_on_laptop => Step::ToGuest(laptop_mode),
+        Step::ToLaptop(_) if is_on_laptop && !is_in_guest => match trees.only_direction(path) {
             Some(SyncDirection::Down) => Step::Held(Held::OtherHere),
             Some(SyncDirection::Up) | None => Step::Conflict,
         },
         // The directory was deleted or replaced at its destination.
-        Step::Held(Held::OneWay(SyncDirection::Up)) if laptop && !guest => {
-            Step::ToGuest(mode(Side::Laptop))
+        Step::Held(Held::OneWay(SyncDirection::Up)) if is_on_laptop && !is_in_guest => {
+            Step::ToGuest(laptop_mode)
         }
-        Step::Held(Held::OneWay(SyncDirection::Down)) if guest && !laptop => {
+        Step::Held(Held::OneWay(SyncDirection::Down)) if is_in_guest && !is_on_laptop => {
             let is_replaced = trees.laptop.contains_key(path);
-            let held = Step::Held(Held::OtherHere);
-            if is_replaced { held } else { Step::ToLaptop(mode(Side::Guest)) }
+            if is_replaced { Step::Held(Held::OtherHere) } else { Step::ToLaptop(guest_mode) }
         }
         other => other,
     }
@@ -122,14 +130,18 @@ enum Rule {
 
 impl Rule {
     fn of(trees: &Trees<'_>, path: &TreePath, step: Step) -> Option<Self> {
-        let laptop = trees.is_directory(Side::Laptop, path);
-        let guest = trees.is_directory(Side::Guest, path);
-        let laptop_other = !laptop && trees.laptop.contains_key(path);
+        let is_laptop_directory = trees.is_directory(Side::Laptop, path);
+        let is_guest_directory = trees.is_directory(Side::Guest, path);
+        let is_laptop_file = !is_laptop_directory && trees.laptop.contains_key(path);
         match step {
-            Step::ToGuest(_) | Step::Conflict if guest && laptop_other => Some(Self::NoParent),
-            Step::Conflict if laptop && !guest => Some(Self::LaptopStays),
+            Step::ToGuest(_) | Step::Conflict if is_guest_directory && is_laptop_file => {
+                Some(Self::NoParent)
+            }
+            Step::Conflict if is_laptop_directory && !is_guest_directory => Some(Self::LaptopStays),
             Step::Held(Held::OneWay(_)) if !trees.laptop.contains_key(path) => None,
-            Step::Held(held) if laptop != guest && trees.guest.contains_key(path) => {
+            Step::Held(held)
+                if is_laptop_directory != is_guest_directory && trees.guest.contains_key(path) =>
+            {
                 Some(Self::AllHeld(held))
             }
             _ => None,
@@ -144,12 +156,12 @@ impl Rule {
                 Step::ToLaptop(_) | Step::Conflict | Step::Held(_)
                     if trees.guest.contains_key(path) =>
                 {
-                    let directory = trees.guest[path].what == NodeKind::Directory;
-                    if directory { Step::RemoveGuest } else { Step::Conflict }
+                    let is_directory = trees.guest[path].what == NodeKind::Directory;
+                    if is_directory { Step::RemoveGuest } else { Step::Conflict }
                 }
                 other => other,
             },
-            Self::LaptopStays if trees.way(path) == Some(SyncDirection::Down) => {
+            Self::LaptopStays if trees.only_direction(path) == Some(SyncDirection::Down) => {
                 Step::Held(Held::OneWay(SyncDirection::Down))
             }
             Self::LaptopStays => match trees.laptop.get(path) {

@@ -14,23 +14,24 @@ use crate::path::TreePath;
 /// Returns the restricted decision, or the reason that the path is held.
 pub(super) fn one_way(
     trees: &Trees<'_>,
-    way: SyncDirection,
+    direction: SyncDirection,
     path: &TreePath,
     decision: Decision,
 ) -> Result<Decision, Held> {
-    let (from, to) = match way {
+    let (source, destination) = match direction {
         SyncDirection::Up => (Side::Laptop, Side::Guest),
         SyncDirection::Down => (Side::Guest, Side::Laptop),
     };
-    let mode = trees.node(from, path).map_or(0, |node| node.mode);
-    if way == SyncDirection::Up && decision != Decision::Settled {
+    let mode = trees.node(source, path).map_or(0, |node| node.mode);
+
+    if direction == SyncDirection::Up && decision != Decision::Settled {
         match (trees.owner)(path) {
-            Some(Side::Guest) => return Err(Held::OneWay(way)),
+            Some(Side::Guest) => return Err(Held::OneWay(direction)),
             Some(Side::Laptop) => return Ok(mirror(trees, path, decision)),
             None => {}
         }
     }
-    if way == SyncDirection::Down && (trees.owner)(path) == Some(Side::Guest) {
+    if direction == SyncDirection::Down && (trees.owner)(path) == Some(Side::Guest) {
         // The client's file only looks edited: it is the sandbox's version from before a restore.
         let is_deleted = trees.bases.contains_key(path) && !trees.guest.contains_key(path);
         match decision {
@@ -45,15 +46,17 @@ pub(super) fn one_way(
     let has_new_mode = trees.bases.get(path).is_none_or(|base| base.mode != mode);
     match decision {
         Decision::Settled | Decision::Compare => Ok(decision),
-        Decision::Take(side, _) if side == from => Ok(decision),
-        Decision::RemoveFrom(side) if side == to => Ok(decision),
-        Decision::RemoveFrom(_) if trees.context.brings_back == Some(way) => {
-            Ok(Decision::Take(from, mode))
+        Decision::Take(side, _) if side == source => Ok(decision),
+        Decision::RemoveFrom(side) if side == destination => Ok(decision),
+        Decision::RemoveFrom(_) if trees.context.brings_back == Some(direction) => {
+            Ok(Decision::Take(source, mode))
         }
         Decision::Mode(_) if has_new_mode => Ok(Decision::Mode(mode)),
-        Decision::Take(..) | Decision::RemoveFrom(_) | Decision::Mode(_) => Err(Held::OneWay(way)),
-        Decision::Conflict if way == SyncDirection::Up || (trees.context.accepted)(path) => {
-            Ok(Decision::Take(from, mode))
+        Decision::Take(..) | Decision::RemoveFrom(_) | Decision::Mode(_) => {
+            Err(Held::OneWay(direction))
+        }
+        Decision::Conflict if direction == SyncDirection::Up || (trees.context.accepted)(path) => {
+            Ok(Decision::Take(source, mode))
         }
         Decision::Conflict => Err(Held::OtherHere),
     }

@@ -24,11 +24,13 @@ pub(super) fn check(top: &Path) -> io::Result<String> {
     if !is_local(File::open(top)?.as_fd())? {
         return Ok("this file system is not local, so it is polled".into());
     }
+
     write(&top.join("file"), "old")?;
     let root = Root::open(top)?;
     let mut listing = Listing::with_hints(HintSource::selected());
     listing.refresh(&root, OPTIONS, &|_| false)?;
     ensure(!listing.watcher_degraded(), "it did not start, so folders are polled")?;
+
     write(&top.join("file"), "edited")?;
     let edit = wait_for(&root, &mut listing, "an edit", &["file"])?;
     fs::create_dir(top.join("new"))?;
@@ -58,11 +60,12 @@ fn wait_for(
         paths.iter().map(|text| path(text)).collect::<io::Result<_>>()?;
     let descriptor = listing.descriptor().ok_or(io::ErrorKind::NotFound)?;
     while !missing.is_empty() {
-        let left = REPORT_TIMEOUT.saturating_sub(began.elapsed());
-        let timeout = Timespec::try_from(left).map_err(io::Error::other)?;
+        let remaining = REPORT_TIMEOUT.saturating_sub(began.elapsed());
+        let timeout = Timespec::try_from(remaining).map_err(io::Error::other)?;
         let mut waits = [PollFd::new(&descriptor, PollFlags::IN)];
         let ready = retry_on_intr(|| poll(&mut waits, Some(&timeout)))?;
-        ensure(ready > 0 && !left.is_zero(), &format!("{what} was not reported"))?;
+        ensure(ready > 0 && !remaining.is_zero(), &format!("{what} was not reported"))?;
+
         let changed = listing.refresh(root, OPTIONS, &|_| false)?;
         let is_named = listing.is_from_hints() || listing.watching() == Watching::Exact;
         ensure(is_named, &format!("{what} was reported without a path in the folder"))?;

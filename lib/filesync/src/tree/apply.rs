@@ -32,9 +32,9 @@ const PRESERVED_PREFIX: &[u8] = b"kept-";
 /// The result of a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// The change was applied; holds the new entry.
+    /// The change was applied. Has the new entry.
     Done(Option<Entry>),
-    /// The path did not match the expected version and was not changed; holds the current entry.
+    /// The path did not match the expected version and was not changed. Has the current entry.
     Changed(Option<Entry>),
     /// The directory is not empty.
     NotEmpty,
@@ -53,10 +53,11 @@ pub struct Stage {
     pub(super) name: Vec<u8>,
     owner: Owner,
     durable: bool,
-    made: u64,
+    /// The number of names that [`Self::fresh_name`] has given out.
+    name_count: u64,
     pub(super) displaced: Displaced,
-    /// The stage holds a user's file that could not be restored.
-    pub(super) stray: bool,
+    /// The stage contains a user's file that could not be restored.
+    pub(super) has_stray_file: bool,
 }
 
 /// A complete file or symlink in the stage.
@@ -79,19 +80,32 @@ impl Stage {
     fn open_in(home: &[u8], root: &Root, owner: Owner, durable: bool) -> io::Result<Self> {
         let root = root.try_clone()?;
         let home = root.calls.open_directory(&root.fd, home, Purpose::Search)?;
-        let all = open_own_directory(home.as_fd(), STAGE)?;
+        let stages = open_own_directory(home.as_fd(), STAGE)?;
         let name = hex::encode(random::<8>()?).into_bytes();
-        let fd = open_own_directory(all.as_fd(), &name)?;
+        let fd = open_own_directory(stages.as_fd(), &name)?;
+
+        // The lock tells other sessions that this stage is in use.
         match sys::flock(&fd, sys::FlockOperation::NonBlockingLockExclusive) {
-            // Then no other session can lock the stage and take it for stale.
+            // Without locks, no other session can lock the stage and take it for stale either.
             Err(error) if is_unsupported(error) => {}
             other => other?,
         }
         // Deletions must still work on a full disk.
         hide(&fd).ok();
+
         let displaced = Displaced::default();
-        let stage = Self { root, home, fd, name, owner, durable, made: 0, displaced, stray: false };
-        stage.remove_stale_stages(&all);
+        let stage = Self {
+            root,
+            home,
+            fd,
+            name,
+            owner,
+            durable,
+            name_count: 0,
+            displaced,
+            has_stray_file: false,
+        };
+        stage.remove_stale_stages(&stages);
         Ok(stage)
     }
 
@@ -124,6 +138,7 @@ impl Stage {
         if permissions(&stat) != mode {
             self.set_mode(&file.fd, mode)?;
         }
+
         sys::futimens(&file.fd, &times(mtime_ns))?;
         if self.durable {
             flush_drive(&file.fd)?;
@@ -132,8 +147,8 @@ impl Stage {
     }
 
     /// Deletes an unfinished file.
-    pub fn discard(&mut self, name: StagedFile) {
-        let _ = sys::unlinkat(&self.fd, &name.name, AtFlags::empty());
+    pub fn discard(&mut self, file: StagedFile) {
+        let _ = sys::unlinkat(&self.fd, &file.name, AtFlags::empty());
     }
 
     /// Deletes a finished file.
@@ -156,6 +171,7 @@ impl Stage {
             }
             other => other?,
         }
+
         if let Some((uid, gid)) = self.owner {
             sys::chownat(&self.fd, &name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
         }
@@ -170,7 +186,7 @@ impl Stage {
         expected: Option<&Entry>,
     ) -> io::Result<Outcome> {
         let result = self.try_put(path, &staged, expected);
-        if !matches!(result, Ok(Outcome::Done(_))) && !self.stray {
+        if !matches!(result, Ok(Outcome::Done(_))) && !self.has_stray_file {
             self.discard_staged(staged);
         }
         self.or_changed(path, result)
@@ -232,11 +248,13 @@ impl Stage {
             parent = directory.parent();
             parents.push(directory);
         }
+
         for directory in parents.iter().rev() {
             if self.root.stat(directory)?.is_none() {
                 self.directory(directory, 0o755, None)?;
             }
         }
+
         let parent = self.root.parent_for_new(path)?;
         match self.place_new(&parent, path, &staged.0) {
             Ok(()) => Ok(None),
@@ -250,21 +268,24 @@ impl Stage {
         hide(&self.root.directory(Some(directory), Purpose::Read)?)
     }
 
-    /// Removes the staging directory. If it holds a file that could not be restored, it stays and
+    /// Removes the staging directory. If it has a file that could not be restored, it stays and
     /// the error names it. The error also names a file that had to be [rescued](Self::rescue).
     pub fn close(mut self) -> io::Result<()> {
         let rescued = self.rescue();
-        if self.stray {
+        if self.has_stray_file {
             let place = format!(".tow-stage/{}", String::from_utf8_lossy(&self.preserved_name()));
             return Err(io::Error::other(format!(
                 "a file that changed while it was replaced could not be restored; it is in `{place}`"
             )));
         }
         self.clear()?;
-        rescued.first().map_or(Ok(()), |it| Err(io::Error::other(format!("`{}`: {it}", it.path))))
+        match rescued.first() {
+            Some(file) => Err(io::Error::other(format!("`{}`: {file}", file.path))),
+            None => Ok(()),
+        }
     }
 
-    /// Returns the name for a stage that holds a user's file, which other sessions do not clean up.
+    /// Returns the name for a stage that contains a user's file, which other sessions do not clean up.
     fn preserved_name(&self) -> Vec<u8> {
         [PRESERVED_PREFIX, &self.name[..]].concat()
     }
@@ -296,7 +317,7 @@ impl Stage {
             Some(_) => self.root.parent(path)?,
             None => self.root.parent_for_new(path)?,
         };
-        let _lock = GitLock::take(&parent, path)?;
+        let _git_lock = GitLock::take(&parent, path)?;
         match expected {
             Some(expected) if expected.kind != Kind::Directory => {
                 if !self.exchange(&parent, path, staged, expected)? {
@@ -313,6 +334,7 @@ impl Stage {
             }
             None => self.place_new(&parent, path, &staged.0)?,
         }
+
         Ok(Outcome::Done(stat_at(parent.as_fd(), path.name())?.entry))
     }
 
@@ -336,7 +358,7 @@ impl Stage {
         match sys::linkat(&self.fd, staged, parent, name, AtFlags::empty()) {
             // The kernel has found the name free before it refuses the link, so a short race remains.
             Err(error) if is_refused(error) => sys::renameat(&self.fd, staged, parent, name),
-            linked => linked.and_then(|()| sys::unlinkat(&self.fd, staged, AtFlags::empty())),
+            result => result.and_then(|()| sys::unlinkat(&self.fd, staged, AtFlags::empty())),
         }
     }
 
@@ -344,7 +366,7 @@ impl Stage {
     pub(super) fn create_directory(&self, parent: &OwnedFd, path: &TreePath) -> io::Result<bool> {
         match self.note_creation(parent, path, sys::mkdirat(parent, path.name(), Mode::RWXU)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
-            created => created.map(|()| true),
+            result => result.map(|()| true),
         }
     }
 
@@ -354,24 +376,29 @@ impl Stage {
         &self,
         parent: &OwnedFd,
         path: &TreePath,
-        created: Result<(), Errno>,
+        result: Result<(), Errno>,
     ) -> io::Result<()> {
-        let is_invalid = || {
-            let has_parent = path.parent().map_or(Ok(true), |parent| self.root.exists(&parent));
-            self.root.may_fold()
-                && matches!((has_parent, self.root.exists(path)), (Ok(true), Ok(false)))
-        };
-        match created {
+        match result {
             Ok(()) => {
                 self.root.note_change(parent, path, Presence::Exists);
                 Ok(())
             }
-            Err(Errno::NOENT | Errno::EXIST | Errno::INVAL | Errno::ILSEQ) if is_invalid() => {
+            Err(Errno::NOENT | Errno::EXIST | Errno::INVAL | Errno::ILSEQ)
+                if self.is_name_refused(path) =>
+            {
                 let why = "this folder's file system does not accept the name; rename it";
                 Err(io::Error::new(io::ErrorKind::InvalidFilename, why))
             }
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Returns whether a failed creation must be due to the path's name: its parent exists, and nothing
+    /// is in its way.
+    fn is_name_refused(&self, path: &TreePath) -> bool {
+        let has_parent = path.parent().map_or(Ok(true), |parent| self.root.exists(&parent));
+        self.root.may_fold()
+            && matches!((has_parent, self.root.exists(path)), (Ok(true), Ok(false)))
     }
 
     /// Swaps the files and checks the old one. Returns false, after restoring it, if it was not the
@@ -387,10 +414,13 @@ impl Stage {
         if !self.is_replaceable(parent.as_fd(), name, expected)? {
             return Ok(false);
         }
+
         let is_portable = self.root.calls == Calls::Portable;
         if is_portable {
             let _ = self.inherit_attributes(path, staged);
         }
+
+        // After the swap, the staged name has the old file, where no new writer can open it.
         let new = stat_at(self.fd.as_fd(), &staged.0)?.entry;
         match self.swap(parent, name, staged) {
             Err(error) if lacks_flag(error) => {
@@ -401,15 +431,18 @@ impl Stage {
         if self.delete_if_unchanged(&staged.0, path, expected)? {
             return Ok(true);
         }
+
+        // The old file was changed or opened just before the swap, so swap it back. The new version was
+        // in place for a moment, and is discarded only if nobody has written to it either.
         if self.swap(parent, name, staged).is_err() {
             self.put_back(parent, name, &staged.0)?;
         } else if is_portable && let Some(new) = &new {
-            let moved = self.fresh_name();
-            sys::renameat(&self.fd, &staged.0, &self.fd, &moved)?;
-            self.delete_later(moved, path, new);
+            let stage_name = self.fresh_name();
+            sys::renameat(&self.fd, &staged.0, &self.fd, &stage_name)?;
+            self.delete_later(stage_name, path, new);
         } else if !new.is_some_and(|new| self.is_unchanged(&staged.0, &new).unwrap_or(false)) {
             // The new version was edited while it was briefly in place.
-            self.stray = true;
+            self.has_stray_file = true;
         }
         Ok(false)
     }
@@ -422,9 +455,11 @@ impl Stage {
         Ok(())
     }
 
-    /// Returns the order of the arguments matters: inotify reports the move of the first name
-    /// first, so a watcher of the folder gets `MOVED_FROM` and then `MOVED_TO`. The reverse would
-    /// look like a deletion.
+    /// Exchanges a name in the folder with a staged file.
+    ///
+    /// The order of the arguments matters. inotify reports the move of the first name first, so a
+    /// watcher of the folder gets `MOVED_FROM` and then `MOVED_TO`. The reverse would look like a
+    /// deletion.
     fn swap(&self, parent: &OwnedFd, name: &[u8], staged: &Staged) -> Result<(), Errno> {
         sys::renameat_with(parent, name, &self.fd, &staged.0, RenameFlags::EXCHANGE)
     }
@@ -443,10 +478,11 @@ impl Stage {
         name: &[u8],
         expected: &Entry,
     ) -> io::Result<bool> {
-        // In this order: a writer that closed it before the first check has written before the second.
-        let open = expected.kind == Kind::File && self.root.has_writer(directory, name);
+        // Check for writers first. One that has closed the file by then has also finished writing, so
+        // the stat that follows sees its changes.
+        let is_open = expected.kind == Kind::File && self.root.has_writer(directory, name);
         let now = stat_at(directory, name)?.entry;
-        Ok(!open && now.is_some_and(|now| now.survived_as(expected)))
+        Ok(!is_open && now.is_some_and(|now| now.survived_as(expected)))
     }
 
     /// Replaces a file on file systems without `RENAME_EXCHANGE`, where a short race remains.
@@ -462,36 +498,39 @@ impl Stage {
         if !now.is_some_and(|now| now.survived_as(expected)) {
             return Ok(false);
         }
+
         if self.root.calls != Calls::Portable {
             sys::renameat(&self.fd, &staged.0, parent, name)?;
             return Ok(true);
         }
+
         // The listing of writers is not current, so the old file must survive until the next one.
         let old = self.fresh_name();
         sys::renameat(parent, name, &self.fd, &old)?;
-        let placed = self.rename_new(&staged.0, parent, name);
-        if placed.is_ok() || self.rename_new(&old, parent, name).is_err() {
+        let result = self.rename_new(&staged.0, parent, name);
+        if result.is_ok() || self.rename_new(&old, parent, name).is_err() {
             self.delete_later(old, path, expected);
         }
-        Ok(placed.map(|()| true)?)
+        Ok(result.map(|()| true)?)
     }
 
     fn put_back(&mut self, parent: &OwnedFd, name: &[u8], staged: &[u8]) -> io::Result<()> {
-        let back = self.rename_new(staged, parent, name);
-        self.stray |= back.is_err();
-        Ok(back?)
+        let result = self.rename_new(staged, parent, name);
+        self.has_stray_file |= result.is_err();
+        Ok(result?)
     }
 
     fn try_directory(&mut self, path: &TreePath, mode: u32) -> io::Result<Outcome> {
         let parent = self.root.parent_for_new(path)?;
-        let new = self.create_directory(&parent, path)?;
-        let found = stat_at(parent.as_fd(), path.name())?;
-        if found.entry.is_none_or(|entry| entry.kind != Kind::Directory) {
+        let is_new = self.create_directory(&parent, path)?;
+        let existing = stat_at(parent.as_fd(), path.name())?;
+        if existing.entry.is_none_or(|entry| entry.kind != Kind::Directory) {
             return Ok(Outcome::Changed(self.root.stat(path)?));
         }
+
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let fd = sys::openat(&parent, path.name(), flags, Mode::empty())?;
-        if new {
+        if is_new {
             self.set_owner(&fd)?;
         }
         self.set_mode(&fd, mode)?;
@@ -507,42 +546,44 @@ impl Stage {
     ) -> io::Result<Outcome> {
         let parent = self.root.parent(path)?;
         let pinned = self.root.calls.pin(parent.as_fd(), path.name())?;
-        let is_expected = || -> io::Result<bool> {
-            Ok(super::entry_of(&pinned.stat()?).is_some_and(|now| {
-                now.kind == expected.kind && (now.kind != Kind::File || now.survived_as(expected))
-            }))
-        };
-        if expected.kind == Kind::Symlink || !is_expected()? {
+        if expected.kind == Kind::Symlink || !is_expected_version(&pinned.stat()?, expected) {
             return Ok(Outcome::Changed(self.root.stat(path)?));
         }
-        // Setting the time would hide a concurrent edit. Without a lease, only the content shows it.
+
+        // Setting the time would hide a concurrent edit. On Linux, a lease keeps writers out for as long
+        // as `open_file` lives. The portable calls have no lease, so the content is compared instead.
         let sets_time = expected.kind == Kind::File && mtime_ns != expected.stamp.mtime_ns;
-        let alone = sets_time.then(|| pinned.open()).flatten();
-        let content = || content_of(&self.root, path).ok().flatten();
-        let before = (alone.is_some() && self.root.calls == Calls::Portable).then(content);
-        if let Some(file) = &alone
-            && !(self.root.exclude_writers(file) && is_expected()?)
+        let open_file = if sets_time { pinned.open() } else { None };
+        let compares_content = open_file.is_some() && self.root.calls == Calls::Portable;
+        let content_before =
+            if compares_content { content_of(&self.root, path).ok().flatten() } else { None };
+        if let Some(file) = &open_file
+            && !(self.root.exclude_writers(file) && is_expected_version(&pinned.stat()?, expected))
         {
             return Ok(Outcome::Changed(self.root.stat(path)?));
         }
+
         if self.root.features().has_modes {
             pinned.set_permissions(mode)?;
         }
         if sets_time {
             pinned.set_times(&times(mtime_ns))?;
         }
-        // The caller treats `Done` as proof that the content is the expected one.
-        let is_untouched = |now: &Entry| {
-            (now.stamp.inode, now.stamp.size) == (expected.stamp.inode, expected.stamp.size)
-                && (sets_time || now.stamp.mtime_ns == expected.stamp.mtime_ns)
-                && before.is_none_or(|before| before.is_some() && before == content())
+
+        // The caller treats `Done` as proof that the content is the expected one, so check it again.
+        let Some(now) = stat_at(parent.as_fd(), path.name())?.entry else {
+            return Ok(Outcome::Changed(None));
         };
-        Ok(match stat_at(parent.as_fd(), path.name())?.entry {
-            Some(now) if expected.kind != Kind::File || is_untouched(&now) => {
-                Outcome::Done(Some(now))
-            }
-            other => Outcome::Changed(other),
-        })
+        if expected.kind != Kind::File {
+            return Ok(Outcome::Done(Some(now)));
+        }
+        let is_untouched = (now.stamp.inode, now.stamp.size)
+            == (expected.stamp.inode, expected.stamp.size)
+            && (sets_time || now.stamp.mtime_ns == expected.stamp.mtime_ns)
+            && (!compares_content
+                || content_before.is_some()
+                    && content_before == content_of(&self.root, path).ok().flatten());
+        Ok(if is_untouched { Outcome::Done(Some(now)) } else { Outcome::Changed(Some(now)) })
     }
 
     fn try_remove(&mut self, path: &TreePath, expected: &Entry) -> io::Result<Outcome> {
@@ -554,10 +595,13 @@ impl Stage {
             self.root.note_change(&parent, path, Presence::Removed);
             return Ok(Outcome::Done(None));
         }
-        let _lock = GitLock::take(&parent, path)?;
+
+        let _git_lock = GitLock::take(&parent, path)?;
         if !self.is_replaceable(parent.as_fd(), path.name(), expected)? {
             return Ok(Outcome::Changed(self.root.stat(path)?));
         }
+
+        // Move the file into the stage, where no new writer can open it, and check it again there.
         let name = self.fresh_name();
         sys::renameat(&parent, path.name(), &self.fd, &name)?;
         if self.delete_if_unchanged(&name, path, expected)? {
@@ -573,7 +617,7 @@ impl Stage {
     fn or_changed(&self, path: &TreePath, result: io::Result<Outcome>) -> io::Result<Outcome> {
         match result {
             Err(error)
-                if !self.stray
+                if !self.has_stray_file
                     && (is_absence(&error) || error.kind() == io::ErrorKind::AlreadyExists) =>
             {
                 let now = self.root.stat(path)?;
@@ -603,13 +647,13 @@ impl Stage {
     }
 
     pub(super) fn fresh_name(&mut self) -> Vec<u8> {
-        self.made += 1;
-        format!("{}", self.made).into_bytes()
+        self.name_count += 1;
+        format!("{}", self.name_count).into_bytes()
     }
 
     /// Removes the staging directories of dead sessions, which are no longer locked.
-    fn remove_stale_stages(&self, all: &OwnedFd) {
-        let Ok(listing) = sys::Dir::read_from(all) else { return };
+    fn remove_stale_stages(&self, stages: &OwnedFd) {
+        let Ok(listing) = sys::Dir::read_from(stages) else { return };
         for item in listing.flatten() {
             let name = item.file_name().to_bytes();
             if name == b"."
@@ -620,10 +664,10 @@ impl Stage {
                 continue;
             }
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let Ok(fd) = sys::openat(all, name, flags, Mode::empty()) else { continue };
+            let Ok(fd) = sys::openat(stages, name, flags, Mode::empty()) else { continue };
             if sys::flock(&fd, sys::FlockOperation::NonBlockingLockExclusive).is_ok() {
                 empty(self.root.calls, &fd);
-                let _ = sys::unlinkat(all, name, AtFlags::REMOVEDIR);
+                let _ = sys::unlinkat(stages, name, AtFlags::REMOVEDIR);
             }
         }
     }
@@ -633,8 +677,15 @@ impl Drop for Stage {
     /// Cleans up after an interrupted session too, except for files that could not be restored.
     fn drop(&mut self) {
         self.rescue();
-        let _ = if self.stray { self.leave_stray() } else { self.clear() };
+        let _ = if self.has_stray_file { self.leave_stray() } else { self.clear() };
     }
+}
+
+/// Returns whether a stat is of the expected kind and, for a file, of the expected version.
+fn is_expected_version(stat: &sys::Stat, expected: &Entry) -> bool {
+    super::entry_of(stat).is_some_and(|now| {
+        now.kind == expected.kind && (now.kind != Kind::File || now.survived_as(expected))
+    })
 }
 
 /// Returns whether a file system has no symlinks, hard links or modes.

@@ -29,30 +29,43 @@ const PATHS_PER_THREAD: usize = 1000;
 /// full scan is needed.
 pub(super) fn differences(root: &Root, scan: &Scan) -> Option<DirtyPaths> {
     let directories = Mutex::new(directories(scan));
-    let work = || {
-        let mut worker = Worker { root, scan, open: Vec::new(), dirty: DirtyPaths::new() };
-        let next = || directories.lock().next();
-        while let Some(directory) = next() {
-            if worker.compare(&directory).is_none() {
-                worker.dirty.insert(directory.path?.clone(), Extent::Subtree);
-            }
-        }
-        Some(worker.dirty)
-    };
     let processors = thread::available_parallelism().map_or(1, NonZeroUsize::get);
     let threads = (scan.entries.len() / PATHS_PER_THREAD).min(processors).min(THREADS_MAX);
+
     thread::scope(|scope| {
-        let spawn = |_| thread::Builder::new().spawn_scoped(scope, work).ok();
-        let others: Vec<_> = (1..threads).filter_map(spawn).collect();
-        let mut dirty = work()?;
+        // This thread works too, so the result is complete even if no other one can be started.
+        let mut others = Vec::new();
+        for _ in 1..threads {
+            let spawned = thread::Builder::new()
+                .spawn_scoped(scope, || compare_directories(root, scan, &directories));
+            others.extend(spawned.ok());
+        }
+        let mut dirty = compare_directories(root, scan, &directories)?;
+
         for other in others {
             for (path, extent) in other.join().ok()?? {
-                let known = dirty.entry(path).or_insert(extent);
-                *known = extent.max(*known);
+                let widest = dirty.entry(path).or_insert(extent);
+                *widest = extent.max(*widest);
             }
         }
         Some(dirty)
     })
+}
+
+/// Compares directories from a shared queue until it is empty; `None` if the root must be rescanned.
+fn compare_directories<'a>(
+    root: &'a Root,
+    scan: &'a Scan,
+    queue: &Mutex<impl Iterator<Item = Directory<'a>>>,
+) -> Option<DirtyPaths> {
+    let mut worker = Worker { root, scan, open: Vec::new(), dirty: DirtyPaths::new() };
+    loop {
+        // The queue is locked only for this statement.
+        let Some(directory) = queue.lock().next() else { return Some(worker.dirty) };
+        if worker.compare(&directory).is_none() {
+            worker.dirty.insert(directory.path?.clone(), Extent::Subtree);
+        }
+    }
 }
 
 /// The scan's knowledge of one directory.
@@ -80,11 +93,14 @@ fn directories(scan: &Scan) -> impl Iterator<Item = Directory<'_>> {
     std::iter::from_fn(move || {
         loop {
             let innermost = open.last_mut()?;
-            let is_inside = |path: &TreePath| innermost.path.is_none_or(|it| path.is_below(it));
-            let Some((path, entry, left, _)) = rows.next_if(|(path, ..)| is_inside(path)) else {
+            let next = rows.next_if(|(path, ..)| {
+                innermost.path.is_none_or(|directory| path.is_below(directory))
+            });
+            let Some((path, entry, exclusion, _)) = next else {
                 return open.pop();
             };
-            let known = match (entry, left) {
+
+            let known = match (entry, exclusion) {
                 (Some(entry), None | Some(Exclusion::Ignored)) => Known::Entry(entry),
                 (None, Some(Exclusion::Ignored)) => Known::Ignored,
                 (None, None) => Known::Clutter,
@@ -113,30 +129,38 @@ impl<'a> Worker<'a> {
         let mut reader = Dir::new(self.open(*path).ok()?).ok()?;
         let stored: Vec<DirEntry> = reader.by_ref().collect::<Result<_, _>>().ok()?;
         let fd = reader.fd().ok()?;
+
         let respelled = self.respelled(*path, fd, &stored).ok()?;
-        let mut found: Vec<(&[u8], FileType)> = match &respelled {
+        let mut on_disk: Vec<(&[u8], FileType)> = match &respelled {
             Some(names) => names.iter().map(|name| (&name[..], FileType::Unknown)).collect(),
-            None => stored.iter().map(|it| (it.file_name().to_bytes(), it.file_type())).collect(),
+            None => stored
+                .iter()
+                .map(|entry| (entry.file_name().to_bytes(), entry.file_type()))
+                .collect(),
         };
-        found.retain(|(name, _)| !matches!(*name, b"." | b".."));
-        found.sort_unstable_by_key(|(name, _)| *name);
-        let has = |name: &[u8]| found.binary_search_by_key(&name, |(name, _)| name).is_ok();
-        if !self.has_same_rules(*path, fd, has) {
+        on_disk.retain(|(name, _)| !matches!(*name, b"." | b".."));
+        on_disk.sort_unstable_by_key(|(name, _)| *name);
+
+        if !self.has_same_rules(*path, fd, |name| {
+            on_disk.binary_search_by_key(&name, |(name, _)| name).is_ok()
+        }) {
             return None;
         }
+
+        // Both lists are sorted by name, so one pass finds the new, the missing and the changed names.
         let start = path.map_or(0, |path| path.as_bytes().len() + 1);
-        let mut found = found.into_iter().peekable();
+        let mut on_disk = on_disk.into_iter().peekable();
         for (known_path, known) in children {
             let name = &known_path.as_bytes()[start..];
-            while let Some((new, _)) = found.next_if(|(other, _)| *other < name) {
+            while let Some((new, _)) = on_disk.next_if(|(other, _)| *other < name) {
                 self.note_new(*path, new)?;
             }
-            let now = found.next_if(|(other, _)| *other == name);
+            let now = on_disk.next_if(|(other, _)| *other == name);
             if !now.is_some_and(|(_, kind)| self.is_same(fd, known_path, name, kind, *known)) {
                 self.dirty.insert((*known_path).clone(), Extent::Subtree);
             }
         }
-        found.try_for_each(|(new, _)| self.note_new(*path, new))
+        on_disk.try_for_each(|(new, _)| self.note_new(*path, new))
     }
 
     /// Opens a directory without following symlinks.
@@ -146,14 +170,17 @@ impl<'a> Worker<'a> {
         let shared = self.open.iter().zip(&names).take_while(|((open, _), name)| open == *name);
         let shared = shared.count();
         self.open.truncate(shared);
-        let open = |this: &Self, name| {
-            let parent = this.open.last().map_or(this.root.fd.as_fd(), |(_, fd)| fd.as_fd());
-            sys::openat(parent, name, DIRECTORY, Mode::empty())
-        };
+
         for name in &names[shared..] {
-            self.open.push((name, open(self, *name)?));
+            self.open.push((name, self.open_in_innermost(name)?));
         }
-        Ok(open(self, last)?)
+        self.open_in_innermost(last)
+    }
+
+    /// Opens a directory in the innermost open one, or in the root.
+    fn open_in_innermost(&self, name: &[u8]) -> io::Result<OwnedFd> {
+        let parent = self.open.last().map_or(self.root.fd.as_fd(), |(_, fd)| fd.as_fd());
+        Ok(sys::openat(parent, name, DIRECTORY, Mode::empty())?)
     }
 
     /// Returns a directory's names if they may sync in another spelling than the stored one.
@@ -163,9 +190,9 @@ impl<'a> Worker<'a> {
         fd: BorrowedFd<'_>,
         stored: &[DirEntry],
     ) -> io::Result<Option<Vec<Vec<u8>>>> {
-        let is_ascii = |entry: &DirEntry| entry.file_name().to_bytes().is_ascii();
         if !self.root.may_fold()
-            || self.root.features().keeps_spelling && stored.iter().all(is_ascii)
+            || self.root.features().keeps_spelling
+                && stored.iter().all(|entry| entry.file_name().to_bytes().is_ascii())
         {
             return Ok(None);
         }
@@ -196,15 +223,16 @@ impl<'a> Worker<'a> {
     ) -> bool {
         match known {
             Known::Entry(before) => {
-                stat_at(fd, name).ok().and_then(|it| it.entry).is_some_and(|now| {
+                stat_at(fd, name).ok().and_then(|result| result.entry).is_some_and(|now| {
                     // A mount or a replaced directory has another inode.
                     now.is_version(before) && now.stamp.inode == before.stamp.inode
                 })
             }
             Known::Ignored => {
                 let is_directory = match kind {
-                    FileType::Unknown => stat_at(fd, name)
-                        .is_ok_and(|it| it.entry.is_some_and(|it| it.kind == Kind::Directory)),
+                    FileType::Unknown => stat_at(fd, name).is_ok_and(|result| {
+                        result.entry.is_some_and(|entry| entry.kind == Kind::Directory)
+                    }),
                     kind => kind == FileType::Directory,
                 };
                 is_directory == self.scan.ignored_directories.contains_key(path)

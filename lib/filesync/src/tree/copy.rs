@@ -40,7 +40,7 @@ impl Root {
 impl Stage {
     /// Renames a staged entry over any file or symlink at the path, but not over a directory.
     pub fn replace(&mut self, path: &TreePath, staged: Staged) -> io::Result<()> {
-        let put = self.root.parent_for_new(path).and_then(|parent| {
+        let result = self.root.parent_for_new(path).and_then(|parent| {
             if self.root.may_fold() && !self.root.exists(path)? {
                 return self.place_new(&parent, path, &staged.0);
             }
@@ -48,20 +48,21 @@ impl Stage {
             self.root.note_change(&parent, path, Presence::Exists);
             Ok(())
         });
-        if put.is_err() {
+        if result.is_err() {
             self.discard_staged(staged);
         }
-        put
+        result
     }
 
     /// Creates a directory unless it exists. Returns whether it is new.
     pub fn make_directory(&mut self, path: &TreePath) -> io::Result<bool> {
         let parent = self.root.parent_for_new(path)?;
         if !self.create_directory(&parent, path)? {
-            let found = stat_at(parent.as_fd(), path.name())?;
-            let is_directory = found.entry.is_some_and(|entry| entry.kind == Kind::Directory);
+            let existing = stat_at(parent.as_fd(), path.name())?;
+            let is_directory = existing.entry.is_some_and(|entry| entry.kind == Kind::Directory);
             return if is_directory { Ok(false) } else { Err(Errno::NOTDIR.into()) };
         }
+
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let fd = sys::openat(&parent, path.name(), flags, Mode::empty())?;
         self.set_owner(&fd)?;

@@ -21,6 +21,7 @@ impl Root {
         if EXTENSIONS.iter().any(|known| extension == *known) {
             return true;
         }
+
         let mut sample = [0; SAMPLE];
         let read = open_file(self, path).ok();
         let read = read.and_then(|(file, _)| rustix::io::pread(&file, &mut sample[..], 0).ok());
@@ -33,8 +34,8 @@ impl Root {
     /// Returns the non-empty logs of a database.
     pub fn logs_of(&self, database: &TreePath) -> impl Iterator<Item = TreePath> {
         members(database).filter(is_log).filter(|log| {
-            let found = self.stat(log).ok().flatten();
-            found.is_some_and(|found| found.kind == Kind::File && found.stamp.size > 0)
+            let entry = self.stat(log).ok().flatten();
+            entry.is_some_and(|entry| entry.kind == Kind::File && entry.stamp.size > 0)
         })
     }
 
@@ -53,6 +54,7 @@ impl Root {
         if self.is_group_open(database) {
             return Ok(false);
         }
+
         for (path, expected) in expected {
             match (self.stat(path)?, expected) {
                 (None, None) => {}

@@ -24,17 +24,17 @@ impl Listing {
         root: &Root,
         known: &Dependencies,
     ) -> io::Result<Dependencies> {
-        let mut found = Vec::new();
+        let mut directories = Vec::new();
         for path in known.iter().cloned().chain(self.candidates(root)) {
-            if found.len() < DEPENDENCIES_MAX
-                && self.query_rules(root, &path, |it| it.is_in_towignore(&path, true))?
+            if directories.len() < DEPENDENCIES_MAX
+                && self.query_rules(root, &path, |rules| rules.is_in_towignore(&path, true))?
                     == Some(false)
                 && (known.contains(&path) || self.is_ignored_by_git(root, &path)?)
             {
-                found.push(path);
+                directories.push(path);
             }
         }
-        Ok(found.into_iter().collect())
+        Ok(directories.into_iter().collect())
     }
 
     /// Returns whether a path exists, git ignores all of it, and no `.towignore` decides about it.
@@ -49,22 +49,32 @@ impl Listing {
     /// Returns the paths that look like dependencies, and that are ignored or have ignored content.
     fn candidates(&self, root: &Root) -> Vec<TreePath> {
         let scan = self.scan();
-        let exists =
-            |path: Option<TreePath>| path.is_some_and(|it| root.exists(&it).is_ok_and(|it| it));
-        let has_marker =
-            |directory: &TreePath| MARKERS.iter().any(|name| exists(directory.join(name).ok()));
-        let ignored = scan.ignored_directories.keys().filter(|it| may_be_environment(it));
+        let ignored = scan.ignored_directories.keys().filter(|path| may_be_environment(path));
         let directories: BTreeSet<TreePath> =
             ignored.flat_map(|path| [Some(path.clone()), path.parent()]).flatten().collect();
-        // Yarn's archives are found inside `.yarn`, unless git ignores all of that directory.
-        let is_yarn = |path: &TreePath| path.name() == b".yarn" && scan.left.contains_key(path);
-        let directories =
-            directories.into_iter().filter(|it| is_named(it) || is_yarn(it) || has_marker(it));
+
+        let mut candidates = Vec::new();
+        for directory in directories {
+            // Yarn's archives are found inside `.yarn`, unless git ignores all of that directory.
+            let is_yarn = directory.name() == b".yarn" && scan.left.contains_key(&directory);
+            if is_named(&directory)
+                || is_yarn
+                || MARKERS.iter().any(|name| {
+                    directory.join(name).is_ok_and(|marker| root.exists(&marker).unwrap_or(false))
+                })
+            {
+                candidates.push(directory);
+            }
+        }
+
         // The folder may itself be a virtualenv.
-        let is_virtualenv = exists(TreePath::from_bytes(b"pyvenv.cfg").ok());
-        let is_part = |path: &TreePath| is_virtualenv && VIRTUALENV.contains(&path.as_bytes());
-        let others = scan.ignored().filter(|path| is_named_file(path) || is_part(path));
-        directories.chain(others.cloned()).collect()
+        let is_virtualenv = TreePath::from_bytes(b"pyvenv.cfg")
+            .is_ok_and(|marker| root.exists(&marker).unwrap_or(false));
+        let others = scan.ignored().filter(|path| {
+            is_named_file(path) || is_virtualenv && VIRTUALENV.contains(&path.as_bytes())
+        });
+        candidates.extend(others.cloned());
+        candidates
     }
 
     /// Returns whether git tracks nothing in a path, and ignores it or every name in it. The
@@ -74,10 +84,13 @@ impl Listing {
         let verdict = self.query_rules(root, path, |rules| {
             (rules.tracks_below(path), rules.git_ignores(path, is_directory))
         })?;
+
+        // Only a pattern for every name would match the name `\x01`.
         match (verdict, path.join(b"\x01")) {
             (Some((false, true)), _) => Ok(true),
             (Some((false, false)), Ok(any)) if is_directory => {
-                Ok(self.query_rules(root, &any, |it| it.git_ignores(&any, true))? == Some(true))
+                Ok(self.query_rules(root, &any, |rules| rules.git_ignores(&any, true))?
+                    == Some(true))
             }
             _ => Ok(false),
         }

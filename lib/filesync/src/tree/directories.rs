@@ -7,7 +7,7 @@ use rustix::fs::{self as sys, AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 use towline_system::Calls;
 
-/// Maximum depth of a recursive removal; each level holds a descriptor.
+/// Maximum depth of a recursive removal. Each level keeps a descriptor open.
 const DEPTH_MAX: usize = 512;
 
 /// The start of the name of a directory that is being built in a stage.
@@ -45,6 +45,7 @@ pub(super) fn remove_tree(
     if depth > DEPTH_MAX {
         return Err(io::Error::other("a directory is nested too deeply to be removed"));
     }
+
     let fd = calls.open_on_same_mount(parent, name).map_err(|error| match error {
         Errno::XDEV => io::Error::other("it contains a mount point"),
         error => error.into(),

@@ -2,8 +2,8 @@
 //!
 //! The rule: a file is deleted only if it is unchanged and a check that began after the move has
 //! found no writer. With the portable calls that check lists all open files, so a large change
-//! shares one among many files. A writer that is found so late cannot get its path back, and its
-//! file is kept in [`REPLACED`].
+//! shares one among many files. By the time such a check finds a writer, the path has its new file, so
+//! the writer's file is kept in [`REPLACED`] instead.
 
 use std::{fmt, io};
 
@@ -72,6 +72,8 @@ impl Stage {
         if !self.is_unchanged(name, expected)? {
             return Ok(false);
         }
+
+        // That check may have used a listing from before the move, so a new listing must confirm it.
         if self.root.calls == Calls::Portable && expected.kind == Kind::File {
             if self.displaced.individual_checks == INDIVIDUAL_CHECKS_MAX {
                 self.delete_later(name.to_vec(), path, expected);
@@ -83,6 +85,7 @@ impl Stage {
                 return Ok(false);
             }
         }
+
         sys::unlinkat(&self.fd, name, AtFlags::empty())?;
         Ok(true)
     }
@@ -118,18 +121,18 @@ impl Stage {
         for File { name, path, .. } in std::mem::take(&mut self.displaced.written) {
             match self.keep(name, &path) {
                 Some(kept) => rescued.push(Rescued { path, kept }),
-                None => self.stray = true,
+                None => self.has_stray_file = true,
             }
         }
         rescued
     }
 
     fn keep(&mut self, name: Vec<u8>, path: &TreePath) -> Option<TreePath> {
-        let kept = [REPLACED.as_bytes(), &self.name, path.as_bytes()].join(&b'/');
-        let kept = TreePath::from_bytes(&kept).ok()?;
-        let is_moved = matches!(self.try_aside(&kept, Staged(name)), Ok(None));
+        let destination = [REPLACED.as_bytes(), &self.name, path.as_bytes()].join(&b'/');
+        let destination = TreePath::from_bytes(&destination).ok()?;
+        let is_moved = matches!(self.try_aside(&destination, Staged(name)), Ok(None));
         // If this fails the file shows up in git, which is better than losing it.
-        let _ = self.hide(&std::iter::successors(kept.parent(), TreePath::parent).last()?);
-        is_moved.then_some(kept)
+        let _ = self.hide(&std::iter::successors(destination.parent(), TreePath::parent).last()?);
+        if is_moved { Some(destination) } else { None }
     }
 }

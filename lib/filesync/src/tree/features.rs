@@ -42,7 +42,10 @@ impl Features {
 
     /// Tries the features on a file in a stage; `None` while the folder is read-only.
     pub(super) fn probe(root: &Root) -> Option<Self> {
-        root.why_unwritable().is_none().then(|| Self::try_probe(root).unwrap_or_default())
+        if root.why_unwritable().is_some() {
+            return None;
+        }
+        Some(Self::try_probe(root).unwrap_or_default())
     }
 
     fn try_probe(root: &Root) -> io::Result<Self> {
@@ -51,6 +54,7 @@ impl Features {
         let file = sys::openat(&stage.fd, NAME, flags, Mode::RUSR | Mode::WUSR)?;
         stage.set_mode(&file, MODE)?;
         sys::futimens(&file, &times(TIME_NS))?;
+
         let stat = sys::fstat(&file)?;
         let stored_ns = modified_ns(&stat);
         Ok(Self {

@@ -15,12 +15,18 @@ const APPLE_DOUBLE_MAGIC: [u8; 4] = [0x00, 0x05, 0x16, 0x07];
 
 /// Removes a directory. Returns false, and changes nothing, if it contains any other file.
 pub(super) fn remove_directory(parent: &OwnedFd, name: &[u8]) -> io::Result<bool> {
-    let remove = || match sys::unlinkat(parent, name, AtFlags::REMOVEDIR) {
+    if remove_if_empty(parent, name)? {
+        return Ok(true);
+    }
+    Ok(remove_finder_files(parent, name).unwrap_or(false) && remove_if_empty(parent, name)?)
+}
+
+fn remove_if_empty(parent: &OwnedFd, name: &[u8]) -> io::Result<bool> {
+    match sys::unlinkat(parent, name, AtFlags::REMOVEDIR) {
         Ok(()) => Ok(true),
         Err(Errno::NOTEMPTY | Errno::EXIST) => Ok(false),
-        Err(error) => Err(io::Error::from(error)),
-    };
-    Ok(remove()? || remove_finder_files(parent, name).unwrap_or(false) && remove()?)
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Empties a directory if it contains only the Finder's files, and returns whether it did.
@@ -42,6 +48,7 @@ fn is_finder_file(directory: &OwnedFd, name: &[u8]) -> io::Result<bool> {
     if !is_file || !name.starts_with(APPLE_DOUBLE) {
         return Ok(is_file && name.eq_ignore_ascii_case(FINDER_SETTINGS));
     }
+
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let mut start = [0; 4];
     rustix::io::pread(sys::openat(directory, name, flags, Mode::empty())?, &mut start[..], 0)?;

@@ -36,7 +36,7 @@ impl Root {
             return self.sync();
         }
         match self.fsync_paths(paths.into_iter().collect()) {
-            // What cannot be opened cannot be flushed by itself.
+            // A file that cannot be opened cannot be flushed by itself, so flush the whole file system.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => self.sync(),
             other => other.and_then(|()| flush_drive(&self.fd)),
         }

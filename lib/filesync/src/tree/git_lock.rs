@@ -11,7 +11,7 @@ use rustix::io::Errno;
 
 use super::Root;
 use crate::classes::is_git_lock;
-use crate::entry::{Entry, Kind};
+use crate::entry::Kind;
 use crate::guard;
 use crate::path::TreePath;
 
@@ -23,7 +23,7 @@ pub(super) struct GitLock {
 }
 
 impl GitLock {
-    /// Locks a path in `parent` if git would. Fails with `AlreadyExists` while git holds the lock.
+    /// Locks a path in `parent` if git would. Fails with `AlreadyExists` while git has the lock.
     pub(super) fn take(parent: &OwnedFd, path: &TreePath) -> io::Result<Option<Self>> {
         if !guard::waits_for_git(path) {
             return Ok(None);
@@ -44,8 +44,11 @@ impl Root {
     /// Removes one of git's lock files if its change time is before `before_ns`. Returns whether it did.
     #[doc(hidden)] // internal
     pub fn remove_git_lock(&self, path: &TreePath, before_ns: i64) -> io::Result<bool> {
-        let is_stale = |lock: Entry| lock.kind == Kind::File && lock.stamp.ctime_ns < before_ns;
-        if !is_git_lock(path) || !self.stat(path)?.is_some_and(is_stale) {
+        if !is_git_lock(path)
+            || !self
+                .stat(path)?
+                .is_some_and(|lock| lock.kind == Kind::File && lock.stamp.ctime_ns < before_ns)
+        {
             return Ok(false);
         }
         sys::unlinkat(self.parent(path)?, path.name(), AtFlags::empty())?;

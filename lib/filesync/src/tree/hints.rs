@@ -41,14 +41,16 @@ pub struct HintSource(Arc<Start>);
 impl HintSource {
     /// Returns the system's watcher; `None` if the selected calls have an exact one.
     pub fn selected() -> Option<Self> {
-        (Calls::selected() == Calls::Portable).then(Self::portable)
+        if Calls::selected() == Calls::Portable { Some(Self::portable()) } else { None }
     }
 
     /// Returns the watcher of the portable calls.
     pub fn portable() -> Self {
-        Self(Arc::new(|root, top, sink| match is_local(root.fd.as_fd())? {
-            true => Ok(Box::new(TreeWatcher::start(top, sink)?)),
-            false => Err(io::ErrorKind::Unsupported.into()),
+        Self(Arc::new(|root, top, sink| {
+            if !is_local(root.fd.as_fd())? {
+                return Err(io::ErrorKind::Unsupported.into());
+            }
+            Ok(Box::new(TreeWatcher::start(top, sink)?))
         }))
     }
 
@@ -108,6 +110,7 @@ impl Hints {
         if let Some(running) = self.running.take().filter(|(_, known)| *known == place) {
             return Ok(running);
         }
+
         let queue = self.queue.clone().map_or_else(Queue::new, Ok)?;
         self.queue = Some(queue.clone());
         let top = place.0.clone();
@@ -135,16 +138,22 @@ impl Hints {
 
     /// Takes the pending hints as paths to rescan; `None` if anything may have changed.
     pub(super) fn take_dirty(&self, scan: &Scan) -> Option<DirtyPaths> {
-        let paths = self.queue.as_ref()?.take().filter(|_| self.is_running())?;
-        let is_listed = |directory: &TreePath| {
-            scan.entries.get(directory).is_some_and(|entry| entry.kind == Kind::Directory)
-        };
+        let paths = self.queue.as_ref()?.take()?;
+        if !self.is_running() {
+            return None;
+        }
+
         let mut dirty = DirtyPaths::new();
         for path in paths {
-            // The hint about a new directory may come later, or one may have another spelling.
-            match ancestors(&path).filter(|directory| !is_listed(directory)).last() {
-                Some(directory) => drop(dirty.insert(directory, Extent::Subtree)),
-                None => drop(dirty.entry(path).or_insert(Extent::Entry)),
+            // A path may lie in a directory that is not listed: the hint about a new directory may come
+            // later, or a hint may have another spelling. Rescan the outermost such directory then.
+            let unlisted = ancestors(&path).filter(|directory| {
+                scan.entries.get(directory).is_none_or(|entry| entry.kind != Kind::Directory)
+            });
+            if let Some(directory) = unlisted.last() {
+                dirty.insert(directory, Extent::Subtree);
+            } else {
+                dirty.entry(path).or_insert(Extent::Entry);
             }
         }
         Some(dirty)
@@ -163,15 +172,19 @@ impl Queue {
             Hint::Path(path) => inside(top, path),
             Hint::Everything => None,
         };
+
         let mut pending = self.pending.lock();
         let was_empty = pending.paths.is_empty() && !pending.everything;
         match inside.map(|inside| TreePath::from_bytes(inside.as_os_str().as_bytes())) {
             // The root itself has no entry, and neither has a path above the limits.
             Some(Err(_)) => return,
             Some(Ok(path)) if pending.ignores(&path) => return,
-            Some(Ok(path)) if pending.paths.len() < HINTS_MAX => drop(pending.paths.insert(path)),
+            Some(Ok(path)) if pending.paths.len() < HINTS_MAX => {
+                pending.paths.insert(path);
+            }
             _ => pending.everything = true,
         }
+
         if was_empty {
             // The socket is empty and has a reader, so this neither blocks nor fails.
             let _ = (&self.writer).write(&[0]);
@@ -182,7 +195,7 @@ impl Queue {
         let mut pending = self.pending.lock();
         let _ = (&self.reader).read(&mut [0]);
         let paths = std::mem::take(&mut pending.paths);
-        (!std::mem::take(&mut pending.everything)).then_some(paths)
+        if std::mem::take(&mut pending.everything) { None } else { Some(paths) }
     }
 }
 
@@ -201,13 +214,17 @@ fn ancestors(path: &TreePath) -> impl Iterator<Item = TreePath> {
 /// Returns an absolute path relative to `top`, which it may spell differently; `None` if it is
 /// elsewhere.
 fn inside<'a>(top: &Path, path: &'a Path) -> Option<&'a Path> {
-    path.strip_prefix(top).ok().or_else(|| {
-        let mut names = without_aliases(path).iter();
-        let is_next = |name: &std::ffi::OsStr| {
-            names.next().is_some_and(|other| fold(other.as_bytes()) == fold(name.as_bytes()))
-        };
-        without_aliases(top).iter().all(is_next).then_some(names.as_path())
-    })
+    if let Ok(relative) = path.strip_prefix(top) {
+        return Some(relative);
+    }
+
+    let mut names = without_aliases(path).iter();
+    for top_name in without_aliases(top) {
+        if fold(names.next()?.as_bytes()) != fold(top_name.as_bytes()) {
+            return None;
+        }
+    }
+    Some(names.as_path())
 }
 
 /// Returns an absolute path relative to `/`, or to an alias of it.

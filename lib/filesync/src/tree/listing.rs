@@ -185,16 +185,17 @@ impl Listing {
 
     /// Explains why a path is not listed; `None` if it is listed or does not exist.
     pub fn exclusion_reason(&mut self, root: &Root, path: &TreePath) -> io::Result<Option<String>> {
-        let mut way: Vec<TreePath> = vec![path.clone()];
-        while let Some(parent) = way.last().and_then(TreePath::parent) {
-            way.push(parent);
-        }
-        let Some(topmost) = way.iter().rev().find(|path| self.scan.left.contains_key(*path)) else {
-            let is_ours = is_never_synced(path) && root.exists(path)?;
-            return Ok(is_ours.then(|| {
-                "it is a lock, a temporary file, or one of Towline's own files".to_owned()
-            }));
+        let lineage = with_ancestors(Some(path.clone()));
+        let Some(topmost) = lineage.iter().rev().find(|path| self.scan.left.contains_key(*path))
+        else {
+            if is_never_synced(path) && root.exists(path)? {
+                return Ok(Some(
+                    "it is a lock, a temporary file, or one of Towline's own files".to_owned(),
+                ));
+            }
+            return Ok(None);
         };
+
         let above = if topmost == path { String::new() } else { format!("{topmost}: ") };
         let why = match &self.scan.left[topmost] {
             Exclusion::Secret => "it looks like a secret".to_owned(),
@@ -216,14 +217,16 @@ impl Listing {
     /// Returns whether a `.towignore` explicitly includes a path.
     pub fn lets_through(&mut self, root: &Root, path: &TreePath) -> io::Result<bool> {
         let is_directory = root.stat(path)?.is_some_and(|entry| entry.kind == Kind::Directory);
-        let lets = self.query_rules(root, path, |rules| rules.lets_through(path, is_directory))?;
-        Ok(lets.unwrap_or(false))
+        let is_included =
+            self.query_rules(root, path, |rules| rules.lets_through(path, is_directory))?;
+        Ok(is_included.unwrap_or(false))
     }
 
     /// Returns whether a path would be excluded if git did not track it. A missing path counts as a
     /// file.
     pub fn is_excluded_if_untracked(&mut self, root: &Root, path: &TreePath) -> io::Result<bool> {
-        let is_directory = self.scan.entries.get(path).is_some_and(|it| it.kind == Kind::Directory);
+        let is_directory =
+            self.scan.entries.get(path).is_some_and(|entry| entry.kind == Kind::Directory);
         let class =
             self.query_rules(root, path, |rules| rules.class_untracked(path, is_directory))?;
         Ok(class != Some(Class::Sync))
@@ -239,17 +242,19 @@ impl Listing {
         let Some(state) = &mut self.state else { return Ok(None) };
         let rules = &mut state.rules;
         let mut walk = Walk { root, rules, keep: &|_| false, scan: &mut self.scan, watch: None };
-        let mut way: Vec<TreePath> = path.parent().into_iter().collect();
-        while let Some(parent) = way.last().and_then(TreePath::parent) {
-            way.push(parent);
-        }
+        let directories = with_ancestors(path.parent());
+
+        // Load the rule files from the root down to the path's directory.
         walk.enter(None, false, |_| true)?;
-        for directory in way.iter().rev() {
+        for directory in directories.iter().rev() {
             let ignored = walk.rules.class_untracked(directory, true) == Class::Ignored;
             walk.enter(Some(directory), ignored, |_| true)?;
         }
+
         let answer = ask(walk.rules);
-        (0..=way.len()).for_each(|_| walk.rules.leave());
+        for _ in 0..=directories.len() {
+            walk.rules.leave();
+        }
         Ok(Some(answer))
     }
 
@@ -257,7 +262,8 @@ impl Listing {
     /// it was listed.
     pub fn learn(&mut self, root: &Root, path: &TreePath, content: Option<ContentId>) {
         if let Some(entry) = self.scan.entries.get_mut(path) {
-            entry.learn(content.filter(|_| root.is_unchanged(path, entry)));
+            let is_valid = content.is_some() && root.is_unchanged(path, entry);
+            entry.learn(if is_valid { content } else { None });
         }
     }
 
@@ -269,6 +275,7 @@ impl Listing {
         options: ScanOptions<'_>,
         keep: &dyn Fn(&TreePath) -> bool,
     ) -> io::Result<BTreeSet<TreePath>> {
+        // An adopted tree has its entries already, and needs only its rules.
         if let Some(watch) = self.adopted.take() {
             let git_files = self.git_files(root);
             let mut rules = self.load_rules(root, options)?;
@@ -280,6 +287,8 @@ impl Listing {
             rules.leave();
             self.set_state(root, options, rules, git_files, Some(watch))?;
         }
+
+        // An incremental scan is possible only if everything that classifies paths is as it was.
         let mut before = self.state.take();
         self.is_from_hints = false;
         if let Some(state) = &mut before
@@ -297,8 +306,10 @@ impl Listing {
             self.state = before;
         } else {
             // Reuse the inotify instance, because a caller may be polling its descriptor.
-            let watch = before.and_then(|state| state.watch).and_then(Watch::cleared);
-            let watch = watch.or_else(|| self.hints.is_none().then(|| Watch::new(root))?);
+            let mut watch = before.and_then(|state| state.watch).and_then(Watch::cleared);
+            if watch.is_none() && self.hints.is_none() {
+                watch = Watch::new(root);
+            }
             if let Some(hints) = &mut self.hints {
                 hints.follow(root);
                 hints.take_dirty(&self.scan);
@@ -306,7 +317,10 @@ impl Listing {
             self.is_from_hints = false;
             self.full_scan(root, options, keep, watch)?;
         }
-        self.hints.iter().for_each(|hints| hints.ignore_as(&self.scan));
+
+        if let Some(hints) = &self.hints {
+            hints.ignore_as(&self.scan);
+        }
         self.is_invalidated = false;
         self.must_scan = false;
         Ok(std::mem::take(&mut self.changed))
@@ -316,7 +330,11 @@ impl Listing {
     fn take_dirty(&mut self, root: &Root, state: &mut ScanState) -> Option<DirtyPaths> {
         let dirty = match &mut state.watch {
             Some(watch) if !watch.watcher_degraded() => {
-                let reported = watch.take_dirty().filter(|_| !self.must_scan)?;
+                // The events are consumed even if they are not used.
+                let reported = watch.take_dirty()?;
+                if self.must_scan {
+                    return None;
+                }
                 in_all_spellings(root, &self.scan, reported)
             }
             _ => self.take_unwatched(root, state)?,
@@ -326,33 +344,49 @@ impl Listing {
 
     /// Like [`Self::take_dirty`], for a tree without an exact watcher.
     fn take_unwatched(&mut self, root: &Root, state: &mut ScanState) -> Option<DirtyPaths> {
-        let may_be_watched =
-            || self.hints.is_none() && (state.watch.is_some() || Watch::new(root).is_some());
-        if !state.secrets_stay || self.is_invalidated && may_be_watched() {
+        // Only the client compares its listing with the disk.
+        if !state.secrets_stay {
             return None;
         }
+        // After an invalidation, a full scan gives an exact watcher another chance.
+        if self.is_invalidated
+            && self.hints.is_none()
+            && (state.watch.is_some() || Watch::new(root).is_some())
+        {
+            return None;
+        }
+
+        // Consume the pending events and hints before looking at the disk.
         if let Some(watch) = &mut state.watch {
             watch.take_dirty();
         }
-        if let Some(hints) = self.hints.as_mut().filter(|_| self.is_invalidated) {
+        if self.is_invalidated
+            && let Some(hints) = &mut self.hints
+        {
             hints.follow(root);
         }
         let hinted = self.hints.as_ref().and_then(|hints| hints.take_dirty(&self.scan));
         root.forget_directories();
-        let mut git_files = DirtyPaths::new();
+
+        // A change to an index or an exclude file can affect any path, so hints do not suffice then.
+        let mut dirty = DirtyPaths::new();
         for (path, before) in &mut state.git_files {
             let now = root.stat(path).ok().flatten();
             if differ(before.as_ref(), now.as_ref()) {
-                git_files.insert(path.clone(), Extent::Entry);
+                dirty.insert(path.clone(), Extent::Entry);
             }
             *before = now;
         }
-        if let Some(hinted) = hinted.filter(|_| !self.must_scan && git_files.is_empty()) {
+
+        if !self.must_scan
+            && dirty.is_empty()
+            && let Some(hinted) = hinted
+        {
             self.is_from_hints = true;
             return Some(in_all_spellings(root, &self.scan, hinted));
         }
-        git_files.extend(differences(root, &self.scan)?);
-        Some(git_files)
+        dirty.extend(differences(root, &self.scan)?);
+        Some(dirty)
     }
 
     /// Stats the indexes and exclude files of the working trees.
@@ -366,8 +400,10 @@ impl Listing {
 
     /// Adds files that were modified through an unwatched hard link.
     fn add_changed_hard_links<'a>(&self, root: &Root, dirty: &'a mut DirtyPaths) -> &'a DirtyPaths {
-        for path in self.scan.linked.keys().filter(|_| self.is_invalidated && self.hints.is_none())
-        {
+        if !self.is_invalidated || self.hints.is_some() {
+            return dirty;
+        }
+        for path in self.scan.linked.keys() {
             let now = root.stat(path).ok().flatten();
             if differ(self.scan.entries.get(path), now.as_ref()) {
                 dirty.entry(path.clone()).or_insert(Extent::Entry);
@@ -389,6 +425,7 @@ impl Listing {
         let mut rules = self.load_rules(root, options)?;
         let watched = watch.as_mut();
         Walk { root, rules: &mut rules, keep, scan: &mut scan, watch: watched }.walk_all()?;
+
         // Rebuild the map: incremental insertion leaves B-tree nodes half empty.
         scan.entries = scan.entries.into_iter().collect();
         let before = std::mem::replace(&mut self.scan, scan).entries;
@@ -435,26 +472,31 @@ impl Listing {
         keep: &dyn Fn(&TreePath) -> bool,
         dirty: &DirtyPaths,
     ) -> io::Result<bool> {
-        let indexed = dirty.keys().any(goes_up_only)
+        let has_index_changed = dirty.keys().any(goes_up_only)
             || state.rules.index_files().any(|file| touches(dirty, file));
-        let newly = if indexed { track(root, &mut state.rules) } else { Vec::new() };
+        let tracking_changes =
+            if has_index_changed { track(root, &mut state.rules) } else { Vec::new() };
+
         let ScanState { rules, watch, racy, .. } = state;
         let walk = Walk { root, rules, keep, scan: &mut self.scan, watch: watch.as_mut() };
         let changed = &mut self.changed;
-        let mut again = Rescan { walk, at: None, changed };
-        let mut done: Option<&TreePath> = None;
+        let mut rescanner = Rescan { walk, at: None, changed };
+        let mut rescanned_subtree: Option<&TreePath> = None;
         for (path, extent) in dirty {
-            if done.is_some_and(|above| path.is_below(above)) {
+            if rescanned_subtree.is_some_and(|above| path.is_below(above)) {
                 continue;
             }
-            if again.rescan(path, *extent)? == Extent::Subtree {
-                done = Some(path);
+            if rescanner.rescan(path, *extent)? == Extent::Subtree {
+                rescanned_subtree = Some(path);
             }
         }
-        for path in again.other_hard_links() {
-            again.rescan(&path, Extent::Entry)?;
+
+        for path in rescanner.other_hard_links() {
+            rescanner.rescan(&path, Extent::Entry)?;
         }
-        again.leave();
+        rescanner.leave();
+
+        // Whether a directory has only ignored paths depends on its children.
         for directory in dirty.keys().filter_map(TreePath::parent).collect::<BTreeSet<_>>() {
             let has_only_excluded = self.scan.has_only_excluded(&directory);
             if let Some(entry) = self.scan.entries.get_mut(&directory)
@@ -464,13 +506,17 @@ impl Listing {
                 changed.insert(directory);
             }
         }
-        let is_racy = |path: &&TreePath| self.scan.entries.get(*path).is_some_and(|e| e.racy);
-        *racy = changed.iter().filter(is_racy).cloned().collect();
+        *racy = changed
+            .iter()
+            .filter(|path| self.scan.entries.get(*path).is_some_and(|entry| entry.racy))
+            .cloned()
+            .collect();
+
         // An index change can include or exclude a path that the rules ignore.
-        let matters = |(path, is_tracked): &(TreePath, bool)| {
+        let needs_full_scan = tracking_changes.iter().any(|(path, is_tracked)| {
             *is_tracked != self.scan.entries.contains_key(path) && !self.scan.ways.hides(path)
-        };
-        Ok(!newly.iter().any(matters))
+        });
+        Ok(!needs_full_scan)
     }
 }
 
@@ -491,13 +537,14 @@ impl ScanState {
         {
             return None;
         }
-        let mut rules = Vec::new();
+
+        let mut rule_scopes = Vec::new();
         for path in dirty.keys() {
             if RULE_FILES.contains(&path.name()) {
-                rules.push(path.parent()?);
+                rule_scopes.push(path.parent()?);
             }
         }
-        dirty.extend(rules.into_iter().map(|directory| (directory, Extent::Subtree)));
+        dirty.extend(rule_scopes.into_iter().map(|directory| (directory, Extent::Subtree)));
         Some(dirty)
     }
 }
@@ -534,25 +581,33 @@ impl Rescan<'_> {
         if self.at.as_ref().is_none_or(|(at, ..)| *at != parent) {
             self.enter(parent.as_ref())?;
         }
+
         let root = self.walk.root;
         let is_spelled_so = !root.may_fold() || root.exists(path).unwrap_or(true);
-        let directory = self.at.as_ref().map(|(_, directory, _)| directory.as_fd());
-        let directory = directory.filter(|_| is_spelled_so);
+        let directory = if is_spelled_so {
+            self.at.as_ref().map(|(_, directory, _)| directory.as_fd())
+        } else {
+            None
+        };
+
         if extent == Extent::Entry
             && let Some(directory) = directory
             && let Some(before) = self.walk.scan.entries.get(path)
             && before.kind == Kind::Directory
-            && let Ok(found) = stat_at(directory, path.name())
-            && let Some(now) = found.entry
+            && let Ok(current) = stat_at(directory, path.name())
+            && let Some(now) = current.entry
             && (now.kind, now.mode, now.stamp.inode)
                 == (Kind::Directory, before.mode, before.stamp.inode)
             && !self.walk.scan.is_unfit(path)
-            && self.walk.lost_metadata(path, &found.stat).as_ref()
+            && self.walk.lost_metadata(path, &current.stat).as_ref()
                 == self.walk.scan.lost_metadata.get(path)
         {
             // The directory's content has its own watch.
             return Ok(Extent::Entry);
         }
+
+        // Forget everything about the subtree, scan it again, and compare the result with the old
+        // entries.
         if let Some(watch) = &mut self.walk.watch {
             watch.forget(path);
         }
@@ -562,8 +617,9 @@ impl Rescan<'_> {
         take_all(&mut self.walk.scan.ignored_directories, path);
         take_all(&mut self.walk.scan.clutter, path);
         let mut before = take_all(&mut self.walk.scan.entries, path);
+
         // A scan that fails has changed the listing too, so its error is returned last.
-        let scanned = directory
+        let result = directory
             .map(|directory| self.walk.name(parent.as_ref(), directory, path.name()))
             .transpose();
         for (path, now) in subtree(&self.walk.scan.entries, path) {
@@ -573,7 +629,7 @@ impl Rescan<'_> {
             }
         }
         self.changed.extend(before.into_keys());
-        scanned.map(|_| Extent::Subtree)
+        result.map(|_| Extent::Subtree)
     }
 
     /// Loads the rules of a directory and its ancestors. Loads nothing if one of them is no longer
@@ -583,24 +639,25 @@ impl Rescan<'_> {
         let mut fd = sys::openat(&self.walk.root.fd, c".", DIRECTORY, Mode::empty())?;
         self.walk.enter(None, false, |_| true)?;
         let mut levels = 1;
-        let mut way: Vec<TreePath> = to.cloned().into_iter().collect();
-        while let Some(parent) = way.last().and_then(TreePath::parent) {
-            way.push(parent);
-        }
-        for directory in way.iter().rev() {
+
+        for directory in with_ancestors(to.cloned()).iter().rev() {
             let class = self.walk.rules.class(directory, true);
             let ignored = class == Class::Ignored;
-            let stays =
+            let is_excluded =
                 class == Class::Never || ignored && !self.walk.rules.tracks_below(directory);
             let next = sys::openat(&fd, directory.name(), DIRECTORY, Mode::empty());
             if matches!(next, Err(Errno::ACCESS)) {
                 self.walk.unfit(directory.clone(), UNREADABLE);
             }
-            let Some(next) = next.ok().filter(|_| !stays) else {
-                (0..levels).for_each(|_| self.walk.rules.leave());
-                return Ok(());
-            };
-            fd = next;
+            match next {
+                Ok(next) if !is_excluded => fd = next,
+                _ => {
+                    for _ in 0..levels {
+                        self.walk.rules.leave();
+                    }
+                    return Ok(());
+                }
+            }
             self.walk.enter(Some(directory), ignored, |_| true)?;
             levels += 1;
         }
@@ -610,9 +667,16 @@ impl Rescan<'_> {
 
     fn leave(&mut self) {
         if let Some((_, _, levels)) = self.at.take() {
-            (0..levels).for_each(|_| self.walk.rules.leave());
+            for _ in 0..levels {
+                self.walk.rules.leave();
+            }
         }
     }
+}
+
+/// Returns a path and its ancestors, innermost first; none for the root.
+fn with_ancestors(path: Option<TreePath>) -> Vec<TreePath> {
+    std::iter::successors(path, TreePath::parent).collect()
 }
 
 /// Adds the paths that the dirty ones may stand for. An event has the spelling that a program used,
@@ -621,14 +685,16 @@ fn in_all_spellings(root: &Root, scan: &Scan, mut dirty: DirtyPaths) -> DirtyPat
     if !root.may_fold() {
         return dirty;
     }
-    // Only now, so that no directory is older than the events.
+
+    // The cached directories are dropped after the events were taken, so that none predates them.
     root.forget_directories();
     let mut directories: BTreeMap<Option<TreePath>, BTreeMap<String, Extent>> = BTreeMap::new();
     for (path, extent) in &dirty {
         let names = directories.entry(path.parent()).or_default();
-        let known = names.entry(fold(path.name())).or_insert(*extent);
-        *known = (*extent).max(*known);
+        let widest = names.entry(fold(path.name())).or_insert(*extent);
+        *widest = (*extent).max(*widest);
     }
+
     for (directory, names) in directories {
         let directory = directory.as_ref();
         let before = children(&scan.entries, directory)
@@ -636,8 +702,8 @@ fn in_all_spellings(root: &Root, scan: &Scan, mut dirty: DirtyPaths) -> DirtyPat
             .chain(children(&scan.clutter, directory));
         for path in before.chain(root.children(directory)) {
             if let Some(extent) = names.get(&fold(path.name())) {
-                let known = dirty.entry(path).or_insert(*extent);
-                *known = (*extent).max(*known);
+                let widest = dirty.entry(path).or_insert(*extent);
+                *widest = (*extent).max(*widest);
             }
         }
     }

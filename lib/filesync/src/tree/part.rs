@@ -71,9 +71,10 @@ impl Part {
     /// Like [`Self::block`], for a receiver that ignores the final hash. Only a file that can be
     /// resumed is hashed.
     pub fn block_unverified(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        match self.file.size < RESUMABLE_BYTES_MIN {
-            true => self.file.block(offset, bytes),
-            false => self.block(offset, bytes),
+        if self.file.size < RESUMABLE_BYTES_MIN {
+            self.file.block(offset, bytes)
+        } else {
+            self.block(offset, bytes)
         }
     }
 
@@ -94,7 +95,7 @@ impl Parts {
         if part.file.size < RESUMABLE_BYTES_MIN || part.bytes() == 0 {
             return;
         }
-        self.0.retain(|kept| kept.path != path);
+        self.0.retain(|retained| retained.path != path);
         if self.0.len() == PARTS_MAX {
             self.0.remove(0);
         }
@@ -110,24 +111,25 @@ impl Parts {
         from: u64,
         stage: &mut Stage,
     ) -> io::Result<Option<Part>> {
-        let Some(at) = self.0.iter().position(|kept| kept.path == *path) else { return Ok(None) };
-        let kept = self.0.remove(at);
-        if kept.stamp != stamp || kept.part.bytes() != from {
+        let Some(at) = self.0.iter().position(|retained| retained.path == *path) else {
+            return Ok(None);
+        };
+        let retained = self.0.remove(at);
+        if retained.stamp != stamp || retained.part.bytes() != from {
             return Ok(None);
         }
-        stage.adopt(kept.part, &kept.stage).map(Some)
+        stage.adopt(retained.part, &retained.stage).map(Some)
     }
 
     /// Encodes the partial files for the peer.
     pub fn to_wire(&self) -> Vec<v1::FilesPart> {
-        let to_wire = |Retained { path, stamp, part, .. }: &Retained| {
-            let stamp = *stamp;
+        let parts = self.0.iter().map(|Retained { path, stamp, part, .. }| {
             let bytes = part.bytes();
             let content = Some(part.hasher.clone().finish(bytes));
-            let file = Entry { stamp, ..Entry::new(Kind::File, 0) }.with_content(content);
+            let file = Entry { stamp: *stamp, ..Entry::new(Kind::File, 0) }.with_content(content);
             v1::FilesPart { file: Some(file.to_wire(path)), bytes }
-        };
-        self.0.iter().map(to_wire).collect()
+        });
+        parts.collect()
     }
 }
 

@@ -18,7 +18,7 @@ use super::{Basis, Root, Stage, StagedFile};
 use crate::content::BLOCK;
 use crate::path::TreePath;
 
-/// The directory that holds the stages of a destination.
+/// The directory that contains the stages of a destination.
 const STAGES: &[u8] = b".tow-stage";
 
 /// The age at which a partial file is removed by any copy to its destination.

@@ -89,31 +89,37 @@ impl FileReader {
 
     /// Fills a buffer from an offset.
     pub fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        fill(&self.fd, offset, buffer)?.then_some(()).ok_or(io::ErrorKind::UnexpectedEof.into())
+        if fill(&self.fd, offset, buffer)? {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::UnexpectedEof.into())
+        }
     }
 
     /// Skips the prefix that the peer has, if it matches this file. `passing` receives the offset
     /// as progress.
     pub fn pass_over(
         &mut self,
-        has: &ReceivedPrefix,
+        prefix: &ReceivedPrefix,
         mut passing: impl FnMut(u64),
     ) -> io::Result<()> {
         let size = self.entry.stamp.size;
-        let is_whole_blocks = has.bytes < size && has.bytes.is_multiple_of(BLOCK as u64);
-        let may_be = has.stamp == self.entry.stamp && (is_whole_blocks || has.bytes == size);
+        let is_whole_blocks = prefix.bytes < size && prefix.bytes.is_multiple_of(BLOCK as u64);
+        let may_match =
+            prefix.stamp == self.entry.stamp && (is_whole_blocks || prefix.bytes == size);
         // Single-block files are always sent whole.
-        if !may_be || size <= BLOCK as u64 {
+        if !may_match || size <= BLOCK as u64 {
             return Ok(());
         }
+
         let mut hasher = ContentHasher::default();
-        each_block(self.calls, &self.fd, size, 0..has.bytes, |start, block| {
+        each_block(self.calls, &self.fd, size, 0..prefix.bytes, |start, block| {
             hasher.block(start, block);
             passing(start);
             Ok(())
         })?;
-        if hasher.clone().finish(has.bytes) == has.content {
-            self.from = has.bytes;
+        if hasher.clone().finish(prefix.bytes) == prefix.content {
+            self.from = prefix.bytes;
             self.hasher = hasher;
         }
         Ok(())
@@ -187,6 +193,7 @@ pub fn read_small(root: &Root, path: &TreePath, max: usize) -> io::Result<Option
         Some(entry) if entry.kind == Kind::File && entry.stamp.size <= max as u64 => {}
         _ => return Ok(None),
     }
+
     let mut bytes = Vec::new();
     let read = read_blocks(root, path, |_, offset, block| {
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
@@ -197,6 +204,7 @@ pub fn read_small(root: &Root, path: &TreePath, max: usize) -> io::Result<Option
         bytes.extend_from_slice(block);
         Ok(())
     })?;
+
     bytes.resize(usize::try_from(read.entry.stamp.size).map_or(max, |size| size.min(max)), 0);
     Ok(Some(bytes))
 }
@@ -204,21 +212,28 @@ pub fn read_small(root: &Root, path: &TreePath, max: usize) -> io::Result<Option
 /// Hashes a file; `None` if it changed during the read.
 pub fn content_of(root: &Root, path: &TreePath) -> io::Result<Option<ContentId>> {
     let read = read_blocks(root, path, |_, _, _| Ok(()))?;
-    Ok(read.entry.content().filter(|_| !read.changed))
+    Ok(if read.changed { None } else { read.entry.content() })
 }
 
 pub(super) fn open_file(root: &Root, path: &TreePath) -> io::Result<(OwnedFd, Entry)> {
     let flags =
         OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC | OFlags::NOCTTY;
     let parent = root.parent(path)?;
+
     // Only regular files are opened: opening a device or a pipe would have effects.
-    let looked = super::stat_at(parent.as_fd(), path.name())?;
-    let is_file = |entry: &Entry| entry.kind == Kind::File;
-    let not_a_file = || io::Error::new(io::ErrorKind::NotFound, "not a regular file");
-    looked.entry.filter(is_file).ok_or_else(not_a_file)?;
+    require_file(super::stat_at(parent.as_fd(), path.name())?.entry)?;
     let fd = sys::openat(&parent, path.name(), flags, Mode::empty())?;
-    let entry = entry_of(&sys::fstat(&fd)?).filter(is_file).ok_or_else(not_a_file)?;
+
+    // The name may have been replaced since the first check.
+    let entry = require_file(entry_of(&sys::fstat(&fd)?))?;
     Ok((fd, entry))
+}
+
+fn require_file(entry: Option<Entry>) -> io::Result<Entry> {
+    match entry {
+        Some(entry) if entry.kind == Kind::File => Ok(entry),
+        _ => Err(io::Error::new(io::ErrorKind::NotFound, "not a regular file")),
+    }
 }
 
 /// Reads the blocks of a range, without holes, until the file ends.

@@ -1,7 +1,7 @@
 //! Reads the files that decide what is synced: ignore files and git's indexes.
 //!
-//! On the laptop an unusable ignore file is an error, so nothing is uploaded without its rules. The guest skips
-//! such a file instead: it must keep syncing to receive the corrected one.
+//! On the laptop an unusable ignore file is an error, so nothing is uploaded without its rules. The
+//! guest skips such a file instead: it must keep syncing to receive the corrected one.
 
 use std::io;
 
@@ -35,17 +35,18 @@ pub(super) fn rules(
     for described in layout.map_or(&plain[..], |layout| &layout.worktrees[..]) {
         let mut worktree = Worktree::new(described);
         if let Some(path) = worktree.exclude.clone() {
-            let added = read_ignore_file(root, &path).and_then(|text| {
+            let result = read_ignore_file(root, &path).and_then(|text| {
                 let file = GitIgnoreFile { name: path.to_string(), text, prefix: Vec::new() };
                 worktree.add(&file)
             });
-            fail_closed(&rules, added)?;
+            fail_closed(&rules, result)?;
         }
         for file in &described.ignore_files {
             fail_closed(&rules, worktree.add(file))?;
         }
         rules.add(TreePath::from_bytes(&described.top).ok(), worktree);
     }
+
     if let Some(layout) = layout {
         rules.set_directions(layout);
     }
@@ -89,6 +90,7 @@ pub(super) fn read_ignore_file(root: &Root, path: &TreePath) -> Result<Vec<u8>, 
             .map(Some),
         Err(error) => Err(error),
     };
+
     match read {
         Err(error) if !is_absence(&error) => Err(Problem::Unreadable(error).in_file(path)),
         read => Ok(read.ok().flatten().unwrap_or_default()),
@@ -98,6 +100,9 @@ pub(super) fn read_ignore_file(root: &Root, path: &TreePath) -> Result<Vec<u8>, 
 /// Reads a git index, with its shared part if it is split; `None` if it is missing or malformed.
 pub fn read_index(root: &Root, path: &TreePath) -> Option<Index> {
     let max = usize::try_from(INDEX_BYTES_MAX).ok()?;
-    let read = |path: &TreePath| read_small(root, path, max).ok().flatten();
-    Index::parse(&read(path)?, |name| read(&path.parent()?.join(name.as_bytes()).ok()?))
+    let bytes = read_small(root, path, max).ok().flatten()?;
+    Index::parse(&bytes, |name| {
+        let shared = path.parent()?.join(name.as_bytes()).ok()?;
+        read_small(root, &shared, max).ok().flatten()
+    })
 }

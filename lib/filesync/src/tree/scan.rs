@@ -29,6 +29,9 @@ pub const ENTRIES_MAX: usize = 2_000_000;
 /// Maximum number of paths that a report names per category; the rest are only counted.
 pub const LISTED_MAX: usize = 1000;
 
+/// Size limit of a file that is searched for a private key.
+const KEY_FILE_BYTES_MAX: usize = 1 << 20;
+
 /// The options of a scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScanOptions<'a> {
@@ -67,7 +70,7 @@ pub enum LostMetadata {
 /// The set-user-id, set-group-id and sticky bits.
 const SPECIAL_BITS: sys::RawMode = 0o7000;
 
-/// The names of the files that hold a directory's rules.
+/// The names of the files that contain a directory's rules.
 pub(super) const RULE_FILES: [&[u8]; 2] = [b".gitignore", b".towignore"];
 
 /// The entries of a directory's [`RULE_FILES`].
@@ -100,17 +103,17 @@ pub struct Scan {
 impl Scan {
     /// Returns the ignored paths.
     pub fn ignored(&self) -> impl Iterator<Item = &TreePath> {
-        self.left_as(|left| *left == Exclusion::Ignored)
+        self.excluded_paths(|exclusion| *exclusion == Exclusion::Ignored)
     }
 
     /// Returns the paths excluded as secrets.
     pub fn secrets(&self) -> impl Iterator<Item = &TreePath> {
-        self.left_as(|left| *left == Exclusion::Secret)
+        self.excluded_paths(|exclusion| *exclusion == Exclusion::Secret)
     }
 
     /// Returns the paths that cannot be synced, with the reasons.
     pub fn unfit(&self) -> impl Iterator<Item = (&TreePath, &str)> {
-        self.left.iter().filter_map(|(path, left)| match left {
+        self.left.iter().filter_map(|(path, exclusion)| match exclusion {
             Exclusion::Unfit(reason) => Some((path, reason.as_str())),
             _ => None,
         })
@@ -124,11 +127,15 @@ impl Scan {
 
     /// Describes the rules of `.towignore` files and of the policy that can never match.
     pub fn dead_rules(&self) -> impl Iterator<Item = &String> {
-        let exists = |at: &Option<TreePath>| at.iter().all(|at| self.entries.contains_key(at));
-        self.dead_rules.iter().filter(move |(at, _)| exists(at)).flat_map(|(_, rules)| rules)
+        // A directory that is no longer listed has no rules.
+        let current = self
+            .dead_rules
+            .iter()
+            .filter(|(directory, _)| directory.iter().all(|path| self.entries.contains_key(path)));
+        current.flat_map(|(_, rules)| rules)
     }
 
-    /// Returns whether a git command holds a lock.
+    /// Returns whether a git command has taken a lock.
     pub fn git_locked(&self) -> bool {
         self.git_locks().next().is_some()
     }
@@ -136,35 +143,37 @@ impl Scan {
     /// Returns the lock files of git commands.
     #[doc(hidden)] // internal
     pub fn git_locks(&self) -> impl Iterator<Item = &TreePath> {
-        self.left_as(|left| *left == Exclusion::GitLock)
+        self.excluded_paths(|exclusion| *exclusion == Exclusion::GitLock)
     }
 
-    fn left_as(&self, is: impl Fn(&Exclusion) -> bool) -> impl Iterator<Item = &TreePath> {
-        self.left.iter().filter(move |(_, left)| is(left)).map(|(path, _)| path)
+    fn excluded_paths(
+        &self,
+        select: impl Fn(&Exclusion) -> bool,
+    ) -> impl Iterator<Item = &TreePath> {
+        self.left.iter().filter(move |(_, exclusion)| select(exclusion)).map(|(path, _)| path)
     }
 
     /// Returns whether a path or one of its ancestors is excluded.
     pub fn leaves(&self, path: &TreePath) -> bool {
-        let way = std::iter::successors(Some(path.clone()), TreePath::parent);
+        let mut lineage = std::iter::successors(Some(path.clone()), TreePath::parent);
         is_never_synced(path)
             || self.ways.hides(path)
             || self.left.len() >= ENTRIES_MAX
-            || way.into_iter().any(|path| self.left.contains_key(&path))
+            || lineage.any(|path| self.left.contains_key(&path))
     }
 
     /// Returns whether a path or a descendant is unreadable or cannot be synced.
     pub(super) fn is_unfit(&self, path: &TreePath) -> bool {
-        let unfit = |path| matches!(self.left.get(path), Some(Exclusion::Unfit(_)));
-        unfit(path) || below(&self.left, path).any(unfit)
+        let mut paths = std::iter::once(path).chain(below(&self.left, path));
+        paths.any(|path| matches!(self.left.get(path), Some(Exclusion::Unfit(_))))
     }
 
     /// Returns whether a directory contains only ignored paths, secrets and clutter.
     pub(super) fn has_only_excluded(&self, directory: &TreePath) -> bool {
-        let stays =
-            |path| matches!(self.left.get(path), Some(Exclusion::Ignored | Exclusion::Secret));
         below(&self.entries, directory).next().is_none()
-            && (below(&self.left, directory).any(stays)
-                || below(&self.clutter, directory).next().is_some())
+            && (below(&self.left, directory).any(|path| {
+                matches!(self.left.get(path), Some(Exclusion::Ignored | Exclusion::Secret))
+            }) || below(&self.clutter, directory).next().is_some())
     }
 }
 
@@ -215,15 +224,16 @@ impl Walk<'_> {
         if self.rules.is_laptop() {
             self.root.check_for_casefold(fd);
         }
+
         let names = self.root.read_names(path, fd)?;
-        let has = |name: &[u8]| names.iter().any(|other| other == name);
         if self.rules.is_laptop() {
-            match rule_stamps(fd.as_fd(), has) {
+            match rule_stamps(fd.as_fd(), |name| names.iter().any(|other| other == name)) {
                 [None, None] => self.scan.rule_stamps.remove(&path.cloned()),
                 stamps => self.scan.rule_stamps.insert(path.cloned(), stamps),
             };
         }
-        self.enter(path, ignored, has)?;
+
+        self.enter(path, ignored, |name| names.iter().any(|other| other == name))?;
         for name in &names {
             self.name(path, fd.as_fd(), name)?;
         }
@@ -241,18 +251,20 @@ impl Walk<'_> {
         let in_git = path.is_some_and(|path| path.components().any(|name| name == b".git"));
         // The ignore files that packages ship are not the user's rules.
         let in_package =
-            path.is_some_and(|it| self.rules.directions().dependencies().is_inside(it));
+            path.is_some_and(|path| self.rules.directions().dependencies().is_inside(path));
         let has_rules = !in_git && !in_package;
-        let read = |name: &[u8]| match (has_rules && has(name)).then(|| child(path, name)).flatten()
-        {
-            Some(file) => fail_closed(self.rules, read_ignore_file(self.root, &file)),
-            None => Ok(Vec::new()),
-        };
+
         // Git does not read the `.gitignore` of an ignored directory.
-        let git = if ignored { Vec::new() } else { read(b".gitignore")? };
-        let files = RuleFiles { git, tow: read(b".towignore")? };
-        let entered = self.rules.try_enter(path.cloned(), &files, ignored);
-        fail_closed(self.rules, entered)?;
+        let mut files = RuleFiles::default();
+        if has_rules && !ignored && has(b".gitignore") {
+            files.git = self.read_rule_file(path, b".gitignore")?;
+        }
+        if has_rules && has(b".towignore") {
+            files.tow = self.read_rule_file(path, b".towignore")?;
+        }
+        let result = self.rules.try_enter(path.cloned(), &files, ignored);
+        fail_closed(self.rules, result)?;
+
         if self.rules.is_laptop() {
             self.record_dead_rules(path, &files.tow);
         }
@@ -260,6 +272,11 @@ impl Walk<'_> {
             self.scan.ways = self.rules.directions().clone();
         }
         Ok(())
+    }
+
+    fn read_rule_file(&self, directory: Option<&TreePath>, name: &[u8]) -> io::Result<Vec<u8>> {
+        let Some(file) = child(directory, name) else { return Ok(Vec::new()) };
+        fail_closed(self.rules, read_ignore_file(self.root, &file))
     }
 
     /// Records the ineffective rules of a directory's `.towignore`, and at the root those of the policy.
@@ -270,6 +287,7 @@ impl Walk<'_> {
         if !has_rules && self.scan.dead_rules.is_empty() {
             return;
         }
+
         let folder = if has_rules { self.unambiguous_path(directory) } else { None };
         let mut dead = crate::lint::dead_rules(towignore, directory, self.rules, folder.as_deref());
         if checks_policy && let Some(folder) = &folder {
@@ -288,7 +306,7 @@ impl Walk<'_> {
         let mut repeated = folder.clone();
         repeated.extend(directory.map(TreePath::as_path));
         repeated.push(folder.strip_prefix("/").ok()?);
-        (!repeated.exists()).then_some(folder)
+        if repeated.exists() { None } else { Some(folder) }
     }
 
     /// Scans one name in the current directory.
@@ -304,8 +322,8 @@ impl Walk<'_> {
             }
             return Ok(());
         };
-        let found = match stat_at(fd, name) {
-            Ok(found) => found,
+        let stat_result = match stat_at(fd, name) {
+            Ok(stat_result) => stat_result,
             // Deleted since the directory was read.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) => {
@@ -313,7 +331,10 @@ impl Walk<'_> {
                 return Ok(());
             }
         };
-        let is_directory = found.entry.as_ref().is_some_and(|entry| entry.kind == Kind::Directory);
+
+        // An excluded path is recorded with its reason, and gets no entry.
+        let is_directory =
+            stat_result.entry.as_ref().is_some_and(|entry| entry.kind == Kind::Directory);
         if is_git_lock(&path) {
             self.leave(path, Exclusion::GitLock);
             return Ok(());
@@ -339,12 +360,14 @@ impl Walk<'_> {
             }
             Class::Ignored | Class::Sync | Class::Secret | Class::SecretIfKey => {}
         }
-        let Some(mut entry) = found.entry else {
+
+        // A directory's content comes before its own entry, which says whether all of it is ignored.
+        let Some(mut entry) = stat_result.entry else {
             self.unfit(path, "it is a socket, a pipe or a device");
             return Ok(());
         };
         if is_directory {
-            if found.stat.st_dev != self.root.device {
+            if stat_result.stat.st_dev != self.root.device {
                 self.unfit(path, "it is on another file system");
                 return Ok(());
             }
@@ -353,13 +376,14 @@ impl Walk<'_> {
             }
             entry.only_ignored = self.scan.has_only_excluded(&path);
         }
+
         if self.scan.entries.len() >= ENTRIES_MAX {
             return Err(io::Error::other(format!("the folder has more than {ENTRIES_MAX} paths")));
         }
-        if entry.kind == Kind::File && found.stat.st_nlink > 1 {
+        if entry.kind == Kind::File && stat_result.stat.st_nlink > 1 {
             self.scan.linked.insert(path.clone(), entry.stamp.inode);
         }
-        if let Some(lost) = self.lost_metadata(&path, &found.stat) {
+        if let Some(lost) = self.lost_metadata(&path, &stat_result.stat) {
             self.scan.lost_metadata.insert(path.clone(), lost);
         }
         self.scan.entries.insert(path, entry);
@@ -379,7 +403,7 @@ impl Walk<'_> {
         };
         let is_of_tool = path.components().any(|name| name == b".git")
             || self.rules.directions().dependencies().contains(path);
-        (!is_of_tool).then_some(lost)
+        if is_of_tool { None } else { Some(lost) }
     }
 
     /// Scans a subdirectory. Returns false if it no longer exists.
@@ -405,9 +429,8 @@ impl Walk<'_> {
         if (self.keep)(path) {
             return false;
         }
-        let max = usize::MAX >> 1;
         class == Class::Secret
-            || read_small(self.root, path, max.min(1 << 20))
+            || read_small(self.root, path, KEY_FILE_BYTES_MAX)
                 .is_ok_and(|bytes| bytes.is_some_and(|bytes| holds_private_key(&bytes)))
     }
 
@@ -424,7 +447,7 @@ impl Walk<'_> {
 
 /// Stats the rule files of a directory. `has` reports whether it lists a name.
 pub(super) fn rule_stamps(directory: BorrowedFd<'_>, has: impl Fn(&[u8]) -> bool) -> RuleStamps {
-    RULE_FILES.map(|name| has(name).then(|| stat_at(directory, name).ok()?.entry)?)
+    RULE_FILES.map(|name| if has(name) { stat_at(directory, name).ok()?.entry } else { None })
 }
 
 /// Returns whether a path may have changed between two looks at it.

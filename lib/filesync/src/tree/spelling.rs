@@ -79,9 +79,9 @@ type Version = (u64, i64, i64);
 
 /// The result of resolving a path by its exact spelling.
 enum Resolved {
-    /// Each component is listed. Holds the parent directory.
+    /// Each component is listed. Has the parent directory.
     Listed(OwnedFd),
-    /// The last component is not listed, and no other file has it. Holds the parent directory.
+    /// The last component is not listed, and no other file has it. Has the parent directory.
     Free(OwnedFd),
     /// An ancestor is missing.
     NoParent,
@@ -109,17 +109,24 @@ impl Root {
         if !self.may_fold() {
             return;
         }
-        let known = earlier.spelling.state().features.filter(|_| is_same);
-        let features = known.or_else(|| Features::probe(self));
+
+        let earlier_features = earlier.spelling.state().features;
+        let features = if is_same && earlier_features.is_some() {
+            earlier_features
+        } else {
+            Features::probe(self)
+        };
+
+        // If the file system keeps spellings, only a decomposed name can be listed in another one.
         let keeps_spelling = features.unwrap_or_default().keeps_spelling;
-        let is_decomposed =
-            |path: &TreePath| str::from_utf8(path.name()).is_ok_and(|name| !is_nfc(name));
-        let synced = synced.filter(|path| !keeps_spelling || is_decomposed(path));
+        let synced = synced.filter(|path| {
+            !keeps_spelling || str::from_utf8(path.name()).is_ok_and(|name| !is_nfc(name))
+        });
         let synced = synced.filter_map(|path| Some((loose(path)?, path.name().to_vec())));
         *self.spelling.state() = State { features, synced: synced.collect(), ..State::default() };
     }
 
-    /// Returns what the file system stores, as far as [`Self::continue_from`] has probed it.
+    /// Returns the file system's features, as far as [`Self::continue_from`] has probed them.
     pub fn features(&self) -> Features {
         self.spelling.state().features.unwrap_or_default()
     }
@@ -146,19 +153,25 @@ impl Root {
 
     /// Returns whether the file system finds one of the root's names in another case.
     pub fn ignores_case(&self) -> bool {
-        let is_found_otherwise = |listed: Vec<Vec<u8>>| {
-            let mut others = listed.iter().map(|name| name.to_ascii_uppercase());
-            let other = others.find(|other| !listed.contains(other));
-            other.is_some_and(|other| inode(&self.fd, &other).is_ok())
-        };
-        self.may_fold() && self.names(None).is_ok_and(is_found_otherwise)
+        if !self.may_fold() {
+            return false;
+        }
+        let Ok(names) = self.names(None) else { return false };
+
+        // Look up an upper-case form that is not itself listed.
+        let mut upper_case = names.iter().map(|name| name.to_ascii_uppercase());
+        let unlisted = upper_case.find(|name| !names.contains(name));
+        unlisted.is_some_and(|name| inode(&self.fd, &name).is_ok())
     }
 
     /// Returns the reason that a path cannot be created, if it or an ancestor has the name of
     /// another file.
     pub fn collision(&self, path: &TreePath) -> Option<NameCollision> {
-        match self.may_fold().then(|| self.resolve(path)) {
-            Some(Ok(Resolved::Collides(collision))) => Some(collision),
+        if !self.may_fold() {
+            return None;
+        }
+        match self.resolve(path) {
+            Ok(Resolved::Collides(collision)) => Some(collision),
             _ => None,
         }
     }
@@ -201,6 +214,7 @@ impl Root {
         if !self.may_fold() {
             return;
         }
+
         let exists = presence == Presence::Exists;
         let mut state = self.spelling.state();
         if let Some(key) = loose(path) {
@@ -210,10 +224,13 @@ impl Root {
                 state.created.insert(key, path.name().to_vec());
             }
         }
+
         if let Some(directory) = state.directories.get_mut(&path.parent()) {
             directory.version = version(parent).unwrap_or_default();
             directory.names.remove(path.name());
-            directory.names.extend(exists.then(|| path.name().to_vec()));
+            if exists {
+                directory.names.insert(path.name().to_vec());
+            }
         }
     }
 
@@ -226,23 +243,30 @@ impl Root {
         if !self.may_fold() {
             return names(fd);
         }
+
         let (stored, inodes): (Vec<_>, Vec<_>) = names_with_inodes(fd)?.into_iter().unzip();
         let state = self.spelling.state();
         if !state.composes && state.created.is_empty() && state.synced.is_empty() {
             return Ok(stored);
         }
-        let is_stored: BTreeSet<&Vec<u8>> = stored.iter().collect();
-        let spelled = |(name, listed_inode): (&Vec<u8>, u64)| {
-            // The kernel may still resolve this name to a file that was replaced in another spelling.
-            // The directory's entry is current, but not every file system puts the inode there.
-            let is_its_inode = |found| found == listed_inode || inode(fd, name) == Ok(found);
-            let is_same_file = |other: &Vec<u8>| {
-                !is_stored.contains(other) && inode(fd, other).is_ok_and(is_its_inode)
-            };
+
+        let stored_names: BTreeSet<&Vec<u8>> = stored.iter().collect();
+        let mut spellings = Vec::with_capacity(stored.len());
+        for (name, listed_inode) in stored.iter().zip(inodes) {
+            // Another spelling is used only if it leads to the same file. Either of two inodes proves
+            // that. The one in the directory's entry is current, but not every file system provides
+            // it. The one from a stat may still be that of a file that was replaced in another
+            // spelling.
             let preferred = child(directory, name).and_then(|path| state.preferred(&path));
-            preferred.filter(is_same_file).unwrap_or_else(|| name.clone())
-        };
-        Ok(stored.iter().zip(inodes).map(spelled).collect())
+            let preferred = preferred.filter(|other| {
+                !stored_names.contains(other)
+                    && inode(fd, other).is_ok_and(|other_inode| {
+                        other_inode == listed_inode || inode(fd, name) == Ok(other_inode)
+                    })
+            });
+            spellings.push(preferred.unwrap_or_else(|| name.clone()));
+        }
+        Ok(spellings)
     }
 
     /// Returns the paths in a directory; none if it does not exist or cannot be read.
@@ -282,19 +306,28 @@ impl Root {
     ) -> io::Result<Option<Vec<u8>>> {
         let key = directory.cloned();
         let version = version(fd)?;
-        let is_current = |known: &Directory| known.version == version && known.names.contains(name);
-        if self.spelling.state().directories.get(&key).is_some_and(is_current) {
+        if self
+            .spelling
+            .state()
+            .directories
+            .get(&key)
+            .is_some_and(|cached| cached.version == version && cached.names.contains(name))
+        {
             return Ok(Some(name.to_vec()));
         }
-        let found = inode(fd, name);
-        if found == Err(Errno::NOENT) {
+
+        let lookup = inode(fd, name);
+        if lookup == Err(Errno::NOENT) {
             return Ok(None);
         }
+
         let names = BTreeSet::from_iter(self.read_names(directory, &open(fd, b".")?)?);
         let folded = fold(name);
         // The kernel remembers a removed name for a moment, so another file may not be listed.
-        let other = || names.iter().find(|other| found.is_ok() && fold(other) == folded);
-        let listed = names.get(name).or_else(other).cloned();
+        let listed = names
+            .get(name)
+            .or_else(|| names.iter().find(|other| lookup.is_ok() && fold(other) == folded))
+            .cloned();
         self.spelling.state().directories.insert(key, Directory { version, names });
         Ok(listed)
     }
@@ -306,8 +339,13 @@ impl State {
         let text = str::from_utf8(stored.name()).ok()?;
         let respells = self.composes || !self.features.unwrap_or_default().keeps_spelling;
         let key = loose(stored)?;
-        let known = self.created.get(&key).or_else(|| self.synced.get(&key).filter(|_| respells));
-        known.cloned().or_else(|| self.composes.then(|| text.nfc().collect::<String>().into()))
+        if let Some(name) = self.created.get(&key) {
+            return Some(name.clone());
+        }
+        if respells && let Some(name) = self.synced.get(&key) {
+            return Some(name.clone());
+        }
+        if self.composes { Some(text.nfc().collect::<String>().into()) } else { None }
     }
 }
 

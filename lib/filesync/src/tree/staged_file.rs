@@ -35,10 +35,10 @@ impl StagedFile {
     /// end at the next multiple or the end of the file.
     pub fn block(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let length = bytes.len() as u64;
-        let whole = (self.size.saturating_sub(offset)).min(BLOCK as u64);
+        let block_length = (self.size.saturating_sub(offset)).min(BLOCK as u64);
         if offset < self.next
             || !offset.is_multiple_of(BLOCK as u64)
-            || length != whole
+            || length != block_length
             || length == 0
         {
             return Err(io::Error::new(
@@ -49,10 +49,11 @@ impl StagedFile {
                 ),
             ));
         }
-        let mut done = 0;
-        while done < bytes.len() {
-            match rustix::io::pwrite(&self.fd, &bytes[done..], offset + done as u64) {
-                Ok(written) => done += written,
+
+        let mut position = 0;
+        while position < bytes.len() {
+            match rustix::io::pwrite(&self.fd, &bytes[position..], offset + position as u64) {
+                Ok(written) => position += written,
                 Err(Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
             }

@@ -34,7 +34,7 @@ impl<'a> Creation<'a> {
             Kind::File => bytes.len() as u64 == entry.stamp.size,
             Kind::Symlink => false,
         };
-        is_supported.then_some(Self { path, entry, bytes })
+        if is_supported { Some(Self { path, entry, bytes }) } else { None }
     }
 }
 
@@ -49,15 +49,16 @@ impl Stage {
         if creations.len() < ENTRIES_MIN || self.root.may_fold() || self.root.exists(top).ok()? {
             return None;
         }
+
         let name = [SUBTREE_PREFIX, &self.fresh_name()].concat();
-        let placed = self.build(&name, &creations).and_then(|entries| {
+        let result = self.build(&name, &creations).and_then(|entries| {
             self.place_new(&self.root.parent_for_new(top)?, top, &name)?;
             Ok(entries)
         });
-        if placed.is_err() {
+        if result.is_err() {
             let _ = remove_tree(self.root.calls, &self.fd, &name, 0);
         }
-        placed.ok()
+        result.ok()
     }
 
     fn build(&self, top_name: &[u8], creations: &[Creation<'_>]) -> io::Result<Vec<Entry>> {
@@ -70,6 +71,7 @@ impl Stage {
                 Some((parent, fd)) if path.parent().as_ref() == Some(parent) => (fd, path.name()),
                 _ => return Err(io::ErrorKind::NotFound.into()),
             };
+
             let stat = if entry.kind == Kind::Directory {
                 let fd = open_own_directory(directory.as_fd(), name)?;
                 self.set_owner(&fd)?;

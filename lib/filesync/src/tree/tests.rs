@@ -258,7 +258,7 @@ fn an_unrestorable_file_is_at_the_reported_path() {
     let mut scratch = Scratch::new();
     scratch.stage = Stage::open_beside(&scratch.root, None, false).unwrap();
     scratch.staged("somebody's edit");
-    scratch.stage.stray = true;
+    scratch.stage.has_stray_file = true;
     let Scratch { dir, stage, .. } = scratch;
     let error = stage.close().unwrap_err().to_string();
     let place = error.split('`').nth(1).unwrap();

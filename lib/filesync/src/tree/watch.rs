@@ -40,14 +40,18 @@ pub(super) struct Watch {
 impl Watch {
     /// Creates an empty watcher; `None` if none is available or it would miss changes.
     pub(super) fn new(root: &Root) -> Option<Self> {
-        is_local(root.fd.as_fd()).ok()?.then(Self::on_any_file_system)?
+        if is_local(root.fd.as_fd()).ok()? { Self::on_any_file_system() } else { None }
     }
 
     /// Creates an empty watcher, which sees only the changes that are made through this kernel.
     pub(super) fn on_any_file_system() -> Option<Self> {
         let watcher = DirectoryWatcher::new().ok()?;
-        let (directories, watches) = Default::default();
-        Some(Self { watcher, directories, watches, degraded: false })
+        Some(Self {
+            watcher,
+            directories: BTreeMap::new(),
+            watches: BTreeMap::new(),
+            degraded: false,
+        })
     }
 
     /// Removes all watches and discards pending events.
@@ -95,9 +99,9 @@ impl Watch {
 
     /// Removes the watches of a moved or deleted directory and its descendants.
     pub(super) fn forget(&mut self, path: &TreePath) {
-        let mut gone: Vec<TreePath> = below(&self.watches, path).cloned().collect();
-        gone.push(path.clone());
-        for path in gone {
+        let mut directories: Vec<TreePath> = below(&self.watches, path).cloned().collect();
+        directories.push(path.clone());
+        for path in directories {
             let Some(watch) = self.watches.remove(&path) else { continue };
             // If the directory was moved, the watch may belong to its new path by now.
             if self.directories.get(&watch) == Some(&Some(path)) {
@@ -113,7 +117,7 @@ impl Watch {
         for event in self.watcher.events().ok()? {
             self.take(event, &mut dirty);
         }
-        (!self.degraded).then_some(dirty)
+        if self.degraded { None } else { Some(dirty) }
     }
 
     fn take(&mut self, event: Event, dirty: &mut DirtyPaths) {
@@ -133,8 +137,8 @@ impl Watch {
                     self.forget(&path);
                 }
                 let extent = if is_whole_directory { Extent::Subtree } else { Extent::Entry };
-                let known = dirty.entry(path).or_insert(extent);
-                *known = extent.max(*known);
+                let widest = dirty.entry(path).or_insert(extent);
+                *widest = extent.max(*widest);
             }
         }
     }

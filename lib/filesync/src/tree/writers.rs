@@ -33,8 +33,8 @@ impl OpenFiles {
     /// Returns whether a file has a writer. Only the answer that it has none can be out of date.
     fn has_writer(&self, file: &Stat) -> bool {
         let mut latest = self.0.lock();
-        latest.take_if(|(writers, listed)| {
-            listed.elapsed() > LISTING_INTERVAL || writers.is_outdated_for(file)
+        latest.take_if(|(writers, listed_at)| {
+            listed_at.elapsed() > LISTING_INTERVAL || writers.is_outdated_for(file)
         });
         latest.get_or_insert_with(|| (Writers::list(), Instant::now())).0.contains(file)
     }
@@ -47,29 +47,25 @@ pub fn read_after_save(file: File, limit: usize) -> io::Result<Vec<u8>> {
 }
 
 pub(super) fn read_after_save_with(calls: Calls, file: File, limit: usize) -> io::Result<Vec<u8>> {
-    let read = || {
-        let mut bytes = Vec::new();
-        (&file).rewind()?;
-        (&file).take(limit as u64).read_to_end(&mut bytes).map(|_| bytes)
-    };
     let began = Instant::now();
     loop {
         // Read before the check, so that a save which starts in between is noticed.
-        let bytes = read()?;
+        let bytes = read_from_start(&file, limit)?;
         let age = file.metadata()?.modified()?.elapsed().unwrap_or_else(|ahead| ahead.duration());
         if age.max(began.elapsed()) > SAVE_TIMEOUT {
             return Ok(bytes);
         }
+
         match calls {
             #[cfg(target_os = "linux")]
-            Calls::Linux if take_read_lease(&file) => return read(),
+            Calls::Linux if take_read_lease(&file) => return read_from_start(&file, limit),
             #[cfg(target_os = "linux")]
             Calls::Linux => {}
             Calls::Portable => {
                 // A listing keeps no writer out, so the file must stay the same throughout.
                 let before = sys::fstat(&file)?;
                 if !Writers::list().contains(&before)
-                    && read()? == bytes
+                    && read_from_start(&file, limit)? == bytes
                     && changed_ns(&sys::fstat(&file)?) == changed_ns(&before)
                 {
                     return Ok(bytes);
@@ -80,13 +76,20 @@ pub(super) fn read_after_save_with(calls: Calls, file: File, limit: usize) -> io
     }
 }
 
+fn read_from_start(mut file: &File, limit: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    file.rewind()?;
+    file.take(limit as u64).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
 impl Root {
     /// Returns whether any process has this file open for writing. Another user's file, or one on a
     /// file system without leases, counts as closed; only the stamp check protects those.
     pub(super) fn has_writer(&self, directory: BorrowedFd<'_>, name: &[u8]) -> bool {
         // Opening a pipe or a device would have effects.
-        let found = sys::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).ok();
-        let file = found.filter(|stat| FileType::from_raw_mode(stat.st_mode).is_file());
+        let stat = sys::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).ok();
+        let file = stat.filter(|stat| FileType::from_raw_mode(stat.st_mode).is_file());
         file.is_some_and(|file| match self.calls {
             #[cfg(target_os = "linux")]
             Calls::Linux => {
@@ -104,7 +107,9 @@ impl Root {
         match self.calls {
             #[cfg(target_os = "linux")]
             Calls::Linux => take_read_lease(file),
-            Calls::Portable => sys::fstat(file).is_ok_and(|it| !self.open_files.has_writer(&it)),
+            Calls::Portable => {
+                sys::fstat(file).is_ok_and(|stat| !self.open_files.has_writer(&stat))
+            }
         }
     }
 

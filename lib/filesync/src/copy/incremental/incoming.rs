@@ -54,7 +54,7 @@ pub(super) struct Version {
     /// The bytes that were taken from the basis.
     pub(super) reused_bytes: u64,
     hasher: ContentHasher,
-    /// It should become the partial file of its path, and has not yet.
+    /// The file is still to be saved as the partial file of its path.
     awaits_keeping: bool,
 }
 

@@ -17,7 +17,7 @@ use crate::path::TreePath;
 use crate::restrictions::Restrictions;
 use crate::tree::{Basis, Outcome, PartialFiles, Root, read_blocks};
 
-/// Maximum number of files with a basis in one request. Each holds up to two descriptors.
+/// Maximum number of files with a basis in one request. Each keeps up to two descriptors open.
 const BASES_MAX: usize = 32;
 
 /// Receives a copy, without the paths that `rules` protect.
@@ -42,9 +42,9 @@ pub fn receive(
 
     // Clean up, and set the modes and times of directories, even after an error.
     receiver.partial_files.remove_stale();
-    let finished = receiver.target.finish();
+    let finish_result = receiver.target.finish();
 
-    result.and(finished).map(|()| receiver.report)
+    result.and(finish_result).map(|()| receiver.report)
 }
 
 struct Receiver<'a, 'c> {
@@ -181,7 +181,7 @@ impl Receiver<'_, '_> {
     /// Returns the entry of a local file with its hash, unless it is unreadable or changing.
     fn hash(&self, path: &TreePath) -> Option<Entry> {
         let read = read_blocks(self.root, path, |_, _, _| Ok(())).ok()?;
-        (!read.changed).then_some(read.entry)
+        if read.changed { None } else { Some(read.entry) }
     }
 
     /// Gives a local file the sender's mode and time if it has the sender's content. Returns whether
@@ -224,7 +224,7 @@ impl Receiver<'_, '_> {
         Ok(damaged_files)
     }
 
-    /// Asks for as many of the waiting files as one request may hold.
+    /// Asks for as many of the waiting files as fit into one request.
     fn send_requests(
         &mut self,
         waiting_files: &mut VecDeque<ListedFile>,

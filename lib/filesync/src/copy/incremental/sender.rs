@@ -169,7 +169,7 @@ impl Sender<'_, '_> {
         }
     }
 
-    /// Sends a complete version of a file if one can be had, and otherwise what the file holds now.
+    /// Sends a complete version of a file if one can be had, and otherwise its current content.
     fn send_best_version(
         &mut self,
         path: &TreePath,

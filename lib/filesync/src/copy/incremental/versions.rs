@@ -60,7 +60,7 @@ impl<'a> Versions<'a> {
         let is_idle = !reader.entry().racy
             && !self.activity(path)?.is_being_written
             && self.root.is_unchanged(path, reader.entry());
-        Ok(is_idle.then(|| reader.until_changed()))
+        Ok(if is_idle { Some(reader.until_changed()) } else { None })
     }
 
     /// Waits briefly for a complete version of a file, and opens it. Returns `None` if the file is

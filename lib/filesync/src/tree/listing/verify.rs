@@ -19,6 +19,7 @@ impl Listing {
         let excludes = state.excludes.clone();
         let options =
             ScanOptions { git: state.git, secrets_stay: state.secrets_stay, excludes: &excludes };
+
         let mut fresh = Scan::default();
         let mut rules = self.load_rules(root, options)?;
         root.forget_directories();
@@ -27,17 +28,19 @@ impl Listing {
         if suspects.is_empty() && fresh.left == self.scan.left {
             return Ok(0);
         }
+
         // A change that the watcher reports now was made during the scan, and was not missed.
         self.invalidate();
         self.changed = self.refresh(root, options, keep)?;
         self.must_scan = fresh.left != self.scan.left;
+
         let mut missed = 0;
         for path in suspects.iter().filter(|path| !self.changed.contains(*path)) {
             let listed = self.scan.entries.get(path);
-            let found = fresh.entries.get(path);
+            let scanned = fresh.entries.get(path);
             self.must_scan = true;
             // No watcher sees the writes through a memory mapping.
-            missed += u64::from(differ_visibly(listed, found) && !root.is_open_for_writing(path));
+            missed += u64::from(differ_visibly(listed, scanned) && !root.is_open_for_writing(path));
         }
         Ok(missed)
     }
@@ -62,8 +65,12 @@ pub fn differing_paths(
 #[doc(hidden)] // internal
 pub fn differ_visibly(first: Option<&Entry>, second: Option<&Entry>) -> bool {
     fn visible(entry: &Entry) -> (Kind, u32, &[u8], Option<(u64, i64)>) {
-        let content = (entry.stamp.size, entry.stamp.mtime_ns);
-        (entry.kind, entry.mode, entry.target(), (entry.kind == Kind::File).then_some(content))
+        let content = if entry.kind == Kind::File {
+            Some((entry.stamp.size, entry.stamp.mtime_ns))
+        } else {
+            None
+        };
+        (entry.kind, entry.mode, entry.target(), content)
     }
     first.map(visible) != second.map(visible)
 }

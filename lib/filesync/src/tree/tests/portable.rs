@@ -21,9 +21,10 @@ fn race_with_writers(
         prop_assert!(!scratch.root.is_open_for_writing(&path(&name)));
         let append = |_| fs::File::options().append(true).open(scratch.at(&name)).unwrap();
         let writer = writes_early.map(append);
-        let outcome = match is_removed {
-            true => scratch.stage.remove(&path(&name), expected.as_ref()),
-            false => scratch.put(&name, "new", expected.as_ref()),
+        let outcome = if is_removed {
+            scratch.stage.remove(&path(&name), expected.as_ref())
+        } else {
+            scratch.put(&name, "new", expected.as_ref())
         };
         changed.push(is_changed(&outcome));
         match writer {
@@ -38,9 +39,10 @@ fn race_with_writers(
         let kept = rescued.iter().find(|it| it.path == path(&name));
         let kept = kept.map(|it| text(&scratch.at(&it.kept.to_string())));
         let now = fs::read_to_string(scratch.at(&name)).ok();
-        let expected = match changed[at] {
-            true => (Some("old+"), None),
-            false => ((!is_removed).then_some("new"), writer.map(|_| "old+")),
+        let expected = if changed[at] {
+            (Some("old+"), None)
+        } else {
+            ((!is_removed).then_some("new"), writer.map(|_| "old+"))
         };
         prop_assert_eq!((now.as_deref(), kept.as_deref()), expected, "file {}", at);
     }
