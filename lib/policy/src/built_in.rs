@@ -38,8 +38,8 @@ pub struct NameError(String);
 
 /// Checks the syntax of a policy's name.
 pub fn check_policy_name(name: &str) -> Result<(), NameError> {
-    let valid = (1..=NAME_MAX).contains(&name.len())
+    let is_valid = (1..=NAME_MAX).contains(&name.len())
         && !name.starts_with(['-', '_'])
         && name.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_'));
-    if valid { Ok(()) } else { Err(NameError(crate::excerpt(name))) }
+    if is_valid { Ok(()) } else { Err(NameError(crate::excerpt(name))) }
 }

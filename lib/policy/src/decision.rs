@@ -21,7 +21,7 @@ pub enum Request<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     Allow,
-    /// Hold the connection until the user approves it.
+    /// Make the connection wait until the user approves it.
     Ask,
     Deny,
 }
@@ -102,15 +102,10 @@ impl Decision {
 
     /// Returns the command that would allow the request in a sandbox, or nothing if it is allowed.
     pub fn hint(&self, sandbox: &str) -> String {
-        // Shells expand the brackets of an IPv6 address.
-        let word = |pattern: &Pattern| match pattern.to_string() {
-            text if text.starts_with('[') => format!("'{text}'"),
-            text => text,
-        };
         match &self.remedy {
             Remedy::Unneeded => String::new(),
-            Remedy::Allow(pattern) => format!("tow policy allow {sandbox} {}", word(pattern)),
-            Remedy::Approve(pattern) => format!("tow approve {sandbox} {}", word(pattern)),
+            Remedy::Allow(pattern) => format!("tow policy allow {sandbox} {}", shell_word(pattern)),
+            Remedy::Approve(pattern) => format!("tow approve {sandbox} {}", shell_word(pattern)),
             Remedy::EditPolicy(name) => {
                 format!("remove the `deny` rule, then run `tow policy apply {name} FILE`")
             }
@@ -122,4 +117,10 @@ impl Decision {
             }
         }
     }
+}
+
+/// Formats a pattern for a command line. Shells would expand the brackets of an IPv6 address.
+fn shell_word(pattern: &Pattern) -> String {
+    let text = pattern.to_string();
+    if text.starts_with('[') { format!("'{text}'") } else { text }
 }

@@ -207,9 +207,11 @@ impl Document {
     #[doc(hidden)] // internal
     pub fn admit(text: &str) -> Result<Cow<'_, str>, DocumentError> {
         let body = without_bom(text);
-        let written = DocumentText::parse(body).map_err(|error| DocumentError::new(body, error))?;
-        let respelt = spelling::respell(body, written.quantities())
+        let document =
+            DocumentText::parse(body).map_err(|error| DocumentError::new(body, error))?;
+        let respelt = spelling::respell(body, document.quantities())
             .map_err(|(at, error)| DocumentError::new(body, (at, Problem::Spelling(error))))?;
+
         let stored = respelt.map_or(Cow::Borrowed(text), Cow::Owned);
         Self::parse(&stored)?;
         Ok(stored)
@@ -218,20 +220,25 @@ impl Document {
     /// Parses a stored document. One that a user wrote goes through [`Self::admit`] first.
     pub fn parse(text: &str) -> Result<Self, DocumentError> {
         let text = without_bom(text);
-        let parsed = Self::build(text).and_then(|(document, expanded)| match expanded {
-            Some(expanded) => Ok(Self::build(&expanded).map_err(|(_, problem)| (0, problem))?.0),
-            None => Ok(document),
-        });
-        parsed.map_err(|error| DocumentError::new(text, error))
+        let (document, expanded) =
+            Self::build(text).map_err(|error| DocumentError::new(text, error))?;
+        let Some(expanded) = expanded else { return Ok(document) };
+
+        // An offset in the expanded text means nothing to the user, so an error points to the start.
+        let (document, _) = Self::build(&expanded)
+            .map_err(|(_, problem)| DocumentError::new(text, (0, problem)))?;
+        Ok(document)
     }
 
     /// Returns an equivalent document with the rules of its host lists in place of `include`. A
     /// document that has no `include`, or is invalid, is returned as it is.
     pub fn expand(text: &str) -> Cow<'_, str> {
-        let built = include::includes_lists(text).then(|| Self::build(without_bom(text)));
-        match built {
-            Some(Ok((_, Some(expanded)))) => expanded.into(),
-            _ => text.into(),
+        if include::includes_lists(text)
+            && let Ok((_, Some(expanded))) = Self::build(without_bom(text))
+        {
+            expanded.into()
+        } else {
+            text.into()
         }
     }
 
@@ -268,6 +275,8 @@ impl Document {
                 || egress.http.is_some(),
             ..Self::default()
         };
+
+        // Only node agents with the matching feature can read these two sections.
         document.on_event =
             events::parse(on_event).map_err(|(at, error)| (at, Problem::Event(error)))?;
         if !document.on_event.is_empty() {
@@ -277,6 +286,7 @@ impl Document {
             document.images = images.build().map_err(|(at, error)| (at, Problem::Images(error)))?;
             document.node_features.push(NodeFeature::ImageAdmission);
         }
+
         for text in egress.allow.iter().flatten() {
             document.rule(text)?.allow = true;
         }
@@ -290,6 +300,7 @@ impl Document {
         for text in egress.http.iter().flatten() {
             document.rule(&text.host)?.http.insert(http_rule(text)?);
         }
+
         document.restricts_names = document.egress.restricts_names();
         let expanded = egress.include.map(|names| document.with_lists(text, &names)).transpose()?;
         Ok((document, expanded))
@@ -301,9 +312,10 @@ impl Document {
         let mut lists: Vec<&HostList> = lists.collect::<Result<_, _>>()?;
         lists.sort_unstable_by_key(|list| list.name);
         lists.dedup_by_key(|list| list.name);
+
         let has_room = text.len() <= INCLUDING_BYTES_MAX && self.rule_count <= INCLUDING_RULES_MAX;
-        let expanded = has_room.then(|| include::expand(text, &self.egress, &lists));
-        expanded.flatten().ok_or((names.span().start, Problem::NoRoomForLists))
+        let expanded = if has_room { include::expand(text, &self.egress, &lists) } else { None };
+        expanded.ok_or((names.span().start, Problem::NoRoomForLists))
     }
 
     /// Counts a rule and returns the entry of its pattern.
@@ -343,8 +355,10 @@ fn file_list(patterns: Vec<Text>) -> Result<Vec<String>, Located> {
     if let Some(extra) = patterns.get(files::PATTERNS_MAX) {
         return Err((extra.span().start, Problem::ManyFiles));
     }
-    let checked = |text: Text| at(&text, files::check_pattern).map(|()| text.into_inner());
-    patterns.into_iter().map(checked).collect()
+    patterns
+        .into_iter()
+        .map(|text| at(&text, files::check_pattern).map(|()| text.into_inner()))
+        .collect()
 }
 
 fn mcp_list(patterns: &[Text]) -> Result<Vec<McpPattern>, Located> {
@@ -358,8 +372,8 @@ fn mcp_list(patterns: &[Text]) -> Result<Vec<McpPattern>, Located> {
 fn reword(message: &str) -> String {
     let message = message.replace("a sequence", "a list in brackets");
     match message.rsplit_once(", expected ") {
-        Some((found, expected)) => {
-            format!("{}, expected {}", crate::excerpt(found), crate::excerpt(expected))
+        Some((actual, expected)) => {
+            format!("{}, expected {}", crate::excerpt(actual), crate::excerpt(expected))
         }
         None => crate::excerpt(&message),
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use toml::Spanned;
 use towline_proto::events;
-use towline_proto::v1::{FeedEntry, feed_entry::What};
+use towline_proto::v1::{EgressDecision, FeedEntry, feed_entry::What};
 
 use crate::mcp::glob;
 use crate::{Host, Pattern, PatternError, Rules, limits};
@@ -116,41 +116,46 @@ impl EventRule {
         use Subject::{Denial, Exec, File, Mcp, Net, Process, Secret};
         let EventRuleText { name, event, host, path, command, tool, count, within, action } = text;
         let subject = event.into_inner();
+
+        // Each of these keys applies only to some kinds of events.
         for (key, value, subjects, names) in [
             ("host", &host, &[Denial, Net, Secret][..], "\"denial\", \"net\" or \"secret\""),
             ("path", &path, &[File][..], "\"file\""),
             ("command", &command, &[Exec, Process][..], "\"exec\" or \"process\""),
             ("tool", &tool, &[Mcp][..], "\"mcp\""),
         ] {
-            if let Some(value) = value.as_ref().filter(|_| !subjects.contains(&subject)) {
+            if let Some(value) = value
+                && !subjects.contains(&subject)
+            {
                 return Err((value.span().start, EventRuleError::Inapplicable(key, names)));
             }
         }
-        if let Some(path) = path.as_ref().filter(|it| !it.get_ref().starts_with(['/', '*'])) {
+
+        if let Some(path) = path.as_ref().filter(|path| !path.get_ref().starts_with(['/', '*'])) {
             return Err((path.span().start, EventRuleError::Path));
         }
-        if let Some(count) = count.as_ref().filter(|it| !(1..=COUNT_MAX).contains(it.get_ref())) {
+        if let Some(count) =
+            count.as_ref().filter(|count| !(1..=COUNT_MAX).contains(count.get_ref()))
+        {
             return Err((count.span().start, EventRuleError::Count));
         }
-        let checked = |text: Spanned<String>| {
-            let is_valid = (1..=TEXT_MAX).contains(&text.get_ref().len())
-                && !text.get_ref().chars().any(char::is_control);
-            let at = text.span().start;
-            if is_valid { Ok(text.into_inner()) } else { Err((at, EventRuleError::Text)) }
-        };
-        let host = host.map(|it| {
-            Pattern::parse(it.get_ref())
-                .map_err(|error| (it.span().start, EventRuleError::Host(error)))
+
+        let host = host.map(|host| {
+            Pattern::parse(host.get_ref())
+                .map_err(|error| (host.span().start, EventRuleError::Host(error)))
         });
-        let within = within.map(|it| {
-            limits::duration(it.get_ref())
-                .map_err(|error| (it.span().start, EventRuleError::Within(error)))
+        let within = within.map(|within| {
+            limits::duration(within.get_ref())
+                .map_err(|error| (within.span().start, EventRuleError::Within(error)))
         });
         Ok(Self {
-            name: name.map(checked).transpose()?.unwrap_or_else(|| format!("on_event {number}")),
+            name: name
+                .map(checked_text)
+                .transpose()?
+                .unwrap_or_else(|| format!("on_event {number}")),
             subject,
             host: host.transpose()?,
-            pattern: path.or(command).or(tool).map(checked).transpose()?,
+            pattern: path.or(command).or(tool).map(checked_text).transpose()?,
             count: count.map_or(1, |count| count.into_inner() as usize),
             within: within.transpose()?.unwrap_or(WITHIN_DEFAULT),
             action,
@@ -159,7 +164,6 @@ impl EventRule {
 
     fn matches(&self, entry: &FeedEntry) -> bool {
         let pattern = self.pattern.as_deref();
-        let runs = |argv: &[Vec<u8>]| pattern.is_none_or(|pattern| is_command(pattern, argv));
         match (self.subject, &entry.what) {
             (Subject::Denial | Subject::Net | Subject::Secret, Some(What::Egress(decision))) => {
                 let is_subject = match self.subject {
@@ -167,15 +171,7 @@ impl EventRule {
                     Subject::Secret => !decision.secret.is_empty(),
                     _ => true,
                 };
-                let is_host = |pattern: &Pattern| {
-                    Host::parse(&decision.target).is_ok_and(|host| {
-                        match u16::try_from(decision.port) {
-                            Ok(port @ 1..) => pattern.matches(&host, port),
-                            _ => pattern.matches_host(&host),
-                        }
-                    })
-                };
-                is_subject && self.host.as_ref().is_none_or(is_host)
+                is_subject && self.host.as_ref().is_none_or(|host| is_destination(host, decision))
             }
             (Subject::Denial, Some(What::Mcp(call))) => !call.allowed && self.host.is_none(),
             (Subject::Mcp, Some(What::Mcp(call))) => pattern.is_none_or(|pattern| {
@@ -185,8 +181,14 @@ impl EventRule {
             (Subject::File, Some(What::File(file))) => pattern.is_none_or(|pattern| {
                 is_under(pattern, &file.path) || is_under(pattern, &file.old_path)
             }),
-            (Subject::Exec, Some(What::Command(it))) => it.exit.is_none() && runs(&it.argv),
-            (Subject::Process, Some(What::Process(it))) => it.exit.is_none() && runs(&it.argv),
+            (Subject::Exec, Some(What::Command(command))) => {
+                command.exit.is_none()
+                    && pattern.is_none_or(|pattern| is_command(pattern, &command.argv))
+            }
+            (Subject::Process, Some(What::Process(process))) => {
+                process.exit.is_none()
+                    && pattern.is_none_or(|pattern| is_command(pattern, &process.argv))
+            }
             _ => false,
         }
     }
@@ -195,6 +197,22 @@ impl EventRule {
     fn is_blinded_by(&self, entry: &FeedEntry) -> bool {
         matches!(&entry.what, Some(What::Dropped(dropped)) if dropped.count == 0)
             && matches!(self.subject, Subject::File | Subject::Process)
+    }
+}
+
+/// Validates a rule's name or pattern.
+fn checked_text(text: Spanned<String>) -> Result<String, Located> {
+    let is_valid = (1..=TEXT_MAX).contains(&text.get_ref().len())
+        && !text.get_ref().chars().any(char::is_control);
+    if is_valid { Ok(text.into_inner()) } else { Err((text.span().start, EventRuleError::Text)) }
+}
+
+/// Returns whether a pattern includes a decision's destination. A lookup has no port, and matches any.
+fn is_destination(pattern: &Pattern, decision: &EgressDecision) -> bool {
+    let Ok(host) = Host::parse(&decision.target) else { return false };
+    match u16::try_from(decision.port) {
+        Ok(port @ 1..) => pattern.matches(&host, port),
+        _ => pattern.matches_host(&host),
     }
 }
 
@@ -239,6 +257,7 @@ impl Matches {
         if decision.port != 0 {
             return earlier.is_some();
         }
+
         let first = earlier.filter(|(_, time)| now_ms.saturating_sub(*time) < LOOKUP_PAIR_MS);
         let is_second = first.is_some();
         self.lookup = Some(first.unwrap_or_else(|| (decision.target.clone(), now_ms)));
@@ -261,11 +280,13 @@ impl EventWatch {
             if !is_blind && !rule.matches(entry) {
                 continue;
             }
+
             let name = format!("{}: {}", rules.describe(origin), rule.name);
             let matches = self.matches.entry((name.clone(), index)).or_default();
             if matches.is_same_attempt(entry, now_ms) {
                 continue;
             }
+
             let times = &mut matches.times;
             times.retain(|time| Duration::from_millis(now_ms.saturating_sub(*time)) < rule.within);
             times.push_back(now_ms);

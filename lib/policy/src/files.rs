@@ -23,11 +23,12 @@ impl Files {
 
     /// Adds the rules of another document.
     pub fn merge(&mut self, other: &Self) {
-        for (own, more) in [(&mut self.hide, &other.hide), (&mut self.read_only, &other.read_only)]
+        for (patterns, more) in
+            [(&mut self.hide, &other.hide), (&mut self.read_only, &other.read_only)]
         {
-            own.extend_from_slice(more);
-            own.sort();
-            own.dedup();
+            patterns.extend_from_slice(more);
+            patterns.sort();
+            patterns.dedup();
         }
     }
 }

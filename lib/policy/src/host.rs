@@ -33,6 +33,7 @@ impl Host {
         if let Ok(address) = bare.parse::<Ipv6Addr>() {
             return Ok(IpAddr::V6(address).into());
         }
+
         let text = text.strip_suffix('.').unwrap_or(text);
         if text.len() > NAME_MAX || !text.split('.').all(is_label) {
             return Err(HostError);
@@ -83,12 +84,13 @@ fn is_label(label: &str) -> bool {
 /// Parses an address as `inet_aton` does: up to four decimal, octal or hexadecimal numbers, of which
 /// the last fills the remaining bytes.
 fn numeric_address(text: &str) -> Option<Ipv4Addr> {
-    let number = |part: &str| match part.strip_prefix("0x") {
-        Some(digits) => u32::from_str_radix(digits, 16).ok(),
-        None => u32::from_str_radix(part, if part.starts_with('0') { 8 } else { 10 }).ok(),
-    };
-    let numbers: Vec<u32> = text.split('.').map(number).collect::<Option<_>>()?;
-    let (last, leading) = numbers.split_last().filter(|_| numbers.len() <= 4)?;
+    let numbers: Vec<u32> = text.split('.').map(address_number).collect::<Option<_>>()?;
+    if numbers.len() > 4 {
+        return None;
+    }
+    let (last, leading) = numbers.split_last()?;
+
+    // The last number must leave the bytes of the leading ones free.
     let mut octets = last.to_be_bytes();
     for (octet, number) in octets.iter_mut().zip(leading) {
         if *octet != 0 {
@@ -99,30 +101,50 @@ fn numeric_address(text: &str) -> Option<Ipv4Addr> {
     Some(octets.into())
 }
 
+/// Parses one number of an address, with C's prefixes for hexadecimal and octal.
+fn address_number(part: &str) -> Option<u32> {
+    match part.strip_prefix("0x") {
+        Some(digits) => u32::from_str_radix(digits, 16).ok(),
+        None => u32::from_str_radix(part, if part.starts_with('0') { 8 } else { 10 }).ok(),
+    }
+}
+
 /// Returns the IPv4 addresses that an IPv6 address embeds, to which a gateway might translate it:
 /// mapped, compatible, NAT64, 6to4, Teredo and ISATAP addresses.
 pub fn carried_addresses(address: IpAddr) -> Vec<Ipv4Addr> {
     let IpAddr::V6(address) = address else { return Vec::new() };
-    let word = |at: usize| {
-        let o = address.octets();
-        Ipv4Addr::new(o[at], o[at + 1], o[at + 2], o[at + 3])
-    };
-    let s = address.segments();
-    let mut all = Vec::new();
-    let zero_high = s[..5] == [0; 5] && (s[5] == 0 || s[5] == 0xffff);
-    let translated = s[..4] == [0, 0, 0, 0] && s[4] == 0xffff && s[5] == 0;
-    if zero_high || translated || (s[0], s[1]) == (0x64, 0xff9b) {
-        all.push(word(12));
+    let segments = address.segments();
+    let mut carried = Vec::new();
+
+    let is_mapped_or_compatible =
+        segments[..5] == [0; 5] && (segments[5] == 0 || segments[5] == 0xffff);
+    let is_translated = segments[..4] == [0, 0, 0, 0] && segments[4] == 0xffff && segments[5] == 0;
+    let is_nat64 = (segments[0], segments[1]) == (0x64, 0xff9b);
+    if is_mapped_or_compatible || is_translated || is_nat64 {
+        carried.push(embedded_at(address, 12));
     }
-    if s[0] == 0x2002 {
-        all.push(word(2));
+
+    let is_6to4 = segments[0] == 0x2002;
+    if is_6to4 {
+        carried.push(embedded_at(address, 2));
     }
-    if (s[0], s[1]) == (0x2001, 0) {
-        all.push(word(4));
-        all.push(Ipv4Addr::from_bits(!word(12).to_bits()));
+
+    // Teredo has the server's address, and the client's with all bits inverted.
+    let is_teredo = (segments[0], segments[1]) == (0x2001, 0);
+    if is_teredo {
+        carried.push(embedded_at(address, 4));
+        carried.push(Ipv4Addr::from_bits(!embedded_at(address, 12).to_bits()));
     }
-    if s[4] & !0x0200 == 0 && s[5] == 0x5efe {
-        all.push(word(12));
+
+    let is_isatap = segments[4] & !0x0200 == 0 && segments[5] == 0x5efe;
+    if is_isatap {
+        carried.push(embedded_at(address, 12));
     }
-    all
+    carried
+}
+
+/// Reads an IPv4 address from the four bytes at an offset.
+fn embedded_at(address: Ipv6Addr, offset: usize) -> Ipv4Addr {
+    let octets = address.octets();
+    Ipv4Addr::new(octets[offset], octets[offset + 1], octets[offset + 2], octets[offset + 3])
 }

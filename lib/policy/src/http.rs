@@ -36,9 +36,13 @@ pub(crate) enum HttpError {
 
 /// Validates a method and returns it in upper case.
 pub(crate) fn method(text: &str) -> Result<String, HttpError> {
-    let valid = (1..=METHOD_MAX).contains(&text.len())
+    let is_valid = (1..=METHOD_MAX).contains(&text.len())
         && text.bytes().all(|b| b.is_ascii_alphabetic() || b == b'-');
-    if valid { Ok(text.to_ascii_uppercase()) } else { Err(HttpError::Method(crate::excerpt(text))) }
+    if is_valid {
+        Ok(text.to_ascii_uppercase())
+    } else {
+        Err(HttpError::Method(crate::excerpt(text)))
+    }
 }
 
 /// The percent-decoded segments of an unambiguous path.
@@ -60,12 +64,18 @@ impl Path {
         let joined: Vec<String> = path.split('/').map(decode).collect::<Option<_>>()?;
         let split: Vec<String> =
             joined.iter().flat_map(|segment| segment.split('/')).map(str::to_owned).collect();
-        // Windows servers drop trailing dots and spaces, so `.. ` is a dot segment too.
-        let dots = |segment: &String| segment.bytes().all(|b| b == b'.' || b == b' ');
+
         let (last, inner) = split.split_last()?;
-        let ambiguous = inner.iter().any(dots) || (!last.is_empty() && dots(last));
-        (!ambiguous).then_some(Self { split, joined })
+        let is_ambiguous = inner.iter().any(|segment| is_dot_segment(segment))
+            || (!last.is_empty() && is_dot_segment(last));
+        if is_ambiguous { None } else { Some(Self { split, joined }) }
     }
+}
+
+/// Returns whether a segment has nothing but dots and spaces, which includes an empty one. Windows
+/// servers drop trailing dots and spaces, so `.. ` is a dot segment too.
+fn is_dot_segment(segment: &str) -> bool {
+    segment.bytes().all(|b| b == b'.' || b == b' ')
 }
 
 /// Returns the byte that an escape at the start of `bytes` stands for.
@@ -84,8 +94,10 @@ fn decode(segment: &str) -> Option<String> {
         bytes.push(byte);
         rest = &rest[length..];
     }
-    let unsafe_byte = |b: &u8| b.is_ascii_control() || matches!(b, b'\\' | b';');
-    if bytes.iter().any(unsafe_byte) || bytes.windows(3).any(|three| escape(three).is_some()) {
+
+    let has_unsafe_byte = bytes.iter().any(|b| b.is_ascii_control() || matches!(b, b'\\' | b';'));
+    let is_doubly_encoded = bytes.windows(3).any(|three| escape(three).is_some());
+    if has_unsafe_byte || is_doubly_encoded {
         return None;
     }
     String::from_utf8(bytes).ok()
@@ -108,6 +120,7 @@ impl PathPattern {
         } else if text.contains("%2a") || text.contains("%2A") {
             return Err(HttpError::EncodedStar);
         }
+
         let segments = Path::parse(text).ok_or(HttpError::Ambiguous)?;
         let mut doubled = segments.joined.iter().filter(|segment| segment.contains("**"));
         if doubled.next().is_some_and(|segment| segment != "**") || doubled.next().is_some() {
@@ -126,17 +139,18 @@ impl PathPattern {
 }
 
 fn segments_match(pattern: &[String], path: &[String]) -> bool {
-    let pairwise = |pattern: &[String], path: &[String]| {
-        pattern.iter().zip(path).all(|(pattern, segment)| segment_matches(pattern, segment))
-    };
     let Some(at) = pattern.iter().position(|segment| segment == "**") else {
-        return pattern.len() == path.len() && pairwise(pattern, path);
+        return pattern.len() == path.len() && match_pairwise(pattern, path);
     };
     let head = &pattern[..at];
     let tail = &pattern[at + 1..];
     path.len() >= head.len() + tail.len()
-        && pairwise(head, path)
-        && pairwise(tail, &path[path.len() - tail.len()..])
+        && match_pairwise(head, path)
+        && match_pairwise(tail, &path[path.len() - tail.len()..])
+}
+
+fn match_pairwise(pattern: &[String], path: &[String]) -> bool {
+    pattern.iter().zip(path).all(|(pattern, segment)| segment_matches(pattern, segment))
 }
 
 /// Matches one segment. Taking the leftmost occurrence of each literal needs no backtracking.
@@ -144,10 +158,10 @@ fn segment_matches(pattern: &str, segment: &str) -> bool {
     let Some((prefix, rest)) = pattern.split_once('*') else { return pattern == segment };
     let (middle, suffix) = rest.rsplit_once('*').unwrap_or(("", rest));
     let inner = segment.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(suffix));
-    let found = inner.and_then(|inner| {
+    let remainder = inner.and_then(|inner| {
         middle.split('*').try_fold(inner, |rest, literal| Some(rest.split_once(literal)?.1))
     });
-    found.is_some() && !segment.is_empty()
+    remainder.is_some() && !segment.is_empty()
 }
 
 /// The methods and paths of one `http` rule.
@@ -191,7 +205,7 @@ impl HttpRules {
         let segments = path.map_or(&[][..], |path| &path.split);
         let prefixes = (0..=segments.len().min(self.depth)).rev().map(|length| &segments[..length]);
         prefixes.filter_map(|prefix| self.by_prefix.get(prefix)).flatten().find(|rule| {
-            (rule.methods.is_empty() || rule.methods.iter().any(|own| own == method))
+            (rule.methods.is_empty() || rule.methods.iter().any(|allowed| allowed == method))
                 && rule.path.matches(path)
         })
     }

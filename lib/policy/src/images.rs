@@ -45,8 +45,8 @@ impl Requirement {
 
     fn parse(text: &str) -> Result<Self, ImagesError> {
         let all = [Self::Signature, Self::Sbom, Self::NoOverdue, Self::NonRoot];
-        let found = all.into_iter().find(|it| it.name() == text);
-        found.ok_or_else(|| ImagesError::Requirement(crate::excerpt(text)))
+        let requirement = all.into_iter().find(|requirement| requirement.name() == text);
+        requirement.ok_or_else(|| ImagesError::Requirement(crate::excerpt(text)))
     }
 }
 
@@ -66,10 +66,12 @@ impl Signer {
         let body = text.trim().strip_prefix("-----BEGIN PUBLIC KEY-----");
         let body = body.and_then(|rest| rest.strip_suffix("-----END PUBLIC KEY-----"));
         let body: String = body.unwrap_or_default().split_whitespace().collect();
-        let is_base64 = |c: char| c.is_ascii_alphanumeric() || c == '+' || c == '/';
         let is_key = body.len() == KEY_LENGTH
             && body.starts_with(KEY_PREFIX)
-            && body.strip_suffix("==").is_some_and(|digits| digits.chars().all(is_base64));
+            && body.strip_suffix("==").is_some_and(|digits| {
+                digits.chars().all(|c| c.is_ascii_alphanumeric() || c == '+' || c == '/')
+            });
+
         match text {
             "project" => Ok(Self::Project),
             "shared" => Ok(Self::Shared),
@@ -159,6 +161,7 @@ impl ImagesText {
                 return Err((signers.span().start, ImagesError::NoSigners));
             }
         }
+
         let DeadlinesText { critical, high, medium, low } = self.deadlines;
         let severities = [Severity::Critical, Severity::High, Severity::Medium, Severity::Low];
         for (severity, text) in severities.into_iter().zip([critical, high, medium, low]) {
@@ -166,6 +169,7 @@ impl ImagesText {
                 rules.clock.deadlines.insert(severity, at(&text, duration)?);
             }
         }
+
         rules.clock.database_max_age =
             self.database_max_age.map(|text| at(&text, duration)).transpose()?;
         rules.clock.ignore.extend(list(&self.ignore, advisory)?);
@@ -193,5 +197,5 @@ fn duration(text: &str) -> Result<Duration, ImagesError> {
 fn advisory(text: &str) -> Result<String, ImagesError> {
     let is_plain = text.chars().all(|c| c.is_ascii_graphic() && c != '*' && c != ',');
     let is_valid = is_plain && (1..=ID_MAX).contains(&text.len());
-    is_valid.then(|| text.to_owned()).ok_or(ImagesError::Advisory)
+    if is_valid { Ok(text.to_owned()) } else { Err(ImagesError::Advisory) }
 }

@@ -28,6 +28,7 @@ pub fn includes_lists(text: &str) -> bool {
     struct Egress {
         include: Option<IgnoredAny>,
     }
+
     let text = crate::document::without_bom(text);
     // A quoted key can be spelt with escapes.
     let may_include =
@@ -36,17 +37,20 @@ pub fn includes_lists(text: &str) -> bool {
         && toml::from_str::<Outline>(text).is_ok_and(|outline| outline.egress.include.is_some())
 }
 
-/// Returns a valid document with the rules of `lists` in place of `include`. `own` has the rules that
-/// the document spells out.
-pub(crate) fn expand(text: &str, own: &Layer, lists: &[&HostList]) -> Option<String> {
+/// Returns a valid document with the rules of `lists` in place of `include`. `own_rules` has the rules
+/// that the document spells out.
+pub(crate) fn expand(text: &str, own_rules: &Layer, lists: &[&HostList]) -> Option<String> {
     let mut document: Table = text.parse().ok()?;
     let egress = document.get_mut("egress")?.as_table_mut()?;
     egress.remove("include");
+
     let patterns = lists.iter().flat_map(|list| list.allow.iter().copied());
-    let patterns: BTreeSet<&str> = patterns.filter(|text| !is_limited(own, text)).collect();
+    let patterns: BTreeSet<&str> = patterns.filter(|text| !is_limited(own_rules, text)).collect();
     array(egress, "allow")?.extend(patterns.into_iter().map(Value::from));
+
     let downloads = lists.iter().flat_map(|list| list.downloads.iter().copied());
-    let downloads: BTreeSet<_> = downloads.filter(|(host, _)| !is_settled(own, host)).collect();
+    let downloads: BTreeSet<_> =
+        downloads.filter(|(host, _)| !is_settled(own_rules, host)).collect();
     for (host, path) in downloads {
         let rule = Table::from_iter([
             ("host".into(), format!("{host}:{PORT}").into()),
@@ -55,6 +59,7 @@ pub(crate) fn expand(text: &str, own: &Layer, lists: &[&HostList]) -> Option<Str
         ]);
         array(egress, "http")?.push(rule.into());
     }
+
     toml::to_string_pretty(&document).ok()
 }
 
@@ -63,18 +68,17 @@ fn array<'a>(table: &'a mut Table, key: &str) -> Option<&'a mut Vec<Value>> {
 }
 
 /// Returns whether the document has `http` rules for a pattern, which allowing it would void.
-fn is_limited(own: &Layer, pattern: &str) -> bool {
+fn is_limited(own_rules: &Layer, pattern: &str) -> bool {
     Pattern::parse(pattern).is_ok_and(|pattern| {
-        own.entries().any(|entry| entry.pattern == pattern && !entry.http.is_empty())
+        own_rules.entries().any(|entry| entry.pattern == pattern && !entry.http.is_empty())
     })
 }
 
 /// Returns whether the document allows all of a shared host, or asks about it by name. A path rule
 /// is more specific, and would take the place of either.
-fn is_settled(own: &Layer, host: &str) -> bool {
+fn is_settled(own_rules: &Layer, host: &str) -> bool {
     let Ok(host) = Host::parse(host) else { return false };
-    own.matching(&host, PORT).first().is_some_and(|entry| match entry.ask {
-        true => matches!(entry.pattern.hosts, Hosts::Name(_)),
-        false => entry.allow,
+    own_rules.matching(&host, PORT).first().is_some_and(|entry| {
+        if entry.ask { matches!(entry.pattern.hosts, Hosts::Name(_)) } else { entry.allow }
     })
 }

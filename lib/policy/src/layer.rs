@@ -87,7 +87,7 @@ impl Layer {
     }
 
     fn for_host(&self, host: &Host) -> Vec<&Ports> {
-        let mut found: Vec<&Ports> = match &host.0 {
+        let mut matches: Vec<&Ports> = match &host.0 {
             Form::Name(name) => {
                 let parents = name.match_indices('.').map(|(at, _)| &name[at + 1..]);
                 let domains = parents.filter_map(|parent| self.domains.get(parent));
@@ -95,8 +95,8 @@ impl Layer {
             }
             Form::Address(address) => self.for_address(*address).collect(),
         };
-        found.push(&self.any);
-        found
+        matches.push(&self.any);
+        matches
     }
 
     fn for_address(&self, address: IpAddr) -> impl Iterator<Item = &Ports> {
@@ -106,6 +106,8 @@ impl Layer {
     }
 }
 
+/// Returns the entry for a port, and then the entry for all ports.
 fn on_port(ports: &Ports, port: u16) -> impl Iterator<Item = &Entry> {
-    ports.get(&port).filter(|_| port != ANY_PORT).into_iter().chain(ports.get(&ANY_PORT))
+    let exact = if port == ANY_PORT { None } else { ports.get(&port) };
+    exact.into_iter().chain(ports.get(&ANY_PORT))
 }

@@ -53,6 +53,7 @@ pub(crate) fn mebibytes(text: &str) -> Result<u64, LimitError> {
 }
 
 pub(crate) fn duration(text: &str) -> Result<Duration, LimitError> {
-    let valid = |duration: &Duration| (Duration::from_secs(1)..=IDLE_MAX).contains(duration);
-    stored_duration(text).filter(valid).ok_or(LimitError::Duration)
+    stored_duration(text)
+        .filter(|duration| (Duration::from_secs(1)..=IDLE_MAX).contains(duration))
+        .ok_or(LimitError::Duration)
 }

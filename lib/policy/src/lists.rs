@@ -176,8 +176,8 @@ pub const HOST_LISTS: &[HostList] = &[
 impl HostList {
     /// Returns the list with this name.
     pub fn named(name: &str) -> Result<&'static Self, UnknownList> {
-        let found = HOST_LISTS.iter().find(|list| list.name == name);
-        found.ok_or_else(|| UnknownList(crate::excerpt(name)))
+        let list = HOST_LISTS.iter().find(|list| list.name == name);
+        list.ok_or_else(|| UnknownList(crate::excerpt(name)))
     }
 
     /// Returns the list's rules as a document.
@@ -206,6 +206,7 @@ pub(crate) fn document(lists: &[HostList]) -> String {
             format!("  {{ host = \"{host}:{PORT}\", methods = {METHODS:?}, path = \"{path}\" }},\n")
         }));
     }
+
     let text = format!("[egress]\nallow = [\n{}]\n", allow.concat());
     if http.is_empty() { text } else { format!("{text}http = [\n{}]\n", http.concat()) }
 }
@@ -213,9 +214,12 @@ pub(crate) fn document(lists: &[HostList]) -> String {
 /// Returns the names of the lists that allow all of a host. A shared host belongs to none.
 pub(crate) fn with_host(host: &Host) -> Vec<&'static str> {
     static PATTERNS: LazyLock<Vec<Vec<Pattern>>> = LazyLock::new(|| {
-        let parse = |text: &&str| Pattern::parse(text).ok();
-        HOST_LISTS.iter().map(|list| list.allow.iter().filter_map(parse).collect()).collect()
+        HOST_LISTS
+            .iter()
+            .map(|list| list.allow.iter().filter_map(|text| Pattern::parse(text).ok()).collect())
+            .collect()
     });
+
     let lists = HOST_LISTS.iter().zip(PATTERNS.iter());
     lists
         .filter(|(_, patterns)| patterns.iter().any(|pattern| pattern.matches_host(host)))

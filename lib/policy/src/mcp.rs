@@ -33,13 +33,14 @@ impl McpPattern {
     pub(crate) fn parse(text: &str) -> Result<Self, McpPatternError> {
         let pattern = Self(text.to_owned());
         let (server, tool) = pattern.parts();
-        let in_server = |b: u8| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'*');
-        let valid = text.len() <= PATTERN_MAX
+        let is_valid = text.len() <= PATTERN_MAX
             && !server.is_empty()
             && !tool.is_empty()
-            && server.bytes().all(in_server)
+            && server
+                .bytes()
+                .all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'*'))
             && tool.bytes().all(|b| b.is_ascii_graphic());
-        if valid { Ok(pattern) } else { Err(McpPatternError(crate::excerpt(text))) }
+        if is_valid { Ok(pattern) } else { Err(McpPatternError(crate::excerpt(text))) }
     }
 
     fn parts(&self) -> (&str, &str) {
@@ -80,16 +81,19 @@ pub(crate) enum McpVerdict<'a> {
 impl McpRules {
     /// Decides on a tool, or without one, on whether the server has any permitted tools.
     pub(crate) fn decide(&self, server: &str, tool: Option<&str>) -> McpVerdict<'_> {
-        let denies =
-            |it: &&McpPattern| it.includes(server, tool) && (tool.is_some() || it.parts().1 == "*");
-        if let Some(pattern) = self.deny.iter().find(denies) {
+        // A whole server is denied only by a pattern for all of its tools.
+        let denial = self.deny.iter().find(|pattern| {
+            pattern.includes(server, tool) && (tool.is_some() || pattern.parts().1 == "*")
+        });
+        if let Some(pattern) = denial {
             return McpVerdict::Denied(&pattern.0);
         }
         let Some(allow) = &self.allow else { return McpVerdict::Unrestricted };
+
         // A wildcard must not extend the grant of a named server to its other tools.
-        let is_named = allow.iter().any(|it| it.names(server));
-        let mut applicable = allow.iter().filter(|it| !is_named || it.names(server));
-        match applicable.find(|it| it.includes(server, tool)) {
+        let is_named = allow.iter().any(|pattern| pattern.names(server));
+        let mut applicable = allow.iter().filter(|pattern| !is_named || pattern.names(server));
+        match applicable.find(|pattern| pattern.includes(server, tool)) {
             Some(pattern) => McpVerdict::Allowed { pattern: &pattern.0, is_named },
             None => McpVerdict::Unlisted,
         }

@@ -25,8 +25,8 @@ impl PatchClock {
     /// Adds another document's settings: the shorter of two times applies, and all exceptions do.
     pub fn merge(&mut self, other: &Self) {
         for (severity, deadline) in &other.deadlines {
-            let own = self.deadlines.entry(*severity).or_insert(*deadline);
-            *own = (*own).min(*deadline);
+            let shortest = self.deadlines.entry(*severity).or_insert(*deadline);
+            *shortest = (*shortest).min(*deadline);
         }
         self.database_max_age =
             self.database_max_age.into_iter().chain(other.database_max_age).min();
@@ -79,8 +79,9 @@ impl PatchClock {
         ];
 
         for (severity, total) in totals {
-            let kept = scan.findings.iter().filter(|finding| finding.severity() == severity);
-            let (unfixed, fixed): (Vec<_>, Vec<_>) = kept.partition(|it| it.fixed_in.is_empty());
+            let recorded = scan.findings.iter().filter(|finding| finding.severity() == severity);
+            let (unfixed, fixed): (Vec<_>, Vec<_>) =
+                recorded.partition(|finding| finding.fixed_in.is_empty());
             if fixed.len() + unfixed.len() >= total as usize {
                 continue;
             }
@@ -122,11 +123,10 @@ impl PatchClock {
         database: Option<&v1::ScanDatabase>,
         now_ms: u64,
     ) -> ScanState {
-        let is_current =
-            |scan: &v1::ScanRecord| database.is_some_and(|it| it.digest == scan.database);
         match (&image.scan, &image.failure) {
             (Some(scan), _)
-                if is_current(scan) && !self.is_stale(scan.database_built_ms, now_ms) =>
+                if database.is_some_and(|database| database.digest == scan.database)
+                    && !self.is_stale(scan.database_built_ms, now_ms) =>
             {
                 ScanState::Current
             }

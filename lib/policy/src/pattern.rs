@@ -1,7 +1,7 @@
 //! Destination patterns: `host`, `*.host`, an address, a range or `*`, each with an optional port.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 
@@ -82,7 +82,7 @@ impl Pattern {
     pub fn matches_host(&self, host: &Host) -> bool {
         match (&self.hosts, &host.0) {
             (Hosts::Any, _) => true,
-            (Hosts::Name(own), Form::Name(name)) => own == name,
+            (Hosts::Name(expected), Form::Name(name)) => expected == name,
             (Hosts::Below(domain), Form::Name(name)) => {
                 name.strip_suffix(domain.as_str()).is_some_and(|rest| rest.ends_with('.'))
             }
@@ -99,8 +99,8 @@ impl fmt::Display for Pattern {
             Hosts::Below(domain) => write!(f, "*.{domain}")?,
             Hosts::Any => f.write_str("*")?,
             Hosts::Range(range) => {
-                let single = range.prefix_len() == range.max_prefix_len();
-                let text = if single { range.addr().to_string() } else { range.to_string() };
+                let is_single = range.prefix_len() == range.max_prefix_len();
+                let text = if is_single { range.addr().to_string() } else { range.to_string() };
                 if range.addr().is_ipv6() && self.port != ANY_PORT {
                     write!(f, "[{text}]")?;
                 } else {
@@ -130,11 +130,14 @@ fn parse_hosts(text: &str) -> Result<Hosts, Problem> {
     if text == "*" {
         return Ok(Hosts::Any);
     }
+
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
     let (address, length) = bare.split_once('/').map_or((bare, None), |(a, l)| (a, Some(l)));
     if let Ok(address) = address.parse::<IpAddr>() {
         return parse_range(address, length).map(Hosts::Range);
     }
+
+    // Diagnose the usual mistakes before the general check of a name.
     let domain = text.strip_prefix("*.");
     let name = domain.unwrap_or(text);
     if name.bytes().all(|b| b.is_ascii_digit() || b"./*".contains(&b))
@@ -163,14 +166,17 @@ fn parse_range(address: IpAddr, length: Option<&str>) -> Result<IpNet, Problem> 
         }
         None => address.into(),
     };
+
     if range.trunc() != range {
         return Err(Problem::HostBits(range.trunc()));
     }
-    let mapped = |v6: Ipv6Addr| {
-        IpNet::new(v6.to_ipv4_mapped()?.into(), range.prefix_len().checked_sub(96)?).ok()
-    };
-    Ok(match address {
-        IpAddr::V6(v6) => mapped(v6).unwrap_or(range),
-        IpAddr::V4(_) => range,
-    })
+
+    if let IpAddr::V6(v6) = address
+        && let Some(v4) = v6.to_ipv4_mapped()
+        && let Some(length) = range.prefix_len().checked_sub(96)
+        && let Ok(v4_range) = IpNet::new(v4.into(), length)
+    {
+        return Ok(v4_range);
+    }
+    Ok(range)
 }

@@ -25,7 +25,7 @@ use crate::{
     BUILT_IN, Document, DocumentError, Files, Host, Limits, Pattern, PatternError, SecretError,
 };
 
-/// The rules of one sandbox. They hold no secret values.
+/// The rules of one sandbox. They contain no secret values.
 #[derive(Debug, Clone, Default)]
 pub struct Rules {
     name: String,
@@ -83,25 +83,28 @@ impl Rules {
     /// document allows nothing.
     pub fn new(access: &SandboxAccess) -> Result<Self, RulesError> {
         let name = if access.policy.is_empty() { BUILT_IN[0] } else { &access.policy };
-        let parse = |origin, text: &str| {
-            Document::parse(text).map_err(|error| RulesError::Document(origin, error))
-        };
-        let policy = parse(Origin::Policy, crate::built_in(name).unwrap_or(&access.document))?;
+        let text = crate::built_in(name).unwrap_or(&access.document);
+        let policy =
+            Document::parse(text).map_err(|error| RulesError::Document(Origin::Policy, error))?;
         let mut rules = Self { name: name.into(), limits: policy.limits, ..Self::default() };
         rules.files.merge(&policy.files);
         rules.policy = policy;
         rules.owner_left = access.owner_left;
+
         for (origin, text) in [
             (Origin::ClusterCeiling, &access.cluster_ceiling),
             (Origin::ProjectCeiling, &access.project_ceiling),
         ] {
             if !text.is_empty() {
-                let ceiling = parse(origin, text)?;
+                let ceiling =
+                    Document::parse(text).map_err(|error| RulesError::Document(origin, error))?;
                 rules.files.merge(&ceiling.files);
                 rules.limits = rules.limits.min(ceiling.limits);
                 rules.ceilings.push((origin, ceiling));
             }
         }
+
+        // Of several allowances for one pattern, the one that ends last counts.
         for allowance in &access.allowances {
             let entry = rules.allowances.entry(Pattern::parse(&allowance.pattern)?);
             if allowance.expires_ms == 0 {
@@ -111,6 +114,7 @@ impl Rules {
                 rules.expiries.insert(allowance.expires_ms);
             }
         }
+
         if let Some(restriction) = &access.restriction {
             let patterns = restriction.allow.iter().map(|pattern| Pattern::parse(pattern));
             rules.restriction = Some(patterns.collect::<Result<_, _>>()?);
@@ -159,8 +163,11 @@ impl Rules {
 
     /// Returns the names of the secrets that a destination may receive.
     pub fn secrets_for(&self, host: &Host, port: u16) -> impl Iterator<Item = &str> {
-        let listed = move |hosts: &[Pattern]| hosts.iter().any(|own| own.matches(host, port));
-        self.secrets.iter().filter(move |(_, hosts)| listed(hosts)).map(|(name, _)| name.as_str())
+        let secrets = self
+            .secrets
+            .iter()
+            .filter(move |(_, hosts)| hosts.iter().any(|pattern| pattern.matches(host, port)));
+        secrets.map(|(name, _)| name.as_str())
     }
 
     /// Decides a request at a replicated time. The node's own rules for private addresses apply in
@@ -177,6 +184,7 @@ impl Rules {
             let rule = "the program that created the sandbox has restricted its network";
             return self.decision(Origin::Policy, Verdict::Deny, rule, Remedy::Unneeded);
         }
+
         match request {
             Request::Lookup { host } => self.lookup(host, now_ms),
             Request::Connect { host, port, udp } => {
@@ -203,7 +211,8 @@ impl Rules {
 
     /// Returns the rules on events of the ceilings and the policy.
     pub(crate) fn event_rules(&self) -> impl Iterator<Item = (Origin, &EventRule)> {
-        self.documents().flat_map(|(origin, it)| it.on_event.iter().map(move |rule| (origin, rule)))
+        self.documents()
+            .flat_map(|(origin, document)| document.on_event.iter().map(move |rule| (origin, rule)))
     }
 
     /// Returns the name of a document, such as `policy web`.
@@ -230,9 +239,7 @@ impl Rules {
                 break;
             }
             let decision = self.attempt(host, port, Traffic::Tcp, now_ms);
-            // Of two denials, one that the user can lift is more useful.
-            let rank = |of: &Decision| (of.verdict, of.remedy == Remedy::AskOperator);
-            if rank(&decision) < rank(&best) {
+            if strictness(&decision) < strictness(&best) {
                 best = decision;
             }
         }
@@ -251,17 +258,21 @@ impl Rules {
         let mut allowances = self.allowances.matching(host, port).into_iter();
         let allowance = allowances.find(|entry| now_ms < entry.until_ms);
         let attempt = Attempt { host, port, traffic, allowance };
+
+        // Each ceiling can only make the policy's decision stricter. On a tie, the ceiling is named as
+        // the cause, and the cluster's comes last so that it takes precedence.
         let mut decision = self.in_document(Origin::Policy, &self.policy, attempt);
         let mut inspect = decision.inspect;
         let mut explicit = decision.explicit;
         for (origin, ceiling) in self.ceilings.iter().rev() {
-            let bound = self.in_document(*origin, ceiling, attempt);
-            inspect = inspect.max(bound.inspect);
-            explicit &= bound.explicit;
-            if !bound.is_allowed() && bound.verdict >= decision.verdict {
-                decision = bound;
+            let ceiling_decision = self.in_document(*origin, ceiling, attempt);
+            inspect = inspect.max(ceiling_decision.inspect);
+            explicit &= ceiling_decision.explicit;
+            if !ceiling_decision.is_allowed() && ceiling_decision.verdict >= decision.verdict {
+                decision = ceiling_decision;
             }
         }
+
         if !matches!(traffic, Traffic::Udp) && self.secrets_for(host, port).next().is_some() {
             inspect = inspect.max(Inspect::Secrets);
         }
@@ -273,36 +284,45 @@ impl Rules {
     fn in_document(&self, origin: Origin, document: &Document, attempt: Attempt<'_>) -> Decision {
         let Attempt { host, port, allowance, .. } = attempt;
         let mut entries = document.egress.matching(host, port);
-        let by_range = || document.egress.denied_range(host.address()?, port);
-        if let Some(entry) = entries.iter().copied().find(|entry| entry.deny).or_else(by_range) {
+        let denial = entries
+            .iter()
+            .copied()
+            .find(|entry| entry.deny)
+            .or_else(|| document.egress.denied_range(host.address()?, port));
+        if let Some(entry) = denial {
             return self.denied(origin, entry);
         }
+
+        // If names are restricted, `*` does not allow an address, which could be that of such a name.
         let names_only = host.address().is_some()
             && match origin {
-                Origin::Policy => self.documents().any(|(_, any)| any.restricts_names),
+                Origin::Policy => self.documents().any(|(_, document)| document.restricts_names),
                 _ => document.restricts_names,
             };
-        let listed = entries.len();
-        // A less specific `ask` must not take the place of a dropped entry.
-        let is_dropped =
-            |entry: &&Entry| names_only && !entry.ask && entry.pattern.hosts == Hosts::Any;
-        entries.truncate(entries.iter().position(is_dropped).unwrap_or(listed));
-        let allowed = |origin, rule: &str, explicit| Decision {
-            explicit,
-            ..self.decision(origin, Verdict::Allow, rule, Remedy::Unneeded)
-        };
+        let matching_count = entries.len();
+        // The entries after that `*` go too: a less specific `ask` must not take its place.
+        if names_only
+            && let Some(at) =
+                entries.iter().position(|entry| !entry.ask && entry.pattern.hosts == Hosts::Any)
+        {
+            entries.truncate(at);
+        }
+
         match (entries.first(), allowance) {
             (Some(entry), _) if entry.allow && !entry.ask => {
-                let extended = allowance.filter(|_| origin == Origin::Policy);
-                let explicit = entries.iter().take_while(|entry| entry.allow && !entry.ask);
-                let explicit = explicit.copied().chain(extended).any(|e| e.pattern.is_explicit());
-                allowed(origin, &format!("allow {}", entry.pattern), explicit)
+                let policy_allowance = if origin == Origin::Policy { allowance } else { None };
+                let allowing = entries.iter().take_while(|entry| entry.allow && !entry.ask);
+                let explicit = allowing
+                    .copied()
+                    .chain(policy_allowance)
+                    .any(|entry| entry.pattern.is_explicit());
+                self.allowed(origin, &format!("allow {}", entry.pattern), explicit)
             }
             (entry, Some(allowance))
                 if origin == Origin::Policy || entry.is_some_and(|e| e.ask) =>
             {
                 let pattern = &allowance.pattern;
-                allowed(Origin::Allowance, &pattern.to_string(), pattern.is_explicit())
+                self.allowed(Origin::Allowance, &pattern.to_string(), pattern.is_explicit())
             }
             (Some(entry), _) if entry.ask => {
                 let rule = format!("ask {}", entry.pattern);
@@ -310,9 +330,9 @@ impl Rules {
             }
             (Some(entry), _) => self.by_http(origin, entry, &entries, attempt),
             (None, _) if origin != Origin::Policy && !document.lists_destinations => {
-                allowed(origin, "", true)
+                self.allowed(origin, "", true)
             }
-            (None, _) if listed > 0 => {
+            (None, _) if matching_count > 0 => {
                 self.unlisted(origin, "`*` allows no addresses while names are restricted", attempt)
             }
             (None, _) => match crate::lists::with_host(host).as_slice() {
@@ -356,6 +376,10 @@ impl Rules {
         }
     }
 
+    fn allowed(&self, origin: Origin, rule: &str, explicit: bool) -> Decision {
+        Decision { explicit, ..self.decision(origin, Verdict::Allow, rule, Remedy::Unneeded) }
+    }
+
     fn denied(&self, origin: Origin, entry: &Entry) -> Decision {
         let remedy = match origin {
             Origin::Policy => Remedy::EditPolicy(self.name.clone()),
@@ -374,13 +398,19 @@ impl Rules {
 
     fn decision(&self, origin: Origin, verdict: Verdict, detail: &str, remedy: Remedy) -> Decision {
         let name = &self.name;
-        let plain = detail.is_empty() || (name == "public" && verdict == Verdict::Allow);
+        let omits_detail = detail.is_empty() || (name == "public" && verdict == Verdict::Allow);
         let rule = match origin {
-            Origin::Policy if plain => format!("policy {name}"),
+            Origin::Policy if omits_detail => format!("policy {name}"),
             Origin::Policy => format!("policy {name}: {detail}"),
             Origin::Allowance => format!("allowance {detail}"),
             _ => format!("{}: {detail}", origin.as_str()),
         };
         Decision { verdict, inspect: Inspect::No, rule, origin, explicit: false, remedy }
     }
+}
+
+/// Returns a key that sorts more permissive decisions first. Of two denials, the one that the user can
+/// lift comes first, because it is the more useful one to report.
+fn strictness(decision: &Decision) -> (Verdict, bool) {
+    (decision.verdict, decision.remedy == Remedy::AskOperator)
 }

@@ -80,10 +80,10 @@ pub fn check_secret(name: &str, spec: &SecretSpec) -> Result<(), SecretError> {
 
 /// Checks that a secret's name can be the name of an environment variable.
 pub fn check_secret_name(name: &str) -> Result<(), SecretError> {
-    let valid = (1..=NAME_MAX).contains(&name.len())
+    let is_valid = (1..=NAME_MAX).contains(&name.len())
         && !name.starts_with(|c: char| c.is_ascii_digit())
         && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
-    if valid { Ok(()) } else { Err(SecretError::Name) }
+    if is_valid { Ok(()) } else { Err(SecretError::Name) }
 }
 
 /// Checks that a value fits in an HTTP header.
@@ -120,14 +120,15 @@ impl SecretHeader {
     pub fn parse(text: &str) -> Result<Self, SecretError> {
         let (name, value) = text.split_once(':').ok_or(SecretError::Header)?;
         let (prefix, suffix) = value.trim().split_once("{}").ok_or(SecretError::Header)?;
-        let valid = text.len() <= HEADER_MAX
+        let is_valid = text.len() <= HEADER_MAX
             && text.bytes().all(|b| b == b' ' || b.is_ascii_graphic())
             && !name.is_empty()
             && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
             && !suffix.contains("{}");
-        if !valid {
+        if !is_valid {
             return Err(SecretError::Header);
         }
+
         let name = name.to_ascii_lowercase();
         match RESERVED_HEADERS.into_iter().find(|reserved| *reserved == name) {
             Some(reserved) => Err(SecretError::ReservedHeader(reserved)),

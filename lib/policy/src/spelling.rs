@@ -33,9 +33,8 @@ pub(crate) enum SpellingError {
 pub(crate) fn stored_bytes(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
     let unit = unit.trim_start();
-    let is_word =
-        |word: &str| !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_alphabetic());
-    size::parse(text).ok().filter(|_| !number.is_empty() && is_word(unit))
+    let has_unit = !unit.is_empty() && unit.bytes().all(|byte| byte.is_ascii_alphabetic());
+    if !number.is_empty() && has_unit { size::parse(text).ok() } else { None }
 }
 
 /// Parses a stored duration, in which `M` means months.
@@ -58,6 +57,7 @@ pub(crate) fn respell<'a>(
     if edits.is_empty() {
         return Ok(None);
     }
+
     edits.sort_by_key(|(span, _)| span.start);
     let mut respelt = String::new();
     let mut copied = 0;
@@ -74,16 +74,28 @@ fn stored_spelling(text: &str, quantity: Quantity) -> Result<Option<String>, Spe
         Quantity::Bytes | Quantity::Memory => {
             let bytes = size::parse(text)
                 .map_err(|error| SpellingError::Size(crate::excerpt(text), error))?;
-            let rounds = quantity == Quantity::Memory && bytes >= 1 << 20;
-            let rounded = bytes.checked_next_multiple_of(1 << 20).filter(|_| rounds);
-            Ok(stored_bytes(text).is_none().then(|| size::exact(rounded.unwrap_or(bytes))))
+            if stored_bytes(text).is_some() {
+                return Ok(None);
+            }
+
+            let is_rounded = quantity == Quantity::Memory && bytes >= 1 << 20;
+            let stored = if is_rounded {
+                bytes.checked_next_multiple_of(1 << 20).unwrap_or(bytes)
+            } else {
+                bytes
+            };
+            Ok(Some(size::exact(stored)))
         }
-        // Parsing the stored document refuses it.
+        // An age without a unit stays as it is, so that parsing the stored document refuses it.
         Quantity::Age if text.trim().parse::<u64>().is_ok() => Ok(None),
         Quantity::Duration | Quantity::Age => {
             let length = duration::parse(text)
                 .map_err(|error| SpellingError::Duration(crate::excerpt(text), error))?;
-            Ok((stored_duration(text) != Some(length)).then(|| duration::exact(length)))
+            Ok(if stored_duration(text) == Some(length) {
+                None
+            } else {
+                Some(duration::exact(length))
+            })
         }
     }
 }

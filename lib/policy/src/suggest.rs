@@ -32,6 +32,7 @@ pub fn suggest<'a>(decisions: impl IntoIterator<Item = &'a EgressDecision>) -> S
     // A denied lookup has no port. It is out of date once the host was reached on any.
     let mut looked_up = BTreeSet::new();
     let mut host_lists = BTreeSet::new();
+
     for decision in decisions {
         let (Ok(host), Ok(port)) = (Host::parse(&decision.target), u16::try_from(decision.port))
         else {
@@ -41,32 +42,39 @@ pub fn suggest<'a>(decisions: impl IntoIterator<Item = &'a EgressDecision>) -> S
         if Pattern::parse(&pattern.to_string()).is_err() {
             continue;
         }
+
         host_lists.extend(lists::with_host(&host));
         if !decision.allowed {
             // A misplaced placeholder is not a denial of the destination.
-            denied.extend(decision.secret.is_empty().then_some(pattern));
+            if decision.secret.is_empty() {
+                denied.insert(pattern);
+            }
         } else if port != 0 {
             if let Ok(method) = http::method(&decision.method) {
                 let prefix = directories(&decision.path);
-                let seen = requests.entry(pattern.clone()).or_insert_with(|| Requests {
+                let recorded = requests.entry(pattern.clone()).or_insert_with(|| Requests {
                     methods: BTreeSet::new(),
                     prefix: prefix.clone(),
                 });
-                let common = seen.prefix.iter().zip(&prefix).take_while(|(a, b)| a == b).count();
-                seen.prefix.truncate(common);
-                seen.methods.insert(method);
+                // The rule's path is the longest prefix that all of the requests share.
+                let common =
+                    recorded.prefix.iter().zip(&prefix).take_while(|(a, b)| a == b).count();
+                recorded.prefix.truncate(common);
+                recorded.methods.insert(method);
             }
             reached.insert(pattern);
             looked_up.insert(Pattern::of(&host, None));
         }
     }
     denied.retain(|pattern| !reached.contains(pattern) && !looked_up.contains(pattern));
+
     let allow = reached.iter().filter(|pattern| !requests.contains_key(pattern));
     let mut text = String::from("[egress]\n");
     if !host_lists.is_empty() {
         text.push_str("# These host lists have some of the destinations, and related hosts:\n");
         text.push_str(&format!("# include = {:?}\n", Vec::from_iter(host_lists)));
     }
+
     text.push_str("allow = [\n");
     list(&mut text, allow.map(|pattern| format!("\"{pattern}\",")));
     if !denied.is_empty() {
@@ -74,9 +82,10 @@ pub fn suggest<'a>(decisions: impl IntoIterator<Item = &'a EgressDecision>) -> S
         list(&mut text, denied.iter().map(|pattern| format!("# \"{pattern}\",")));
     }
     text.push_str("]\n");
+
     if !requests.is_empty() {
         text.push_str("http = [\n");
-        list(&mut text, requests.iter().map(|(pattern, seen)| http_rule(pattern, seen)));
+        list(&mut text, requests.iter().map(|(pattern, recorded)| http_rule(pattern, recorded)));
         text.push_str("]\n");
     }
     text
@@ -84,24 +93,28 @@ pub fn suggest<'a>(decisions: impl IntoIterator<Item = &'a EgressDecision>) -> S
 
 /// Returns the leading directories of a path, as far as they are plain words.
 fn directories(path: &str) -> Vec<&str> {
-    let Some((directories, _)) =
-        path.rsplit_once('/').filter(|_| http::Path::parse(path).is_some())
-    else {
+    let Some((directories, _)) = path.rsplit_once('/') else { return Vec::new() };
+    if http::Path::parse(path).is_none() {
         return Vec::new();
-    };
+    }
+
+    let mut segments = Vec::new();
     let mut length = 0;
-    let plain = |segment: &&str| {
+    for segment in directories.split('/').skip(1) {
         length += segment.len() + 1;
-        length <= PREFIX_MAX
-            && segment.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.@~".contains(&b))
-    };
-    directories.split('/').skip(1).take_while(plain).collect()
+        let is_plain = segment.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.@~".contains(&b));
+        if length > PREFIX_MAX || !is_plain {
+            break;
+        }
+        segments.push(segment);
+    }
+    segments
 }
 
-fn http_rule(pattern: &Pattern, seen: &Requests<'_>) -> String {
+fn http_rule(pattern: &Pattern, recorded: &Requests<'_>) -> String {
     let methods: Vec<String> =
-        seen.methods.iter().take(METHODS_MAX).map(|method| format!("\"{method}\"")).collect();
-    let prefix: String = seen.prefix.iter().flat_map(|segment| ["/", segment]).collect();
+        recorded.methods.iter().take(METHODS_MAX).map(|method| format!("\"{method}\"")).collect();
+    let prefix: String = recorded.prefix.iter().flat_map(|segment| ["/", segment]).collect();
     format!(
         "{{ host = \"{pattern}\", methods = [{}], path = \"{prefix}/**\" }},",
         methods.join(", ")

@@ -14,6 +14,7 @@ impl Rules {
         let rule = format!("policy {name}");
         let mut decision =
             McpDecision { allowed: true, is_granted: false, rule, hint: String::new() };
+
         for (origin, document) in self.documents() {
             let (detail, change) = match document.mcp.decide(server, tool) {
                 McpVerdict::Allowed { pattern, is_named } if origin == Origin::Policy => {
@@ -25,6 +26,7 @@ impl Rules {
                 McpVerdict::Denied(pattern) => (format!("deny {pattern}"), "remove it from `deny`"),
                 McpVerdict::Unlisted => ("no `[mcp]` rule allows it".into(), "add it to `allow`"),
             };
+
             let (source, hint) = match origin {
                 Origin::Policy => (
                     format!("policy {name}"),
@@ -49,29 +51,34 @@ impl Rules {
             Hosts::Name(_) | Hosts::Below(_) => true,
             Hosts::Any => false,
         };
-        let Some(typical) = typical_host(&pattern.hosts).filter(|_| is_single) else {
+        if !is_single {
             return false;
-        };
+        }
+        let Some(typical) = typical_host(&pattern.hosts) else { return false };
+
         // The verdict can differ only for hosts and ports that a rule names.
-        let layers = || self.documents().map(|(_, document)| &document.egress);
         let mut hosts = vec![typical];
         if matches!(pattern.hosts, Hosts::Below(_)) {
-            let named = layers().flat_map(|layer| layer.entries());
-            let named = named.filter_map(|entry| typical_host(&entry.pattern.hosts));
+            let entries = self.documents().flat_map(|(_, document)| document.egress.entries());
+            let named = entries.filter_map(|entry| typical_host(&entry.pattern.hosts));
             hosts.extend(named.filter(|host| pattern.matches_host(host)));
         }
-        let is_open = |host: &Host, port| {
-            let decision = self.attempt(host, port, Traffic::Tcp, now_ms);
-            decision.is_allowed() && decision.inspect != Inspect::Required
-        };
+
         !self.is_closed()
             && hosts.iter().all(|host| match pattern.port {
                 ANY_PORT => {
-                    let ports = layers().flat_map(|layer| layer.ports(host));
-                    ports.chain([ANY_PORT]).all(|port| is_open(host, port))
+                    let ports =
+                        self.documents().flat_map(|(_, document)| document.egress.ports(host));
+                    ports.chain([ANY_PORT]).all(|port| self.is_open(host, port, now_ms))
                 }
-                port => is_open(host, port),
+                port => self.is_open(host, port, now_ms),
             })
+    }
+
+    /// Returns whether a TCP connection is allowed without approval or `http` rules.
+    fn is_open(&self, host: &Host, port: u16, now_ms: u64) -> bool {
+        let decision = self.attempt(host, port, Traffic::Tcp, now_ms);
+        decision.is_allowed() && decision.inspect != Inspect::Required
     }
 
     /// Returns the address ranges in the policy's `deny`, which also apply to resolved names.
