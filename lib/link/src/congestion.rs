@@ -120,7 +120,7 @@ pub struct Congestion {
 enum Phase {
     Start,
     Steady,
-    /// Holds the end time of the drain, once the bytes in flight have fallen.
+    /// Contains the end time of the drain, once the bytes in flight have fallen.
     Drain(Option<f64>),
 }
 
@@ -171,6 +171,7 @@ impl Congestion {
             Phase::Steady => self.uncontended_window(),
             Phase::Drain(_) => self.bdp() / 2.0,
         };
+
         window.max(MIN_PACKETS * self.mtu)
     }
 
@@ -191,16 +192,20 @@ impl Congestion {
         let now = now.as_secs_f64();
         let sent = sent.as_secs_f64();
         let bytes = float(bytes);
+
         self.in_flight = (self.in_flight - bytes).max(0.0);
         self.delivery.arrived(now, sent, bytes);
+
         let previous_min_rtt = self.delays.min_rtt;
         self.delays.on_sample(now, now - sent);
         if previous_min_rtt < f64::MAX && self.delays.min_rtt < 0.95 * previous_min_rtt - 0.000_5 {
             self.random_loss.reset(); // the earlier samples included queueing
         }
+
         if self.no_queue() {
             self.random_loss.arrived(bytes / self.mtu);
         }
+
         self.limited |= limited;
         match self.phase {
             _ if limited => {}
@@ -229,6 +234,8 @@ impl Congestion {
         let sent = sent.as_secs_f64();
         let bytes = float(bytes);
         self.in_flight = (self.in_flight - bytes).max(0.0);
+
+        // Without a queue nothing can have overflowed, so the loss is random.
         if self.no_queue() {
             self.random_loss.lost(bytes / self.mtu);
             return;
@@ -236,6 +243,8 @@ impl Congestion {
         if !self.is_new_congestion(sent) {
             return;
         }
+
+        // A loss at a queue may still be random. Only an excess within one round counts as overflow.
         self.round_lost += bytes / self.mtu;
         let packets = self.in_flight.max(self.delivery.last_round()) / self.mtu;
         let random_losses = match self.phase {
@@ -262,7 +271,8 @@ impl Congestion {
         self.cubic.window = RESTART_PACKETS * self.mtu;
         self.delivery.reset();
         self.capacity = Capacity::default();
-        (self.start_rate, self.full_rounds) = (0.0, 0);
+        self.start_rate = 0.0;
+        self.full_rounds = 0;
     }
 
     /// Returns whether a loss is a new congestion event, not one that a smaller window already
@@ -279,8 +289,10 @@ impl Congestion {
             self.end_start(now);
             return;
         }
+
         self.capacity.cancel_probe();
         self.path_change.reset(); // a full queue also has constant delay
+
         // Avoid `window()`, which is briefly small during a drain or a capacity probe.
         let window =
             if self.contended { self.contended_window() } else { self.uncontended_window() };
@@ -293,7 +305,7 @@ impl Congestion {
     /// Leaves the start phase. Its window is twice the BDP, too large to reuse in contended mode.
     fn end_start(&mut self, now: f64) {
         if self.delays.known() {
-            self.cubic.hold(now, 1.25 * self.bdp() + self.queue_allowance());
+            self.cubic.start_epoch(now, 1.25 * self.bdp() + self.queue_allowance());
         }
         self.enter_steady();
     }
@@ -307,7 +319,7 @@ impl Congestion {
     /// Enters contended mode with the previous window: the other flows did not back off while this
     /// one yielded.
     fn resume_contended(&mut self, now: f64) {
-        self.cubic.hold(now, self.cubic.window);
+        self.cubic.start_epoch(now, self.cubic.window);
         self.enter_contended(now);
     }
 
@@ -394,19 +406,25 @@ impl Congestion {
         }
     }
 
+    /// Updates the estimates with the round that has just ended, and advances the phase.
     fn end_round(&mut self, now: f64) {
         self.rounds += 1;
         let rate = self.delivery.end_round(self.limited);
         let steady = self.phase == Phase::Steady && self.rounds > self.steady_since + 4;
-        let least = self.delays.end_round(steady, self.limited, self.mtu / self.delivery.rate());
-        let queue = least - self.delays.min_rtt;
+        let round_min_rtt =
+            self.delays.end_round(steady, self.limited, self.mtu / self.delivery.rate());
+        let queue = round_min_rtt - self.delays.min_rtt;
+
         if self.is_nearly_idle() {
             self.capacity = Capacity::default(); // the path may change while idle
         } else {
             self.path_change.record(queue, self.delivery.last_round());
         }
+
         match self.phase {
-            _ if self.path_is_longer() || self.slower_after_idle(queue) => self.restart(now, least),
+            _ if self.path_is_longer() || self.slower_after_idle(queue) => {
+                self.restart(now, round_min_rtt);
+            }
             Phase::Start => self.start_round(now, rate, queue),
             Phase::Steady if self.contended => self.contended_round(now, queue),
             Phase::Steady => self.alone_round(now, rate, queue),
@@ -415,9 +433,10 @@ impl Congestion {
                     self.phase = Phase::Drain(Some(now + self.delays.min_rtt / 2.0));
                 }
             }
-            Phase::Drain(Some(until)) if now >= until => self.drained(now, rate, least),
+            Phase::Drain(Some(until)) if now >= until => self.drained(now, rate, round_min_rtt),
             Phase::Drain(Some(_)) => {}
         }
+
         self.round_lost = 0.0;
         self.was_idle = self.is_nearly_idle();
         self.limited = false;
@@ -451,7 +470,9 @@ impl Congestion {
         self.delays.set_min_rtt(now, min_rtt);
         self.delays.expect_dip(now, min_rtt);
         self.path_change.reset();
-        (self.foreign_queue_rounds, self.best_rate, self.drained_at) = (0, 0.0, now);
+        self.foreign_queue_rounds = 0;
+        self.best_rate = 0.0;
+        self.drained_at = now;
     }
 
     /// Ends a round of the start phase. One late round does not end the phase, as it may be
@@ -460,10 +481,12 @@ impl Congestion {
         if self.limited {
             return; // an application-limited round does not measure the BDP
         }
+
         let grew = rate >= 1.25 * self.start_rate;
         if grew {
             self.start_rate = rate;
         }
+
         if queue > (self.delays.min_rtt / 4.0).max(0.004) {
             self.full_rounds += 2;
         } else if grew {
@@ -471,17 +494,20 @@ impl Congestion {
         } else {
             self.full_rounds += 1;
         }
+
         if self.full_rounds >= 3 {
             self.end_start(now);
         }
     }
 
+    /// Ends a steady round without contention, and watches for signs of other flows.
     fn alone_round(&mut self, now: f64, rate: f64, queue: f64) {
         self.alone_rate = self.alone_rate.max(rate);
         if !self.is_nearly_idle() {
             self.foreign_queue_rounds =
                 if queue > self.own_queue_max() { self.foreign_queue_rounds + 1 } else { 0 };
         }
+
         let rate = self.delivery.rate();
         let fell = self.rate_has_fallen();
         let on_probation = now - self.alone_at < PROBATION_S;
@@ -490,6 +516,7 @@ impl Congestion {
         } else if self.drain_due(now, DRAIN_INTERVAL_S) || fell && now - self.drained_at > 1.0 {
             self.phase = Phase::Drain(None);
         }
+
         self.best_rate = self.best_rate.max(rate);
     }
 
@@ -506,16 +533,19 @@ impl Congestion {
         self.delivery.rate() < 0.7 * self.best_rate
     }
 
+    /// Ends a steady round under contention: measures the link's capacity and schedules drains.
     fn contended_round(&mut self, now: f64, queue: f64) {
         let round = Round { load: self.delivery.last_load(), round_trip: self.delays.mean };
         let spare = round.load * (queue / round.round_trip).min(PROBE_REDUCTION_MAX);
         self.capacity.end_round(round, if spare >= self.mtu { spare } else { 0.0 });
+
         let is_new = now - self.contended_at < NEWCOMER_S && !self.limited;
         if is_new && self.has_less_than(SHARE_CATCH_UP, self.cubic.window / round.round_trip) {
             self.cubic.skip(2.0 * round.round_trip);
         }
-        let every = (30.0 * self.delays.smoothed).max(DRAIN_INTERVAL_S);
-        let is_due = self.drain_due(now, every) || now - self.drained_at > 2.0 * every;
+
+        let interval = (30.0 * self.delays.smoothed).max(DRAIN_INTERVAL_S);
+        let is_due = self.drain_due(now, interval) || now - self.drained_at > 2.0 * interval;
         // A drain shows whether a sudden rise in delay is a queue at all.
         let is_sudden = !self.is_nearly_idle() && self.path_change.has_jumped();
         if is_due || is_sudden && now - self.alone_at > PROBATION_S {
@@ -525,24 +555,28 @@ impl Congestion {
 
     /// Returns whether a drain is due. Flows that observe each other's drains synchronise the next
     /// one, so all measure the base RTT.
-    fn drain_due(&self, now: f64, every: f64) -> bool {
-        now - self.delays.dip_at > every && now - self.drained_at > 5.0
+    fn drain_due(&self, now: f64, interval: f64) -> bool {
+        now - self.delays.dip_at > interval && now - self.drained_at > 5.0
     }
 
-    fn drained(&mut self, now: f64, rate: f64, least: f64) {
+    /// Ends a drain, and decides from its last round whether other flows fill the queue.
+    fn drained(&mut self, now: f64, rate: f64, round_min_rtt: f64) {
         // A quarter of a deep queue is not empty: other flows can keep that much queued during a
         // drain.
         let short = self.short_queue().min(self.delays.min_rtt / 4.0).max(0.001);
-        let empty = least - self.delays.min_rtt < short;
+        let empty = round_min_rtt - self.delays.min_rtt < short;
+
         self.drained_at = now;
-        self.delays.expect_dip(now, least);
+        self.delays.expect_dip(now, round_min_rtt);
         self.enter_steady();
+
         if !self.contended && !empty && self.rate_has_fallen() {
             // Taking this delay as the base RTT would yield to the other flows permanently.
             return self.resume_contended(now);
         }
+
         if !self.contended || now - self.delays.min_rtt_at > MIN_RTT_EXPIRY_S {
-            self.delays.set_min_rtt(now, least);
+            self.delays.set_min_rtt(now, round_min_rtt);
         }
         if !self.contended {
             self.alone_rate = self.delivery.rate();

@@ -161,6 +161,7 @@ impl LinkServer {
         options: ServerOptions,
     ) -> Result<Self, LinkError> {
         let relay = options.relay.map(Relay::new);
+
         let tls = tls::server_config(store, ca, ClientAuth::Required, &[ALPN_LINK])?;
         let crypto = QuicServerConfig::try_from(Arc::clone(&tls));
         let crypto = crypto.map_err(|e| connection_error(address, &e))?;
@@ -169,17 +170,21 @@ impl LinkServer {
         config.transport_config(Arc::new(transport(false, options.congestion)));
         let mut loopback = config.clone();
         loopback.transport_config(Arc::new(transport(true, options.congestion)));
+
+        // Only the TCP port speaks the relay protocol.
         let tls = match &relay {
             Some(_) => {
                 tls::server_config(store, ca, ClientAuth::Required, &[ALPN_LINK, ALPN_RELAY])?
             }
             None => tls,
         };
+
+        // Bind UDP first, and then TCP on the port number that UDP got.
         let mut fallback = JoinSet::new();
-        let mut tries = if address.port() == 0 { PORT_TRIES } else { 1 };
+        let mut remaining_tries = if address.port() == 0 { PORT_TRIES } else { 1 };
         let endpoint = loop {
             let endpoint = endpoint(address, Some(config.clone()))?;
-            tries -= 1;
+            remaining_tries -= 1;
             match listen_tcp(&endpoint) {
                 Ok((listener, link)) => {
                     let tls = TlsAcceptor::from(tls);
@@ -187,7 +192,7 @@ impl LinkServer {
                     break endpoint;
                 }
                 // Try another ephemeral port, which may be free for both protocols.
-                Err(_) if tries > 0 => {}
+                Err(_) if remaining_tries > 0 => {}
                 Err(source) if relay.is_some() => return Err(LinkError::Relay { address, source }),
                 Err(error) => {
                     let why = "TCP fallback is disabled: could not bind the TCP port";
@@ -196,6 +201,7 @@ impl LinkServer {
                 }
             }
         };
+
         Ok(Self { endpoint, loopback: Arc::new(loopback), fallback })
     }
 
@@ -225,8 +231,9 @@ impl LinkServer {
     /// `None` after [`Self::close`]. Cancel-safe.
     pub async fn accept(&self) -> Option<LinkHandshake> {
         let incoming = self.endpoint.accept().await?;
-        let loopback = incoming.remote_address().ip().to_canonical().is_loopback();
-        Some(LinkHandshake { incoming, loopback: loopback.then(|| Arc::clone(&self.loopback)) })
+        let is_loopback = incoming.remote_address().ip().to_canonical().is_loopback();
+        let loopback = if is_loopback { Some(Arc::clone(&self.loopback)) } else { None };
+        Some(LinkHandshake { incoming, loopback })
     }
 
     /// Closes all connections.
@@ -281,11 +288,12 @@ impl LinkHandshake {
     }
 }
 
+/// Closes the link and fails if `name` is given and the peer's certificate has another one.
 fn check_name(link: LinkConnection, name: Option<&str>) -> Result<LinkConnection, LinkError> {
-    let got = link.peer().identity.as_ref().map(|identity| identity.name());
+    let peer_name = link.peer().identity.as_ref().map(|identity| identity.name());
     match name {
-        Some(name) if got != Some(name) => {
-            let reason = format!("it is node `{}`, not `{name}`", got.unwrap_or("?"));
+        Some(name) if peer_name != Some(name) => {
+            let reason = format!("it is node `{}`, not `{name}`", peer_name.unwrap_or("?"));
             link.close(CLOSE_REFUSED, "another node was expected");
             Err(connection_error(link.connection.remote_address(), &reason))
         }
@@ -315,6 +323,7 @@ impl LinkConnection {
             .and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
         let peer = Peer::from_chain(chain.as_deref().map(Vec::as_slice), address)
             .map_err(|e| connection_error(address, &e))?;
+
         if peer.identity.is_none() {
             return Err(connection_error(address, &"the peer has no certificate"));
         }
@@ -383,7 +392,10 @@ fn transport(loopback: bool, congestion: Algorithm) -> TransportConfig {
         .max_idle_timeout(Some(VarInt::from_u32(IDLE_TIMEOUT_MS).into()))
         .datagram_receive_buffer_size(Some(PROBES_BUFFER))
         .enable_segmentation_offload(true);
+
     if loopback {
+        // Loopback keeps quinn's default controller: it has no bottleneck to share, and its RTT is too
+        // short to reveal a queue.
         let mut discovery = MtuDiscoveryConfig::default();
         discovery.upper_bound(LOOPBACK_MTU);
         transport
@@ -391,27 +403,29 @@ fn transport(loopback: bool, congestion: Algorithm) -> TransportConfig {
             .mtu_discovery_config(Some(discovery))
             .initial_rtt(Duration::from_millis(10));
     } else {
-        // Loopback has no bottleneck to share, and its RTT is too short to reveal a queue.
         transport.congestion_controller_factory(congestion.factory());
     }
     transport
 }
 
 fn endpoint(address: SocketAddr, server: Option<ServerConfig>) -> Result<Endpoint, LinkError> {
-    let make = || -> io::Result<Endpoint> {
-        let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
-        if address.is_ipv6() && address.ip().is_unspecified() {
-            socket.set_only_v6(false)?;
-        }
-        // Smaller buffers only reduce throughput.
-        let _ = socket.set_recv_buffer_size(UDP_BUFFER);
-        let _ = socket.set_send_buffer_size(UDP_BUFFER);
-        socket.bind(&address.into())?;
-        let mut config = EndpointConfig::default();
-        config.max_udp_payload_size(PACKET_MAX).map_err(io::Error::other)?;
-        Endpoint::new(config, server, socket.into(), Arc::new(quinn::TokioRuntime))
-    };
-    make().map_err(|source| LinkError::Bind { address, source })
+    bind_endpoint(address, server).map_err(|source| LinkError::Bind { address, source })
+}
+
+/// Binds a UDP socket and runs QUIC on it. The unspecified IPv6 address also covers IPv4.
+fn bind_endpoint(address: SocketAddr, server: Option<ServerConfig>) -> io::Result<Endpoint> {
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
+    if address.is_ipv6() && address.ip().is_unspecified() {
+        socket.set_only_v6(false)?;
+    }
+    // Smaller buffers only reduce throughput.
+    let _ = socket.set_recv_buffer_size(UDP_BUFFER);
+    let _ = socket.set_send_buffer_size(UDP_BUFFER);
+    socket.bind(&address.into())?;
+
+    let mut config = EndpointConfig::default();
+    config.max_udp_payload_size(PACKET_MAX).map_err(io::Error::other)?;
+    Endpoint::new(config, server, socket.into(), Arc::new(quinn::TokioRuntime))
 }
 
 #[cfg(test)]

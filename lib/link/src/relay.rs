@@ -95,25 +95,26 @@ pub(crate) async fn connect(
     node: &Relayed,
     tls: &TlsConnector,
 ) -> io::Result<TlsStream<TcpStream>> {
-    let mut tries = JoinSet::new();
-    for (before, relay) in (0u32..).zip(node.relays.iter().cloned()) {
+    let mut attempts = JoinSet::new();
+    for (position, relay) in (0u32..).zip(node.relays.iter().cloned()) {
         let name = node.node.clone();
         let tls = tls.clone();
-        tries.spawn(async move {
-            sleep(HEAD_START * before).await;
+        attempts.spawn(async move {
+            sleep(HEAD_START * position).await;
             let result = send_request(&relay, &tls, &name).await;
             result.map_err(|error| io::Error::new(error.kind(), format!("relay {relay}: {error}")))
         });
     }
-    let mut last = io::Error::other("no relay is configured");
-    while let Some(tried) = tries.join_next().await {
-        match tried {
+
+    let mut last_error = io::Error::other("no relay is configured");
+    while let Some(attempt) = attempts.join_next().await {
+        match attempt {
             Ok(Ok(stream)) => return Ok(stream),
-            Ok(Err(error)) => last = error,
-            Err(error) => last = error.into(),
+            Ok(Err(error)) => last_error = error,
+            Err(error) => last_error = error.into(),
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Keeps a node's standby connections open at `relay` forever, and proxies their traffic to the
@@ -133,11 +134,13 @@ async fn maintain_standby(relay: &str, tls: &TlsConnector, link: SocketAddr, is_
         if clients.len() >= CLIENTS_MAX {
             clients.join_next().await;
         }
+
         match send_request(relay, tls, "").await {
             Ok(stream) => {
                 if is_lost.swap(false, Ordering::Relaxed) {
                     tracing::info!(relay, "reconnected to the relay");
                 }
+
                 let since = Instant::now();
                 if let Ok(stream) = wait_for_client(stream).await {
                     backoff = RetrySchedule::new(RECONNECT_POLICY);
@@ -147,18 +150,21 @@ async fn maintain_standby(relay: &str, tls: &TlsConnector, link: SocketAddr, is_
                     });
                     continue;
                 }
+
                 // The connection was healthy for a while: the relay restarted or expired it.
                 if since.elapsed() > RECONNECT_POLICY.longest {
                     backoff = RetrySchedule::new(RECONNECT_POLICY);
                 }
             }
             Err(error) => {
+                // The standby connections of one relay share the flag, so an outage is logged once.
                 if !is_lost.swap(true, Ordering::Relaxed) {
                     let hint = "is it up, with `relay = true` in its node-agent.toml?";
                     tracing::warn!(relay, %error, hint, "could not connect to the relay");
                 }
             }
         }
+
         sleep(backoff.next(Duration::ZERO).unwrap_or(RECONNECT_POLICY.longest)).await;
     }
 }
@@ -176,18 +182,20 @@ async fn wait_for_client(mut stream: TlsStream<TcpStream>) -> io::Result<TlsStre
 async fn send_request(
     relay: &str,
     tls: &TlsConnector,
-    wanted: &str,
+    node: &str,
 ) -> io::Result<TlsStream<TcpStream>> {
     let mut stream = tcp_fallback::connect_by_any_route(relay, tls).await?;
     keep_alive(stream.get_ref().0)?;
-    let mut request = vec![u8::try_from(wanted.len()).map_err(io::Error::other)?];
-    request.extend_from_slice(wanted.as_bytes());
+
+    let mut request = vec![u8::try_from(node.len()).map_err(io::Error::other)?];
+    request.extend_from_slice(node.as_bytes());
     stream.write_all(&request).await?;
     stream.flush().await?;
+
     let answer = timeout(REPLY_TIMEOUT, stream.read_u8()).await??;
     match answer {
         OK => Ok(stream),
-        ABSENT => Err(io::Error::other(format!("node `{wanted}` is not connected to this relay"))),
+        ABSENT => Err(io::Error::other(format!("node `{node}` is not connected to this relay"))),
         FULL => Err(io::Error::other("too many clients; try again later")),
         _ => Err(io::ErrorKind::InvalidData.into()),
     }

@@ -54,7 +54,8 @@ pub(crate) async fn serve(
 ) {
     let mut handshakes = JoinSet::new();
     let mut clients = JoinSet::new();
-    let mut oldest = VecDeque::new();
+    let mut handshakes_by_age = VecDeque::new();
+
     loop {
         tokio::select! {
             accepted = listener.accept() => {
@@ -62,24 +63,30 @@ pub(crate) async fn serve(
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 };
+
                 let tls = tls.clone();
-                oldest.push_back(handshakes.spawn(async move {
+                handshakes_by_age.push_back(handshakes.spawn(async move {
                     prepare(&stream)?;
                     let stream = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await??;
                     io::Result::Ok((stream, address))
                 }));
+
                 // Evict the oldest handshake, so that silent connections cannot lock clients out.
-                if oldest.len() > HANDSHAKES_MAX && let Some(stalled) = oldest.pop_front() {
+                if handshakes_by_age.len() > HANDSHAKES_MAX
+                    && let Some(stalled) = handshakes_by_age.pop_front()
+                {
                     stalled.abort();
                 }
             }
             Some(done) = handshakes.join_next() => {
-                oldest.retain(|handshake: &AbortHandle| !handshake.is_finished());
+                handshakes_by_age.retain(|handshake: &AbortHandle| !handshake.is_finished());
                 let Ok(Ok((stream, address))) = done else { continue };
+
                 if let Some(relay) = &mut relay && Relay::is_relay_connection(&stream) {
                     relay.serve(stream, address);
                     continue;
                 }
+
                 if clients.len() >= CLIENTS_MAX {
                     tracing::warn!(%address, LAPTOPS_MAX = CLIENTS_MAX, "too many clients over TCP; connection refused");
                     continue;
@@ -112,12 +119,13 @@ pub(crate) async fn spawn_client_proxy(
 ) -> io::Result<SocketAddr> {
     let other = stream.get_ref().0.peer_addr()?;
     let packets = connect_udp((Ipv4Addr::LOCALHOST, port).into()).await?;
-    let here = packets.local_addr()?;
+    let local_address = packets.local_addr()?;
+
     tokio::spawn(async move {
         let Err(error) = proxy(stream, &packets).await;
         tracing::debug!(%other, %error, "link over TCP ended");
     });
-    Ok(here)
+    Ok(local_address)
 }
 
 /// Proxies packets between `stream` and the local QUIC endpoint `link`.
@@ -144,8 +152,7 @@ pub(crate) async fn connect_by_any_route(
 ) -> io::Result<TlsStream<TcpStream>> {
     let direct = connect(node, tls);
     let Some(proxy) = Fallback::to(node, &Proxies::from_env()) else { return direct.await };
-    let proxied = |stream| handshake(stream, tls);
-    proxy.race(DIRECT_HEAD_START, DIRECT_TIMEOUT, direct, proxied).await
+    proxy.race(DIRECT_HEAD_START, DIRECT_TIMEOUT, direct, |stream| handshake(stream, tls)).await
 }
 
 /// Starts TLS on a connection that leads to a node's TCP port.
@@ -182,7 +189,8 @@ where
 {
     let (read, mut write) = tokio::io::split(stream);
     let mut read = BufReader::with_capacity(BATCH, read);
-    let out = async {
+
+    let outbound = async {
         let mut batch = Vec::with_capacity(BATCH);
         loop {
             timeout(IDLE_TIMEOUT, packets.readable()).await??;
@@ -191,6 +199,7 @@ where
             write.flush().await?;
         }
     };
+
     let inbound = async {
         let mut packet = [0; PACKET_MAX as usize];
         loop {
@@ -201,8 +210,9 @@ where
             let _ = packets.send(packet).await;
         }
     };
+
     tokio::select! {
-        ended = out => ended,
+        ended = outbound => ended,
         ended = inbound => ended,
     }
 }
@@ -212,12 +222,14 @@ fn fill_batch(packets: &UdpSocket, batch: &mut Vec<u8>) -> io::Result<()> {
     const HEADER: usize = 2;
     batch.clear();
     while batch.len() + HEADER + usize::from(PACKET_MAX) <= BATCH {
+        // Receive straight into the batch, behind room for the length, and cut off the unused part.
         let start = batch.len();
         batch.resize(start + HEADER + usize::from(PACKET_MAX), 0);
-        let taken = packets.try_recv(&mut batch[start + HEADER..]);
-        let len = taken.as_ref().map_or(0, |len| *len);
+        let received = packets.try_recv(&mut batch[start + HEADER..]);
+        let len = received.as_ref().map_or(0, |len| *len);
         batch.truncate(start + if len > 0 { HEADER + len } else { 0 });
-        match taken {
+
+        match received {
             Ok(0) => {}
             Ok(len) => {
                 let len = u16::try_from(len).map_err(io::Error::other)?;

@@ -52,14 +52,18 @@ impl Capacity {
     /// Ends a round. `spare` is the load reduction that would still leave a queue.
     pub(super) fn end_round(&mut self, round: Round, spare: f64) {
         self.since += 1;
+
         // Data sent in one round is acknowledged in the next.
         if self.since == 3 && self.reduction > 0.0 {
             self.compare(round);
         }
         self.before = [self.before[1], round];
+
         let rarer = if self.is_confirmed() { CONFIRMED_INTERVAL_FACTOR } else { 1 };
         if self.since >= rarer * PROBE_INTERVALS[self.probes % PROBE_INTERVALS.len()] {
-            (self.probes, self.since, self.reduction) = (self.probes + 1, 0, spare);
+            self.probes += 1;
+            self.since = 0;
+            self.reduction = spare;
             if spare <= 0.0 {
                 // Too low an estimate may have left the window too small to measure a better one.
                 self.retain(self.samples.len().saturating_sub(1));
@@ -74,8 +78,8 @@ impl Capacity {
 
     /// Returns whether the sample set is full and the newest sample is near the median.
     fn is_confirmed(&self) -> bool {
-        let is_like = |median: f64| (self.samples[0] - median).abs() < median / 2.0;
-        self.samples.len() == SAMPLES.1 && self.median.is_some_and(is_like)
+        self.samples.len() == SAMPLES.1
+            && self.median.is_some_and(|median| (self.samples[0] - median).abs() < median / 2.0)
     }
 
     /// Compares the probe round with both neighbours, which cancels out steady queue growth.
@@ -85,6 +89,7 @@ impl Capacity {
         if bytes < self.reduction / 2.0 {
             return;
         }
+
         let seconds = before.round_trip.midpoint(after.round_trip) - light.round_trip;
         self.samples.push_front(seconds / bytes);
         self.retain(SAMPLES.1);
@@ -95,6 +100,7 @@ impl Capacity {
         self.samples.truncate(samples);
         let mut sorted = Vec::from(self.samples.clone());
         sorted.sort_by(f64::total_cmp);
-        self.median = (sorted.len() >= SAMPLES.0).then(|| sorted[(sorted.len() - 1) / 2]);
+        self.median =
+            if sorted.len() >= SAMPLES.0 { Some(sorted[(sorted.len() - 1) / 2]) } else { None };
     }
 }

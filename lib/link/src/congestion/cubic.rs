@@ -26,7 +26,7 @@ impl Cubic {
     }
 
     /// Starts a new epoch with its plateau at `window`.
-    pub(super) fn hold(&mut self, now: f64, window: f64) {
+    pub(super) fn start_epoch(&mut self, now: f64, window: f64) {
         *self = Self { since: now, ..Self::new(window) };
     }
 
@@ -37,7 +37,7 @@ impl Cubic {
 
     /// Reduces the window after an overflow at `window`.
     pub(super) fn shrink(&mut self, now: f64, window: f64, mtu: f64) {
-        self.hold(now, BETA * window);
+        self.start_epoch(now, BETA * window);
         self.plateau = window;
         self.until_plateau = ((window - self.window) / mtu / SCALE).cbrt();
     }

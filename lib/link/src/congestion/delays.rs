@@ -31,7 +31,7 @@ pub(super) struct Delays {
     round_count: f64,
     /// The time of the last acknowledgement, and this round's longest ACK gap that delayed a
     /// packet.
-    seen_at: f64,
+    last_ack_at: f64,
     round_ack_gap: f64,
 }
 
@@ -53,7 +53,7 @@ impl Default for Delays {
             round_least: f64::MAX,
             round_sum: 0.0,
             round_count: 0.0,
-            seen_at: 0.0,
+            last_ack_at: 0.0,
             round_ack_gap: 0.0,
         }
     }
@@ -74,23 +74,29 @@ impl Delays {
         if round_trip <= self.min_rtt {
             self.set_min_rtt(now, round_trip);
         }
-        self.round_ack_gap = self.round_ack_gap.max(self.queue().min(now - self.seen_at));
-        self.seen_at = now;
+
+        self.round_ack_gap = self.round_ack_gap.max(self.queue().min(now - self.last_ack_at));
+        self.last_ack_at = now;
+
+        // An RTT at or near the previous dip suggests that some flow is draining the queue.
         let depth = self.smoothed - self.dip;
-        let again = depth > 0.05 * self.smoothed && round_trip <= self.dip + 0.15 * depth;
-        if round_trip < self.dip || again {
+        let dips_again = depth > 0.05 * self.smoothed && round_trip <= self.dip + 0.15 * depth;
+        if round_trip < self.dip || dips_again {
             self.expect_dip(now, self.dip.min(round_trip));
         }
+
         self.longest = self.longest.max(self.queue());
         self.longest_next = self.longest_next.max(self.queue());
     }
 
     pub(super) fn set_min_rtt(&mut self, now: f64, min_rtt: f64) {
-        (self.min_rtt, self.min_rtt_at) = (min_rtt, now);
+        self.min_rtt = min_rtt;
+        self.min_rtt_at = now;
     }
 
     pub(super) fn expect_dip(&mut self, now: f64, dip: f64) {
-        (self.dip, self.dip_at) = (dip, now);
+        self.dip = dip;
+        self.dip_at = now;
     }
 
     /// Returns the queueing delay of the last packet.
@@ -105,7 +111,9 @@ impl Delays {
 
     pub(super) fn decay(&mut self, now: f64) {
         if now - self.longest_at > LONGEST_QUEUE_WINDOW_S {
-            (self.longest, self.longest_next, self.longest_at) = (self.longest_next, 0.0, now);
+            self.longest = self.longest_next;
+            self.longest_next = 0.0;
+            self.longest_at = now;
         }
     }
 
@@ -113,20 +121,24 @@ impl Delays {
     /// `packet_time` is the time to deliver one packet.
     pub(super) fn end_round(&mut self, steady: bool, limited: bool, packet_time: f64) -> f64 {
         // QUIC acknowledges every second packet. An application-limited sender causes its own gaps.
-        let usual = if limited { f64::MAX } else { 2.0 * packet_time };
+        let usual_gap = if limited { f64::MAX } else { 2.0 * packet_time };
         let least = self.round_least;
         self.mean = self.round_sum / self.round_count.max(1.0);
+
         // A stall is already over, so a larger window would only lengthen the queue.
         let stalled = self.stalls.end_round(packet_time);
         if steady && !stalled && self.round_count > 0.0 {
             let spread = (2.0 * (self.mean - least)).min(0.01 + self.min_rtt / 4.0);
             // If a whole window is acknowledged at once, all its packets are equally late and the
             // spread is underestimated.
-            let pause = (self.round_ack_gap - usual).min(ACK_GAP_MAX_S);
+            let pause = (self.round_ack_gap - usual_gap).min(ACK_GAP_MAX_S);
             self.spread += (spread.max(pause) - self.spread) / 4.0;
         }
+
         self.round_ack_gap = 0.0;
-        (self.round_least, self.round_sum, self.round_count) = (f64::MAX, 0.0, 0.0);
+        self.round_least = f64::MAX;
+        self.round_sum = 0.0;
+        self.round_count = 0.0;
         least
     }
 }

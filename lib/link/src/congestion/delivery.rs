@@ -44,8 +44,10 @@ impl Delivery {
     pub(super) fn sent(&mut self, now: f64, in_flight: f64) {
         if in_flight <= 0.0 {
             // Idle time must not count towards a sample.
-            (self.delivered_at, self.newest_at) = (now, now);
+            self.delivered_at = now;
+            self.newest_at = now;
         }
+
         if self.sends.len() == SENDS_MAX {
             self.sends.pop_front();
         }
@@ -56,6 +58,7 @@ impl Delivery {
     pub(super) fn arrived(&mut self, now: f64, sent: f64, bytes: f64) {
         self.delivered += bytes;
         self.delivered_at = now;
+
         while self.sends.get(1).is_some_and(|next| next.at <= sent) {
             self.sends.pop_front();
         }
@@ -68,12 +71,14 @@ impl Delivery {
     /// Takes a rate sample at the end of an ACK frame. Returns true if a round has ended.
     pub(super) fn measure(&mut self, now: f64, min_rtt: f64) -> bool {
         let Some(send) = self.sample.take() else { return false };
+
         // Use the longer interval, so that neither send bursts nor ACK bursts inflate the rate.
-        let took = (now - send.delivered_at).max(send.at - send.newest_at);
+        let interval = (now - send.delivered_at).max(send.at - send.newest_at);
         self.newest_at = send.at;
-        if took > 0.0 && took >= 0.9 * min_rtt {
-            self.round_rate = self.round_rate.max((self.delivered - send.delivered) / took);
+        if interval > 0.0 && interval >= 0.9 * min_rtt {
+            self.round_rate = self.round_rate.max((self.delivered - send.delivered) / interval);
         }
+
         send.delivered >= self.round_since
     }
 
@@ -86,6 +91,7 @@ impl Delivery {
                 self.rates.pop_front();
             }
         }
+
         self.last_round = self.delivered - self.round_since;
         self.last_load = std::mem::take(&mut self.round_load) / self.last_round.max(1.0);
         self.round_since = self.delivered;

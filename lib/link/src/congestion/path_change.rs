@@ -68,15 +68,20 @@ impl PathChangeDetector {
         self.0.front().map_or(0.0, |round| round.late)
     }
 
-    /// Returns the most recent rounds whose delay matches the last round's.
+    /// Returns the most recent rounds whose delay matches the last round's, or none if that delay is
+    /// too small to be detected.
     fn constant_rounds(&self) -> impl Iterator<Item = &Round> {
         let late = self.late();
-        let is_like = move |round: &&Round| (round.late - late).abs() <= TOLERANCE * late;
-        self.0.iter().take_while(is_like).filter(move |_| late > MIN_INCREASE_S)
+        let is_detectable = late > MIN_INCREASE_S;
+        self.0
+            .iter()
+            .take_while(move |round| is_detectable && (round.late - late).abs() <= TOLERANCE * late)
     }
 
-    fn range(&self, of: fn(&Round) -> f64) -> (f64, f64) {
-        let all = || self.constant_rounds().map(of);
-        (all().fold(f64::MAX, f64::min), all().fold(0.0, f64::max))
+    /// Returns the minimum and maximum of `field` over the rounds with constant delay.
+    fn range(&self, field: fn(&Round) -> f64) -> (f64, f64) {
+        let min = self.constant_rounds().map(field).fold(f64::MAX, f64::min);
+        let max = self.constant_rounds().map(field).fold(0.0, f64::max);
+        (min, max)
     }
 }

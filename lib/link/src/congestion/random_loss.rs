@@ -32,7 +32,8 @@ impl RandomLossEstimator {
     }
 
     pub(super) fn reset(&mut self) {
-        (self.packets, self.lost) = (0.0, 0.0);
+        self.packets = 0.0;
+        self.lost = 0.0;
     }
 
     fn halve(&mut self) {

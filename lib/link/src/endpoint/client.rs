@@ -84,29 +84,24 @@ impl LinkClient {
         ca: &CaCertificate,
         options: ClientOptions,
     ) -> Result<Self, LinkError> {
-        let ClientOptions { idle_timeout: idle, congestion } = options;
+        let idle = options.idle_timeout;
         let idle_timeout =
             quinn::IdleTimeout::try_from(idle).map_err(|e| connection_error("any node", &e))?;
+
         let trust = Trust::Ca(ca.clone());
         let tls = tls::client_config(Some(store), trust, Role::Node, &[ALPN_LINK])?;
         let fallback = Arc::clone(&tls);
         let crypto =
             QuicClientConfig::try_from(tls).map_err(|e| connection_error("any node", &e))?;
         let crypto: Arc<QuicClientConfig> = Arc::new(crypto);
-        let config = |loopback| {
-            let mut transport = transport(loopback, congestion);
-            transport
-                .max_idle_timeout(Some(idle_timeout))
-                .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL.min(idle / 3)))
-                // Nodes never open streams to clients.
-                .max_concurrent_bidi_streams(VarInt::from_u32(0));
-            let mut config = ClientConfig::new(Arc::clone(&crypto) as _);
-            config.transport_config(Arc::new(transport));
-            config
-        };
-        let loopback = config(true);
-        let remote = config(false);
+
+        let loopback =
+            client_config(&crypto, transport(true, options.congestion), idle, idle_timeout);
+        let remote =
+            client_config(&crypto, transport(false, options.congestion), idle, idle_timeout);
         let relay = relay::client_config(store, ca)?;
+
+        // One dual-stack socket reaches every node. A machine without IPv6 gets an IPv4 socket.
         let endpoint = endpoint((Ipv6Addr::UNSPECIFIED, 0).into(), None)
             .or_else(|_| endpoint((Ipv4Addr::UNSPECIFIED, 0).into(), None))?;
         Ok(Self { endpoint, loopback, remote, fallback, relay })
@@ -124,6 +119,7 @@ impl LinkClient {
             let link = self.connect_relayed(&node).await?;
             return check_name(link, name);
         }
+
         let link = match Fallback::to(node, &Proxies::from_env()) {
             Some(proxy) => self.connect_with_proxy(node, &proxy).await?,
             None => self.connect_to_any_address(node).await?,
@@ -138,8 +134,12 @@ impl LinkClient {
         route: &SshRoute,
         name: Option<&str>,
     ) -> Result<LinkConnection, LinkError> {
-        let direct = |node| async move { self.connect(node, name).await.map_err(io::Error::other) };
-        let link = route.connect(direct, |stream| self.connect_through(stream, "SSH")).await;
+        let link = route
+            .connect(
+                |node| async move { self.connect(node, name).await.map_err(io::Error::other) },
+                |stream| self.connect_through(stream, "SSH"),
+            )
+            .await;
         check_name(link.map_err(|error| connection_error(&route.destination, &error))?, name)
     }
 
@@ -166,8 +166,11 @@ impl LinkClient {
         proxy: &Fallback,
     ) -> Result<LinkConnection, LinkError> {
         let direct = async { self.connect_to_any_address(node).await.map_err(io::Error::other) };
-        let proxied = |stream| self.connect_through(stream, "the proxy");
-        let link = proxy.race(DIRECT_HEAD_START, DIRECT_TIMEOUT, direct, proxied).await;
+        let link = proxy
+            .race(DIRECT_HEAD_START, DIRECT_TIMEOUT, direct, |stream| {
+                self.connect_through(stream, "the proxy")
+            })
+            .await;
         link.map_err(|e| connection_error(node, &e))
     }
 
@@ -175,16 +178,18 @@ impl LinkClient {
         &self,
         node: &str,
     ) -> Result<LinkConnection, LinkError> {
-        let resolve = |source| LinkError::Resolve { endpoint: node.into(), source };
-        let addresses = tokio::net::lookup_host(node).await.map_err(resolve)?;
-        let mut last = resolve(io::Error::other("the name resolves to no address"));
+        let addresses =
+            tokio::net::lookup_host(node).await.map_err(|source| resolve_error(node, source))?;
+
+        let mut last_error =
+            resolve_error(node, io::Error::other("the name resolves to no address"));
         for address in addresses {
             match self.connect_to(address).await {
                 Ok(connection) => return Ok(connection),
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// Connects through a relay. The relay is untrusted, so the node's name is verified end to end.
@@ -198,6 +203,7 @@ impl LinkClient {
         let proxy = tcp_fallback::spawn_client_proxy(stream, port)
             .await
             .map_err(|e| connection_error(node, &e))?;
+
         let link = check_name(self.connect_directly(proxy).await?, Some(&node.node))?;
         tracing::info!(%node, "link through a relay: this is slower");
         Ok(link)
@@ -213,8 +219,10 @@ impl LinkClient {
         if let Ok(result) = timeout(UDP_HEAD_START, &mut direct).await {
             return result;
         }
+
         let fallback = self.connect_over_tcp(address);
         tokio::pin!(fallback);
+        // The first success wins. If both fail, the UDP error is the one reported.
         tokio::select! {
             result = &mut direct => match result {
                 Ok(link) => Ok(link),
@@ -249,14 +257,16 @@ impl LinkClient {
     ) -> Result<LinkConnection, LinkError> {
         let port = self.endpoint.local_addr().map_err(|e| connection_error(address, &e))?.port();
         let began = Instant::now();
-        let dialled = tcp_fallback::dial(address, &Arc::clone(&self.fallback).into(), port).await;
-        let dialled = dialled.map_err(|e| connection_error(address, &e))?;
+        let tunnel = tcp_fallback::dial(address, &Arc::clone(&self.fallback).into(), port).await;
+        let tunnel = tunnel.map_err(|e| connection_error(address, &e))?;
+
         // The network may have only just come up. If UDP works, it needs less time than TCP took.
-        let again = self.connect_directly(address);
-        if let Ok(Ok(link)) = timeout(began.elapsed().max(UDP_RETRY_TIMEOUT), again).await {
+        let udp_retry = self.connect_directly(address);
+        if let Ok(Ok(link)) = timeout(began.elapsed().max(UDP_RETRY_TIMEOUT), udp_retry).await {
             return Ok(link);
         }
-        let link = self.connect_directly(dialled).await?;
+
+        let link = self.connect_directly(tunnel).await?;
         tracing::info!(%address, "link over TCP: UDP does not get through, this is slower");
         Ok(link)
     }
@@ -267,6 +277,7 @@ impl LinkClient {
     ) -> Result<LinkConnection, LinkError> {
         let loopback = address.ip().to_canonical().is_loopback();
         let config = if loopback { &self.loopback } else { &self.remote };
+
         let connecting = self
             .endpoint
             .connect_with(config.clone(), address, SERVER_NAME)
@@ -285,4 +296,26 @@ impl LinkClient {
         self.endpoint.close(CLOSE_DONE, b"");
         let _ = timeout(Duration::from_secs(2), self.endpoint.wait_idle()).await;
     }
+}
+
+/// Completes `transport` with a client's settings. `idle` and `idle_timeout` are the same period.
+fn client_config(
+    crypto: &Arc<QuicClientConfig>,
+    mut transport: quinn::TransportConfig,
+    idle: Duration,
+    idle_timeout: quinn::IdleTimeout,
+) -> ClientConfig {
+    transport
+        .max_idle_timeout(Some(idle_timeout))
+        .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL.min(idle / 3)))
+        // Nodes never open streams to clients.
+        .max_concurrent_bidi_streams(VarInt::from_u32(0));
+
+    let mut config = ClientConfig::new(Arc::clone(crypto) as _);
+    config.transport_config(Arc::new(transport));
+    config
+}
+
+fn resolve_error(node: &str, source: io::Error) -> LinkError {
+    LinkError::Resolve { endpoint: node.into(), source }
 }

@@ -74,6 +74,7 @@ impl Relay {
             tracing::warn!(%address, CONNECTIONS_MAX, "too many relay connections; connection refused");
             return;
         }
+
         let peer = Peer::from_chain(stream.get_ref().1.peer_certificates(), address);
         let Ok(peer) = peer else { return };
         let nodes = Arc::clone(&self.nodes);
@@ -103,22 +104,25 @@ struct Nodes {
 impl Nodes {
     async fn serve(&self, mut stream: Stream, peer: &Peer) -> io::Result<()> {
         keep_alive(stream.get_ref().0)?;
-        let wanted = timeout(REQUEST_TIMEOUT, read_name(&mut stream)).await??;
-        if !wanted.is_empty() {
-            return self.pair(&wanted, stream).await;
+        let requested_node = timeout(REQUEST_TIMEOUT, read_name(&mut stream)).await??;
+        if !requested_node.is_empty() {
+            return self.pair(&requested_node, stream).await;
         }
+
+        // An empty name asks for a standby connection.
         match &peer.identity {
             // Use the certificate's name, so that no node can receive another's clients.
-            Some(node) if node.role() == Role::Node => self.hold_standby(node.name(), stream).await,
+            Some(node) if node.role() == Role::Node => self.keep_standby(node.name(), stream).await,
             _ => Err(io::Error::other("only a node may open a standby connection")),
         }
     }
 
-    /// Holds a node's standby connection until a client claims it or it closes.
-    async fn hold_standby(&self, node: &str, mut stream: Stream) -> io::Result<()> {
+    /// Keeps a node's standby connection until a client claims it or it closes.
+    async fn keep_standby(&self, node: &str, mut stream: Stream) -> io::Result<()> {
         reply(&mut stream, OK).await?;
         let (waiter, claimed) = oneshot::channel::<oneshot::Sender<Stream>>();
         self.add(node, waiter);
+
         let claimed = tokio::select! {
             // A node sends nothing until it is requested, so any read result ends the connection.
             _ = timeout(STANDBY_TIMEOUT, stream.read_u8()) => return Ok(()),
@@ -131,12 +135,14 @@ impl Nodes {
         Ok(())
     }
 
+    /// Registers a standby connection. Forgets all closed ones, and at the limit the node's oldest.
     fn add(&self, node: &str, waiter: Waiter) {
         let mut waiting = self.lock();
         waiting.retain(|_, connections| {
             connections.retain(|waiter| !waiter.is_closed());
             !connections.is_empty()
         });
+
         let connections = waiting.entry(node.to_owned()).or_default();
         if connections.len() >= STANDBY_MAX {
             connections.pop_front();
@@ -147,15 +153,16 @@ impl Nodes {
     }
 
     /// Pairs a client with the requested node, waiting briefly for the node to connect.
-    async fn pair(&self, wanted: &str, mut client: Stream) -> io::Result<()> {
+    async fn pair(&self, node_name: &str, mut client: Stream) -> io::Result<()> {
         let Ok(_permit) = self.clients.try_acquire() else {
             return reply(&mut client, FULL).await;
         };
-        let Ok(node) = timeout(PAIR_TIMEOUT, self.connection_of(wanted)).await else {
+        let Ok(node) = timeout(PAIR_TIMEOUT, self.connection_of(node_name)).await else {
             return reply(&mut client, ABSENT).await;
         };
+
         reply(&mut client, OK).await?;
-        tracing::debug!(node = wanted, "relaying a client");
+        tracing::debug!(node = node_name, "relaying a client");
         let (from_client, to_client) = split(client);
         let (from_node, to_node) = split(node);
         tokio::select! {
@@ -189,12 +196,13 @@ impl Nodes {
 
 /// Claims a standby connection and checks that the node is still alive.
 async fn wake(waiter: Waiter) -> Option<Stream> {
-    let (give, given) = oneshot::channel();
-    waiter.send(give).ok()?;
-    let mut stream = given.await.ok()?;
+    let (sender, receiver) = oneshot::channel();
+    waiter.send(sender).ok()?;
+    let mut stream = receiver.await.ok()?;
+
     reply(&mut stream, OK).await.ok()?;
     let answer = stream.read_u8().await.ok()?;
-    (answer == OK).then_some(stream)
+    if answer == OK { Some(stream) } else { None }
 }
 
 async fn read_name(stream: &mut Stream) -> io::Result<String> {
