@@ -47,6 +47,7 @@ impl Read for ArchiveReader {
                 None => return Err(io::ErrorKind::UnexpectedEof.into()),
             }
         }
+
         let len = into.len().min(self.current.len());
         into[..len].copy_from_slice(&self.current.split_to(len));
         Ok(len)

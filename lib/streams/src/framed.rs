@@ -38,6 +38,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 Ok(None) => {}
                 Err(error) => return Err(io::Error::new(io::ErrorKind::InvalidData, error)),
             }
+
             self.make_room();
             if self.inner.read_buf(&mut self.buffer).await? == 0 {
                 if self.buffer.is_empty() {
@@ -86,7 +87,7 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         self.write_both(&header, &frame.body).await
     }
 
-    /// Writes a frame that holds a message.
+    /// Writes a frame that contains a message.
     pub async fn send_message(
         &mut self,
         kind: FrameKind,
@@ -123,19 +124,22 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         &mut self.inner
     }
 
+    /// Writes `head` and then `body`, in one call if the stream supports vectored writes.
     async fn write_both(&mut self, head: &[u8], body: &[u8]) -> io::Result<()> {
-        let mut done = 0;
+        let mut written = 0;
         if self.inner.is_write_vectored() {
-            done = self.inner.write_vectored(&[IoSlice::new(head), IoSlice::new(body)]).await?;
-            if done == 0 {
+            written = self.inner.write_vectored(&[IoSlice::new(head), IoSlice::new(body)]).await?;
+            if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
         }
-        if done < head.len() {
-            self.inner.write_all(&head[done..]).await?;
-            done = head.len();
+
+        // Write whatever the vectored write did not cover.
+        if written < head.len() {
+            self.inner.write_all(&head[written..]).await?;
+            written = head.len();
         }
-        self.inner.write_all(&body[done - head.len()..]).await?;
+        self.inner.write_all(&body[written - head.len()..]).await?;
         // Only TLS and buffered streams need this flush.
         self.inner.flush().await
     }

@@ -77,10 +77,11 @@ impl<L: Accept + Unpin> AsyncRead for LinkListener<L> {
     ) -> Poll<io::Result<()>> {
         self.poll_accept(cx)?;
         let Some(node) = &mut self.node else { return Poll::Pending };
-        let before = into.filled().len();
+
+        let filled_before = into.filled().len();
         match Pin::new(node).poll_read(cx, into) {
             Poll::Pending => Poll::Pending,
-            Poll::Ready(Ok(())) if into.filled().len() > before => Poll::Ready(Ok(())),
+            Poll::Ready(Ok(())) if into.filled().len() > filled_before => Poll::Ready(Ok(())),
             // The node disconnected. The accept above has registered a waker for the next
             // connection.
             Poll::Ready(_) => {
@@ -104,6 +105,8 @@ impl<L: Accept + Unpin> AsyncWrite for LinkListener<L> {
                 other => return other,
             }
         }
+
+        // Wait for the next connection, whose accept wakes this writer.
         self.writer = Some(cx.waker().clone());
         Poll::Pending
     }

@@ -64,9 +64,12 @@ impl Loopback {
             IpAddr::V4(_) => Ipv6Addr::LOCALHOST.into(),
             IpAddr::V6(_) => Ipv4Addr::LOCALHOST.into(),
         };
+
         // IPv6 may be unavailable.
         let Ok(socket) = connect(ip, self.port) else { return };
-        (self.ip, self.socket) = (ip, socket);
+        self.ip = ip;
+        self.socket = socket;
+
         if let Some(datagram) = refused {
             let _ = send(&self.socket, &datagram, SendFlags::empty());
         }
@@ -79,10 +82,12 @@ fn connect(ip: IpAddr, port: u16) -> io::Result<UdpSocket> {
         // The socket would connect to itself. Binding again while it is open yields another port.
         socket = std::net::UdpSocket::bind((ip, 0))?;
     }
+
     // macOS sends no datagram that is larger than the buffer, which starts at 9 KiB.
     if sockopt::socket_send_buffer_size(&socket)? < DATAGRAM_MAX {
         sockopt::set_socket_send_buffer_size(&socket, DATAGRAM_MAX)?;
     }
+
     socket.connect((ip, port))?;
     socket.set_nonblocking(true)?;
     UdpSocket::from_std(socket)

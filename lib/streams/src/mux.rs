@@ -1,8 +1,8 @@
 //! The guest link's multiplexer over async IO: stream handles, and a driver future for each end.
 //!
-//! The [`MuxDriver`] future owns the pipe. Handles share the sans-IO state under a briefly held
-//! lock and wake the driver. When a session ends, by an error, EOF or a newer session, all its
-//! handles fail.
+//! The [`MuxDriver`] future owns the pipe. Handles share the sans-IO state under a lock that they
+//! take only briefly, and wake the driver. When a session ends, by an error, EOF or a newer session,
+//! all its handles fail.
 
 mod driver;
 mod half;
@@ -58,7 +58,7 @@ impl MuxDriver {
     /// Starts a session as the node.
     ///
     /// `markers` lists every marker that the guest may have or receive during the session, newest
-    /// secret first (`[secret, Marker::BOOT]`). The guest holds back a partial match of its marker,
+    /// secret first (`[secret, Marker::BOOT]`). The guest delays a partial match of its marker,
     /// so a batch that was not padded for it would stall until the next one. `nonce` must be fresh
     /// and random.
     ///
@@ -112,9 +112,10 @@ impl MuxDriver {
         S: AsyncRead + AsyncWrite + Unpin + Send,
     {
         let (sender, sessions) = mpsc::channel(4);
-        let wanted = Arc::new(parking_lot::Mutex::new(marker));
-        let driver = run_guest(io, terms, GuestScan::new(marker), Arc::clone(&wanted), sender);
-        (GuestSessions { sessions, marker: wanted }, driver)
+        let shared_marker = Arc::new(parking_lot::Mutex::new(marker));
+        let driver =
+            run_guest(io, terms, GuestScan::new(marker), Arc::clone(&shared_marker), sender);
+        (GuestSessions { sessions, marker: shared_marker }, driver)
     }
 }
 

@@ -2,7 +2,7 @@
 //! the other. `towline_proto::durable` implements the protocol.
 //!
 //! [`Pipe::local`] serves the socket for the connection's lifetime, and [`Pipe::carry`] serves one
-//! link. They share the state under a lock that is never held across an await, and notify each
+//! link. They share the state under a lock that is always released before an await, and notify each
 //! other of changes.
 
 use std::io;
@@ -31,7 +31,7 @@ const YIELDING_READS: u32 = 16;
 /// A memory budget shared by several pipes. While it is exceeded, all use small windows.
 #[derive(Debug)]
 pub struct MemoryBudget {
-    held: AtomicUsize,
+    used: AtomicUsize,
     max: usize,
 }
 
@@ -92,18 +92,19 @@ enum Next {
 impl MemoryBudget {
     /// Creates a budget of `max` bytes.
     pub fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { held: AtomicUsize::new(0), max })
+        Arc::new(Self { used: AtomicUsize::new(0), max })
     }
 
+    /// Records that one pipe's buffers went from `before` to `after` bytes.
     fn count(&self, before: usize, after: usize) {
         match after.checked_sub(before) {
-            Some(more) => self.held.fetch_add(more, Ordering::Relaxed),
-            None => self.held.fetch_sub(before - after, Ordering::Relaxed),
+            Some(more) => self.used.fetch_add(more, Ordering::Relaxed),
+            None => self.used.fetch_sub(before - after, Ordering::Relaxed),
         };
     }
 
     fn is_exceeded(&self) -> bool {
-        self.held.load(Ordering::Relaxed) > self.max
+        self.used.load(Ordering::Relaxed) > self.max
     }
 }
 
@@ -118,21 +119,21 @@ impl Pipe {
     pub async fn local(&self, mut socket: impl Socket) {
         let was_reset = {
             let (read, write) = socket.halves();
-            let both = async { tokio::join!(self.read_all(read), self.write_all(write)) };
-            let drained = async {
-                self.until(|inner| inner.state.is_reset().then_some(())).await;
+            let copying = async { tokio::join!(self.read_all(read), self.write_all(write)) };
+            let drain_timeout = async {
+                self.until_true(|inner| inner.state.is_reset()).await;
                 tokio::time::sleep(RESET_DRAIN_TIMEOUT).await;
             };
-            let broken = |inner: &mut Inner| {
-                (inner.reset_delivered || inner.state.is_locally_reset()).then_some(())
-            };
+
+            // A reset also ends the copying, so the reset cases are checked first.
             tokio::select! {
                 biased;
-                () = self.until(broken) => true,
-                () = drained => true,
-                _ = both => false,
+                () = self.until_true(Inner::is_ready_to_reset) => true,
+                () = drain_timeout => true,
+                _ = copying => false,
             }
         };
+
         if was_reset {
             socket.reset();
         }
@@ -143,9 +144,10 @@ impl Pipe {
         let mut buffer = BytesMut::new();
         let mut first_reads = 0..YIELDING_READS;
         loop {
-            let room = |inner: &mut Inner| Some(inner.state.room()).filter(|&room| room > 0);
-            let room = self.until(room).await.min(DATA_CHUNK_MAX);
+            let room = self.until(|inner| Some(inner.state.room()).filter(|&room| room > 0)).await;
+            let room = room.min(DATA_CHUNK_MAX);
             buffer.reserve(room);
+
             let read = (&mut from).take(room as u64).read_buf(&mut buffer).await;
             match read {
                 Ok(0) => return self.change(|inner| inner.state.on_read_end()),
@@ -179,6 +181,7 @@ impl Pipe {
                 }
                 Write::Reset => return self.change(|inner| inner.reset_delivered = true),
             };
+
             if wrote.is_err() {
                 return self.change(|inner| inner.state.on_local_reset());
             }
@@ -207,17 +210,19 @@ impl Pipe {
         R: AsyncRead + Unpin,
         W: AsyncWrite + Unpin,
     {
-        let over = tokio::select! {
-            over = self.receive(attachment, reader) => over,
-            over = self.send(attachment, writer) => over,
+        let reason = tokio::select! {
+            reason = self.receive(attachment, reader) => reason,
+            reason = self.send(attachment, writer) => reason,
         };
+
+        // A newer link may have attached in the meantime, and must stay attached.
         self.change(|inner| {
             if inner.attachment == attachment.0 {
                 inner.state.detach();
                 inner.attached = false;
             }
         });
-        over
+        reason
     }
 
     async fn receive<R: AsyncRead + Unpin>(
@@ -227,18 +232,22 @@ impl Pipe {
     ) -> DetachReason {
         loop {
             let Ok(Some(frame)) = reader.next().await else {
-                let ended = |inner: &mut Inner| inner.over(attachment).unwrap_or(DetachReason::Cut);
-                return self.change(ended);
+                return self
+                    .change(|inner| inner.detach_reason(attachment).unwrap_or(DetachReason::Cut));
             };
+
             if frame.is(FrameKind::Error) {
                 return DetachReason::Refused(frame.decode().unwrap_or_default());
             }
-            let taken = self.change(|inner| match inner.attachment == attachment.0 {
-                true => inner.state.on_frame(&frame).map_err(DetachReason::Broken),
-                false => Err(DetachReason::TakenOver),
+
+            let result = self.change(|inner| {
+                if inner.attachment != attachment.0 {
+                    return Err(DetachReason::TakenOver);
+                }
+                inner.state.on_frame(&frame).map_err(DetachReason::Broken)
             });
-            if let Err(over) = taken {
-                return over;
+            if let Err(reason) = result {
+                return reason;
             }
         }
     }
@@ -253,11 +262,13 @@ impl Pipe {
                 if inner.attachment != attachment.0 {
                     return Some(Next::Detach(DetachReason::TakenOver));
                 }
+                // Send everything that is due before reporting that the connection has ended.
                 let outgoing = inner.state.next_outgoing().map(Next::Send);
-                outgoing.or_else(|| inner.over(attachment).map(Next::Detach))
+                outgoing.or_else(|| inner.detach_reason(attachment).map(Next::Detach))
             });
+
             let sent = match next.await {
-                Next::Detach(over) => return over,
+                Next::Detach(reason) => return reason,
                 Next::Send(Outgoing::Data(offset, bytes)) => {
                     writer.send_data(FrameKind::TcpData, offset, &bytes).await
                 }
@@ -302,7 +313,7 @@ impl Pipe {
 
     /// Waits until the local socket fails.
     pub async fn locally_reset(&self) {
-        self.until(|inner| inner.state.is_locally_reset().then_some(())).await;
+        self.until_true(|inner| inner.state.is_locally_reset()).await;
     }
 
     /// Returns whether a link is attached, and the number of links so far.
@@ -320,6 +331,7 @@ impl Pipe {
         self.inner.lock()
     }
 
+    /// Modifies the state and notifies the tasks that wait for it.
     fn change<T>(&self, change: impl FnOnce(&mut Inner) -> T) -> T {
         let result = self.locked(change);
         self.changed.send_replace(());
@@ -336,11 +348,16 @@ impl Pipe {
         result
     }
 
-    /// Waits until `found` returns a value for the state. Cancel-safe.
-    async fn until<T>(&self, mut found: impl FnMut(&mut Inner) -> Option<T>) -> T {
+    /// Waits until `condition` is true of the state. Cancel-safe.
+    async fn until_true(&self, condition: impl Fn(&Inner) -> bool) {
+        self.until(|inner| if condition(inner) { Some(()) } else { None }).await;
+    }
+
+    /// Waits until `check` returns a value for the state. Cancel-safe.
+    async fn until<T>(&self, mut check: impl FnMut(&mut Inner) -> Option<T>) -> T {
         let mut changes = self.changed.subscribe();
         loop {
-            if let Some(result) = self.locked(&mut found) {
+            if let Some(result) = self.locked(&mut check) {
                 return result;
             }
             // This cannot fail, because `self` owns the sender.
@@ -356,7 +373,14 @@ impl Drop for Pipe {
 }
 
 impl Inner {
-    fn over(&self, attachment: Attachment) -> Option<DetachReason> {
+    /// Returns whether the local socket can be reset now: it has failed, or it has received all data
+    /// that preceded the peer's reset.
+    fn is_ready_to_reset(&self) -> bool {
+        self.reset_delivered || self.state.is_locally_reset()
+    }
+
+    /// Returns why the link of `attachment` is no longer needed, if that is so.
+    fn detach_reason(&self, attachment: Attachment) -> Option<DetachReason> {
         if self.attachment != attachment.0 {
             Some(DetachReason::TakenOver)
         } else if self.state.is_complete() {

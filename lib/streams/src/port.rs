@@ -46,8 +46,8 @@ impl Port {
     pub fn find(name: &str) -> io::Result<std::path::PathBuf> {
         for entry in std::fs::read_dir("/sys/class/virtio-ports")? {
             let entry = entry?;
-            let found = std::fs::read_to_string(entry.path().join("name"));
-            if found.is_ok_and(|found| found.trim_end() == name) {
+            let port_name = std::fs::read_to_string(entry.path().join("name"));
+            if port_name.is_ok_and(|port_name| port_name.trim_end() == name) {
                 return Ok(Path::new("/dev").join(entry.file_name()));
             }
         }
@@ -89,6 +89,7 @@ impl AsyncRead for Port {
         loop {
             let mut guard = ready!(self.file()?.poll_read_ready(cx))?;
             let hung_up = guard.ready().is_read_closed();
+
             let space = into.initialize_unfilled_to(into.remaining().min(READ_MAX));
             let result = guard.try_io(|file| file.get_ref().read(space));
             match result {
@@ -120,6 +121,7 @@ impl AsyncWrite for Port {
         loop {
             let mut guard = ready!(self.file()?.poll_write_ready(cx))?;
             let hung_up = guard.ready().is_write_closed();
+
             let piece = &bytes[..bytes.len().min(WRITE_MAX)];
             match guard.try_io(|file| file.get_ref().write(piece)) {
                 Ok(Err(error)) if error.kind() == io::ErrorKind::Interrupted => {}

@@ -36,10 +36,12 @@ impl ReadinessNotifier {
         let fd = unsafe { AsyncFd::register_with_interest(descriptor, Interest::READABLE)? };
         let (rearm, mut pauses) = mpsc::channel(1);
         let (recheck, mut requests) = mpsc::channel(1);
+
         let mut task = JoinSet::new();
         task.spawn(async move {
             let mut delay = FIRST_RECHECK_DELAY;
             loop {
+                // Wait for the descriptor, or for a recheck whose limit allows the current delay.
                 let is_due = async {
                     while requests.recv().await.is_some_and(|longest| delay > longest) {}
                     tokio::time::sleep(delay).await;
@@ -51,14 +53,17 @@ impl ReadinessNotifier {
                     },
                     () = is_due => delay * 4,
                 };
+
                 // tokio's timers round up to millisecond ticks, so its shortest sleep takes two.
                 drop(tokio::task::spawn_blocking(move || std::thread::sleep(after)).await);
                 notify().await;
+
                 let Some(pause) = pauses.recv().await else { break };
                 // Adding `after` keeps a short delay from raising the rate under continuous events.
                 tokio::time::sleep(pause + after).await;
             }
         });
+
         Ok(Self { rearm, recheck, _task: task })
     }
 
@@ -70,8 +75,8 @@ impl ReadinessNotifier {
 
     /// Requests another call even without a new event, with growing delays up to `longest`.
     ///
-    /// This is for work found incomplete whose final event may already have been consumed: the
-    /// kernel reports that a file is closed before the close has finished.
+    /// The kernel reports that a file is closed before the close has finished. A reader may therefore
+    /// consume the last event and still find the work incomplete, and no further event would follow.
     pub fn recheck(&self, longest: Duration) {
         let _ = self.recheck.try_send(longest);
     }

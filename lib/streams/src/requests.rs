@@ -24,17 +24,20 @@ where
     W: AsyncWrite + Unpin,
     F: Future<Output = Option<Frame>> + Send + 'static,
 {
-    let (replies, mut ready) = mpsc::channel::<Frame>(concurrency);
+    let (replies, mut reply_queue) = mpsc::channel::<Frame>(concurrency);
+
     let work = async {
         let mut workers = JoinSet::new();
         while let Ok(Some(frame)) = reader.next().await {
             if !frame.is(kind) {
                 return Some(frame);
             }
+
             while workers.len() >= concurrency {
                 let _ = workers.join_next().await;
             }
             while workers.try_join_next().is_some() {}
+
             let reply = handler(frame);
             let replies = replies.clone();
             workers.spawn(async move {
@@ -45,13 +48,15 @@ where
         }
         None
     };
+
     let send = async {
-        while let Some(frame) = ready.recv().await {
+        while let Some(frame) = reply_queue.recv().await {
             if writer.send(&frame).await.is_err() {
                 return;
             }
         }
     };
+
     tokio::select! {
         other = work => other,
         () = send => None,

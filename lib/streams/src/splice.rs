@@ -40,6 +40,7 @@ async fn copy(
             to.shutdown().await?;
             return Ok(total);
         }
+
         to.write_all(&buffer[..len]).await?;
         to.flush().await?;
         total += len as u64;

@@ -54,11 +54,13 @@ where
     let mut pipe = Pipe::new(io);
     pipe.out = BytesMut::from(&preamble(&markers, &nonce, terms)[..]);
     let mut scan = HostScan::new(&markers, &nonce);
+
     let result = poll_fn(|cx| {
         loop {
             if let Some(error) = shared.error() {
                 return Poll::Ready(Err(error));
             }
+
             let wrote = pipe.poll_write(cx, |cx, out| {
                 shared.transmit(cx, out, HOST_BATCH);
                 pad_after(out, &markers);
@@ -70,12 +72,14 @@ where
                     "the guest link's socket was closed by the other side",
                 )),
             })?;
+
             if !wrote && !read {
                 return Poll::<io::Result<()>>::Pending;
             }
         }
     })
     .await;
+
     if let Err(error) = &result {
         shared.end(error.kind(), &error.to_string());
     }
@@ -83,9 +87,9 @@ where
 }
 
 fn receive_from_guest(shared: &Shared, scan: &mut HostScan, bytes: Bytes) -> io::Result<()> {
-    let agreed = scan.terms().is_some();
+    let had_terms = scan.terms().is_some();
     let bytes = scan.push(bytes).map_err(invalid)?;
-    if let Some(terms) = scan.terms().filter(|_| !agreed) {
+    if !had_terms && let Some(terms) = scan.terms() {
         shared.agree(terms);
     }
     shared.receive(bytes).map_err(invalid)
@@ -103,9 +107,10 @@ where
 {
     let mut pipe = Pipe::new(io);
     let mut current: Option<(Arc<Shared>, EndOnDrop)> = None;
-    let mut found = Vec::new();
+    let mut scanned = Vec::new();
     let mut pause: Option<Pin<Box<Sleep>>> = None;
     let mut backoff = DISCONNECTED_BACKOFF;
+
     poll_fn(|cx| {
         loop {
             let wrote = match &current {
@@ -114,27 +119,32 @@ where
                 }
                 None => false,
             };
+
             if let Some(wait) = &mut pause {
                 ready!(wait.as_mut().poll(cx));
                 pause = None;
             }
+
             let mut disconnected = false;
             let read = pipe.poll_read(cx, |bytes| {
                 match bytes {
                     Some(bytes) => {
-                        let wanted = *marker.lock();
-                        if wanted != scan.marker() {
-                            scan.set_marker(wanted);
+                        let current_marker = *marker.lock();
+                        if current_marker != scan.marker() {
+                            scan.set_marker(current_marker);
                         }
-                        scan.push(bytes, &mut found);
+                        scan.push(bytes, &mut scanned);
                     }
                     None => disconnected = true,
                 }
                 Ok(())
             })?;
-            for item in found.drain(..) {
+
+            // Handle the session starts and the payload in the order in which they arrived.
+            for item in scanned.drain(..) {
                 match item {
                     Found::Session(nonce, host) => {
+                        // Fail the previous session's handles before the new one is announced.
                         current = None;
                         let answer = answer(&scan.marker(), &nonce, ours.answer_to(host));
                         match start_session(&sessions, ours, host) {
@@ -153,6 +163,8 @@ where
                     }
                 }
             }
+
+            // A port without a node reports EOF at once, so the next read has to wait.
             if read {
                 backoff.reset();
             }
@@ -208,47 +220,49 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Pipe<S> {
         cx: &mut Context<'_>,
         mut fill: impl FnMut(&mut Context<'_>, &mut BytesMut),
     ) -> io::Result<bool> {
-        let mut moved = false;
+        let mut wrote = false;
         loop {
             if self.out.is_empty() {
                 self.out.clear();
                 fill(cx, &mut self.out);
                 if self.out.is_empty() {
-                    return Ok(moved);
+                    return Ok(wrote);
                 }
             }
+
             match Pin::new(&mut self.io).poll_write(cx, &self.out) {
                 Poll::Ready(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
                 Poll::Ready(Ok(len)) => {
                     self.out.advance(len);
-                    moved = true;
+                    wrote = true;
                 }
                 Poll::Ready(Err(error)) => return Err(error),
-                Poll::Pending => return Ok(moved),
+                Poll::Pending => return Ok(wrote),
             }
         }
     }
 
-    /// Reads a bounded amount of input and passes it to `take`, with `None` for EOF. Returns
+    /// Reads a bounded amount of input and passes it to `on_input`, with `None` for EOF. Returns
     /// whether any bytes were read.
     fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
-        mut take: impl FnMut(Option<Bytes>) -> io::Result<()>,
+        mut on_input: impl FnMut(Option<Bytes>) -> io::Result<()>,
     ) -> io::Result<bool> {
-        let mut end = false;
+        let mut is_eof = false;
         let mut received = false;
         for _ in 0..READS_PER_ROUND {
             if self.input.capacity() - self.input.len() < READ_SPACE_MIN {
                 if !self.input.is_empty() {
                     received = true;
-                    take(Some(self.input.split().freeze()))?;
+                    on_input(Some(self.input.split().freeze()))?;
                 }
                 self.input.reserve(READ_BUFFER);
             }
+
             match poll_read_into(&mut self.io, cx, &mut self.input) {
                 Poll::Ready(Ok(0)) => {
-                    end = true;
+                    is_eof = true;
                     break;
                 }
                 Poll::Ready(Ok(_)) => {}
@@ -256,12 +270,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Pipe<S> {
                 Poll::Pending => break,
             }
         }
+
         if !self.input.is_empty() {
             received = true;
-            take(Some(self.input.split().freeze()))?;
+            on_input(Some(self.input.split().freeze()))?;
         }
-        if end {
-            take(None)?;
+        if is_eof {
+            on_input(None)?;
         }
         Ok(received)
     }

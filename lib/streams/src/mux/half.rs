@@ -104,11 +104,13 @@ impl AsyncRead for MuxRecv {
                 _ if into.filled().len() > start => break,
                 other => return other.map_ok(drop),
             };
+
             into.advance(len);
             if len < step {
                 break;
             }
         }
+
         Poll::Ready(Ok(()))
     }
 }

@@ -1,6 +1,6 @@
 //! State shared by a session's driver and handles: the sans-IO multiplexer and the wakers.
 //!
-//! The lock is held only for short synchronous operations. Wakers run after it is released.
+//! The lock is taken only for short synchronous operations. Wakers run after it is released.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -74,6 +74,7 @@ impl Shared {
     ) -> Poll<io::Result<usize>> {
         let mut state = self.lock();
         state.check()?;
+
         let read = state.mux.read(id, into).map_err(half_error)?;
         let driver = state.driver_if_output();
         let result = match read {
@@ -84,6 +85,7 @@ impl Shared {
                 Poll::Pending
             }
         };
+
         drop(state);
         wake(driver);
         result
@@ -98,18 +100,21 @@ impl Shared {
     ) -> Poll<io::Result<usize>> {
         let mut state = self.lock();
         state.check()?;
+
         let mut total = 0;
         for slice in slices {
-            let taken = state.mux.write(id, slice).map_err(half_error)?;
-            total += taken;
-            if taken < slice.len() {
+            let written = state.mux.write(id, slice).map_err(half_error)?;
+            total += written;
+            if written < slice.len() {
                 break;
             }
         }
+
         if total == 0 && slices.iter().any(|slice| !slice.is_empty()) {
             state.writers.insert(id, cx.waker().clone());
             return Poll::Pending;
         }
+
         let driver = state.driver_if_output();
         drop(state);
         wake(driver);
@@ -124,6 +129,7 @@ impl Shared {
         if state.mux.is_finished(id).map_err(half_error)? {
             return Poll::Ready(Ok(()));
         }
+
         state.writers.insert(id, cx.waker().clone());
         let driver = state.driver_if_output();
         drop(state);
@@ -201,11 +207,13 @@ impl Shared {
         if state.ended.is_none() {
             state.ended = Some((kind, why.to_owned()));
         }
+
         let mut wakers: Vec<Waker> = std::mem::take(&mut state.readers).into_values().collect();
         wakers.extend(std::mem::take(&mut state.writers).into_values());
         wakers.extend(state.accepting.take());
         wakers.extend(state.driver.take());
         wakers.append(&mut state.end_waiters);
+
         drop(state);
         wakers.into_iter().for_each(Waker::wake);
     }
@@ -215,6 +223,7 @@ impl Shared {
         self.lock().check().err()
     }
 
+    /// Changes the state, and wakes the driver if there is output to send.
     fn step(&self, step: impl FnOnce(&mut State)) {
         let mut state = self.lock();
         step(&mut state);
@@ -240,6 +249,7 @@ impl State {
         if self.mux.has_output() { self.driver.clone() } else { None }
     }
 
+    /// Takes the wakers of the tasks whose streams have changed, and of a pending accept.
     fn take_changed(&mut self) -> Vec<Waker> {
         let mut wakers = Vec::new();
         while let Some(id) = self.mux.next_changed() {
