@@ -45,11 +45,11 @@ impl Accesses {
     /// Returns a sandbox's access, loading it on first use.
     pub(crate) fn of(self: &Arc<Self>, sandbox: SandboxId) -> Arc<Access> {
         let mut sandboxes = self.sandboxes.lock();
-        let load = || {
+        let access = sandboxes.entry(sandbox).or_insert_with(|| {
             self.forget(sandbox);
             Access::load(sandbox, self.store.sandbox(sandbox))
-        };
-        Arc::clone(sandboxes.entry(sandbox).or_insert_with(load))
+        });
+        Arc::clone(access)
     }
 
     /// Applies a directive. It is in force on return, and is stored in the background.
@@ -57,15 +57,16 @@ impl Accesses {
         let Ok(sandbox) = SandboxId::try_from(&directive.sandbox_id[..]) else {
             return tracing::error!("access with an invalid sandbox id ignored");
         };
+
         let all = Arc::clone(self);
-        let apply = move || {
+        let apply = crashes::spawn_blocking(move || {
             let access = all.of(sandbox);
             if access.apply(directive) {
                 crashes::spawn_blocking(move || access.store_change());
             }
-        };
+        });
         // The task fails only when the node agent stops.
-        let _ = crashes::spawn_blocking(apply).await;
+        let _ = apply.await;
     }
 
     /// Notes a desired record, before which an older control plane sends no access.

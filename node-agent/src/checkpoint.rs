@@ -126,7 +126,7 @@ pub struct Checkpoints {
     fetches: Lanes,
     capturing: Locks<SandboxId>,
     fetching: Locks<Lineage>,
-    /// Held for reading while a VM is paused for a copy.
+    /// Locked for reading while a VM is paused for a copy.
     pauses: Arc<RwLock<()>>,
     previous: Mutex<BTreeMap<SandboxId, Arc<take::Previous>>>,
     ready: Mutex<BTreeMap<SandboxId, Arc<disk::Slot>>>,

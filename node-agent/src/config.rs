@@ -122,6 +122,12 @@ enum ValueError {
     InvalidSpotUrl,
 }
 
+impl From<ValueError> for String {
+    fn from(error: ValueError) -> Self {
+        error.to_string()
+    }
+}
+
 /// The validated configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -317,17 +323,22 @@ impl Config {
         let text = config_file::read(path, CONFIG_BYTES_MAX)
             .map_err(|source| ConfigError::Read { path: path.into(), source })?;
         let overrides = Overrides::from_env(OVERRIDE_PREFIX);
-        let unusable = |reason: String| ConfigError::Parse { path: path.into(), reason };
-        let text = overrides.apply(&text).map_err(|error| unusable(shorten(&error.to_string())))?;
+        let text = overrides.apply(&text).map_err(|error| ConfigError::Parse {
+            path: path.into(),
+            reason: shorten(&error.to_string()),
+        })?;
+
+        // If the environment has overridden keys, the mistake may be there and not in the file.
         let remark = overrides.remark();
         Self::parse(path, &text).map_err(|error| match error {
             _ if remark.is_empty() => error,
             ConfigError::Read { .. } => error,
             ConfigError::Parse { reason, .. } | ConfigError::Value { reason, .. } => {
-                unusable(reason + &remark)
+                ConfigError::Parse { path: path.into(), reason: reason + &remark }
             }
             ConfigError::UnknownKey { key, nearest, .. } => {
-                unusable(format!("unknown key `{key}`{remark}; did you mean `{nearest}`?"))
+                let reason = format!("unknown key `{key}`{remark}; did you mean `{nearest}`?");
+                ConfigError::Parse { path: path.into(), reason }
             }
         })
     }
@@ -335,31 +346,32 @@ impl Config {
     fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
         let file: File = toml::from_str(text).map_err(|error| unreadable(path, text, error))?;
         let edited = SettingsFile::of(path, file.embedded);
+
         // The configuration of an embedded node is generated from the user's file.
         let source = match &edited {
             SettingsFile::Embedded(users) => users.clone(),
             SettingsFile::Operator(_) => path.to_owned(),
         };
-        let value =
-            |reason: String| ConfigError::Value { path: source.clone(), reason: shorten(&reason) };
-        let invalid = |error: ValueError| value(error.to_string());
-        let ready_guests = ready_guests(&file).map_err(invalid)?;
+        Self::validate(file, path, edited)
+            .map_err(|reason| ConfigError::Value { path: source, reason: shorten(&reason) })
+    }
+
+    /// Converts the file at `path`. Hints tell the user to change `edited`.
+    fn validate(file: File, path: &Path, edited: SettingsFile) -> Result<Self, String> {
+        let ready_guests = ready_guests(&file)?;
         let keeps_default_pool = keeps_default_pool(&file);
         let relay = RelayChoice::read(file.relay.as_ref(), file.link_advertise.as_deref());
-        let missing = |key: &str| value(format!("`{key}` is missing"));
-        let name = file.name.ok_or_else(|| missing("name"))?;
-        check_name(&name).map_err(|error| value(error.to_string()))?;
+
+        let name = file.name.ok_or("`name` is missing")?;
+        check_name(&name).map_err(|error| error.to_string())?;
         if !file.pool.is_empty() {
-            check_name(&file.pool).map_err(|error| value(format!("`pool`: {error}")))?;
+            check_name(&file.pool).map_err(|error| format!("`pool`: {error}"))?;
         }
-        labels::check_all(&file.labels).map_err(|error| value(format!("`labels`: {error}")))?;
+        labels::check_all(&file.labels).map_err(|error| format!("`labels`: {error}"))?;
         if file.control_plane.is_empty() {
-            return Err(value("`control_plane` must name at least one member as host:port".into()));
+            return Err("`control_plane` must name at least one member as host:port".into());
         }
-        let address = |key: &str, text: &str| {
-            let wrong = |_| value(format!("`{key}` is `{text}`; expected an IP address and port"));
-            text.parse::<SocketAddr>().map_err(wrong)
-        };
+
         let listen = file.link_listen.as_deref().unwrap_or("127.0.0.1:0");
         let metrics = file.metrics_listen.as_deref().map(|text| address("metrics_listen", text));
         // An embedded node has no network link on which to save bandwidth.
@@ -367,22 +379,22 @@ impl Config {
         let has_helper = file.helper.is_some() || helper_of_environment().is_some();
         let dir = path.with_file_name("");
         let gpus = file.gpus.map(|gpus| gpus.read(&dir, has_helper, file.isolation_process));
+
         Ok(Self {
             name,
-            gpus: gpus.transpose().map_err(|error| value(error.to_string()))?.unwrap_or_default(),
-            data_dir: file.data_dir.ok_or_else(|| missing("data_dir"))?,
-            cache_dir: file.cache_dir.or_else(default_cache).ok_or_else(|| missing("cache_dir"))?,
+            gpus: gpus.transpose().map_err(|error| error.to_string())?.unwrap_or_default(),
+            data_dir: file.data_dir.ok_or("`data_dir` is missing")?,
+            cache_dir: file.cache_dir.or_else(default_cache).ok_or("`cache_dir` is missing")?,
             control_plane: file.control_plane,
             token_file: file.token_file,
             link_listen: address("link_listen", listen)?,
             link_advertise: file.link_advertise,
-            relay: relay.map_err(invalid)?,
+            relay: relay?,
             metrics_listen: metrics.transpose()?,
             spot_notice: SpotNotice::read(
                 file.spot_notice.as_deref(),
                 file.spot_notice_url.as_deref(),
-            )
-            .map_err(invalid)?,
+            )?,
             embedded: file.embedded,
             pool: file.pool,
             labels: file.labels,
@@ -402,7 +414,7 @@ impl Config {
                 Some("kvm") => AccelChoice::Kvm,
                 Some("tcg") => AccelChoice::Tcg,
                 Some(other) => {
-                    return Err(value(format!("`accel` is `{other}`; expected auto, kvm or tcg")));
+                    return Err(format!("`accel` is `{other}`; expected auto, kvm or tcg"));
                 }
             },
             nesting: if file.nested_virtualization { Nesting::Allowed } else { Nesting::Denied },
@@ -411,32 +423,30 @@ impl Config {
                 Some("qemu") => VmmChoice::Qemu,
                 Some("cloud-hypervisor") => VmmChoice::CloudHypervisor,
                 Some(other) => {
-                    return Err(value(format!(
+                    return Err(format!(
                         "`vmm` is `{other}`; expected auto, qemu or cloud-hypervisor"
-                    )));
+                    ));
                 }
             },
             cloud_hypervisor: file.cloud_hypervisor.or_else(cloud_hypervisor::find_program),
             scanner: ScannerSettings {
                 syft: file.syft.map(|syft| dir.join(syft)),
                 grype: file.grype.map(|grype| dir.join(grype)),
-                timeout: scan_timeout(file.scan_timeout_s).map_err(invalid)?,
+                timeout: scan_timeout(file.scan_timeout_s)?,
             },
             landlock_required: match file.landlock.as_deref() {
                 None | Some("auto") => false,
                 Some("required") => true,
                 Some(other) => {
-                    return Err(value(format!(
-                        "`landlock` is `{other}`; expected auto or required"
-                    )));
+                    return Err(format!("`landlock` is `{other}`; expected auto or required"));
                 }
             },
-            lease: lease(file.lease_s, file.helper.as_deref()).map_err(invalid)?,
-            guest_ping: guest_ping(file.guest_ping_s).map_err(invalid)?,
+            lease: lease(file.lease_s, file.helper.as_deref())?,
+            guest_ping: guest_ping(file.guest_ping_s)?,
             helper: file.helper.or_else(helper_of_environment),
             disk_limits: DiskLimits {
-                mib_s: at_least("disk_mib_s", file.disk_mib_s, DISK_MIB_S_MIN).map_err(invalid)?,
-                iops: at_least("disk_iops", file.disk_iops, DISK_IOPS_MIN).map_err(invalid)?,
+                mib_s: at_least("disk_mib_s", file.disk_mib_s, DISK_MIB_S_MIN)?,
+                iops: at_least("disk_iops", file.disk_iops, DISK_IOPS_MIN)?,
             },
             guest_console: file.guest_console,
             warm: file.warm.unwrap_or(true),
@@ -444,20 +454,23 @@ impl Config {
             keeps_default_pool,
             private_registries: file.private_registries,
             egress_proxy: ProxyRules::parse(file.egress.proxy, &file.egress.proxy_names)
-                .map_err(|error| value(error.to_string()))?
+                .map_err(|error| error.to_string())?
                 .written_in(edited.clone()),
             egress: OperatorRules::parse(file.egress.allow)
-                .and_then(|rules| rules.with_private(&file.egress.private))
-                .map_err(value)?
+                .and_then(|rules| rules.with_private(&file.egress.private))?
                 .written_in(edited),
             isolation_process: file.isolation_process,
-            gc: file.gc.read().map_err(value)?,
+            gc: file.gc.read()?,
             checkpoint_bucket: file
                 .checkpoints
                 .read(&dir)
-                .map_err(|error| value(format!("`checkpoints.bucket`: {error}")))?,
+                .map_err(|error| format!("`checkpoints.bucket`: {error}"))?,
         })
     }
+}
+
+fn address(key: &str, text: &str) -> Result<SocketAddr, String> {
+    text.parse().map_err(|_| format!("`{key}` is `{text}`; expected an IP address and port"))
 }
 
 fn at_least(key: &'static str, given: Option<u32>, min: u32) -> Result<Option<u32>, ValueError> {
@@ -520,9 +533,11 @@ fn lease(seconds: Option<u64>, helper: Option<&Path>) -> Result<Option<Duration>
 /// Returns the user's cache of kernels and layers: `$XDG_CACHE_HOME/towline`, or
 /// `~/.cache/towline`.
 pub fn default_cache() -> Option<PathBuf> {
-    let cache = std::env::var_os("XDG_CACHE_HOME").filter(|dir| !dir.is_empty());
-    let home = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache"));
-    Some(cache.map(PathBuf::from).or_else(home)?.join("towline"))
+    let cache = match std::env::var_os("XDG_CACHE_HOME").filter(|dir| !dir.is_empty()) {
+        Some(dir) => PathBuf::from(dir),
+        None => PathBuf::from(std::env::var_os("HOME")?).join(".cache"),
+    };
+    Some(cache.join("towline"))
 }
 
 /// Returns the cache of a command that has no configuration: `TOWLINE_CACHE`, or the user's.

@@ -120,6 +120,7 @@ pub async fn check(config: Option<&Config>) -> Vec<Check> {
     checks.push(helper(helper_socket));
     checks.extend(PROGRAMS.iter().map(|(name, package, without)| program(name, *package, without)));
     checks.push(descriptors());
+
     let mut chosen = None;
     match config {
         Some(config) => {
@@ -146,11 +147,13 @@ pub async fn check(config: Option<&Config>) -> Vec<Check> {
             ));
         }
     }
+
     if let Some(cache) = config.map(|config| config.cache_dir.clone()).or_else(cache_of_environment)
     {
         let settings = config.map(|config| config.scanner.clone()).unwrap_or_default();
         checks.extend(scanners(&settings, &cache).await);
     }
+
     if chosen == Some(Vmm::CloudHypervisor) {
         checks.extend(fs::read_to_string(SHARED_HUGE_PAGES).as_deref().map(huge_pages));
     }
@@ -162,8 +165,8 @@ fn processor() -> Check {
     const NAME: &str = "processor";
     let text = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let flags = text.lines().find(|line| line.starts_with("flags")).unwrap_or_default();
-    let has = |flag: &str| flags.split_whitespace().any(|one| one == flag);
-    match (has("vmx"), has("svm")) {
+    let flags: Vec<&str> = flags.split_whitespace().collect();
+    match (flags.contains(&"vmx"), flags.contains(&"svm")) {
         (true, _) => Check::ok(NAME, "Intel VT-x"),
         (_, true) => Check::ok(NAME, "AMD SVM"),
         _ => Check::note(
@@ -199,33 +202,34 @@ fn vmms(wanted: VmmChoice, program: Option<PathBuf>) -> Vec<Check> {
         .and_then(|program| Ok(cloud_hypervisor::version_of(&program)?));
     let qemu = qemu::installed_version().map_err(anyhow::Error::from);
     let none = cloud.is_err() && qemu.is_err();
-    let check = |name, found: &anyhow::Result<String>, needed: bool, todo: &str| match found {
-        Ok(version) => Check::ok(name, version),
-        Err(problem) if needed => Check::missing(name, format!("{problem:#}"), todo),
-        Err(problem) => Check::note(name, format!("{problem:#}"), todo),
-    };
+
     let needs_cloud = wanted == VmmChoice::CloudHypervisor;
     let needs_qemu = wanted == VmmChoice::Qemu || (none && !needs_cloud);
     vec![
-        check("cloud-hypervisor", &cloud, needs_cloud, cloud_hypervisor::INSTALL),
-        check("qemu", &qemu, needs_qemu, &Distribution::of_host().advice(Package::Qemu)),
+        vmm("cloud-hypervisor", &cloud, needs_cloud, cloud_hypervisor::INSTALL),
+        vmm("qemu", &qemu, needs_qemu, &Distribution::of_host().advice(Package::Qemu)),
     ]
+}
+
+fn vmm(name: &'static str, version: &anyhow::Result<String>, is_needed: bool, todo: &str) -> Check {
+    match version {
+        Ok(version) => Check::ok(name, version),
+        Err(problem) if is_needed => Check::missing(name, format!("{problem:#}"), todo),
+        Err(problem) => Check::note(name, format!("{problem:#}"), todo),
+    }
 }
 
 fn landlock(required: bool) -> Check {
     const NAME: &str = "landlock";
     const TODO: &str = "use Linux 6.2 or newer with `landlock` in `lsm=`";
-    let found = match confine::abi() {
+    let state = match confine::abi() {
         Some(abi) if abi >= confine::ABI_WANTED => return Check::ok(NAME, format!("ABI {abi}")),
         Some(abi) => {
             format!("ABI {abi}: a VMM is confined to its own files, except for truncation")
         }
         None => "this kernel cannot confine a VMM to its own files".to_owned(),
     };
-    match required {
-        true => Check::missing(NAME, found, TODO),
-        false => Check::note(NAME, found, TODO),
-    }
+    if required { Check::missing(NAME, state, TODO) } else { Check::note(NAME, state, TODO) }
 }
 
 /// Checks the helper, which gives each VMM its own user.
@@ -233,14 +237,14 @@ fn helper(socket: Option<&Path>) -> Check {
     const NAME: &str = "helper";
     const TODO: &str = "run towline-node-helper as root, and set `helper` to its socket";
     let Some(socket) = socket else {
-        let found = "none: all VMMs run as the node agent's user, without cgroups";
-        return Check::note(NAME, found, TODO);
+        let state = "none: all VMMs run as the node agent's user, without cgroups";
+        return Check::note(NAME, state, TODO);
     };
     match Helper::new(socket).list() {
         Ok(running) => {
-            let found =
+            let state =
                 format!("`{}` responds; {} VMMs are running", socket.display(), running.len());
-            Check::ok(NAME, found)
+            Check::ok(NAME, state)
         }
         Err(error) => Check::missing(NAME, chain(&error), TODO),
     }
@@ -287,8 +291,8 @@ fn guest_agent(path: &Path) -> Check {
             Check::missing(NAME, format!("`{}` is not a file", path.display()), "set `guest_agent`")
         }
         Err(error) => {
-            let found = format!("`{}`: {error}", path.display());
-            Check::missing(NAME, found, "install it next to this program, or set `guest_agent`")
+            let state = format!("`{}`: {error}", path.display());
+            Check::missing(NAME, state, "install it next to this program, or set `guest_agent`")
         }
     }
 }
@@ -313,21 +317,23 @@ fn disk_space(name: &'static str, path: &Path) -> Check {
     let at = existing(path);
     let shown = path.display();
     if let Err(error) = tempfile::tempfile_in(at) {
-        let found = format!("`{shown}` cannot be written to: {error}");
+        let state = format!("`{shown}` cannot be written to: {error}");
         return Check::missing(
             name,
-            found,
+            state,
             format!("make the node agent's user the owner of `{shown}`"),
         );
     }
+
     match rustix::fs::statvfs(at) {
         Err(error) => Check::missing(name, format!("`{shown}`: {error}"), ""),
         Ok(stat) => {
             let free_mib = stat.f_bavail.saturating_mul(stat.f_frsize) >> 20;
-            let found = format!("`{shown}` has {} GiB free", free_mib >> 10);
-            match free_mib < DISK_MIN_MIB {
-                true => Check::note(name, found, "images and disks will soon not fit"),
-                false => Check::ok(name, found),
+            let state = format!("`{shown}` has {} GiB free", free_mib >> 10);
+            if free_mib < DISK_MIN_MIB {
+                Check::note(name, state, "images and disks will soon not fit")
+            } else {
+                Check::ok(name, state)
             }
         }
     }
@@ -339,21 +345,21 @@ fn huge_pages(setting: &str) -> Check {
     if !setting.contains("[never]") && !setting.contains("[deny]") {
         return Check::ok(NAME, "guests' memory can use them");
     }
-    let found =
+    let state =
         "disabled for shared memory, which Cloud Hypervisor's guests use: builds are slower";
-    Check::note(NAME, found, format!("as root, at each boot: echo advise > {SHARED_HUGE_PAGES}"))
+    Check::note(NAME, state, format!("as root, at each boot: echo advise > {SHARED_HUGE_PAGES}"))
 }
 
 fn reflinks(data: &Path) -> Check {
     const NAME: &str = "reflinks";
-    match disks::has_reflinks(existing(data)) {
-        true => Check::ok(NAME, "disks are copied at no cost"),
-        false => Check::note(
-            NAME,
-            "not supported by the file system of `data_dir`: a fork copies all used blocks of the disk",
-            "use XFS or Btrfs for `data_dir`, if sandboxes are forked often",
-        ),
+    if disks::has_reflinks(existing(data)) {
+        return Check::ok(NAME, "disks are copied at no cost");
     }
+    Check::note(
+        NAME,
+        "not supported by the file system of `data_dir`: a fork copies all used blocks of the disk",
+        "use XFS or Btrfs for `data_dir`, if sandboxes are forked often",
+    )
 }
 
 fn offered_capacity(config: &Config) -> Check {
@@ -388,19 +394,19 @@ async fn driver(config: &Config) -> (Check, Option<Arc<dyn Hypervisor>>) {
             );
         }
     };
+
     match vm_driver(config, None, qemu).await {
         Err(error) => (Check::missing(NAME, chain(&error), "see the checks above"), None),
         Ok(driver) => {
             let has = driver.capabilities();
-            let mut found = format!("{} {} with {}", has.driver, has.version, has.accel.as_str());
+            let mut state = format!("{} {} with {}", has.driver, has.version, has.accel.as_str());
             if !has.accel_reason.is_empty() {
-                found = format!("{found} ({})", has.accel_reason);
+                state = format!("{state} ({})", has.accel_reason);
             }
-            let check = match has.missing.is_empty() {
-                true => Check::ok(NAME, found),
-                false => {
-                    Check::note(NAME, found, format!("unavailable: {}", has.missing.join("; ")))
-                }
+            let check = if has.missing.is_empty() {
+                Check::ok(NAME, state)
+            } else {
+                Check::note(NAME, state, format!("unavailable: {}", has.missing.join("; ")))
             };
             (check, Some(driver))
         }

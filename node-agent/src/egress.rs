@@ -62,7 +62,7 @@ pub const LOOKUPS_MAX: usize = 16;
 /// Maximum connections per sandbox that wait for an approval.
 pub const HELD_MAX: usize = 32;
 /// Time for which a connection waits for an approval.
-const HOLD_TIMEOUT: Duration = Duration::from_secs(60);
+const APPROVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Egress state shared by all sandboxes of a node.
 #[derive(Debug)]
@@ -135,8 +135,8 @@ impl Egress {
             tcp: Arc::new(Semaphore::new(TCP_MAX)),
             udp: Arc::new(Semaphore::new(UDP_MAX)),
             lookups: Semaphore::new(LOOKUPS_MAX),
-            held: Semaphore::new(HELD_MAX),
-            hold_timeout: HOLD_TIMEOUT,
+            approval_slots: Semaphore::new(HELD_MAX),
+            approval_timeout: APPROVAL_TIMEOUT,
         })
     }
 }
@@ -154,11 +154,11 @@ pub struct SandboxEgress {
     tcp: Arc<Semaphore>,
     udp: Arc<Semaphore>,
     lookups: Semaphore,
-    held: Semaphore,
-    hold_timeout: Duration,
+    approval_slots: Semaphore,
+    approval_timeout: Duration,
 }
 
-/// Held while a connection is open.
+/// A connection's share of the sandbox's limit and of the node's, for as long as it is open.
 #[derive(Debug)]
 pub(crate) struct Permit {
     _sandbox: OwnedSemaphorePermit,
@@ -176,13 +176,20 @@ impl SandboxEgress {
         R: AsyncRead + Unpin + Send + 'static,
         W: AsyncWrite + Unpin + Send + 'static,
     {
-        // A UDP flow lingers after its last datagram, so only its bytes are use.
-        let _awake =
-            Some(self.access.keep_awake()).filter(|_| open.protocol() == EgressProtocol::Tcp);
+        // An open TCP connection keeps the sandbox awake. A UDP flow lingers after its last datagram,
+        // so only its start and its bytes count as use.
+        let _awake = if open.protocol() == EgressProtocol::Tcp {
+            Some(self.access.keep_awake())
+        } else {
+            self.access.uses.add(1);
+            None
+        };
+
         let (connection, _permit) = match self.connection(&open) {
             Ok(accepted) => accepted,
             Err(refused) => return streams::refuse(&mut writer, &refused).await,
         };
+
         let serve = Box::pin(async {
             if connection.attempt.protocol == EgressProtocol::Udp {
                 return connection.serve_udp(reader, writer).await;
@@ -201,7 +208,7 @@ impl SandboxEgress {
         self.sandbox
     }
 
-    /// Admits and records a connection to one of the sandbox's services. The result must be held
+    /// Admits and records a connection to one of the sandbox's services. The result must be kept
     /// while the connection is open.
     pub(crate) fn admit_to_service(&self, open: &EgressOpen) -> Result<Permit, Refused> {
         self.gates.enter_running(self.sandbox)?;
@@ -233,16 +240,20 @@ impl SandboxEgress {
         let pass = self.gates.enter_running(self.sandbox)?;
         let (protocol, mut target, port) = parse_open(open)?;
         let host = host_of(&target)?;
-        // The rules apply to the address that a name such as `0x7f.1` spells, so that is dialled.
+
+        // A name such as `0x7f.1` spells an address. The rules judge it as that address, so dial
+        // exactly that, and do not leave the interpretation to the resolver.
         if let (Target::Name(_), Some(address)) = (&target, host.address())
             && !self.access.current().rules.is_unrestricted()
         {
             target = Target::Address(address);
         }
+
         if self.access.egress.is_exhausted() {
             let message = "the sandbox has reached its `egress_bytes` limit";
             return Err(Refused::new(StreamErrorCode::Limit, message));
         }
+
         let egress = Arc::clone(self);
         let attempt = Attempt { host, port, protocol };
         let connection = Connection { egress, pass, attempt, target, history: Mutex::default() };
@@ -255,19 +266,21 @@ impl SandboxEgress {
     }
 
     fn permit(&self, protocol: EgressProtocol) -> Result<Permit, Refused> {
-        let limit = |message: String| Refused::new(StreamErrorCode::Limit, message);
         let (own, max, what) = match protocol {
             EgressProtocol::Udp => (&self.udp, UDP_MAX, "datagram flows"),
             EgressProtocol::Tcp | EgressProtocol::Unspecified => {
                 (&self.tcp, TCP_MAX, "connections")
             }
         };
+
         let sandbox = Arc::clone(own).try_acquire_owned().map_err(|_| {
-            limit(format!("the sandbox has reached its limit of {max} open {what}"))
+            let message = format!("the sandbox has reached its limit of {max} open {what}");
+            Refused::new(StreamErrorCode::Limit, message)
         })?;
-        let node = Arc::clone(&self.node.sockets)
-            .try_acquire_owned()
-            .map_err(|_| limit("the node has reached its limit of sandbox connections".into()))?;
+        let node = Arc::clone(&self.node.sockets).try_acquire_owned().map_err(|_| {
+            let message = "the node has reached its limit of sandbox connections";
+            Refused::new(StreamErrorCode::Limit, message)
+        })?;
         Ok(Permit { _sandbox: sandbox, _node: node })
     }
 }
@@ -282,13 +295,13 @@ fn host_of(target: &Target) -> Result<Host, Refused> {
 
 /// Validates a guest's request and returns its protocol, target and port.
 pub fn parse_open(open: &EgressOpen) -> Result<(EgressProtocol, Target, u16), Refused> {
-    let invalid = |message: String| Refused::new(StreamErrorCode::Invalid, message);
     let protocol = match open.protocol() {
         EgressProtocol::Unspecified => {
             return Err(invalid("the protocol is neither TCP nor UDP".into()));
         }
         protocol => protocol,
     };
+
     let port = u16::try_from(open.port).ok().filter(|port| *port != 0);
     let port = port.ok_or_else(|| invalid(format!("{} is not a port", open.port)))?;
     let target = match &open.target {
@@ -301,6 +314,10 @@ pub fn parse_open(open: &EgressOpen) -> Result<(EgressProtocol, Target, u16), Re
         None => return Err(invalid("the request has no target".into())),
     };
     Ok((protocol, target, port))
+}
+
+fn invalid(message: String) -> Refused {
+    Refused::new(StreamErrorCode::Invalid, message)
 }
 
 fn address(bytes: &[u8]) -> Option<std::net::IpAddr> {

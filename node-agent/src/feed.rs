@@ -120,14 +120,16 @@ impl Feed {
             newest = newest.max(last);
             lanes.push((file, Budget::new(lane)));
         }
+
         let mut entries = VecDeque::from(file::entries(folder, Lane::Node));
         entries.drain(..entries.len().saturating_sub(ENTRIES_MAX));
-        let is_note = |entry: &FeedEntry| match &entry.what {
+        let last_note = entries.iter().rev().find_map(|entry| match &entry.what {
             Some(What::Note(note)) => Some(note.clone()),
             _ => None,
-        };
+        });
+
         let state = State {
-            last_note: entries.iter().rev().find_map(is_note).unwrap_or_default(),
+            last_note: last_note.unwrap_or_default(),
             entries,
             recent: VecDeque::new(),
             recent_bytes: 0,
@@ -162,8 +164,9 @@ impl Feed {
         let now = self.start.elapsed();
         let mut state = self.lock();
         let alerts = state.observe(&entry(FeedSource::Node, What::Egress(decision.clone())));
+
         let decisions = match decision {
-            // `tow approve` needs each of these at once. The limit on held connections bounds them.
+            // `tow approve` needs each of these at once. The limit on waiting connections bounds them.
             EgressDecision { held: true, .. } => vec![decision],
             _ if decision.allowed && !decision.method.is_empty() => {
                 state.requests.take(now, decision)
@@ -173,6 +176,7 @@ impl Feed {
         for decision in decisions {
             self.append_own(&mut state, What::Egress(decision));
         }
+
         if state.coalescer.has_pending() || state.requests.has_pending() {
             self.flush_soon(&mut state);
         }
@@ -184,6 +188,7 @@ impl Feed {
         for text in [&mut call.server, &mut call.tool, &mut call.rule, &mut call.error] {
             *text = text.chars().filter(|c| !c.is_control()).take(CALL_TEXT_MAX).collect();
         }
+
         let mut state = self.lock();
         let is_admitted = state.calls[usize::from(call.allowed)].admit(self.start.elapsed());
         let entry = entry(FeedSource::Client, What::Mcp(call));
@@ -215,6 +220,8 @@ impl Feed {
     fn record(self: &Arc<Self>, entry: FeedEntry) {
         let mut state = self.lock();
         let alerts = state.observe(&entry);
+
+        // A repeat is only counted now, and the next flush emits the count.
         if !state.repeats.count(&entry) {
             self.admit(&mut state, entry);
         }
@@ -257,11 +264,13 @@ impl Feed {
         let now = self.start.elapsed();
         let mut state = self.lock();
         state.flush_due = false;
+
         let (decisions, connections) = state.coalescer.flush(now);
         let (requests, allowed_requests) = state.requests.flush(now);
         for decision in decisions.into_iter().chain(requests) {
             self.append_own(&mut state, What::Egress(decision));
         }
+
         let [denied_calls, allowed_calls] = state.calls.each_mut().map(|limit| limit.flush(now).1);
         for (count, what) in [
             (allowed_requests, "requests were allowed"),
@@ -277,6 +286,7 @@ impl Feed {
                 );
             }
         }
+
         for entry in state.repeats.flush() {
             self.admit(&mut state, entry);
         }
@@ -299,6 +309,7 @@ impl Feed {
         let sequence = *self.newest.borrow() + 1;
         let entry = FeedEntry { sequence, ..entry };
         state.lanes[lane as usize].0.append(&entry);
+
         if let (Some(sink), Some(origin)) = (self.shared.sink.get(), &self.origin) {
             sink(&self.shared.with_current_owner(origin), &entry);
         }
@@ -307,12 +318,14 @@ impl Feed {
             let summary = events::summary(&entry);
             tracing::warn!(%sandbox, action = alert.action, summary, "alert");
         }
+
         if lane == Lane::Node {
             if state.entries.len() >= ENTRIES_MAX {
                 state.entries.pop_front();
             }
             state.entries.push_back(entry.clone());
         }
+
         while state.recent_bytes > RECENT_BYTES_MAX
             && let Some(oldest) = state.recent.pop_front()
         {

@@ -5,7 +5,7 @@
 //! can send only while the node holds a lease. The lease is checked on every write, so this holds
 //! even if the process has been stalled for an hour.
 //!
-//! The core sets the gates and the tunnel queries them. The lock is held only for lookups.
+//! The core sets the gates and the tunnel queries them. The table is locked only for lookups.
 
 mod uploads;
 
@@ -47,7 +47,7 @@ impl Refused {
 /// The gates of all sandboxes.
 #[derive(Debug, Default)]
 pub struct Gates {
-    gates: Mutex<BTreeMap<SandboxId, Entry>>,
+    gates: Mutex<BTreeMap<SandboxId, GateEntry>>,
     lease: Arc<Lease>,
     uploads: uploads::Uploads,
     /// The seeds that admitted uploads have left.
@@ -68,7 +68,7 @@ impl Lease {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct GateEntry {
     gate: Gate,
     /// Dropped to revoke the admitted streams.
     open: Option<watch::Sender<()>>,
@@ -148,7 +148,7 @@ impl Gates {
             Gate::Closing { .. } => old,
             Gate::Shut { .. } => None,
         };
-        gates.insert(sandbox, Entry { gate, open, lease });
+        gates.insert(sandbox, GateEntry { gate, open, lease });
         self.uploads.changed.notify_waiters();
     }
 
@@ -156,8 +156,13 @@ impl Gates {
     /// in between.
     pub(crate) fn shut_if(&self, sandbox: SandboxId, is_unused: impl FnOnce() -> bool) -> bool {
         let mut gates = self.gates.lock();
-        let Some(entry) = gates.get_mut(&sandbox).filter(|_| is_unused()) else { return false };
-        (entry.gate, entry.open) = (Gate::Shut { reason: "it is asleep".into() }, None);
+        let Some(entry) = gates.get_mut(&sandbox) else { return false };
+        if !is_unused() {
+            return false;
+        }
+
+        entry.gate = Gate::Shut { reason: "it is asleep".into() };
+        entry.open = None;
         true
     }
 
@@ -179,31 +184,33 @@ impl Gates {
 
     fn admit(&self, sandbox: SandboxId, epoch: Option<u64>) -> Result<Pass, Refused> {
         let gates = self.gates.lock();
-        let not_running = |reason: &str| {
-            let message = format!("the sandbox is not running on this node: {reason}");
-            Err(Refused::new(StreamErrorCode::NotRunning, message))
+        let Some(GateEntry { gate, open, lease }) = gates.get(&sandbox) else {
+            return Err(not_running("it is not ready, or not here"));
         };
-        match gates.get(&sandbox) {
-            None => not_running("it is not ready, or not here"),
-            Some(Entry { gate: Gate::Closing { reason } | Gate::Shut { reason }, .. }) => {
-                not_running(reason)
-            }
-            Some(Entry { lease: Some(lease), .. }) if !lease.holds() => {
-                not_running("this node has lost touch with the control plane")
-            }
-            Some(Entry { gate: Gate::Open { epoch: current }, open, lease }) => match (epoch, open)
-            {
-                (Some(epoch), _) if *current != epoch => {
-                    let message = format!(
-                        "the ticket is for epoch {epoch}, but the sandbox is at epoch {current}"
-                    );
-                    Err(Refused::new(StreamErrorCode::Ticket, message))
-                }
-                (_, Some(open)) => Ok(Pass { open: open.subscribe(), lease: lease.clone() }),
-                (_, None) => not_running("it is shutting down"),
-            },
+        let current = match gate {
+            Gate::Open { epoch } => *epoch,
+            Gate::Closing { reason } | Gate::Shut { reason } => return Err(not_running(reason)),
+        };
+
+        if lease.as_ref().is_some_and(|lease| !lease.holds()) {
+            return Err(not_running("this node has lost touch with the control plane"));
         }
+        if let Some(epoch) = epoch
+            && epoch != current
+        {
+            let message =
+                format!("the ticket is for epoch {epoch}, but the sandbox is at epoch {current}");
+            return Err(Refused::new(StreamErrorCode::Ticket, message));
+        }
+
+        let open = open.as_ref().ok_or_else(|| not_running("it is shutting down"))?;
+        Ok(Pass { open: open.subscribe(), lease: lease.clone() })
     }
+}
+
+fn not_running(reason: &str) -> Refused {
+    let message = format!("the sandbox is not running on this node: {reason}");
+    Refused::new(StreamErrorCode::NotRunning, message)
 }
 
 #[cfg(test)]

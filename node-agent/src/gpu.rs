@@ -106,7 +106,7 @@ impl Gpus {
 
     /// Returns the isolation under which GPUs are offered, if any are.
     pub(crate) fn isolation(&self) -> Option<Isolation> {
-        (self.config.devices != Selection::None).then_some(self.config.isolation)
+        if self.config.devices == Selection::None { None } else { Some(self.config.isolation) }
     }
 
     /// Returns the inventory and its changes.
@@ -130,10 +130,12 @@ impl Gpus {
                 vfio::inventory(&self.config, &self.host, &states, &driver, self.vmm, &before.gpus)
             }
         };
+
         now.gpus.truncate(GPUS_MAX);
         for gpu in &mut now.gpus {
             gpu.problem.truncate(gpu.problem.floor_char_boundary(PROBLEM_BYTES_MAX));
         }
+
         self.inventory.send_if_modified(|before| {
             for gpu in now.gpus.iter().filter(|gpu| !before.gpus.contains(gpu)) {
                 match gpu.problem.as_str() {
@@ -176,6 +178,7 @@ impl Gpus {
                 return Err(GpuError::Unhealthy { id: id.clone(), problem: problem.clone() });
             }
         }
+
         match self.isolation().ok_or(GpuError::NotConfigured)? {
             Isolation::Process => Ok(Assigned { devices: self.resolve(parts)?.0, bound: None }),
             Isolation::Vm | Isolation::Unspecified => {
@@ -192,6 +195,7 @@ impl Gpus {
                 ..GuestGpus::default()
             });
         }
+
         let (devices, mut env) = self.resolve(parts)?;
         let shares = parts.iter().filter(|part| part.milli < WHOLE_MILLI);
         env.extend(shares.map(|it| format!("TOWLINE_GPU_SHARE={}", f64::from(it.milli) / 1000.0)));
@@ -205,19 +209,22 @@ impl Gpus {
     }
 
     fn usable_disk(&self) -> Option<PathBuf> {
-        let is_usable = matches!(self.driver(), vfio::Driver::Disk { .. });
-        self.driver_disk.canonicalize().ok().filter(|_| is_usable)
+        let is_usable = matches!(self.driver(), vfio::GuestDriver::Disk { .. });
+        if is_usable { self.driver_disk.canonicalize().ok() } else { None }
     }
 
     fn bind(self: &Arc<Self>, parts: &[GpuPart], name: Name) -> Result<Assigned, GpuError> {
         // An aborted start of the same sandbox may still hold devices.
         self.helper()?.release(name.clone())?;
+
         let addresses = parts.iter().map(|part| Address::try_from(part.id.clone()));
         let addresses = addresses.collect::<Result<Vec<_>, _>>()?;
         let devices = GpuDevices {
             driver_disk: self.usable_disk(),
             ..vfio::devices(&self.config, &self.host, &addresses)
         };
+
+        // Create the guard first, so that a failure releases the devices that are already bound.
         let assigned = Assigned { devices, bound: Some((Arc::clone(self), name.clone())) };
         for address in addresses {
             self.helper()?.bind(name.clone(), address)?;
@@ -226,15 +233,15 @@ impl Gpus {
     }
 
     /// Returns the state of the driver disk.
-    pub(crate) fn driver(&self) -> vfio::Driver {
+    pub(crate) fn driver(&self) -> vfio::GuestDriver {
         if !self.config.uses_driver_disk() {
-            return vfio::Driver::InImages;
+            return vfio::GuestDriver::InImages;
         }
         match gpu_driver::check(&self.driver_disk, &self.kernel) {
-            Ok(disk) => vfio::Driver::Disk { vendor: disk.vendor, version: disk.version },
+            Ok(disk) => vfio::GuestDriver::Disk { vendor: disk.vendor, version: disk.version },
             Err(error) => {
                 let is_absent = self.config.driver.is_none() && !self.driver_disk.exists();
-                vfio::Driver::Unusable { problem: chain(&error), is_absent }
+                vfio::GuestDriver::Unusable { problem: chain(&error), is_absent }
             }
         }
     }

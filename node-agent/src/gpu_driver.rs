@@ -50,10 +50,12 @@ pub fn build(
     // A place that cannot be written is refused before the long work.
     drop(file_beside(output)?);
     require_tool("mksquashfs", "squashfs-tools")?;
+
     let work = tempfile::Builder::new().prefix("towline-gpu-driver-").tempdir();
     let work = work.map_err(failed("create a directory in", &std::env::temp_dir()))?;
     let files = Files::unpack(inputs, &work.path().join("inputs"), progress)?;
     let mut stage = Stage::create(work.path().join("disk"))?;
+
     let (vendor, version) = if let Some(driver) = nvidia::Driver::find(&files)? {
         let headers = headers::find(&files, kernel_release, work.path(), progress)?;
         driver.stage(&headers, kernel_release, work.path(), &mut stage, progress)?;
@@ -63,6 +65,7 @@ pub fn build(
     } else {
         return Err(BuildError::NoDriver);
     };
+
     let disk = DriverDisk { vendor: vendor.into(), version, kernel_release: kernel_release.into() };
     progress("writing the disk");
     write(&stage.finish()?, &disk, output)?;
@@ -86,14 +89,15 @@ pub(crate) fn outdated(vendor: &str, version: &str) -> Option<String> {
 fn write(dir: &Path, disk: &DriverDisk, output: &Path) -> Result<(), BuildError> {
     let path = file_beside(output)?;
     squash("writing the driver disk", dir, &path)?;
-    let finish = || {
-        let mut file = OpenOptions::new().append(true).open(&path)?;
-        file.write_all(&disk.trailer()?)?;
-        file.set_permissions(Permissions::from_mode(0o644))?;
-        file.sync_all()
-    };
-    finish().map_err(failed("write", output))?;
+    append_trailer(&path, disk).map_err(failed("write", output))?;
     path.persist(output).map_err(|error| failed("write", output)(error.error))
+}
+
+fn append_trailer(path: &Path, disk: &DriverDisk) -> io::Result<()> {
+    let mut file = OpenOptions::new().append(true).open(path)?;
+    file.write_all(&disk.trailer()?)?;
+    file.set_permissions(Permissions::from_mode(0o644))?;
+    file.sync_all()
 }
 
 /// Creates a temporary file that can be renamed to `output`.

@@ -84,11 +84,11 @@ pub struct Guest {
     pub run: Run,
     /// The VM.
     pub vm: Arc<Vm>,
-    /// Whether the VM is paused. Hold the lock while pausing or resuming it.
+    /// Whether the VM is paused. Lock it while pausing or resuming the VM.
     pub orders: tokio::sync::Mutex<bool>,
-    /// Held while the VM is halted for a fork or a checkpoint. Take it before `orders`.
+    /// Locked while the VM is halted for a fork or a checkpoint. Take it before `orders`.
     pub(crate) saving: tokio::sync::Mutex<()>,
-    /// Held during a hibernation, whose outcome is reported before the VM's exit.
+    /// Locked during a hibernation, whose outcome is reported before the VM's exit.
     pub(crate) hibernating: tokio::sync::Mutex<()>,
     idleness: idle::Idleness,
     /// Whether the guest has been told to shut down.
@@ -101,7 +101,7 @@ pub struct Guest {
     frozen: watch::Sender<Option<Frozen>>,
     /// Counts the bytes of clients' streams that show that the sandbox is in use.
     pub(crate) activity: Arc<Meter>,
-    events: Arc<events::Collector>,
+    events: Arc<events::EventCollector>,
     /// The sandbox's rules and history.
     pub(crate) access: Arc<crate::access::Access>,
     /// Set if the sandbox is a service.
@@ -113,15 +113,21 @@ impl Guest {
     pub async fn open(&self, priority: Priority) -> Result<(MuxSend, MuxRecv), Refused> {
         let mut link = self.link.subscribe();
         let waiting = link.wait_for(|link| link.as_ref().is_some_and(|link| !link.is_ended()));
-        let refused = |message: String| Refused::new(StreamErrorCode::NotRunning, message);
         let handle = match timeout(LINK_TIMEOUT, waiting).await {
             Ok(Ok(handle)) => handle.clone(),
-            Ok(Err(_)) => return Err(refused("the sandbox's VM has ended".into())),
+            Ok(Err(_)) => {
+                return Err(Refused::new(
+                    StreamErrorCode::NotRunning,
+                    "the sandbox's VM has ended",
+                ));
+            }
             Err(_) => {
                 let waited = LINK_TIMEOUT.as_secs();
-                return Err(refused(format!("the guest could not be reached for {waited} s")));
+                let message = format!("the guest could not be reached for {waited} s");
+                return Err(Refused::new(StreamErrorCode::NotRunning, message));
             }
         };
+
         let handle = handle.expect("waited for one");
         handle.open(priority).map_err(|error| {
             let message = format!("could not open a stream to the guest: {error}");
@@ -141,12 +147,16 @@ impl Guest {
     /// Freezes the guest's workload for a fork.
     pub async fn freeze(&self, fork: ForkId) -> Result<(), String> {
         self.frozen.send_replace(None);
+
         let mut frozen = self.frozen.subscribe();
         let command = guest_command::Command::Freeze(Freeze { fork_id: fork.to_vec() });
         if !self.command(GuestCommand { command: Some(command) }) {
             return Err("its guest agent does not accept commands".into());
         }
+
         let fork = fork.to_vec();
+
+        // The answer must name this fork, because that of an earlier one may arrive late.
         let answered = frozen.wait_for(|event| event.as_ref().is_some_and(|it| it.fork_id == fork));
         match timeout(FREEZE_TIMEOUT, answered).await {
             Ok(Ok(event)) => match event.as_ref().and_then(|event| event.error.as_ref()) {
@@ -281,14 +291,18 @@ pub fn supervise(
         frozen: supervisor.frozen.clone(),
         service: supervisor.service.clone(),
         access: Arc::clone(supervisor.served.egress.access()),
-        events: events::Collector::new(
+        events: events::EventCollector::new(
             Arc::clone(supervisor.served.egress.feed()),
             Arc::clone(&supervisor.served.egress.access().uses),
         ),
         activity: Arc::clone(&supervisor.served.egress.access().clients),
     });
+
+    // The rules must be in force before the guest is in the table and produces events.
     let rules = supervisor.watch_events();
     guests.put(Arc::clone(&guest));
+
+    // The table owns the task, so a strong reference would keep both alive forever.
     let table = Arc::downgrade(guests);
     let mut supervisors = guests.supervisors.lock();
     while supervisors.try_join_next().is_some() {}
@@ -302,6 +316,8 @@ pub fn supervise(
             never = rules => match never {},
             never = supervisor.report_idleness(&guest) => match never {},
         };
+
+        // A hibernation ends the VM too, and must report its outcome before the exit is reported.
         drop(guest.hibernating.lock().await);
         if let Some(guests) = table.upgrade() {
             guests.remove(&guest);
@@ -332,14 +348,16 @@ impl GuestSupervisor {
         bound: Duration,
     ) -> Result<JoinSet<()>, GuestLinkError> {
         let configure = Frame::message(FrameKind::Configure, configure);
-        let answer = |frame| {
-            let warning = configured(Some(&frame))?;
-            if !warning.is_empty() {
-                self.served.notices.send_replace(warning);
-            }
-            Ok(Some(()))
-        };
-        self.request(link, &configure, answer, bound).await
+        self.request(link, &configure, |frame| self.on_configured(&frame), bound).await
+    }
+
+    /// Checks the guest's response to CONFIGURE, and passes its warning on to the user.
+    fn on_configured(&self, frame: &Frame) -> Result<Option<()>, GuestLinkError> {
+        let warning = configured(Some(frame))?;
+        if !warning.is_empty() {
+            self.served.notices.send_replace(warning);
+        }
+        Ok(Some(()))
     }
 
     /// Gives a clone its new identity and waits for the confirmation. Otherwise like `configure`.
@@ -377,6 +395,8 @@ impl GuestSupervisor {
                 }
             }
         };
+
+        // The guest's own streams are served meanwhile, because it may need them in order to answer.
         let result = tokio::select! {
             biased;
             result = timeout(bound, request) => result,
@@ -398,7 +418,7 @@ impl GuestSupervisor {
         mut commands: mpsc::Receiver<GuestCommand>,
     ) -> VmExit {
         let mut link = first;
-        let mut short = 0;
+        let mut short_links = 0;
         loop {
             guest.link.send_replace(Some(link.handle.clone()));
             let since = Instant::now();
@@ -407,11 +427,14 @@ impl GuestSupervisor {
                 exit = self.vm.wait_exit() => return exit,
                 () = self.serve(guest, &mut link, &mut opened, &mut commands) => {}
             }
+
+            // The session has ended, but the VM still runs. New streams wait for the next session.
             opened.shutdown().await;
             guest.link.send_replace(None);
             drop(link);
-            short = if since.elapsed() < LINK_LIFE_MIN { short + 1 } else { 0 };
-            link = match self.reconnect(guest, short).await {
+
+            short_links = if since.elapsed() < LINK_LIFE_MIN { short_links + 1 } else { 0 };
+            link = match self.reconnect(guest, short_links).await {
                 Ok(mut link) => {
                     // Unless a fork is in progress, the thaw command was lost with the session.
                     if link.hello.frozen && guest.orders.try_lock().is_ok() {
@@ -432,17 +455,22 @@ impl GuestSupervisor {
         }
     }
 
-    async fn reconnect(&self, guest: &Guest, short: u32) -> Result<GuestLink, GuestLinkError> {
+    async fn reconnect(
+        &self,
+        guest: &Guest,
+        short_links: u32,
+    ) -> Result<GuestLink, GuestLinkError> {
         tracing::debug!(sandbox = %self.sandbox, "guest link lost, reconnecting");
-        if short > SHORT_LINKS_MAX {
+        if short_links > SHORT_LINKS_MAX {
             let problem = "it ends each session as soon as it begins".to_owned();
             return Err(GuestLinkError::Protocol(problem));
         }
+
         sleep(RECONNECT_DELAY).await;
         let link = loop {
             let saves = guest.is_saved.subscribe();
             let link = GuestLink::connect(&self.vm, self.secret, RECONNECT_TIMEOUT).await;
-            // A guest that was paused for a fork in the meantime could not respond.
+            // A guest that was paused in the meantime could not respond, so its silence proves nothing.
             let was_halted = saves.has_changed().unwrap_or(false)
                 || *saves.borrow()
                 || guest.orders.try_lock().is_err();
@@ -450,6 +478,8 @@ impl GuestSupervisor {
                 break link?;
             }
         };
+
+        // A guest that has forgotten its configuration has rebooted, and its workload is gone.
         if !link.hello.configured {
             return Err(GuestLinkError::BeganAnew);
         }
@@ -533,6 +563,7 @@ impl GuestSupervisor {
                 }
                 Ok(None) | Err(_) => return,
             };
+
             let input = match event {
                 Ok(ControlEvent::MainEnded(status)) => Input::MainExited { sandbox, run, status },
                 Ok(ControlEvent::Notice(text)) => Input::GuestNotice { sandbox, run, text },
@@ -546,6 +577,7 @@ impl GuestSupervisor {
                     return;
                 }
             };
+
             if self.inputs.send(input).await.is_err() {
                 return;
             }
@@ -630,6 +662,8 @@ async fn serve_opened(served: Arc<GuestServices>, send: MuxSend, recv: MuxRecv) 
             }
             None => Refused::new(StreamErrorCode::Unsupported, "this sandbox has no local image"),
         },
+        // The telemetry receiver and the sandbox's services are on this node, so no policy applies
+        // to them.
         Ok(Some(Kind::Egress(open))) if otlp::is_target(&open) => {
             return served.telemetry.serve(&open, reader, writer).await;
         }

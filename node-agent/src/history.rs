@@ -115,6 +115,7 @@ impl Known {
             Entry::Command(_) => ("commands", self.commands.len()),
             Entry::Reached(_) => ("hosts", self.hosts.len()),
         };
+
         match &entry {
             _ if count >= ENTRIES_MAX => return self.admit(Entry::Full(kind.into())),
             Entry::Command(command) => {
@@ -162,13 +163,15 @@ impl History {
             {
                 let builtin = [format!("<{}>", start.builtin).into_bytes()];
                 let all = if start.builtin.is_empty() { &start.argv[..] } else { &builtin[..] };
+
                 // No argument is cut, because half a secret would not be recognised.
                 let mut size = 0;
-                let fits = |argument: &&Vec<u8>| {
+                let fitting = all.iter().take_while(|argument| {
                     size += argument.len() + 1;
                     size <= TEXT_MAX
-                };
-                let argv: Vec<_> = all.iter().take_while(fits).map(|it| text(it)).collect();
+                });
+                let argv: Vec<_> = fitting.map(|it| text(it)).collect();
+
                 let truncated = argv.len() < all.len();
                 let terminal = start.terminal.is_some();
                 let id = hex::encode(exec_id);
@@ -214,7 +217,9 @@ impl History {
     pub(crate) fn entries(&self) -> Vec<Entry> {
         let known = self.known.lock();
         let mut entries = self.read();
-        entries.extend(known.as_ref().is_some_and(|known| known.has_lost).then_some(Entry::Lost));
+        if known.as_ref().is_some_and(|known| known.has_lost) {
+            entries.push(Entry::Lost);
+        }
         entries
     }
 
@@ -225,18 +230,26 @@ impl History {
     /// Appends an entry without syncing it, so a crash of the machine may lose the newest ones.
     fn add(&self, entry: Entry) {
         let mut known = self.known.lock();
+
+        // The summary is built by passing the file's entries through the same admission.
         let known = known.get_or_insert_with(|| {
             let mut known = Known::default();
-            self.read().into_iter().for_each(|entry| drop(known.admit(entry)));
+            for entry in self.read() {
+                known.admit(entry);
+            }
             known
         });
         let Some(entry) = known.admit(entry) else { return };
+
+        // If the previous write failed, mark the gap before this entry.
+        let entries = if known.has_lost { vec![Entry::Lost, entry] } else { vec![entry] };
         let mut lines = Vec::new();
-        for entry in known.has_lost.then_some(Entry::Lost).into_iter().chain([entry]) {
+        for entry in entries {
             // The line break comes first, so that it ends a line that was cut short.
             lines.push(b'\n');
             lines.extend(serde_json::to_vec(&entry).unwrap_or_default());
         }
+
         let file = File::options().create(true).append(true).mode(0o600).open(&self.path);
         known.has_lost = file.and_then(|mut file| file.write_all(&lines)).is_err();
     }

@@ -90,7 +90,7 @@ pub struct Images {
     /// A lock file that every node agent using the cache holds in shared mode.
     users: Mutex<fs::File>,
     scan_lock: ScanLock,
-    /// Held while admission scans an image, so that sandboxes which start together share the scan.
+    /// Locked while admission scans an image, so that sandboxes which start together share the scan.
     admission_scans: tokio::sync::Mutex<()>,
     scanner: Scanner,
 }
@@ -104,22 +104,22 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 struct ScanLock {
     /// The number of entries seen by the current scan, if one is running.
-    seen: Mutex<Option<u64>>,
+    entries: Mutex<Option<u64>>,
     ended: Condvar,
 }
 
 impl ScanLock {
     /// Waits for the lock, and reports the running scan's progress meanwhile.
     fn begin(&self, progress: &mut dyn FnMut(String)) -> ScanGuard<'_> {
-        let mut seen = self.seen.lock();
-        while let Some(entries) = *seen {
-            if self.ended.wait_for(&mut seen, PROGRESS_INTERVAL).timed_out() {
+        let mut current_scan = self.entries.lock();
+        while let Some(entries) = *current_scan {
+            if self.ended.wait_for(&mut current_scan, PROGRESS_INTERVAL).timed_out() {
                 progress(format!(
                     "{SCANNING}, for another sandbox first: {entries} entries so far"
                 ));
             }
         }
-        *seen = Some(0);
+        *current_scan = Some(0);
         ScanGuard(self)
     }
 }
@@ -129,14 +129,14 @@ struct ScanGuard<'a>(&'a ScanLock);
 
 impl ScanGuard<'_> {
     fn report(&self, entries: u64, progress: &mut dyn FnMut(String)) {
-        *self.0.seen.lock() = Some(entries);
+        *self.0.entries.lock() = Some(entries);
         progress(format!("{SCANNING}: {entries} entries so far"));
     }
 }
 
 impl Drop for ScanGuard<'_> {
     fn drop(&mut self) {
-        *self.0.seen.lock() = None;
+        *self.0.entries.lock() = None;
         self.0.ended.notify_one();
     }
 }
@@ -157,7 +157,7 @@ impl Images {
             path: cache.clone(),
             source,
         })?;
-        let (manifests, latest_local, image_exports, scan_lock) = Default::default();
+
         let remote_cache =
             Arc::new(BlockCache::new(cache.join("images/laptops"), remote_cache_max(&cache)));
         Ok(Self {
@@ -167,13 +167,13 @@ impl Images {
             root,
             embedded,
             private_registries,
-            manifests,
-            latest_local,
-            image_exports,
+            manifests: Mutex::default(),
+            latest_local: Mutex::default(),
+            image_exports: HostImageExports::default(),
             remote_cache,
             hot: None,
             users: Mutex::new(users),
-            scan_lock,
+            scan_lock: ScanLock::default(),
             admission_scans: tokio::sync::Mutex::default(),
         })
     }
@@ -191,7 +191,10 @@ impl Images {
     /// Runs `work` unless another node agent has the cache open, whose needs are unknown here. Blocks.
     pub(crate) fn if_sole_user<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
         let users = self.users.lock();
-        let result = flock(&*users, FlockOperation::NonBlockingLockExclusive).is_ok().then(work);
+        let is_sole_user = flock(&*users, FlockOperation::NonBlockingLockExclusive).is_ok();
+        let result = if is_sole_user { Some(work()) } else { None };
+
+        // Converting a lock is not atomic, so even a failed attempt has released the shared one.
         let _ = flock(&*users, FlockOperation::LockShared);
         result
     }
@@ -227,6 +230,7 @@ impl Images {
         let keep = parsed.map_err(|_| {
             Refused::new(StreamErrorCode::Invalid, "the list of images contains an invalid digest")
         })?;
+
         let Some(collected) = self.if_sole_user(|| collect(&self.store, &keep, COLLECT_GRACE))
         else {
             let why =
@@ -271,12 +275,14 @@ impl Images {
                 "the image `{name}` has no digest on this node: run `tow image pull` or `tow image import`"
             ))
         })?;
-        let mut on_progress =
-            |step: towline_images::Progress| progress(format!("image: {}", step.stage));
-        let prepared = prepare(&self.store, &digest, &mut on_progress).map_err(|error| {
+
+        let prepared =
+            prepare(&self.store, &digest, &mut |step| progress(format!("image: {}", step.stage)));
+        let prepared = prepared.map_err(|error| {
             let transient = matches!(error, ImageError::Io { .. });
             Failure { reason: chain(&error), transient }
         })?;
+
         self.store.mark_used(&digest);
         let digest = prepared.digest.to_string();
         Ok(Image { digest, layers: prepared.layers, config: prepared.config, local: None })
@@ -288,6 +294,7 @@ impl Images {
         if self.embedded || !matches!(image, Some(Source::Local(_))) {
             return None;
         }
+
         let sandbox = assignment.sandbox;
         let cache = match assignment.project.as_str() {
             // An older control plane names no project, so the sandbox gets a cache of its own.
@@ -310,31 +317,41 @@ impl Images {
         progress: impl Fn(String),
     ) -> Result<(), Failure> {
         let own = dir.local_manifest();
+        let Some(remote) = self.remote(assignment) else { return Ok(()) };
         // A clone inherits its source's manifest.
-        let remote = self.remote(assignment).filter(|_| assignment.pending_fork().is_none());
-        let Some(remote) = remote else { return Ok(()) };
+        if assignment.pending_fork().is_some() {
+            return Ok(());
+        }
+
         let is_full = self.bytes_of_manifests() > MANIFESTS_MAX;
+
+        // A sandbox that has a manifest can boot with it, so nothing below insists on a newer one.
         if own.exists() {
             // Saved memory needs the manifest that it had.
             let is_suspended = dir.record().is_some_and(|record| record.suspended);
             if assignment.sleep.memory_id != 0 || is_suspended || is_full {
                 return Ok(());
             }
+
             let current = dir.record().map(|record| record.image_digest).unwrap_or_default();
             let Some(newer) = remote.fetch_newer_manifest(assignment.generation, &current).await
             else {
                 return Ok(());
             };
+
+            // Replace the manifest in one step, so that a crash leaves the old one or the new one.
             let next = own.with_extension("next");
             let _ = fs::remove_file(&next);
             let replaced = keep(&newer, &next).and_then(|()| fs::rename(&next, &own));
             return replaced.map_err(|error| store_failure(&error));
         }
+
         if is_full {
             let reason =
                 "too many local images are in use on this node: use an OCI image (`--image REF`)";
             return Err(permanent(reason.into()));
         }
+
         progress("waiting for the laptop whose system is the image".into());
         let manifest =
             remote.fetch_manifest().await.map_err(|error| permanent(error.to_string()))?;
@@ -369,40 +386,48 @@ impl Images {
         dir: &SandboxDir,
         progress: &mut dyn FnMut(String),
     ) -> Result<Image, Failure> {
-        let failed = |error: local::LocalError| permanent(chain(&error));
         let remote = self.remote(assignment);
         let stored = dir.local_manifest();
+
+        // A sandbox keeps the manifest that it has. Only an embedded node can make a new one, from
+        // its own files.
         let manifest = if stored.exists() {
             self.latest_if_linked(&stored)
                 .map_or_else(|| local::open(&stored), Ok)
-                .map_err(failed)?
+                .map_err(local_failure)?
         } else if remote.is_some() {
             let reason =
                 "the manifest of the local image is lost: create a new sandbox (`tow run --new`)";
             return Err(permanent(reason.into()));
         } else {
-            let (image, cutoff_ns) = self.current_local(home, progress).map_err(failed)?;
-            let kept = dir.set_local_cutoff_ns(cutoff_ns);
-            kept.and_then(|()| keep(&image.built.path, &stored))
-                .map_err(|it| store_failure(&it))?;
+            let (image, cutoff_ns) = self.current_local(home, progress).map_err(local_failure)?;
+            dir.set_local_cutoff_ns(cutoff_ns).map_err(|error| store_failure(&error))?;
+            keep(&image.built.path, &stored).map_err(|error| store_failure(&error))?;
             Arc::clone(&image.built.manifest)
         };
+
+        // Building or parsing a manifest needs much memory for a moment, which is returned here.
         let manifest = self.shared(manifest);
         crate::memory::trim();
+
         let digest = manifest.digest().to_string();
         let cutoff_ns = dir.local_cutoff_ns();
         let mut server = match remote {
-            None => local::serve(manifest, &self.root).map_err(failed)?,
+            None => local::serve(manifest, &self.root).map_err(local_failure)?,
             Some(_) => Server::without_files(manifest),
         };
         if let Some(cutoff_ns) = cutoff_ns {
             server = server.with_cutoff(cutoff_ns);
         }
+
         let owner = (assignment.project.clone(), assignment.owner.clone());
         let local = Some(Arc::new(LocalImage::new(server, remote, owner, self.hot.clone())));
+
+        // Prefer the path that all sandboxes share, which a ready guest may have attached already.
         let shared = self.hot.as_ref().and_then(|hot| hot.shared_path(dir));
-        let layer = Some(shared.unwrap_or_else(|| dir.hot_layer())).filter(|path| path.exists());
-        Ok(Image { digest, layers: Vec::from_iter(layer), config: ImageConfig::default(), local })
+        let layer = shared.unwrap_or_else(|| dir.hot_layer());
+        let layers = if layer.exists() { vec![layer] } else { Vec::new() };
+        Ok(Image { digest, layers, config: ImageConfig::default(), local })
     }
 
     /// Returns the image of this host. If that is the latest one again, also returns the time of
@@ -412,27 +437,32 @@ impl Images {
         home: &Path,
         progress: &mut dyn FnMut(String),
     ) -> Result<(Arc<local::Reusable>, Option<i64>), local::LocalError> {
-        let latest = || self.latest_local.lock();
+        // Wait for any running scan first, because its result may be valid for this sandbox too.
         let scan = self.scan_lock.begin(progress);
-        let previous = latest().clone().filter(|it| it.built.path.exists());
+        let previous = self.latest_local.lock().clone().filter(|it| it.built.path.exists());
         if let Some(image) = previous
             && let Some(cutoff_ns) = image.validate(&self.root, home)
         {
             return Ok((image, Some(cutoff_ns)));
         }
-        *latest() = None;
+
+        *self.latest_local.lock() = None;
         progress(SCANNING.into());
-        let mut seen = |entries| scan.report(entries, progress);
-        let image = Arc::new(local::Reusable::build(&self.cache, &self.root, home, &mut seen)?);
-        *latest() = Some(Arc::clone(&image));
+        let image = local::Reusable::build(&self.cache, &self.root, home, &mut |entries| {
+            scan.report(entries, progress);
+        });
+        let image = Arc::new(image?);
+        *self.latest_local.lock() = Some(Arc::clone(&image));
         Ok((image, None))
     }
 
     /// Returns the latest manifest of this host if `stored` is a hard link to its file.
     fn latest_if_linked(&self, stored: &Path) -> Option<Arc<Manifest>> {
         let latest = self.latest_local.lock().clone()?;
-        let inode = |path: &Path| rustix::fs::stat(path).ok().map(|it| (it.st_dev, it.st_ino));
-        (inode(stored)? == inode(&latest.built.path)?).then(|| Arc::clone(&latest.built.manifest))
+        let stored = rustix::fs::stat(stored).ok()?;
+        let built = rustix::fs::stat(&latest.built.path).ok()?;
+        let is_same_file = (stored.st_dev, stored.st_ino) == (built.st_dev, built.st_ino);
+        is_same_file.then(|| Arc::clone(&latest.built.manifest))
     }
 
     /// Returns an identical manifest that is already in use, or else registers this one.
@@ -475,6 +505,10 @@ fn keep(from: &Path, to: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         result => result,
     }
+}
+
+fn local_failure(error: local::LocalError) -> Failure {
+    permanent(chain(&error))
 }
 
 fn store_failure(error: &io::Error) -> Failure {

@@ -4,7 +4,7 @@
 //! on the same machine, whose eviction lasts until the sandboxes have moved. The next guard can be
 //! scheduled only when the machine is uncordoned, and then ends the drain.
 //!
-//! A separate controller creates the guards, so that a machine with sandboxes has no right to create pods.
+//! A separate controller creates the guards, so that a machine with sandboxes cannot create pods.
 
 mod api;
 
@@ -37,6 +37,8 @@ pub async fn guard(
     stop: impl Future<Output = ()>,
 ) -> Result<()> {
     let api = Api::of_this_pod()?;
+
+    // A new guard runs only on a machine that is not cordoned, so any earlier drain is over.
     let resume = async {
         until_done("ending the node's drain", async || DrainClient::load(config)?.cancel().await)
             .await;
@@ -47,23 +49,27 @@ pub async fn guard(
         () = stop => {}
         never = resume => match never {},
     }
-    let pod_stays = async || {
-        sleep(POLL_INTERVAL).await;
-        let found = until_done("reading the node's pod", async || api.pod(pod).await).await;
-        found.is_some_and(|found| found.metadata.deletion_timestamp.is_none())
-    };
+
     // A node that has never joined has no sandboxes.
-    if !pod_stays().await || DrainClient::load(config).is_err() {
+    if !pod_stays(&api, pod).await || DrainClient::load(config).is_err() {
         return Ok(());
     }
+
     // The same drain may be evicting a member. The kubelet ends the attempts after `timeout`.
     let drained =
         until_done("draining the node", async || drain::drain(config, timeout / 2, timeout).await);
     tokio::select! {
-        () = drained => {}
-        () = async { while pod_stays().await {} } => {}
-    }
+            () = drained => {}
+    () = async { while pod_stays(&api, pod).await {} } => {}
+        }
     Ok(())
+}
+
+/// Waits a moment, and returns whether the node's pod exists and is not being deleted.
+async fn pod_stays(api: &Api, name: &str) -> bool {
+    sleep(POLL_INTERVAL).await;
+    let pod = until_done("reading the node's pod", async || api.pod(name).await).await;
+    pod.is_some_and(|pod| pod.metadata.deletion_timestamp.is_none())
 }
 
 async fn until_done<T>(action: &str, attempt: impl AsyncFn() -> Result<T>) -> T {
@@ -85,9 +91,9 @@ pub async fn keep_guards(
     stop: impl Future<Output = ()>,
 ) -> Result<()> {
     let api = Api::of_this_pod()?;
-    let read =
-        || anyhow::Ok(serde_json::from_str(&config_file::read(templates, CONFIG_BYTES_MAX)?)?);
-    let templates = read().with_context(|| format!("reading `{}`", templates.display()))?;
+    let templates =
+        read_templates(templates).with_context(|| format!("reading `{}`", templates.display()))?;
+
     let work = async {
         loop {
             let pods = until_done("listing pods", async || api.pods(selector).await).await;
@@ -109,6 +115,11 @@ pub async fn keep_guards(
     }
 }
 
+/// Reads the guard's pod of each pool.
+fn read_templates(path: &Path) -> Result<BTreeMap<String, Value>> {
+    Ok(serde_json::from_str(&config_file::read(path, CONFIG_BYTES_MAX)?)?)
+}
+
 #[derive(Debug, PartialEq)]
 enum Change<'a> {
     Create(Value),
@@ -118,19 +129,24 @@ enum Change<'a> {
 fn changes<'a>(pods: &'a [Pod], templates: &BTreeMap<String, Value>) -> Vec<Change<'a>> {
     let guarded: BTreeSet<_> =
         pods.iter().filter_map(|pod| pod.metadata.labels.get(GUARDS_LABEL)).collect();
-    let change = |pod: &'a Pod| {
+
+    let mut changes = Vec::new();
+    for pod in pods.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none()) {
         let metadata = &pod.metadata;
         if metadata.labels.contains_key(GUARDS_LABEL) {
             // A guard that a machine's shutdown has ended is never restarted.
-            let has_ended = matches!(pod.status.phase.as_str(), "Succeeded" | "Failed");
-            return has_ended.then_some(Change::Delete(&metadata.name));
+            if matches!(pod.status.phase.as_str(), "Succeeded" | "Failed") {
+                changes.push(Change::Delete(&metadata.name));
+            }
+        } else if let Some(pool) = metadata.labels.get(POOL_LABEL)
+            && let Some(template) = templates.get(pool)
+            && let Some(machine) = &pod.spec.node_name
+            && !guarded.contains(&metadata.uid)
+        {
+            changes.push(Change::Create(guard_of(pod, machine, template.clone())));
         }
-        let template = templates.get(metadata.labels.get(POOL_LABEL)?)?;
-        let machine = pod.spec.node_name.as_ref()?;
-        (!guarded.contains(&metadata.uid))
-            .then(|| Change::Create(guard_of(pod, machine, template.clone())))
-    };
-    pods.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none()).filter_map(change).collect()
+    }
+    changes
 }
 
 fn guard_of(pod: &Pod, machine: &str, mut guard: Value) -> Value {

@@ -235,6 +235,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             start_until(config, stop).await
         }
     };
+
     tokio::task::spawn_blocking(move || telemetry.shutdown()).await?;
     result.map(|()| ExitCode::SUCCESS)
 }
@@ -254,9 +255,10 @@ fn terminated() -> anyhow::Result<impl Future<Output = ()>> {
 #[expect(clippy::print_stdout, reason = "prints the command's output")]
 fn show(checks: &[Check], json: bool) {
     for check in checks {
-        match json {
-            true => println!("{}", check.object()),
-            false => println!("{}", check.text()),
+        if json {
+            println!("{}", check.object());
+        } else {
+            println!("{}", check.text());
         }
     }
 }

@@ -94,10 +94,12 @@ pub async fn start_until(config: Config, stop: impl Future<Output = Exit>) -> an
     let store = Arc::new(Store::open(&config.data_dir)?);
     let journal = store.crash_journal();
     crashes::install(&journal).with_context(|| format!("opening `{}`", journal.display()))?;
+
     let helper = config.helper.as_ref().map(|socket| Arc::new(Helper::new(socket)));
     if let Some(helper) = &helper {
         lease::renew(helper, config.lease).await.context("`helper` is configured")?;
     }
+
     // Renew during start-up too: the previous node agent's VMs run while the kernel is downloaded
     // or a VMM is probed.
     let lease = config.lease;
@@ -118,16 +120,17 @@ async fn start_on(
 ) -> anyhow::Result<()> {
     // Copying the images can take minutes, during which the helper's lease must be renewed.
     let sandboxes = Arc::clone(&store);
-    let with_store_dir = move || {
+    let config = tokio::task::spawn_blocking(move || {
         let cache_dir = store_dir::prepare(&config, &sandboxes);
         Config { cache_dir, ..config }
-    };
-    let config = tokio::task::spawn_blocking(with_store_dir).await?;
+    })
+    .await?;
 
     // A node must start even with a full disk.
     if let Err(error) = gc::sharing::register(&config.data_dir, &config.cache_dir) {
         tracing::warn!(reason = chain(&error), "could not mark the cache as used by this node");
     }
+
     let hypervisors = drivers::load(&store, &config).await?;
     let network = HostNetwork {
         own: LocalAddresses::for_host(
@@ -163,15 +166,18 @@ async fn run_until(
     let (inputs, waiting) = mpsc::channel(INPUTS_MAX);
     let (templates, wanted) = template_queue::channel();
     let executor = executor(&config, store, hypervisors, network, root, inputs, templates)?;
+
     let gpus = Arc::clone(&executor.gpus);
     // Running sandboxes must be adopted even if the GPUs cannot be listed.
     if let Err(error) = tokio::task::spawn_blocking(move || gpus.refresh()).await? {
         tracing::error!(reason = chain(&error), "could not list the gpus");
     }
+
     let tunnel = tunnel(&executor);
     let (reports, outgoing) = uplink::channel();
     let (registered, on_registered) = watch::channel(None);
     let (stats, askers) = mpsc::channel(1);
+
     let exporter = otlp::start(&executor.feeds);
     let collector = gc::Collector::new(&config, &executor).context("measuring the disk space")?;
     let source = MetricsSource {
@@ -187,6 +193,7 @@ async fn run_until(
         usage: Arc::clone(&executor.guests.usage),
         checkpoints: Arc::clone(&executor.checkpoints),
     };
+
     let driver = Driver::new(Parts {
         core: NodeAgent::new(capacity)
             .with_quiet_starts()
@@ -198,7 +205,10 @@ async fn run_until(
         registered: on_registered,
         askers,
     });
+
+    // This must precede the new pool of ready guests, which would count as leftovers.
     clean_up(&config, &executor.store, &executor.hypervisors).await?;
+
     let known = executor.store.registered();
     // Running VMs are adopted at once, without waiting for the control plane.
     let join = Join {
@@ -211,24 +221,31 @@ async fn run_until(
         health: collector.published.health.clone(),
         registered,
     };
-    let vms = executor.hypervisors.get(Isolation::Vm).filter(|_| config.warm);
+
+    // A warm node boots guests and builds templates ahead of the sandboxes that need them.
+    let vms = if config.warm { executor.hypervisors.get(Isolation::Vm) } else { None };
     let (stop_ready, stopped) = oneshot::channel::<Infallible>();
     let ready_pool = vms.map(|vms| {
         let stop = async { drop(stopped.await) };
         tokio::spawn(Arc::clone(&executor.ready).keep(Arc::clone(vms), stop))
     });
+
+    // Templates are built in the background. The node agent continues if that ever ends.
     let templates = async {
         if let Some(vms) = vms {
             template_queue::run(vms.as_ref(), wanted).await;
         }
         std::future::pending::<Infallible>().await
     };
+
     let stop = async {
         if stop.await == Exit::Suspend && executor.inputs.send(Input::Shutdown).await.is_ok() {
             // The driver returns by itself when the last VM has ended.
             std::future::pending::<()>().await;
         }
     };
+
+    // Everything runs until the first of the driver, the metrics server and the session ends.
     let result = tokio::select! {
         result = driver.run(waiting, stop) => result,
         result = serve_metrics(&config, source) => result,
@@ -243,9 +260,12 @@ async fn run_until(
         never = Arc::clone(&executor.feeds.removed).sweep() => match never {},
         never = Arc::clone(&executor.checkpoints).run() => match never {},
     };
+
+    // The work on checkpoints has just been cancelled. Let it resume the VMs that it had paused.
     if timeout(RESUME_SHUTDOWN_TIMEOUT, executor.checkpoints.until_resumed()).await.is_err() {
         tracing::warn!("a vm is still paused for a checkpoint; the next node agent will resume it");
     }
+
     // Unclaimed ready guests must not outlive the node agent.
     drop(stop_ready);
     if let Some(pool) = ready_pool
@@ -253,6 +273,7 @@ async fn run_until(
     {
         tracing::warn!("ready guests did not exit in time; the next node agent will kill them");
     }
+
     if let Some(exporter) = exporter {
         tokio::task::spawn_blocking(move || exporter.shutdown()).await?;
     }
@@ -269,22 +290,25 @@ fn executor(
     inputs: mpsc::Sender<Input>,
     templates: TemplateQueue,
 ) -> anyhow::Result<Arc<EffectExecutor>> {
-    let private = match config.embedded {
-        true => PrivateRegistries::Any,
-        false => PrivateRegistries::OnlyWithRanges {
+    let private = if config.embedded {
+        PrivateRegistries::Any
+    } else {
+        PrivateRegistries::OnlyWithRanges {
             registries: config.private_registries.clone(),
             ranges: config.egress.private.clone(),
-        },
+        }
     };
     let images = Images::open(&config.cache_dir, root, config.embedded, private)?;
     let mut images = images.with_scanner(&config.scanner, &config.data_dir).with_room(store.room());
     images.hot = config.warm.then(|| Arc::new(HotLayers::new(&config.data_dir)));
+
     let kernel = hypervisors.get(Isolation::Vm).and_then(|vms| vms.kernel_release());
     let kernel = kernel.unwrap_or_default().to_owned();
     let vms = hypervisors.get(Isolation::Vm);
     let vmm = vms.and_then(|vms| crate::vm::Vmm::of_driver(vms.capabilities().driver));
     let helper = config.helper.as_deref();
     let gpus = Gpus::new(config.gpus.clone(), helper, &config.data_dir, kernel, vmm);
+
     let services = checkpoint::Services {
         sandboxes: Arc::clone(&store),
         guests: Arc::default(),

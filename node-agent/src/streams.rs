@@ -54,21 +54,23 @@ pub(crate) async fn read_batch<R: AsyncRead + Unpin>(
 pub(crate) async fn read_open<R: AsyncRead + Unpin>(
     reader: &mut FrameReader<R>,
 ) -> Result<StreamOpen, Refused> {
-    let invalid = |message: &str| Refused::new(StreamErrorCode::Invalid, message);
     match timeout(OPEN_TIMEOUT, reader.next()).await {
         Ok(Ok(Some(frame))) => open_of(&frame),
         Ok(Ok(None)) => Err(invalid("the stream ended before its OPEN")),
-        Ok(Err(error)) => Err(invalid(&format!("the stream's first frame is invalid: {error}"))),
+        Ok(Err(error)) => Err(invalid(format!("the stream's first frame is invalid: {error}"))),
         Err(_) => Err(invalid("timed out waiting for the stream's OPEN frame")),
     }
 }
 
 pub(crate) fn open_of(frame: &Frame) -> Result<StreamOpen, Refused> {
-    let invalid = |message: String| Refused::new(StreamErrorCode::Invalid, message);
     if !frame.is(FrameKind::Open) {
         return Err(invalid(format!("a stream begins with OPEN, not with kind {}", frame.kind)));
     }
     frame.decode().map_err(|error| invalid(error.to_string()))
+}
+
+fn invalid(message: impl Into<String>) -> Refused {
+    Refused::new(StreamErrorCode::Invalid, message)
 }
 
 /// Sends the refusal and finishes the stream.

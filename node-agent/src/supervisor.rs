@@ -62,13 +62,15 @@ impl Server {
 
     /// Returns whether the server runs, and has installed its handler for a signal.
     fn handles(&self, signal: Signal) -> bool {
-        let caught = || {
-            let status =
-                fs::read_to_string(format!("/proc/{}/status", self.pid?.as_raw_nonzero())).ok()?;
-            let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"))?;
-            u64::from_str_radix(mask.trim(), 16).ok()
-        };
-        caught().is_some_and(|mask| mask & (1 << (signal.as_raw() - 1)) != 0)
+        self.caught_signals().is_some_and(|mask| mask & (1 << (signal.as_raw() - 1)) != 0)
+    }
+
+    /// Returns the bit mask of the signals for which the running server has a handler.
+    fn caught_signals(&self) -> Option<u64> {
+        let status =
+            fs::read_to_string(format!("/proc/{}/status", self.pid?.as_raw_nonzero())).ok()?;
+        let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"))?;
+        u64::from_str_radix(mask.trim(), 16).ok()
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
@@ -82,12 +84,14 @@ pub async fn run(path: &Path, config: &Config, stop: impl Future<Output = ()>) -
         rustix::process::geteuid().is_root(),
         "`supervise` starts the helper, so run it as root"
     );
+
     let helper_path = path.with_file_name(HELPER_FILE);
     let helper_config = helper::Config::load(&helper_path)?;
     let (uid, gid) = helper_config.agent;
     for dir in [&config.data_dir, &config.cache_dir] {
         give_to(dir, uid, gid).with_context(|| format!("preparing `{}`", dir.display()))?;
     }
+
     let parent =
         config.cgroup_parent.clone().or(helper_config.cgroup_parent).unwrap_or(Parent::Own);
     Tree::find_below(Some(&parent), &helper_config.cgroup)
@@ -118,19 +122,24 @@ async fn supervise(
     let mut stop = std::pin::pin!(stop);
     let mut is_stopping = false;
     let mut failures = 0;
+
     loop {
+        // The node agent does not start without its helper, so it waits for the socket.
         helper.start_if_due()?;
         if socket.exists() {
             agent.start_if_due()?;
         }
+
         tokio::select! {
             () = tokio::time::sleep(POLL_INTERVAL) => {}
             () = &mut stop, if !is_stopping => is_stopping = true,
         }
+
         // Sandboxes outlive a node agent that has crashed, so the next one must suspend them.
         if is_stopping && agent.handles(Signal::USR1) {
             agent.signal(Signal::USR1)?;
         }
+
         // The first process of a container also inherits every orphan, and must reap it.
         while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
             let is_helper = helper.exited(pid, status);
@@ -159,9 +168,9 @@ fn give_to(dir: &Path, uid: u32, gid: u32) -> Result<()> {
 
 /// Remounts sysfs, which is read-only in a pod. Process isolation and GPUs need it writable.
 fn make_sysfs_writable() {
-    let found = rustix::fs::statvfs("/sys");
+    let stat = rustix::fs::statvfs("/sys");
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-    if found.is_ok_and(|found| found.f_flag.contains(StatVfsMountFlags::RDONLY))
+    if stat.is_ok_and(|stat| stat.f_flag.contains(StatVfsMountFlags::RDONLY))
         && let Err(error) = mount_remount("/sys", flags, "")
     {
         tracing::warn!(%error, "/sys stays read-only, so process isolation and GPUs will fail");

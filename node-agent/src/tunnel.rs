@@ -117,6 +117,7 @@ impl Tunnel {
         let pushes = Pushes::new(&images);
         let saves = Saves::new(images.store().clone());
         let authority = watch::Sender::default();
+
         Arc::new(Self {
             attestations: Attestations::new(Arc::clone(&images)),
             gates,
@@ -170,6 +171,7 @@ impl Tunnel {
     pub async fn serve(self: Arc<Self>, server: Arc<LinkServer>) {
         let mut connections = JoinSet::new();
         while let Some(handshake) = server.accept().await {
+            // Reap the connections that have ended, so that only open ones count towards the limit.
             while connections.try_join_next().is_some() {}
             if connections.len() >= CONNECTIONS_MAX {
                 tracing::warn!(CONNECTIONS_MAX, "too many clients connected, refusing one");
@@ -225,6 +227,7 @@ impl Tunnel {
             Err(refused) => return streams::refuse(&mut stream.writer, &refused).await,
         };
         stream.writer.get_mut().set_priority(Priority::of(open.kind.as_ref()));
+
         let checked = match self.check(connection, &open.ticket).await {
             Ok(checked) => checked,
             Err(refused) => {
@@ -232,6 +235,7 @@ impl Tunnel {
                 return streams::refuse(&mut stream.writer, &refused).await;
             }
         };
+
         let _step = follow("node stream", &mut open);
         let sandbox = match checked.target {
             TicketTarget::Sandbox(sandbox) => Some(sandbox),
@@ -248,7 +252,8 @@ impl Tunnel {
         stalled: Stalled,
     ) {
         let project = &open.project;
-        let access = || ImageAccess::new(&self.peers, &checked.identity, project);
+
+        // An arm either serves the stream and returns, or yields the reason for refusing it.
         let refusal = match (&open.kind, checked.target) {
             // Only a ticket's lineages permit this stream, and its purpose then permits no other.
             (Some(Kind::CheckpointObject(object)), _) => match self.checkpoints.get() {
@@ -277,13 +282,17 @@ impl Tunnel {
             (Some(Kind::Log(open)), TicketTarget::Sandbox(sandbox)) if open.stored => {
                 let dir = self.sandboxes.sandbox(sandbox);
                 let path = if open.previous { dir.previous_log() } else { dir.log() };
-                let read = move || Ok(Frame::message(FrameKind::LogPart, &log::read(&path)));
-                return answer_from_disk(stream, read).await;
+                return answer_from_disk(stream, move || {
+                    Ok(Frame::message(FrameKind::LogPart, &log::read(&path)))
+                })
+                .await;
             }
             (Some(Kind::Commands(open)), TicketTarget::Sandbox(sandbox)) if open.stored => {
                 let path = self.sandboxes.sandbox(sandbox).log();
-                let read = move || Ok(Frame::message(FrameKind::ExecList, &log::commands(&path)));
-                return answer_from_disk(stream, read).await;
+                return answer_from_disk(stream, move || {
+                    Ok(Frame::message(FrameKind::ExecList, &log::commands(&path)))
+                })
+                .await;
             }
             (Some(Kind::Commands(open)), TicketTarget::Sandbox(sandbox)) => {
                 return self.list_commands(sandbox, &checked, *open, stream).await;
@@ -291,13 +300,14 @@ impl Tunnel {
             (Some(Kind::CommandLog(open)), TicketTarget::Sandbox(sandbox)) if open.stored => {
                 let path = self.sandboxes.sandbox(sandbox).log();
                 let open = open.clone();
-                let read = move || match log::read_command(&path, &open.exec_id, open.offset) {
-                    Some(part) => Ok(Frame::message(FrameKind::LogPart, &part)),
-                    None => {
-                        Err(Refused::new(StreamErrorCode::UnknownExec, "the command has no log"))
-                    }
-                };
-                return answer_from_disk(stream, read).await;
+                return answer_from_disk(stream, move || {
+                    let part =
+                        log::read_command(&path, &open.exec_id, open.offset).ok_or_else(|| {
+                            Refused::new(StreamErrorCode::UnknownExec, "the command has no log")
+                        })?;
+                    Ok(Frame::message(FrameKind::LogPart, &part))
+                })
+                .await;
             }
             (
                 Some(
@@ -326,7 +336,10 @@ impl Tunnel {
                 }
             },
             (Some(Kind::Feed(open)), TicketTarget::Sandbox(sandbox)) => {
-                if let Some(guest) = self.guests.get(sandbox).filter(|_| !open.kinds.is_empty()) {
+                // A reader of the guest's events expects those that have just happened.
+                if !open.kinds.is_empty()
+                    && let Some(guest) = self.guests.get(sandbox)
+                {
                     guest.catch_up_on_events().await;
                 }
                 // Serve the feed in any phase: it explains why a sandbox is not running.
@@ -351,7 +364,8 @@ impl Tunnel {
                 let _awake = self.guests.get(sandbox).map(|guest| guest.access.keep_awake());
                 match self.source(sandbox, checked.epoch).await {
                     Ok(source) => {
-                        return self.saves.serve(save.clone(), source, &access(), stream).await;
+                        let access = ImageAccess::new(&self.peers, &checked.identity, project);
+                        return self.saves.serve(save.clone(), source, &access, stream).await;
                     }
                     Err(refused) => refused,
                 }
@@ -366,27 +380,31 @@ impl Tunnel {
                 let Ok(_permit) = self.imports.acquire().await else { return };
                 let store = self.images.store();
                 let name = import.name.clone();
-                return import::serve(store, name, &access(), stream).await;
+                let access = ImageAccess::new(&self.peers, &checked.identity, project);
+                return import::serve(store, name, &access, stream).await;
             }
             (Some(Kind::ImagePull(pull)), TicketTarget::Images) => {
-                return self.pulls.serve(pull.clone(), &access(), stream).await;
+                let access = ImageAccess::new(&self.peers, &checked.identity, project);
+                return self.pulls.serve(pull.clone(), &access, stream).await;
             }
             (Some(Kind::ImageExport(open)), TicketTarget::Images) => {
-                if let Err(refused) = access().authorize_read(&open.digest).await {
+                let access = ImageAccess::new(&self.peers, &checked.identity, project);
+                if let Err(refused) = access.authorize_read(&open.digest).await {
                     return streams::refuse(&mut stream.writer, &refused).await;
                 }
                 let Ok(_permit) = self.exports.acquire().await else { return };
-                return export::serve(self.images.store().clone(), open, &access(), stream).await;
+                return export::serve(self.images.store().clone(), open, &access, stream).await;
             }
             (Some(Kind::ImagePush(push)), TicketTarget::Images) => {
-                if let Err(refused) = access().authorize_read(&push.digest).await {
+                let access = ImageAccess::new(&self.peers, &checked.identity, project);
+                if let Err(refused) = access.authorize_read(&push.digest).await {
                     return streams::refuse(&mut stream.writer, &refused).await;
                 }
-                return self.pushes.serve(push.clone(), &access(), stream).await;
+                return self.pushes.serve(push.clone(), &access, stream).await;
             }
             (Some(Kind::Attestations(open)), TicketTarget::Images) => {
                 let open = open.clone();
-                let access = access();
+                let access = ImageAccess::new(&self.peers, &checked.identity, project);
                 return self.attestations.serve(open, &access, &self.pulls, stream).await;
             }
             (Some(Kind::Scan(open)), TicketTarget::Images) => {
@@ -486,6 +504,7 @@ impl Tunnel {
                 "this node agent does not know this kind of stream; is it older than `tow`?",
             ),
         };
+
         streams::refuse(&mut stream.writer, &refusal).await;
     }
 
@@ -495,6 +514,7 @@ impl Tunnel {
             let why = "the ticket does not name this list of images to keep";
             return Err(Refused::new(StreamErrorCode::Ticket, why));
         }
+
         let images = Arc::clone(&self.images);
         let collected = tokio::task::spawn_blocking(move || images.collect(&keep)).await;
         let collected = collected
@@ -505,12 +525,14 @@ impl Tunnel {
     }
 
     /// Opens the guest stream and finds the base image for a save.
-    async fn source(&self, sandbox: SandboxId, epoch: u64) -> Result<save::Source, Refused> {
+    async fn source(&self, sandbox: SandboxId, epoch: u64) -> Result<save::SaveSource, Refused> {
         let pass = self.gates.enter(sandbox, epoch)?;
-        let not_running = |why: &str| Refused::new(StreamErrorCode::NotRunning, why);
-        let guest = self.guests.get(sandbox).ok_or_else(|| not_running("its VM has just ended"))?;
+        let guest = self.guests.get(sandbox).ok_or_else(vm_ended)?;
         let record = self.sandboxes.sandbox(sandbox).record();
-        let record = record.ok_or_else(|| not_running("the node does not have this sandbox"))?;
+        let record = record.ok_or_else(|| {
+            Refused::new(StreamErrorCode::NotRunning, "the node does not have this sandbox")
+        })?;
+
         let image = record.assignment.spec.image.as_ref().and_then(|image| image.source.as_ref());
         let Some(Source::Oci(name)) = image else {
             let why = "the sandbox uses this machine's own system (`--image local`), which cannot be saved as an image: save a sandbox created from an OCI image";
@@ -519,10 +541,11 @@ impl Tunnel {
         let base = record.image_digest.parse().map_err(|_| {
             Refused::new(StreamErrorCode::Internal, "the node does not know the sandbox's image")
         })?;
+
         let priority = Priority::of(Some(&Kind::Layer(LayerOpen::default()))).on_guest_link();
         let origin = (record.assignment.project.clone(), Arc::clone(&guest));
         let guest = guest.open(priority).await?;
-        Ok(save::Source { base, base_name: name.clone(), guest, pass, origin })
+        Ok(save::SaveSource { base, base_name: name.clone(), guest, pass, origin })
     }
 
     /// Splices a client's stream to the guest, until both directions end or the pass is revoked.
@@ -534,6 +557,7 @@ impl Tunnel {
         stream: LinkStream,
         stalled: Stalled,
     ) -> Result<(), (Refused, LinkStream)> {
+        // An initial upload has a gate of its own. If that admits it, it does not go to the guest.
         if let Some(Kind::Files(files)) = &open.kind
             && files.initial
             && files.volume.is_none()
@@ -542,11 +566,12 @@ impl Tunnel {
                 .enter_upload(sandbox, ticket.epoch, || self.seed_of(sandbox, ticket))
                 .await
         {
-            let chunks = files.chunks.then(|| self.chunks_of(sandbox, ticket)).flatten();
+            let chunks = if files.chunks { self.chunks_of(sandbox, ticket) } else { None };
             let ended = relay(stream.into_io(), upload, chunks).await;
             tracing::debug!(%sandbox, ?ended, "initial upload ended");
             return Ok(());
         }
+
         // Count the stream before it passes the gate, which shuts only while the count is unchanged.
         if sleep::is_use(open.kind.as_ref())
             && let Some(guest) = self.guests.get(sandbox)
@@ -558,19 +583,24 @@ impl Tunnel {
             Err(refused) => return Err((refused, stream)),
         };
         let Some(guest) = self.guests.get(sandbox) else {
-            let refused = Refused::new(StreamErrorCode::NotRunning, "its VM has just ended");
-            return Err((refused, stream));
+            return Err((vm_ended(), stream));
         };
+
         let priority = Priority::of(open.kind.as_ref()).on_guest_link();
+
         let (send, recv) = match guest.open(priority).await {
             Ok((send, recv)) => (stalled.bound(send), recv),
             Err(refused) => return Err((refused, stream)),
         };
+
         if let Some(kind) = &open.kind {
             guest.access.history.opened(kind);
         }
+
         guest.feed().add_stream(&open, ticket.identity.name());
-        // Clients poll with the other kinds, also when nobody uses the sandbox.
+
+        // Only these kinds count as activity. Clients poll with the others even when nobody uses
+        // the sandbox.
         let activity = match open.kind {
             Some(
                 Kind::Exec(_)
@@ -582,28 +612,37 @@ impl Tunnel {
             ) => Arc::clone(&guest.activity),
             _ => Arc::default(),
         };
+
         // A resumed or reverse connection wakes nothing, but its traffic is use.
         let is_connection = matches!(open.kind, Some(Kind::Tcp(_) | Kind::Forward(_)));
-        let uses = match is_connection || sleep::is_use(open.kind.as_ref()) {
-            true => Arc::clone(&guest.access.uses),
-            false => Arc::default(),
+        let uses = if is_connection || sleep::is_use(open.kind.as_ref()) {
+            Arc::clone(&guest.access.uses)
+        } else {
+            Arc::default()
         };
         let mut send = uses.count(activity.count(send));
         let recv = uses.count(activity.count(recv));
         drop(guest);
+
         // The guest exports no spans, so the node records the exec's duration.
         let _step = match open.kind {
             Some(Kind::Exec(_)) => follow("guest exec", &mut open),
             _ => Span::default(),
         };
+
         let chunks = match &open.kind {
             Some(Kind::Files(files)) if files.chunks => self.chunks_of(sandbox, ticket),
             _ => None,
         };
+
+        // The guest is untrusted, and must never see the ticket.
         open.ticket.clear();
         self.guests.add_service_variables(sandbox, &mut open);
         let open = Frame::message(FrameKind::Open, &open);
+
         let (from_laptop, rest, to_laptop) = stream.into_io();
+
+        // The guard checks the gate and the node's lease on every write to the client.
         let guarded = pass.guard(to_laptop);
         let copy = async {
             send.write_all(&open.to_bytes()).await?;
@@ -625,17 +664,19 @@ impl Tunnel {
         connection: &LinkConnection,
         ticket: &[u8],
     ) -> Result<CheckedTicket, Refused> {
-        let refused = |message: String| Refused::new(StreamErrorCode::Ticket, message);
         let spki = connection.peer().spki_sha256;
-        let spki = spki.ok_or_else(|| refused("the connection has no certificate".into()))?;
+        let spki = spki.ok_or_else(|| bad_ticket("the connection has no certificate".into()))?;
+
+        // A new node gets the ticket keys with its first registration, which a client may outrun.
         let mut known = self.authority.subscribe();
         let authority = match timeout(REGISTRATION_TIMEOUT, known.wait_for(Option::is_some)).await {
             Ok(Ok(known)) => known.clone(),
             Ok(Err(_)) | Err(_) => None,
         };
         let authority = authority.ok_or_else(|| {
-            refused("this node is not registered with a control plane yet; try again".into())
+            bad_ticket("this node is not registered with a control plane yet; try again".into())
         })?;
+
         let now = unix_time();
         let context = TicketContext {
             cluster_id: &authority.cluster_id,
@@ -643,8 +684,16 @@ impl Tunnel {
             client_spki_sha256: &spki,
             now_unix_s: now.as_secs(),
         };
-        authority.verifier.verify(ticket, &context).map_err(|error| refused(error.to_string()))
+        authority.verifier.verify(ticket, &context).map_err(|error| bad_ticket(error.to_string()))
     }
+}
+
+fn vm_ended() -> Refused {
+    Refused::new(StreamErrorCode::NotRunning, "its VM has just ended")
+}
+
+fn bad_ticket(message: String) -> Refused {
+    Refused::new(StreamErrorCode::Ticket, message)
 }
 
 /// Begins a span in the stream's trace and makes it the parent for the next hop. Untraced streams

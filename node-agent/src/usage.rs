@@ -23,7 +23,7 @@ use crate::access::procfs::Processes;
 use crate::crashes;
 use crate::host::boottime;
 use crate::vm::Vm;
-use ledger::{Ledger, Sample, Subject};
+use ledger::{Ledger, RunFacts, Sample};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// The unit of `st_blocks`.
@@ -56,7 +56,7 @@ impl Probe {
 /// The usage of this node's sandboxes.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
-    /// Held during a measurement, so that samples reach the ledger in order.
+    /// Locked during a measurement, so that samples reach the ledger in order.
     measuring: Mutex<()>,
     state: Mutex<State>,
     report: watch::Sender<UsageReport>,
@@ -71,7 +71,7 @@ struct State {
 impl Usage {
     /// Begins to measure a run of a sandbox.
     pub(crate) fn track(&self, assignment: &Assignment, probe: Probe) {
-        let subject = Subject {
+        let subject = RunFacts {
             name: assignment.spec.name.clone(),
             project: assignment.project.clone(),
             gpus_milli: assignment.gpus.iter().map(|part| u64::from(part.milli)).sum(),
@@ -104,10 +104,10 @@ impl Usage {
             let sandboxes: Vec<SandboxId> = self.state().probes.keys().copied().collect();
             if !sandboxes.is_empty() {
                 let usage = Arc::clone(&self);
-                let measure = move || usage.measure(&sandboxes);
                 // The task fails only when the node agent stops.
-                let _ = crashes::spawn_blocking(measure).await;
+                let _ = crashes::spawn_blocking(move || usage.measure(&sandboxes)).await;
             }
+
             let sandboxes = self.state().ledger.rows().map(|(_, row)| row.clone()).collect();
             let new = UsageReport { sandboxes };
             self.report.send_if_modified(|old| std::mem::replace(old, new) != *old);

@@ -39,6 +39,7 @@ impl IdleTimer {
         // The time of a process that has exited may be missing from a later sample.
         let used = sample.cpu.abs_diff(self.window.cpu);
         let is_busy = used >= elapsed.max(window) * BUSY_PERCENT / 100;
+
         if is_busy || sample.bytes != self.bytes {
             self.active = sample.at;
         }

@@ -48,10 +48,10 @@ impl Meter {
     }
 
     fn check(&self) -> io::Result<()> {
-        match self.is_exhausted() {
-            true => Err(io::Error::other("the sandbox has reached its `egress_bytes` limit")),
-            false => Ok(()),
+        if self.is_exhausted() {
+            return Err(io::Error::other("the sandbox has reached its `egress_bytes` limit"));
         }
+        Ok(())
     }
 }
 

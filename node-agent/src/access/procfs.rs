@@ -28,7 +28,8 @@ impl Processes {
     /// Like [`used`]. Each descendant is counted by only one call.
     pub(crate) fn used(&mut self, pid: i32, with_descendants: bool) -> Option<Used> {
         let (_, mut total) = stat(pid)?;
-        let mut parents = Vec::from_iter(with_descendants.then_some(pid));
+
+        let mut parents = if with_descendants { vec![pid] } else { Vec::new() };
         while let Some(parent) = parents.pop() {
             let children = self.0.get_or_insert_with(by_parent);
             for (child, used) in children.remove(&parent).unwrap_or_default() {

@@ -53,15 +53,15 @@ impl Record {
         now: Duration,
     ) -> Self {
         let sent_ms = std::mem::take(&mut access.now_ms);
-        let deadline = |allowance: &Allowance| {
+        let mut deadlines_ms = Vec::new();
+        for allowance in &access.allowances {
             let known = old.into_iter().flat_map(Self::allowances).find(|(it, _)| *it == allowance);
-            match (allowance.expires_ms, known) {
+            deadlines_ms.push(match (allowance.expires_ms, known) {
                 (0, _) => 0,
                 (_, Some((_, deadline))) => deadline,
                 (ends, None) => millis(now).saturating_add(ends.saturating_sub(sent_ms)).max(1),
-            }
-        };
-        let deadlines_ms = access.allowances.iter().map(deadline).collect();
+            });
+        }
         Self { version: VERSION, access, boot_id, deadlines_ms }
     }
 
@@ -75,6 +75,7 @@ impl Record {
         if record.version != VERSION {
             return Err(RecordError::Version(record.version));
         }
+
         if record.boot_id != boot_id {
             record.boot_id = boot_id;
             // Forgetting them lets the control plane grant the rest of their time again.
@@ -98,11 +99,11 @@ impl Record {
 
     /// Returns the access, with each allowance's end on the boot clock.
     pub(super) fn on_boot_clock(&self) -> SandboxAccess {
-        let local = |(allowance, expires_ms): (&Allowance, u64)| Allowance {
+        let allowances = self.allowances().map(|(allowance, expires_ms)| Allowance {
             pattern: allowance.pattern.clone(),
             expires_ms,
-        };
-        SandboxAccess { allowances: self.allowances().map(local).collect(), ..self.access.clone() }
+        });
+        SandboxAccess { allowances: allowances.collect(), ..self.access.clone() }
     }
 
     /// Returns what a recovered control plane must learn of this access.

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use towline_intercept::{Authority, AuthorityError, Roots, Secret, Secrets, Transport};
+use towline_intercept::{Authority, Roots, Secret, Secrets, Transport};
 use towline_node_core::{Assignment, Failure};
 use towline_policy::{ImageRules, Rules};
 use towline_proto::ids::SandboxId;
@@ -82,6 +82,7 @@ impl Current {
 
     fn of(sandbox: SandboxId, record: Record) -> Self {
         let access = record.on_boot_clock();
+
         let rules = match Rules::new(&access) {
             Ok(rules) => rules,
             Err(error) => {
@@ -98,24 +99,27 @@ impl Current {
 /// Converts a secret. One that was deleted has no hosts, so its placeholder is inert everywhere.
 fn secret(project: &str, named: NamedSecret) -> Secret {
     let spec = named.spec.unwrap_or_default();
-    // `Rules::new` has validated the hosts.
-    let host = |text: &String| {
-        let text = towline_policy::secret_host(text).ok()?.to_string();
-        let with_port =
-            text.rsplit_once(':').filter(|(host, _)| host.ends_with(']') || !host.contains(':'));
-        let (host, port) = match with_port {
-            Some((host, port)) => (host, Some(port.parse().ok()?)),
-            None => (text.as_str(), None),
-        };
-        Some((host.trim_matches(['[', ']']).to_owned(), port))
-    };
     Secret {
         placeholder: towline_policy::placeholder(project, &named.name),
         name: named.name,
-        hosts: spec.hosts.iter().filter_map(host).collect(),
+        hosts: spec.hosts.iter().filter_map(|text| host_and_port(text)).collect(),
         header: spec.header,
         value: Some(spec.value).filter(|value| !value.is_empty()),
     }
+}
+
+/// Splits one of a secret's hosts, which `Rules::new` has validated.
+fn host_and_port(text: &str) -> Option<(String, Option<u16>)> {
+    let text = towline_policy::secret_host(text).ok()?.to_string();
+
+    // The colons of an IPv6 address without brackets do not introduce a port.
+    let with_port =
+        text.rsplit_once(':').filter(|(host, _)| host.ends_with(']') || !host.contains(':'));
+    let (host, port) = match with_port {
+        Some((host, port)) => (host, Some(port.parse().ok()?)),
+        None => (text.as_str(), None),
+    };
+    Some((host.trim_matches(['[', ']']).to_owned(), port))
 }
 
 /// The access of one sandbox.
@@ -128,7 +132,7 @@ pub(crate) struct Access {
     current: watch::Sender<Arc<Current>>,
     /// The time of the latest directive.
     received_ms: AtomicU64,
-    /// Held while the rules are written, so that the newest are written last.
+    /// Locked while the rules are written, so that the newest are written last.
     writing: Mutex<()>,
     /// The means to terminate TLS, if the running guest trusts a CA of the node.
     tls: Mutex<Option<Transport>>,
@@ -138,8 +142,8 @@ pub(crate) struct Access {
     pub(crate) clients: Arc<Meter>,
     /// Changes with every use other than egress that keeps the sandbox from falling asleep.
     pub(crate) uses: Arc<Meter>,
-    /// Has another owner for each thing that keeps the sandbox awake while it lasts.
-    holds: Arc<()>,
+    /// Cloned by everything that keeps the sandbox awake, so its reference count counts those.
+    awake_guards: Arc<()>,
     /// The record of the commands and connections that were let through.
     pub(crate) history: History,
 }
@@ -157,7 +161,7 @@ impl Access {
             egress: Arc::default(),
             clients: Arc::default(),
             uses: Arc::default(),
-            holds: Arc::default(),
+            awake_guards: Arc::default(),
         })
     }
 
@@ -222,11 +226,11 @@ impl Access {
     /// Keeps the sandbox awake until the result is dropped. Call it before passing the gate.
     pub(crate) fn keep_awake(&self) -> Arc<()> {
         self.uses.add(1);
-        Arc::clone(&self.holds)
+        Arc::clone(&self.awake_guards)
     }
 
     pub(crate) fn is_kept_awake(&self) -> bool {
-        Arc::strong_count(&self.holds) > 1
+        Arc::strong_count(&self.awake_guards) > 1
     }
 
     /// Returns a counter that changes with every use of the sandbox.
@@ -284,9 +288,10 @@ impl Access {
 
     /// Like [`Self::assume`]. A sandbox with an offline job was granted nothing.
     pub(super) fn assume_of(&self, assignment: &Assignment) {
-        match assignment.job.as_ref().is_some_and(|job| job.offline) {
-            true => self.assume(&SandboxSpec::default()),
-            false => self.assume(&assignment.spec),
+        if assignment.job.as_ref().is_some_and(|job| job.offline) {
+            self.assume(&SandboxSpec::default());
+        } else {
+            self.assume(&assignment.spec);
         }
     }
 
@@ -295,17 +300,23 @@ impl Access {
         if self.current().record.is_some() || self.is_stored() {
             return;
         }
+
         // Admission fills in the default, so a spec without a policy was granted nothing.
         let policy = if spec.policy.is_empty() { "none" } else { &spec.policy };
         let restriction = spec.restriction.clone();
         let access =
             SandboxAccess { policy: policy.into(), restriction, ..SandboxAccess::default() };
         let record = Record::new(access, None, boot_id(), boottime());
+
         if record.is_plain() && spec.allow.is_empty() && spec.secrets.is_empty() {
             let assumed = Arc::new(Current::of(self.sandbox, record));
             // A directive may have arrived in the meantime.
             self.current.send_if_modified(|current| {
-                current.record.is_none().then(|| *current = assumed).is_some()
+                if current.record.is_some() {
+                    return false;
+                }
+                *current = assumed;
+                true
             });
         }
     }
@@ -338,12 +349,9 @@ impl Access {
 
         // Rules that have become plain again are stored too, so that a recovery from an older backup
         // can tell that an allowance was revoked. So is an owner whom the assignment does not name.
-        let is_handed_over = || {
-            let assigned = dir.record().map(|record| record.assignment.owner);
-            record.owner().zip(assigned).is_some_and(|(owner, assigned)| owner != assigned)
-        };
-        let is_needed = !record.is_plain() || self.is_stored() || is_handed_over();
-        let stored = dir.set_access(is_needed.then(|| record.to_stored()).as_deref());
+        let is_needed = !record.is_plain() || self.is_stored() || is_handed_over(dir, record);
+        let bytes = if is_needed { Some(record.to_stored()) } else { None };
+        let stored = dir.set_access(bytes.as_deref());
         if stored.is_err() {
             // An empty file needs no space, and keeps outdated rules from coming back.
             let _ = File::create(dir.access());
@@ -371,8 +379,10 @@ impl Access {
 
     /// Returns the requirements for the sandbox's image. Fails if they cannot be known.
     pub(crate) async fn image_rules(&self) -> Result<Vec<(String, ImageRules)>, Failure> {
-        let read = |current: &Current| (!current.is_unknown).then(|| current.rules.image_rules());
-        self.once_received(read).await?.ok_or_else(|| {
+        let rules = self.once_received(|current| {
+            if current.is_unknown { None } else { Some(current.rules.image_rules()) }
+        });
+        rules.await?.ok_or_else(|| {
             permanent("its node cannot read its policy or a ceiling: upgrade the node agent".into())
         })
     }
@@ -411,6 +421,7 @@ impl Access {
         self.store().map_err(|error| transient(&error))?;
         self.egress.set_bytes(0);
         remove(&dir.egress_bytes())?;
+
         // A fork's processes already trust its source's CA, or none.
         if !is_fork {
             let current = self.current();
@@ -422,6 +433,7 @@ impl Access {
                 created.map_err(|error| transient(&error))?;
             }
         }
+
         self.load_authority();
         Ok(())
     }
@@ -436,15 +448,24 @@ impl Access {
 
     fn load_authority(&self) {
         let path = self.dir.as_ref().map(SandboxDir::authority).filter(|path| path.exists());
-        let authority = path.and_then(|path| {
-            let failed = |error: &AuthorityError| {
-                tracing::error!(sandbox = %self.sandbox, reason = chain(error), "CA not loaded");
-            };
-            Authority::load(&path).inspect_err(failed).ok()
-        });
-        let tls = |it| Transport::Tls { authority: Arc::new(it), roots: Roots::system() };
-        self.set_tls(authority.map(tls));
+        let tls = match path.map(|path| Authority::load(&path)) {
+            Some(Ok(authority)) => {
+                Some(Transport::Tls { authority: Arc::new(authority), roots: Roots::system() })
+            }
+            Some(Err(error)) => {
+                tracing::error!(sandbox = %self.sandbox, reason = chain(&error), "CA not loaded");
+                None
+            }
+            None => None,
+        };
+        self.set_tls(tls);
     }
+}
+
+/// Returns whether the sandbox's owner is no longer the one that its assignment names.
+fn is_handed_over(dir: &SandboxDir, record: &Record) -> bool {
+    let Some(assigned) = dir.record().map(|record| record.assignment.owner) else { return false };
+    record.owner().is_some_and(|owner| owner != assigned)
 }
 
 fn remove(path: &Path) -> Result<(), Failure> {

@@ -1,7 +1,7 @@
 //! The records of what this node stores, which it offers to the control plane in each session.
 //!
-//! The control plane sends no new lists before it has the offer, so those of a control plane that has
-//! lost data never replace what the node knows. The file `catalog.v1` has them across a restart.
+//! A control plane that has lost data sends no new lists before it has the offer. Its incomplete lists
+//! therefore never replace what the node knows. The file `catalog.v1` keeps the records over a restart.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -35,7 +35,12 @@ impl Checkpoints {
         let stored = stored.and_then(|bytes| NodeCatalog::decode(bytes.as_slice()).ok());
         let copies = self.duties.borrow().as_ref().map(|duties| duties.hold.clone());
         let images = self.node.peers.names.borrow().clone();
-        let older = stored.or_else(|| copies.as_ref().map(|_| NodeCatalog::default()))?;
+
+        // A list that the control plane has not sent yet keeps its stored value.
+        if stored.is_none() && copies.is_none() {
+            return None;
+        }
+        let older = stored.unwrap_or_default();
         Some(NodeCatalog {
             copies: copies.unwrap_or(older.copies),
             images: images.unwrap_or(older.images),
@@ -46,17 +51,20 @@ impl Checkpoints {
     pub(super) async fn keep_catalog(&self) -> Infallible {
         let mut duties = self.duties.subscribe();
         let mut names = self.node.peers.names.subscribe();
-        let mut written = None;
+        let mut stored_catalog = None;
         loop {
             let mut wait = Duration::MAX;
-            if let Some(latest) = self.catalog().filter(|latest| written.as_ref() != Some(latest)) {
+            if let Some(latest) =
+                self.catalog().filter(|latest| stored_catalog.as_ref() != Some(latest))
+            {
                 let data_dir = self.data_dir.clone();
                 let bytes = latest.encode_to_vec();
                 match spawn_blocking(move || crate::store::write(&data_dir, FILE, &bytes)).await {
-                    Ok(Ok(())) => written = Some(latest),
+                    Ok(Ok(())) => stored_catalog = Some(latest),
                     _ => wait = RETRY_INTERVAL,
                 }
             }
+
             tokio::select! {
                 _ = duties.changed() => {}
                 _ = names.changed() => {}
@@ -76,11 +84,15 @@ impl Checkpoints {
                 while self.report_batches(catalog.clone(), false, session.epoch).await.is_err() {
                     sleep(RETRY_INTERVAL).await;
                 }
+
+                // The bucket's records matter only to a control plane that has lost data.
                 let has_bucket = self.bucket_config.is_some() && !session.forgotten.is_empty();
                 while has_bucket && !self.report_bucket(session.epoch).await {
                     sleep(2 * RETRY_INTERVAL).await;
                 }
             };
+
+            // A new session cancels the report. A finished report waits for the next session.
             let mut later = sessions.clone();
             tokio::select! {
                 () = report => drop(later.changed().await),
@@ -111,8 +123,11 @@ impl Checkpoints {
     async fn report_bucket(&self, node_epoch: u64) -> bool {
         let report = async {
             let duty = self.bucket_roots(Vec::new()).await?;
-            let bucket = self.bucket().await?.filter(|_| duty.inventory_since_ms != 0);
-            let Some(bucket) = bucket else { return Ok(true) };
+            let Some(bucket) = self.bucket().await? else { return Ok(true) };
+            if duty.inventory_since_ms == 0 {
+                return Ok(true);
+            }
+
             if !duty.is_other_nodes_duty {
                 let since = UNIX_EPOCH + Duration::from_millis(duty.inventory_since_ms);
                 let records = bucket.records(&Key::try_from(&duty.records_key[..])?, since).await?;
@@ -139,22 +154,19 @@ impl Checkpoints {
             let images = self.node.images.store().clone();
             let saved = spawn_blocking(move || images.saved()).await.unwrap_or_default();
             let digests: Vec<String> = saved.iter().map(ToString::to_string).collect();
+
             let mut wait = IMAGES_INTERVAL;
             if is_wanted && digests != reported {
                 let outcome =
                     Some(Outcome::SavedImages(v1::SavedImages { digests: digests.clone() }));
-                match self
-                    .report(ReportCheckpointRequest {
-                        checkpoint_id: Vec::new(),
-                        outcome,
-                        fetch_id: 0,
-                    })
-                    .await
-                {
+                let request =
+                    ReportCheckpointRequest { checkpoint_id: Vec::new(), outcome, fetch_id: 0 };
+                match self.report(request).await {
                     Ok(()) => reported = digests,
                     Err(_) => wait = RETRY_INTERVAL,
                 }
             }
+
             tokio::select! {
                 _ = sessions.changed() => reported.clear(),
                 _ = timeout(wait, changes.changed()) => {}
@@ -189,6 +201,8 @@ fn copy_of(lineage: Lineage, mut record: Checkpoint) -> Option<CheckpointCopy> {
             ..copy
         });
     }
+
+    // The lineage is a named disk's. Reduce the writer's checkpoint to the content of that disk.
     let spec = record.spec?;
     let mount = spec.disk_mounts().iter().find(|mount| mount.disk_id == lineage.0)?;
     copy.parts.retain(|part| part.disk_id == lineage.0);
@@ -200,6 +214,7 @@ fn copy_of(lineage: Lineage, mut record: Checkpoint) -> Option<CheckpointCopy> {
         size_mib: mount.size_mib,
         ..Default::default()
     });
+
     copy.record = Some(Checkpoint {
         project: record.project,
         kind: CheckpointKind::Disk.into(),

@@ -37,8 +37,9 @@ const BUCKET_INTERVAL: Duration = Duration::from_secs(600);
 const MEND_INTERVAL: Duration = Duration::from_secs(300);
 /// Time for which the objects from before a data loss window of the control plane stay.
 const FORGOTTEN_LIFE: Duration = Duration::from_secs(7 * 24 * 3600);
-/// The directory for the disks of sandboxes that were removed or restored elsewhere, and their time there.
+/// The directory for the disks of sandboxes that were removed or restored elsewhere.
 pub(super) const DISPLACED: &str = "displaced";
+/// Time for which a disk stays there.
 const DISPLACED_LIFE: Duration = Duration::from_secs(24 * 3600);
 
 impl Checkpoints {
@@ -47,26 +48,30 @@ impl Checkpoints {
         self: &Arc<Self>,
         mut roots: watch::Receiver<Option<Vec<CheckpointPart>>>,
     ) -> Infallible {
-        let mut changed = Instant::now();
-        let mut collected = Instant::now();
+        let mut changed_at = Instant::now();
+        let mut collected_at = Instant::now();
         loop {
             if roots.has_changed().unwrap_or(false) {
-                changed = Instant::now();
+                changed_at = Instant::now();
             }
-            let is_due = changed.elapsed() < 3 * GRACE || collected.elapsed() > IDLE_INTERVAL;
+            // An object becomes garbage only `GRACE` after the change that released it, so keep
+            // collecting for a while after each change.
+            let is_due = changed_at.elapsed() < 3 * GRACE || collected_at.elapsed() > IDLE_INTERVAL;
+
             let all = Arc::clone(self);
             let roots = roots.borrow_and_update().clone();
-            let tidy = move || {
+            let tidy = spawn_blocking(move || {
                 all.forget_captures();
                 all.sweep_displaced();
                 all.sweep_overflow();
                 if is_due { all.collect_once(roots) } else { Ok(()) }
-            };
-            if let Ok(Err(error)) = spawn_blocking(tidy).await {
+            });
+            if let Ok(Err(error)) = tidy.await {
                 tracing::warn!(reason = chain(&error), "checkpoints not collected");
             }
+
             if is_due {
-                collected = Instant::now();
+                collected_at = Instant::now();
             }
             sleep(NODE_INTERVAL).await;
         }
@@ -74,6 +79,8 @@ impl Checkpoints {
 
     fn collect_once(&self, roots: Option<Vec<CheckpointPart>>) -> Result<(), CheckpointError> {
         let forgotten = self.registered.borrow().as_ref().map(|known| known.forgotten.clone());
+
+        // Without the duties and the registration, the node cannot tell what is still needed.
         if let (Some(roots), Some(forgotten)) = (roots, forgotten) {
             let roots: Vec<_> = roots.iter().map(Part::try_from).collect::<Result<_, _>>()?;
             self.store.collect(&roots, GRACE, keep_before(&forgotten, SystemTime::now()))?;
@@ -85,7 +92,7 @@ impl Checkpoints {
     /// Drops the clones of sandboxes that are gone or have had no checkpoint for a while.
     fn forget_captures(&self) {
         let all = self.previous.lock().clone();
-        // The copy of the table frees the files, after the lock is released.
+        // Dropping a clone can take long. This copy of the table drops it last, outside the lock.
         for (sandbox, previous) in &all {
             if previous.until < Instant::now() || !self.node.sandboxes.sandbox(*sandbox).exists() {
                 self.previous.lock().remove(sandbox);
@@ -112,19 +119,19 @@ impl Checkpoints {
         &self,
         lineages: Vec<Vec<u8>>,
     ) -> Result<ListBucketRootsResponse, RpcError> {
-        let call = |channel| {
+        self.call(|channel| {
             let request = ListBucketRootsRequest { lineages: lineages.clone() };
             async move { grpc::control_plane(channel).list_bucket_roots(request).await }
-        };
-        self.call(call).await
+        })
+        .await
     }
 
     /// Fetches what the node's copies have lost, such as objects that were found to be damaged.
     pub(super) async fn mend_copies(&self) -> Infallible {
         loop {
             sleep(MEND_INTERVAL).await;
-            let held = self.duties.borrow().clone().unwrap_or_default().hold;
-            for copy in held.iter().filter(|copy| !copy.fetch) {
+            let copies = self.duties.borrow().clone().unwrap_or_default().hold;
+            for copy in copies.iter().filter(|copy| !copy.fetch) {
                 if !self.has_whole_copy(&copy.parts)
                     && let Err(error) = self.open_local(&copy.checkpoint_id).await
                 {
@@ -159,7 +166,11 @@ impl Checkpoints {
     /// Moves the disk of a sandbox that has no VM to where it outlives the sandbox. Blocks.
     pub(crate) fn keep_displaced(&self, sandbox: SandboxId) -> io::Result<()> {
         let dir = self.node.sandboxes.sandbox(sandbox);
-        let Some(record) = dir.record().filter(|_| dir.upper().exists()) else { return Ok(()) };
+        let Some(record) = dir.record() else { return Ok(()) };
+        if !dir.upper().exists() {
+            return Ok(());
+        }
+
         let path =
             self.set_aside(sandbox, &format!("{sandbox}-{}.img", record.assignment.epoch))?;
         tracing::warn!(%sandbox, path = %path.display(), "keeping a displaced disk for a day");
@@ -183,6 +194,8 @@ impl Checkpoints {
 
         let disk = self.node.sandboxes.sandbox(sandbox).upper();
         let path = folder.join(file_name);
+
+        // The modification time tells the sweep how long the disk has been here.
         File::open(&disk)?.set_modified(SystemTime::now())?;
         fs::rename(disk, &path)?;
         Ok(path)
@@ -200,9 +213,9 @@ impl Checkpoints {
     /// Deletes displaced disks after their time, or as soon as running sandboxes need the space.
     fn sweep_displaced(&self) {
         for entry in fs::read_dir(self.data_dir.join(DISPLACED)).into_iter().flatten().flatten() {
-            let kept = entry.metadata().and_then(|meta| meta.modified());
+            let set_aside_at = entry.metadata().and_then(|meta| meta.modified());
             let is_old =
-                kept.is_ok_and(|kept| kept.elapsed().is_ok_and(|age| age > DISPLACED_LIFE));
+                set_aside_at.is_ok_and(|time| time.elapsed().is_ok_and(|age| age > DISPLACED_LIFE));
             if is_old || check_space(&self.data_dir, SPARE_BYTES).is_err() {
                 tracing::info!(path = %entry.path().display(), "removing a displaced disk");
                 let _ = fs::remove_file(entry.path());
@@ -216,7 +229,8 @@ impl Checkpoints {
 pub(super) fn keep_before(forgotten: &[Forgotten], now: SystemTime) -> Option<SystemTime> {
     let until_ms = forgotten.iter().map(|window| window.until_ms).max()?;
     let until = UNIX_EPOCH.checked_add(Duration::from_millis(until_ms))?;
-    (now.duration_since(until).unwrap_or_default() < FORGOTTEN_LIFE).then_some(until)
+    let age = now.duration_since(until).unwrap_or_default();
+    if age < FORGOTTEN_LIFE { Some(until) } else { None }
 }
 
 #[cfg(test)]

@@ -49,8 +49,8 @@ pub(super) fn attach(dir: &SandboxDir, sandbox: SandboxId, attachments: &mut Vec
     }
 }
 
-/// Stores the commands among a checkpoint's attachments, if they are this sandbox's own. What this
-/// node knows already is newer, and stays. Blocks.
+/// Stores the commands among a checkpoint's attachments, if they are this sandbox's own. Commands
+/// that this node already has are newer than the checkpoint's, and are not replaced. Blocks.
 pub(super) fn adopt(dir: &SandboxDir, sandbox: SandboxId, attachments: &[DiskAttachment]) {
     let attachment = attachments.iter().find(|file| file.name == ATTACHMENT);
     let commands = attachment.and_then(|file| Commands::decode(&file.content[..]).ok());
@@ -58,8 +58,11 @@ pub(super) fn adopt(dir: &SandboxDir, sandbox: SandboxId, attachments: &[DiskAtt
     else {
         return;
     };
+
     log::import(&dir.log(), commands.logs);
-    if let Some(listed) = commands.restarting.filter(|_| restarting::read(&dir.log()).is_none()) {
+    if let Some(listed) = commands.restarting
+        && restarting::read(&dir.log()).is_none()
+    {
         restarting::store(&dir.log(), &listed);
     }
 }
@@ -77,13 +80,15 @@ impl Checkpoints {
                     requests_left.insert(sandbox, REQUESTS_MAX);
                 }
             }
-            for (sandbox, left) in &mut requests_left {
+
+            // A refused request is repeated in the next rounds, up to the limit.
+            for (sandbox, count) in &mut requests_left {
                 let outcome = Some(Outcome::OutdatedSandbox(sandbox.to_vec()));
                 let request =
                     ReportCheckpointRequest { checkpoint_id: Vec::new(), outcome, fetch_id: 0 };
-                *left = if self.report(request).await.is_ok() { 0 } else { *left - 1 };
+                *count = if self.report(request).await.is_ok() { 0 } else { *count - 1 };
             }
-            requests_left.retain(|_, left| *left > 0);
+            requests_left.retain(|_, count| *count > 0);
         }
     }
 }

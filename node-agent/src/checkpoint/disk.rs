@@ -100,6 +100,7 @@ impl Checkpoints {
             result = self.build(assignment, &phases) => result,
             never = phases.follow(PROGRESS_INTERVAL, report) => match never {},
         };
+
         result.map_err(|error| Failure {
             reason: format!("its disk could not be restored: {}", chain(&error)),
             transient: matches!(
@@ -117,8 +118,10 @@ impl Checkpoints {
         let sources: Vec<_> = sources.iter().collect();
         let sandbox = assignment.sandbox;
         let spec = &assignment.spec;
+
         let mut guard = self.bring_up_to(sandbox, spec, &sources, phases, || true).await?;
         let disk = guard.take().ok_or(CheckpointError::LostDisk)?;
+
         let dir = self.node.sandboxes.sandbox(sandbox);
         // Nothing is awaited from here on, so a cancelled start cannot replace the disk of the next.
         blocking(|| {
@@ -160,6 +163,7 @@ impl Checkpoints {
         let chosen = choose_parts(spec, sources);
         let mut is_verified = false;
         loop {
+            // Fetch before locking the disk, so that a slow transfer does not block its other users.
             let mut parts = Vec::new();
             for choice in &chosen {
                 parts.push(match *choice {
@@ -170,10 +174,12 @@ impl Checkpoints {
                     None => None,
                 });
             }
+
             let guard = Arc::clone(&slot.disk).lock_owned().await;
             if !is_needed() {
                 return Ok(guard);
             }
+
             let update = Update {
                 store: self.store.clone(),
                 folder: self.data_dir.join("standby"),
@@ -182,6 +188,9 @@ impl Checkpoints {
                 spec: spec.clone(),
                 parts: parts.clone(),
             };
+
+            // A damaged object is only noticed when it is read. Verifying the parts makes it count
+            // as missing, so that the second attempt fetches it from another copy.
             match self.update(&slot, guard, update, phases).await {
                 Err(CheckpointError::Objects(error)) if error.is_local_damage() && !is_verified => {
                     tracing::warn!(%sandbox, %error, "fetching a damaged checkpoint again");
@@ -204,13 +213,14 @@ impl Checkpoints {
         let progress = phase.clone();
         phases.show(&progress);
         *slot.update.lock() = phase;
+
         let cancel = progress.clone();
         let work = async {
-            let update = move || {
+            spawn_blocking(move || {
                 *guard = Some(update.apply(guard.take(), &progress)?);
                 Ok(guard)
-            };
-            spawn_blocking(update).await?
+            })
+            .await?
         };
         while_space(&self.node.sandboxes, work).await.inspect_err(|_| cancel.cancel())
     }
@@ -224,22 +234,29 @@ impl Checkpoints {
         let store = self.store.clone();
         let phase = phases.begin();
         let progress = phase.clone();
-        let verify = move || {
-            let results = parts.iter().flatten().map(|(part, _)| store.verify(*part, &progress));
-            results.filter(|result| !result.as_ref().is_err_and(Error::is_local_damage)).collect()
-        };
-        let verified: Result<(), Error> = spawn_blocking(verify).await?;
-        Ok(verified?)
+        let verify = spawn_blocking(move || -> Result<(), Error> {
+            for (part, _) in parts.iter().flatten() {
+                match store.verify(*part, &progress) {
+                    Err(error) if !error.is_local_damage() => return Err(error),
+                    _ => {}
+                }
+            }
+            Ok(())
+        });
+        Ok(verify.await??)
     }
 
     /// Deletes the ready disks that neither a duty nor a start needs.
     pub(super) fn retain_ready_disks(&self, duties: &CheckpointDuties) {
         let mut ready = self.ready.lock();
-        let (kept, unwanted): (_, BTreeMap<_, _>) =
+
+        let (wanted, unwanted): (_, BTreeMap<_, _>) =
             std::mem::take(&mut *ready).into_iter().partition(|(sandbox, _)| {
                 duties.hold.iter().any(|copy| copy.ready_for == sandbox.as_bytes())
             });
-        *ready = kept;
+        *ready = wanted;
+
+        // Deleting a large file takes a while.
         if !unwanted.is_empty() {
             spawn_blocking(move || drop(unwanted));
         }
@@ -251,13 +268,15 @@ fn choose_parts<'a>(
     spec: &SandboxSpec,
     sources: &[&'a Opened],
 ) -> Vec<Option<(&'a Opened, &'a CheckpointPart)>> {
-    let choose = |disk_id: &[u8]| {
-        sources.iter().find_map(|source| {
-            Some((*source, source.checkpoint.parts.iter().find(|part| part.disk_id == disk_id)?))
-        })
-    };
-    let ranges = spec.part_ranges();
-    ranges.iter().map(|range| choose(range.mount.map_or(&[], |mount| &mount.disk_id))).collect()
+    let mut chosen = Vec::new();
+    for range in spec.part_ranges() {
+        let disk_id: &[u8] = range.mount.map_or(&[], |mount| &mount.disk_id);
+        chosen.push(sources.iter().find_map(|source| {
+            let part = source.checkpoint.parts.iter().find(|part| part.disk_id == disk_id)?;
+            Some((*source, part))
+        }));
+    }
+    chosen
 }
 
 impl Update {
@@ -268,22 +287,21 @@ impl Update {
         progress: &Progress,
     ) -> Result<ReadyDisk, CheckpointError> {
         let size = self.spec.shape.unwrap_or_default().disk_mib << 20;
-        // An empty file system can only be written into a hole.
-        let is_usable = |old: &ReadyDisk| {
-            let has_size = old.file.as_file().metadata().is_ok_and(|meta| meta.len() == size);
-            has_size && self.parts.iter().all(Option::is_some)
-        };
-        let (file, bases) = match old.filter(is_usable) {
+        let (file, bases) = match old.filter(|old| self.can_update(old, size)) {
             Some(old) => (old.file, old.ranges),
             None => (self.create(size)?, Vec::new()),
         };
+
         let mut disk = ReadyDisk { file, ranges: Vec::new(), attachments: Vec::new() };
         for (range, content) in self.spec.part_ranges().iter().zip(&self.parts) {
             let Some((part, key)) = content else {
                 disks::format_range(&self.cache_dir, disk.file.as_file(), &self.spec, range)?;
                 continue;
             };
+
             let bytes = range.mib.start << 20..range.mib.end << 20;
+
+            // If the old disk had the same lineage in this range, only the differences are written.
             let pin = self.store.pin(*part);
             let base =
                 bases.iter().find(|(at, old, _)| *at == bytes && old.lineage == part.lineage);
@@ -294,8 +312,16 @@ impl Update {
             }
             disk.ranges.push((bytes, *part, pin));
         }
+
         disk.file.as_file().sync_all()?;
         Ok(disk)
+    }
+
+    /// Returns whether `old` can become the wanted disk. It cannot if a range needs an empty file
+    /// system, because that can only be written into a hole.
+    fn can_update(&self, old: &ReadyDisk, size: u64) -> bool {
+        let has_size = old.file.as_file().metadata().is_ok_and(|meta| meta.len() == size);
+        has_size && self.parts.iter().all(Option::is_some)
     }
 
     fn create(&self, size: u64) -> Result<NamedTempFile, CheckpointError> {

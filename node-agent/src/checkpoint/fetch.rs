@@ -81,11 +81,12 @@ impl Checkpoints {
     }
 
     pub(super) async fn open_checkpoint(&self, id: &[u8]) -> Result<Opened, CheckpointError> {
-        let call = |channel| {
+        let call = self.call(|channel| {
             let request = OpenCheckpointRequest { checkpoint_id: id.to_vec() };
             async move { grpc::control_plane(channel).open_checkpoint(request).await }
-        };
-        let answer = self.call(call).await?;
+        });
+        let answer = call.await?;
+
         let checkpoint = answer.checkpoint.unwrap_or_default();
         let pins = checkpoint.parts.iter().map(|part| Ok(self.store.pin(Part::try_from(part)?)));
         let _pins = pins.collect::<Result<_, Error>>()?;
@@ -94,7 +95,7 @@ impl Checkpoints {
     }
 
     /// Executes `Duty::Fetch` and `Duty::Ready`.
-    pub(super) async fn hold(
+    pub(super) async fn fetch_copy(
         self: &Arc<Self>,
         copy: &CheckpointCopy,
         phases: &Phases,
@@ -103,9 +104,11 @@ impl Checkpoints {
         let lane = self.fetches.of(opened.checkpoint.kind());
         let (_permit, opened) = match lane.try_acquire() {
             Ok(permit) => (Ok(permit), opened),
-            // The tickets may expire in the queue.
+            // The tickets may expire while we wait in the queue, so get new ones afterwards.
             Err(_) => (lane.acquire().await, self.open_checkpoint(&copy.checkpoint_id).await?),
         };
+
+        // Under disk pressure, a copy that no start needs is accepted only if it is here already.
         let checkpoint = &opened.checkpoint;
         if copy.ready_for.is_empty() && *self.node.sandboxes.room().pressure.borrow() {
             for part in &checkpoint.parts {
@@ -114,14 +117,17 @@ impl Checkpoints {
                 }
             }
         }
+
         // The layout of another sandbox's disk is not known before that sandbox is assigned.
-        let sandbox = SandboxId::try_from(&copy.ready_for[..]).ok();
-        let Some(sandbox) = sandbox.filter(|_| copy.ready_for == checkpoint.sandbox_id) else {
-            return self.fetch(&opened, &checkpoint.parts, phases).await;
+        let sandbox = match SandboxId::try_from(&copy.ready_for[..]) {
+            Ok(sandbox) if copy.ready_for == checkpoint.sandbox_id => sandbox,
+            _ => return self.fetch(&opened, &checkpoint.parts, phases).await,
         };
+
         let image = tokio::spawn(Arc::clone(self).provide_image(checkpoint.image_digest.clone()));
         self.make_ready(sandbox, &opened, phases).await?;
-        // Any other copy protects its sandbox even before the image is here.
+        // A move needs the image before the sandbox can start here. Any other copy protects its
+        // sandbox as soon as the disk is here, and the image continues in the background.
         if checkpoint.kind() == CheckpointKind::Move {
             image.await?.map_err(CheckpointError::Image)?;
         }
@@ -135,8 +141,11 @@ impl Checkpoints {
         let images = self.node.images.store().clone();
         let fetched = self.node.peers.fetch(&images, digest, |_| {}).await;
         fetched.map_err(|failure| failure.reason)?;
-        let prepare = move || towline_images::prepare(&images, &digest, &mut |_| {}).map(drop);
-        let prepared = spawn_blocking(prepare).await.map_err(|error| chain(&error))?;
+
+        let prepare = spawn_blocking(move || {
+            towline_images::prepare(&images, &digest, &mut |_| {}).map(drop)
+        });
+        let prepared = prepare.await.map_err(|error| chain(&error))?;
         prepared.map_err(|error| chain(&error))
     }
 
@@ -174,6 +183,7 @@ impl Checkpoints {
             if before.is_empty() {
                 return Ok(());
             }
+
             let mut tried = Vec::new();
             for source in &sources {
                 match self.fetch_from_peer(source, part, progress).await? {
@@ -183,11 +193,14 @@ impl Checkpoints {
                     }
                 }
             }
+
             match self.download(part, progress).await {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
                 Err(error) => tried.push(error.to_string()),
             }
+
+            // Give up only after a round that has brought nothing new.
             if self.missing(part)? == before {
                 let none = "it is damaged or missing on this node, and no other has it";
                 let tried = if tried.is_empty() { none.to_owned() } else { tried.join("; ") };
@@ -225,6 +238,7 @@ impl Checkpoints {
             Ok(connected) => connected,
             Err(error) => return Ok(Err(error)),
         };
+
         let mut result = Ok(());
         // The first round may bring only the manifest, which lists the rest.
         for _ in 0..2 {
@@ -245,6 +259,7 @@ impl Checkpoints {
                 break;
             }
         }
+
         tokio::spawn(async move { link.close().await });
         Ok(result)
     }
@@ -268,7 +283,9 @@ impl Checkpoints {
         object: Object,
         progress: &Progress,
     ) -> Result<(), PeerError> {
+        // The store keeps a partial object, so the transfer resumes at its offset.
         let mut incoming = blocking(|| self.store.receive(lineage, object))?;
+
         let kind = Some(Kind::CheckpointObject(CheckpointObjectOpen {
             lineage: lineage.0.to_vec(),
             digest: object.digest.0.to_vec(),
@@ -278,6 +295,7 @@ impl Checkpoints {
         let mut stream = timeout(IDLE_TIMEOUT, opening).await??;
         let open = StreamOpen { ticket: source.ticket.clone(), kind, ..StreamOpen::default() };
         timeout(IDLE_TIMEOUT, stream.writer.send_message(FrameKind::Open, &open)).await??;
+
         loop {
             let frame = timeout(IDLE_TIMEOUT, stream.reader.next()).await??;
             let frame = frame.ok_or(std::io::Error::from(std::io::ErrorKind::UnexpectedEof))?;

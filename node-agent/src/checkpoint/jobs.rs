@@ -53,6 +53,7 @@ impl Checkpoints {
         lists.mark_changed();
         let mut tasks = JoinSet::new();
         let mut running = BTreeMap::<JobId, AbortHandle>::new();
+
         loop {
             let wait = duties.next_deadline().map(|due| due.saturating_sub(boottime()));
             let input = tokio::select! {
@@ -67,6 +68,7 @@ impl Checkpoints {
                 },
                 () = sleep(wait.unwrap_or(Duration::MAX)) => DutyInput::Tick,
             };
+
             running.retain(|_, task| !task.is_finished());
             for effect in duties.step(boottime(), input) {
                 let all = Arc::clone(self);
@@ -80,6 +82,7 @@ impl Checkpoints {
                 };
                 running.insert(job, tasks.spawn(task));
             }
+
             roots.send_replace(duties.roots());
         }
     }
@@ -94,10 +97,11 @@ impl Checkpoints {
                     crashes::scope(sandbox, Box::pin(self.take(order, &phases))).await
                 }
                 Duty::Fetch(copy) | Duty::Ready(copy) => {
-                    self.hold(copy, &phases).await.map(|()| Outcome::Held(true))
+                    self.fetch_copy(copy, &phases).await.map(|()| Outcome::Held(true))
                 }
             }
         };
+
         let report_progress = async |progress| {
             let checkpoint_id = duty.checkpoint_id().to_vec();
             let outcome = Some(Outcome::Progress(progress));
@@ -105,14 +109,18 @@ impl Checkpoints {
             let _ =
                 self.report(ReportCheckpointRequest { checkpoint_id, outcome, fetch_id: 0 }).await;
         };
+
+        // The control plane gets no progress reports about a ready disk.
         let is_reported = !matches!(duty, Duty::Ready(_));
         let result = tokio::select! {
             result = work => result,
             never = phases.follow(PROGRESS_INTERVAL, &report_progress), if is_reported => match never {},
         };
+
         let mut outcome = result.unwrap_or_else(|error| Outcome::Failed(chain(&error)));
         self.note(&duty, &outcome, began.elapsed());
 
+        // The duty is fulfilled as soon as the store has these parts, whatever failed afterwards.
         if matches!(outcome, Outcome::Failed(_))
             && duty.sufficient_parts().is_some_and(|parts| self.has_whole_copy(parts))
         {
@@ -137,6 +145,7 @@ impl Checkpoints {
             }
             _ => ("ok", ""),
         };
+
         meter.inspect(|meter| meter.count(label, took));
         match reason {
             "" => tracing::debug!(checkpoint, work, ?took, "checkpoint work done"),
@@ -149,17 +158,19 @@ impl Checkpoints {
         if let Err(error) = &result {
             tracing::debug!(%error, "report of a checkpoint not accepted");
         }
+
+        // A refusal is an answer too, and repeating the report would not change it.
         let is_answered =
             matches!(result, Ok(()) | Err(RpcError::Refused { .. } | RpcError::NotFound(_)));
         DutyInput::Reported { job, is_answered }
     }
 
     pub(super) async fn report(&self, request: ReportCheckpointRequest) -> Result<(), RpcError> {
-        let call = |channel| {
+        let answer = self.call(|channel| {
             let request = request.clone();
             async move { grpc::control_plane(channel).report_checkpoint(request).await }
-        };
-        self.call(call).await.map(drop)
+        });
+        answer.await.map(drop)
     }
 
     /// Calls the control plane's leader. The call must be idempotent.
@@ -171,7 +182,8 @@ impl Checkpoints {
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
         let answer = timeout(CALL_TIMEOUT, self.node.peers.call_control_plane(call)).await;
-        let silence = || RpcError::Unreachable("the control plane did not answer in time".into());
-        answer.unwrap_or_else(|_| Err(silence()))
+        answer.unwrap_or_else(|_| {
+            Err(RpcError::Unreachable("the control plane did not answer in time".into()))
+        })
     }
 }

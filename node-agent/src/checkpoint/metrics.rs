@@ -30,16 +30,19 @@ pub(super) struct Meters {
 
 impl Default for Meters {
     fn default() -> Self {
-        // From 10 ms to 22 minutes.
-        let long = || histogram(Duration::from_millis(10), 18);
         Self {
-            takes: Outcomes::new(long),
-            fetches: Outcomes::new(long),
+            takes: Outcomes::new(job_histogram),
+            fetches: Outcomes::new(job_histogram),
             stalls: histogram(Duration::from_millis(1), 19),
             stored_bytes: AtomicU64::default(),
             flows: Default::default(),
         }
     }
+}
+
+/// Returns a histogram from 10 ms to 22 minutes.
+fn job_histogram() -> Histogram {
+    histogram(Duration::from_millis(10), 18)
 }
 
 impl Meters {

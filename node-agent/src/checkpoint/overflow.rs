@@ -58,6 +58,8 @@ impl Overflow {
         bytes: u64,
     ) -> Result<Store, CheckpointError> {
         self.spills.lock().retain(|spill| spill.checkpoint_id != checkpoint_id);
+
+        // Leave half of the available memory to the running sandboxes.
         let free = free_bytes(Path::new(MEMORY_DIR))?.min(available_memory() / 2);
         if bytes > free {
             return Err(CheckpointError::NoMemory {
@@ -65,6 +67,7 @@ impl Overflow {
                 free_mib: free >> 20,
             });
         }
+
         let dir = tempfile::Builder::new().prefix(&self.prefix).tempdir_in(MEMORY_DIR)?;
         let path = dir.path().join("store");
         let store = Store::open(&path)?;

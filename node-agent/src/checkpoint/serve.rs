@@ -35,12 +35,8 @@ impl Checkpoints {
         let ticket =
             SignedTicket::decode(ticket).and_then(|signed| Ticket::decode(&*signed.ticket));
         let lineages = ticket.unwrap_or_default().lineages;
-        let find = || {
-            let in_memory = self.overflow.stores().into_iter();
-            let mut found = in_memory.filter_map(|store| open_object(&store, open, &lineages).ok());
-            found.next().map_or_else(|| open_object(&self.store, open, &lineages), Ok)
-        };
-        match blocking(find) {
+
+        match blocking(|| self.find_object(open, &lineages)) {
             Ok(file) => {
                 if let Err(error) = self.send(&file, open.offset, &mut stream).await {
                     tracing::debug!(%error, "object of a checkpoint not sent");
@@ -48,6 +44,20 @@ impl Checkpoints {
             }
             Err(refused) => streams::refuse(&mut stream.writer, &refused).await,
         }
+    }
+
+    /// Opens an object in one of the stores in memory, or else in the store on the disk.
+    fn find_object(
+        &self,
+        open: &CheckpointObjectOpen,
+        lineages: &[Vec<u8>],
+    ) -> Result<File, Refused> {
+        for store in self.overflow.stores() {
+            if let Ok(file) = open_object(&store, open, lineages) {
+                return Ok(file);
+            }
+        }
+        open_object(&self.store, open, lineages)
     }
 
     async fn send(&self, file: &File, mut offset: u64, stream: &mut LinkStream) -> io::Result<()> {

@@ -74,6 +74,23 @@ impl Stamp {
     }
 }
 
+/// A pause of a VM for a copy of its disk.
+#[derive(Clone)]
+struct Pause {
+    guest: Arc<Guest>,
+    progress: Progress,
+    began: Instant,
+}
+
+impl Pause {
+    /// Returns whether the VM may stay paused. A stop ends the pause, because a paused guest cannot
+    /// shut down.
+    fn may_continue(&self) -> bool {
+        let is_stopping = self.guest.is_stopping.load(Ordering::Relaxed);
+        !is_stopping && !self.progress.is_cancelled() && self.began.elapsed() < PAUSE_MAX
+    }
+}
+
 /// Copies a guest's disk while its VM is paused, and resumes the VM whatever the outcome. Returns
 /// whether the copy is valid, and the length of the pause. The future must run to its end; `progress`
 /// cancels the copy.
@@ -85,28 +102,24 @@ pub(super) async fn copy_paused(
 ) -> (io::Result<bool>, Duration) {
     let _saving = guest.saving.lock().await;
     let began = Instant::now();
-    let is_wanted = {
-        let guest = Arc::clone(&guest);
-        let progress = progress.clone();
-        // A paused guest cannot shut down.
-        move || {
-            let is_stopping = guest.is_stopping.load(Ordering::Relaxed);
-            !is_stopping && !progress.is_cancelled() && began.elapsed() < PAUSE_MAX
-        }
-    };
+    let pause = Pause { guest: Arc::clone(&guest), progress, began };
+
     let attempts = async {
         for _ in 0..COPIES_MAX {
-            if !is_wanted() {
+            if !pause.may_continue() {
                 break;
             }
-            hold_writes(&guest).await;
+
+            stop_writes(&guest).await;
             let stamp = Stamp::take(&disk).await?;
+
             let disk = Arc::clone(&disk);
             let copy = Arc::clone(&copy);
-            let is_wanted = is_wanted.clone();
-            let progress = progress.clone();
+            let pause = pause.clone();
             let is_valid = spawn_blocking(move || {
-                copy_while(&disk, &copy, &progress, || is_wanted() && stamp.holds_for(&disk))
+                copy_while(&disk, &copy, &pause.progress, || {
+                    pause.may_continue() && stamp.holds_for(&disk)
+                })
             });
             if is_valid.await?? {
                 return Ok(true);
@@ -114,14 +127,17 @@ pub(super) async fn copy_paused(
         }
         Ok(false)
     };
+
+    // While this flag is set, the guest's silence is not taken for a hang.
     guest.set_saved(true);
     let result = attempts.await;
     guest.resume_unless_paused().await;
     (result, began.elapsed())
 }
 
-/// Pauses the VM without holding `orders`, so that a lost lease can pause it for good meanwhile.
-async fn hold_writes(guest: &Guest) {
+/// Pauses the VM. `orders` is released before the copy begins, so that the loss of the node's lease
+/// can still pause the VM for good.
+async fn stop_writes(guest: &Guest) {
     let orders = guest.orders.lock().await;
     let paused = timeout(PAUSE_TIMEOUT, guest.vm.halt()).await;
     drop(orders);
@@ -132,7 +148,7 @@ async fn hold_writes(guest: &Guest) {
 }
 
 /// Replaces the content of `to` with that of `from`, preserving holes. Returns whether `is_valid`
-/// held until the end.
+/// was true until the end.
 fn copy_while(
     from: &File,
     to: &File,
@@ -143,6 +159,7 @@ fn copy_while(
     to.set_len(0)?;
     to.set_len(meta.len())?;
     progress.add_total(meta.blocks() * 512);
+
     let mut at = 0;
     loop {
         let Some(data) = next_data_range(from, at)? else { return Ok(is_valid()) };

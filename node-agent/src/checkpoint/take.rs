@@ -54,7 +54,7 @@ pub(super) struct Previous {
 }
 
 /// The inputs of one checkpoint.
-struct Job<'a> {
+struct CaptureJob<'a> {
     order: &'a CheckpointOrder,
     sandbox: SandboxId,
     dir: SandboxDir,
@@ -96,53 +96,70 @@ impl Checkpoints {
     ) -> Result<Outcome, CheckpointError> {
         let sandbox = SandboxId::try_from(&order.sandbox_id[..]);
         let sandbox = sandbox.map_err(|_| CheckpointError::OtherPlacement)?;
+
+        // A sandbox has one capture at a time, because each builds on the previous one.
         let capturing = self.capturing.lock(sandbox).await;
+
+        // A displaced disk is no longer a sandbox's: it has no record, guest or previous capture.
         let dir = self.node.sandboxes.sandbox(sandbox);
-        let spec = match order.displaced {
-            true => None,
-            false => match self.await_sandbox(sandbox, &dir, order).await? {
-                record if has_disk(&dir, &record)? => Some(record.assignment.spec),
-                _ => return Ok(Outcome::NoDisk(true)),
-            },
+        let spec = if order.displaced {
+            None
+        } else {
+            let record = self.await_sandbox(sandbox, &dir, order).await?;
+            if !has_disk(&dir, &record)? {
+                return Ok(Outcome::NoDisk(true));
+            }
+            Some(record.assignment.spec)
         };
+
         let opened = self.open_checkpoint(&order.checkpoint_id).await?;
         let kind = opened.checkpoint.kind();
-        if let Some(guest) = self.node.guests.get(sandbox).filter(|_| !order.displaced) {
-            // What a hung guest has synced itself protects it better than no automatic checkpoint.
+        if !order.displaced
+            && let Some(guest) = self.node.guests.get(sandbox)
+        {
+            // A hung guest cannot flush its caches. A user who asked for the checkpoint is told so.
+            // Any other checkpoint goes ahead, because an incomplete one protects better than none.
             if !guest.flush().await && kind == CheckpointKind::Manual {
                 return Err(CheckpointError::Unflushed);
             }
         }
-        let mut job = Job {
+
+        let previous =
+            if order.displaced { None } else { self.previous.lock().get(&sandbox).cloned() };
+        let mut job = CaptureJob {
             order,
             sandbox,
             dir,
             spec: spec.or_else(|| opened.checkpoint.spec.clone()).unwrap_or_default(),
             opened,
-            previous: self.previous.lock().get(&sandbox).cloned().filter(|_| !order.displaced),
+            previous,
             phases,
             store: self.store.clone(),
             is_in_memory: false,
         };
+
         let permit = self.captures.of(kind).acquire().await;
         let mut result = while_space(&self.node.sandboxes, Box::pin(self.capture(&job))).await;
-        let is_full = |error: &_| {
-            matches!(error, CheckpointError::NoSpace { .. })
-                || check_space(&self.data_dir, 0).is_err()
-        };
-        if kind == CheckpointKind::Move && result.as_ref().is_err_and(is_full) {
+        // A move must work even with a full disk, because it is the way to free that disk.
+        if kind == CheckpointKind::Move
+            && result.as_ref().is_err_and(|error| self.is_out_of_space(error))
+        {
             result = self.capture_in_memory(&mut job).await.transpose().unwrap_or(result);
         }
         let captured = result?;
         drop(permit);
+
         if captured.parts.is_empty() {
             return Ok(Outcome::NoDisk(true));
         }
+
         let record = job.opened.records_key.clone().map(|key| (key, job.opened.checkpoint.clone()));
         if !job.is_in_memory && !order.displaced {
             self.remember(job, &captured);
         }
         drop(capturing);
+
+        // The next capture of this sandbox need not wait for the upload.
         let mut taken = CheckpointTaken { parts: captured.parts.clone(), ..Default::default() };
         if order.to_bucket {
             match self.upload(&taken.parts, record, &phases.begin()).await {
@@ -153,10 +170,14 @@ impl Checkpoints {
         Ok(Outcome::Taken(taken))
     }
 
+    fn is_out_of_space(&self, error: &CheckpointError) -> bool {
+        matches!(error, CheckpointError::NoSpace { .. }) || check_space(&self.data_dir, 0).is_err()
+    }
+
     /// Captures a disk without writing to the node's. Returns `None` if the sandbox writes meanwhile.
     async fn capture_in_memory(
         &self,
-        job: &mut Job<'_>,
+        job: &mut CaptureJob<'_>,
     ) -> Result<Option<Captured>, CheckpointError> {
         let disk = Arc::new(File::open(job.dir.upper())?);
         let bytes = disk.metadata()?.blocks() * 512;
@@ -205,12 +226,14 @@ impl Checkpoints {
         })
     }
 
-    async fn capture(&self, job: &Job<'_>) -> Result<Captured, CheckpointError> {
+    async fn capture(&self, job: &CaptureJob<'_>) -> Result<Captured, CheckpointError> {
         if job.order.displaced {
             let disk = Arc::new(blocking(|| self.open_displaced(job.sandbox))?);
             until_unmounted(&disk).await;
             return self.write(job, &disk, Vec::new()).await;
         }
+
+        // Try the methods from the cheapest to the one that pauses the VM.
         let until = Instant::now() + ATTEMPTS_TIMEOUT;
         let mut pauses = 0;
         while pauses < PAUSES_MAX && Instant::now() < until {
@@ -219,9 +242,11 @@ impl Checkpoints {
                 let captured = self.write(job, &clone, job.attachments()?).await?;
                 return Ok(Captured { clone: Some(clone), ..captured });
             }
+
             if let Some(captured) = self.read_in_place(job, &disk).await? {
                 return Ok(captured);
             }
+
             let guest = self.node.guests.get(job.sandbox);
             if let Some(guest) = guest.filter(|guest| !guest.is_stopping.load(Ordering::Relaxed)) {
                 pauses += 1;
@@ -238,14 +263,19 @@ impl Checkpoints {
     }
 
     /// Returns a clone of the disk, if the file system has reflinks. Only the disk's I/O stalls.
-    async fn reflink(&self, job: &Job<'_>, disk: &Arc<File>) -> io::Result<Option<Arc<File>>> {
+    async fn reflink(
+        &self,
+        job: &CaptureJob<'_>,
+        disk: &Arc<File>,
+    ) -> io::Result<Option<Arc<File>>> {
         let dir = job.dir.clone();
         let disk = Arc::clone(disk);
         let stalls = self.metrics.stalls.clone();
-        let clone = move || {
+        spawn_blocking(move || {
             if !disks::has_reflinks(&dir.upper().with_file_name("")) {
                 return Ok(None);
             }
+
             let clone = dir.unnamed_file()?;
             // The clone writes back what is cached while it blocks the guest, so leave it little.
             disk.sync_data()?;
@@ -253,19 +283,22 @@ impl Checkpoints {
             ioctl_ficlone(&clone, &*disk)?;
             stalls.observe(began.elapsed().as_secs_f64());
             Ok(Some(Arc::new(clone)))
-        };
-        spawn_blocking(clone).await?
+        })
+        .await?
     }
 
     /// Captures the disk without a copy. Returns `None` if it changes meanwhile.
     async fn read_in_place(
         &self,
-        job: &Job<'_>,
+        job: &CaptureJob<'_>,
         disk: &Arc<File>,
     ) -> Result<Option<Captured>, CheckpointError> {
         let stamp = Stamp::take(disk).await?;
         let attachments = job.attachments()?;
+
+        // If neither the disk nor the attachments have changed, the previous capture is reused.
         let version = stamp.is_settled().then(|| (stamp, digest_of(&attachments)));
+
         let same = job.previous.as_ref().filter(|it| version.is_some() && it.version == version);
         let result = match same.and_then(|previous| self.reuse(job, previous)) {
             Some(captured) => Ok(captured),
@@ -274,6 +307,8 @@ impl Checkpoints {
                 () = stamp.until_changed(disk) => return Ok(None),
             },
         };
+
+        // A write that began while the disk was read invalidates the result, even an error.
         if !stamp.holds_for(disk) {
             return Ok(None);
         }
@@ -281,7 +316,7 @@ impl Checkpoints {
     }
 
     /// Returns the previous capture of an unchanged disk, if the order builds on it and it is intact.
-    fn reuse(&self, job: &Job<'_>, previous: &Previous) -> Option<Captured> {
+    fn reuse(&self, job: &CaptureJob<'_>, previous: &Previous) -> Option<Captured> {
         let mut parts = Vec::new();
         let mut _pins = Vec::new();
         for message in &previous.parts {
@@ -299,16 +334,18 @@ impl Checkpoints {
     /// Copies the disk while its VM is paused. Returns `None` if it changes nevertheless.
     async fn copy(
         &self,
-        job: &Job<'_>,
+        job: &CaptureJob<'_>,
         guest: Arc<Guest>,
         disk: Arc<File>,
     ) -> Result<Option<Arc<File>>, CheckpointError> {
         let bytes = disk.metadata()?.blocks() * 512;
         self.node.sandboxes.make_room(bytes).await;
         let _space = reserve(&self.data_dir, bytes)?;
+
         let copy = Arc::new(job.dir.unnamed_file()?);
         let phase = job.phases.begin();
         let work = copy_paused(guest, disk, Arc::clone(&copy), phase.clone());
+
         let pausing = Arc::clone(&self.pauses).read_owned().await;
         let stalls = self.metrics.stalls.clone();
         // Use a separate task: cancelling the job must not leave the VM paused.
@@ -324,22 +361,26 @@ impl Checkpoints {
     /// Writes each range of a disk to the store.
     async fn write(
         &self,
-        job: &Job<'_>,
+        job: &CaptureJob<'_>,
         file: &Arc<File>,
         attachments: Vec<DiskAttachment>,
     ) -> Result<Captured, CheckpointError> {
         let plans = job.plan()?;
+
         let phase = job.phases.begin();
         let store = job.store.clone();
         let file = Arc::clone(file);
         let progress = phase.clone();
-        let write = move || {
+        spawn_blocking(move || {
             let mut captured = Captured::default();
+
+            // An initial upload is still writing this disk, which has no file system yet.
             let mut start = [0; ext4::UNFINISHED.len()];
             file.read_exact_at(&mut start, 0)?;
             if start == *ext4::UNFINISHED {
                 return Ok(captured);
             }
+
             for plan in plans {
                 let capture = Capture {
                     lineage: plan.lineage,
@@ -349,22 +390,22 @@ impl Checkpoints {
                     parent_file: plan.parent_file.as_deref(),
                     attachments: if plan.disk_id.is_empty() { &attachments } else { &[] },
                 };
-                let written = store.write_part(&plan.key, &capture, &progress)?;
+                let stored = store.write_part(&plan.key, &capture, &progress)?;
                 captured.parts.push(CheckpointPart {
                     disk_id: plan.disk_id,
                     lineage: plan.lineage.0.to_vec(),
-                    manifest: written.part.manifest.0.to_vec(),
-                    stored_bytes: written.stored_bytes,
-                    added_bytes: written.added_bytes,
+                    manifest: stored.part.manifest.0.to_vec(),
+                    stored_bytes: stored.stored_bytes,
+                    added_bytes: stored.added_bytes,
                 });
-                captured._pins.push(written.pin);
+                captured._pins.push(stored.pin);
             }
             Ok::<_, CheckpointError>(captured)
-        };
-        spawn_blocking(write).await?
+        })
+        .await?
     }
 
-    fn remember(&self, job: Job<'_>, captured: &Captured) {
+    fn remember(&self, job: CaptureJob<'_>, captured: &Captured) {
         self.metrics.count(Flow::Captured, captured.parts.iter().map(|it| it.added_bytes).sum());
         let interval = Duration::from_secs(job.spec.checkpoint_every_s());
         let latest = Previous {
@@ -373,6 +414,8 @@ impl Checkpoints {
             version: captured.version,
             until: Instant::now() + interval + PREVIOUS_LIFE,
         };
+
+        // Dropping the older capture frees its clone, which takes a while.
         let older = (self.previous.lock().insert(job.sandbox, Arc::new(latest)), job.previous);
         spawn_blocking(move || drop(older));
     }
@@ -389,43 +432,57 @@ impl Checkpoints {
             let sent = bucket.upload(&self.store, Part::try_from(part)?, progress).await?;
             self.metrics.count(Flow::Uploaded, sent);
         }
+
         let Some((key, mut record)) = record else { return Ok(true) };
         record.set_state(CheckpointState::Ready);
         record.parts = parts.to_vec();
         record.in_bucket = true;
         record.charged_bytes = parts.first().map_or(0, |own| own.added_bytes);
-        // The content of a named disk outlives the lineage of its writer.
+
+        // A named disk outlives the lineage of the sandbox that writes it, so the record is also
+        // stored in the lineage of each such disk.
         let mounts = record.spec.iter().flat_map(SandboxSpec::disk_mounts);
-        let written: Vec<_> = mounts.filter(|mount| !mount.clone && !record.displaced).collect();
-        let is_own = |part: &&CheckpointPart| {
-            part.disk_id.is_empty() || written.iter().any(|mount| mount.disk_id == part.disk_id)
-        };
-        for part in parts.iter().filter(is_own) {
-            bucket.put_record(&key, Part::try_from(part)?, &record).await?;
+        let writer_mounts: Vec<_> =
+            mounts.filter(|mount| !mount.clone && !record.displaced).collect();
+        for part in parts {
+            let is_own = part.disk_id.is_empty()
+                || writer_mounts.iter().any(|mount| mount.disk_id == part.disk_id);
+            if is_own {
+                bucket.put_record(&key, Part::try_from(part)?, &record).await?;
+            }
         }
         Ok(true)
     }
 }
 
-impl Job<'_> {
+impl CaptureJob<'_> {
     /// Reads the files that belong with the disk, which must have been opened already. Both are
     /// replaced only after a record of a later epoch was written, so this also proves their epoch.
     fn attachments(&self) -> Result<Vec<DiskAttachment>, CheckpointError> {
         let (attachments, record) = blocking(|| (self.dir.attachments(), self.dir.record()));
-        match record.is_some_and(|record| record.assignment.epoch == self.order.epoch) {
-            true => {
-                let mut attachments = attachments?;
-                blocking(|| super::commands::attach(&self.dir, self.sandbox, &mut attachments));
-                Ok(attachments)
-            }
-            false => Err(CheckpointError::OtherPlacement),
+        if record.is_none_or(|record| record.assignment.epoch != self.order.epoch) {
+            return Err(CheckpointError::OtherPlacement);
         }
+
+        let mut attachments = attachments?;
+        blocking(|| super::commands::attach(&self.dir, self.sandbox, &mut attachments));
+        Ok(attachments)
     }
 
     fn parent(&self, lineage: Lineage) -> Option<Digest> {
-        let parents = self.order.parents.iter().filter(|_| !self.is_in_memory);
-        let mut parents = parents.filter_map(|part| Part::try_from(part).ok());
+        // A store in memory is empty, so it has no parent to build on.
+        if self.is_in_memory {
+            return None;
+        }
+        let mut parents = self.order.parents.iter().filter_map(|part| Part::try_from(part).ok());
         parents.find(|part| part.lineage == lineage).map(|part| part.manifest)
+    }
+
+    /// Returns the clone of the previous capture, if its part at `index` is this parent.
+    fn parent_file(&self, index: usize, parent: Option<Digest>) -> Option<Arc<File>> {
+        let previous = self.previous.as_ref()?;
+        let part = Part::try_from(previous.parts.get(index)?).ok()?;
+        if Some(part.manifest) == parent { previous.clone.clone() } else { None }
     }
 
     fn plan(&self) -> Result<Vec<PartPlan>, CheckpointError> {
@@ -434,17 +491,13 @@ impl Job<'_> {
             let disk_id = range.mount.map(|mount| mount.disk_id.clone());
             let lineage = Lineage::try_from(disk_id.as_deref().unwrap_or(&self.order.sandbox_id))?;
             let parent = self.parent(lineage);
-            let is_parent = |previous: &&Arc<Previous>| {
-                let part = previous.parts.get(index).and_then(|part| Part::try_from(part).ok());
-                part.is_some_and(|part| Some(part.manifest) == parent)
-            };
             plans.push(PartPlan {
                 disk_id: disk_id.unwrap_or_default(),
                 lineage,
                 key: self.opened.key_of(lineage)?,
                 bytes: range.mib.start << 20..range.mib.end << 20,
                 parent,
-                parent_file: self.previous.iter().find(is_parent).and_then(|it| it.clone.clone()),
+                parent_file: self.parent_file(index, parent),
             });
         }
         Ok(plans)
@@ -466,13 +519,13 @@ fn has_disk(dir: &SandboxDir, record: &Record) -> Result<bool, CheckpointError> 
     if needs_build(dir, assignment) {
         return Ok(false);
     }
+
     let has_arrived = assignment.is_imported() && !assignment.storage.arriving;
-    match dir.upper().try_exists()? {
-        false if !assignment.ran && (record.came_up || has_arrived) => {
-            Err(CheckpointError::LostDisk)
-        }
-        exists => Ok(exists),
+    let exists = dir.upper().try_exists()?;
+    if !exists && !assignment.ran && (record.came_up || has_arrived) {
+        return Err(CheckpointError::LostDisk);
     }
+    Ok(exists)
 }
 
 fn digest_of(attachments: &[DiskAttachment]) -> blake3::Hash {

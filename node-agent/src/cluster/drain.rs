@@ -29,6 +29,7 @@ pub async fn drain(config: &Config, stop_after: Duration, timeout: Duration) -> 
     let work = async {
         let mut node = client.start(stop_after).await?;
         loop {
+            // Every sandbox that still runs has memory reserved.
             let memory_mib = node.reserved.unwrap_or_default().memory_mib;
             let unfinished = node.drain.unwrap_or_default().unfinished;
             if memory_mib == 0 && unfinished == 0 {
@@ -38,6 +39,7 @@ pub async fn drain(config: &Config, stop_after: Duration, timeout: Duration) -> 
             if in_use.replace((memory_mib, unfinished)) != Some((memory_mib, unfinished)) {
                 tracing::info!(memory_mib, unfinished, "waiting for sandboxes to move or stop");
             }
+
             tokio::time::sleep(POLL_INTERVAL).await;
             match client.call(DrainAction::Unspecified, Duration::ZERO).await {
                 Ok(latest) => node = latest,
@@ -48,6 +50,8 @@ pub async fn drain(config: &Config, stop_after: Duration, timeout: Duration) -> 
     if let Ok(result) = tokio::time::timeout(timeout, work).await {
         return result;
     }
+
+    // The last progress report tells what the drain is still waiting for.
     let seconds = timeout.as_secs();
     match in_use {
         None => bail!("the control plane did not confirm the drain within {seconds} s"),
@@ -64,10 +68,10 @@ pub async fn drain(config: &Config, stop_after: Duration, timeout: Duration) -> 
 
 /// Ends a drain that this node started. An operator's drain or cordon stays.
 pub async fn resume(config: &Config) -> Result<()> {
-    match DrainClient::load(config)?.cancel().await?.cordoned {
-        true => bail!("an operator has cordoned this node: `tow node uncordon` ends that"),
-        false => Ok(()),
+    if DrainClient::load(config)?.cancel().await?.cordoned {
+        bail!("an operator has cordoned this node: `tow node uncordon` ends that");
     }
+    Ok(())
 }
 
 /// The client for this node's own drain.
@@ -105,13 +109,14 @@ impl DrainClient {
         let action = action.into();
         let stop_after_s = stop_after.as_secs();
         let request = DrainSelfRequest { idempotency_key, action, stop_after_s };
+
         let store = &self.membership.store;
         let trust = Trust::Ca(self.membership.ca.clone());
         let tls = tls::client_config(Some(store), trust, Role::Member, &[ALPN_H2])?;
-        let call = |channel| {
+        let node = call_leader(&mut self.members, &tls, RetryPolicy::default(), |channel| {
             let request = request.clone();
             async move { grpc::control_plane(channel).drain_self(request).await }
-        };
-        Ok(call_leader(&mut self.members, &tls, RetryPolicy::default(), call).await?)
+        });
+        Ok(node.await?)
     }
 }

@@ -72,7 +72,7 @@ pub struct Membership {
     /// The cluster's CA.
     pub ca: CaCertificate,
     key_pem: Arc<str>,
-    /// Held during a renewal, so that an older one cannot overwrite a newer one.
+    /// Locked during a renewal, so that an older one cannot overwrite a newer one.
     renewing: Arc<tokio::sync::Mutex<()>>,
     dir: PathBuf,
 }
@@ -85,13 +85,16 @@ impl Membership {
         if let Some(stored) = Self::load(&dir, &config.name) {
             return Ok(stored);
         }
+
         let deadline = ENROLL_TIMEOUT;
         let policy =
             RetryPolicy { longest: Duration::from_secs(3), deadline, ..RetryPolicy::default() };
         let mut backoff = RetrySchedule::new(policy);
         loop {
             for endpoint in &config.control_plane {
-                let refused = match Self::renew_expired(config, endpoint, &dir).await {
+                // Renewal needs no token, so it is tried first. Its refusal is only worth
+                // logging if the enrolment fails too.
+                let refusal = match Self::renew_expired(config, endpoint, &dir).await {
                     Some(Ok(membership)) => return Ok(membership),
                     Some(Err(EnrollError::Refused(error))) if !error.may_retry() => Some(error),
                     Some(Err(error)) => {
@@ -104,6 +107,7 @@ impl Membership {
                     }
                     None => None,
                 };
+
                 match Self::enroll(config, endpoint, &dir).await {
                     Ok(membership) => return Ok(membership),
                     // Without a token, an expired certificate can still be renewed once the control
@@ -115,7 +119,7 @@ impl Membership {
                         return Err(error);
                     }
                     Err(error) => {
-                        if let Some(reason) = refused {
+                        if let Some(reason) = refusal {
                             tracing::error!(endpoint, %reason, "the control plane refused to renew this node's expired certificate");
                         }
                         let reason = chain(&error);
@@ -134,10 +138,10 @@ impl Membership {
     }
 
     fn load(dir: &Path, name: &str) -> Option<Self> {
-        let read = |file: &str| std::fs::read_to_string(dir.join(file)).ok();
-        let ca = CaCertificate::from_pem(&read("ca.pem")?).ok()?;
-        let key_pem = read("node.key")?;
-        let store = CertStore::new(&read("node.pem")?, &key_pem, &ca).ok()?;
+        let ca = CaCertificate::from_pem(&read_pem(dir, "ca.pem")?).ok()?;
+        let key_pem = read_pem(dir, "node.key")?;
+        let store = CertStore::new(&read_pem(dir, "node.pem")?, &key_pem, &ca).ok()?;
+
         let info = store.info();
         let wanted = Identity::new(ca.cluster(), Role::Node, name).ok()?;
         let valid = info.not_after > SystemTime::now() && info.identity == wanted;
@@ -155,6 +159,8 @@ impl Membership {
         let token = config_file::read(&path, TOKEN_BYTES_MAX)
             .map_err(|source| MembershipError::Token { path, source })?;
         let token: JoinToken = token.parse().map_err(MembershipError::Enroll)?;
+
+        // A node that has enrolled before keeps its key, by which the control plane recognises it.
         let (key, former) = match Self::former(dir) {
             Some(former) => former,
             None => {
@@ -162,22 +168,29 @@ impl Membership {
                 (key, String::new())
             }
         };
+
         let work = enroll::enroll_with(endpoint, &token, &config.name, &key, &former);
         let enrolled = tokio::time::timeout(ATTEMPT_TIMEOUT, work)
             .await
             .map_err(|_| MembershipError::Silent { endpoint: endpoint.into() })?
             .map_err(MembershipError::Enroll)?;
-        // A join token names its cluster, but a secret outlives a cluster that lost all its disks.
-        let is_foreign = |info: CertificateInfo| info.identity.cluster() != enrolled.ca.cluster();
-        if token.is_secret() && CertificateInfo::from_pem(&former).is_ok_and(is_foreign) {
+
+        // A join token names its cluster, but a node secret does not. It also admits the node to a
+        // new cluster that has replaced a lost one, and that one would destroy the node's sandboxes.
+        if token.is_secret()
+            && CertificateInfo::from_pem(&former)
+                .is_ok_and(|info| info.identity.cluster() != enrolled.ca.cluster())
+        {
             return Err(MembershipError::OtherCluster(dir.into()));
         }
+
         let store = enrolled.store().map_err(|e| MembershipError::Keep(e.into()))?;
         crate::store::private_dir(dir).map_err(|e| MembershipError::Keep(e.into()))?;
         // Write the certificate last: its presence implies that of the other files.
         persist(dir, "ca.pem", &enrolled.ca_pem)?;
         persist(dir, "node.key", &enrolled.key_pem)?;
         persist(dir, "node.pem", &enrolled.certificate_pem)?;
+
         tracing::info!(identity = %enrolled.identity, "enrolled");
         let key_pem = enrolled.key_pem.into();
         Ok(Self { store, ca: enrolled.ca, key_pem, renewing: Arc::default(), dir: dir.into() })
@@ -190,12 +203,12 @@ impl Membership {
         dir: &Path,
     ) -> Option<Result<Self, EnrollError>> {
         let (key, former) = Self::former(dir)?;
-        let ca =
-            CaCertificate::from_pem(&std::fs::read_to_string(dir.join("ca.pem")).ok()?).ok()?;
+        let ca = CaCertificate::from_pem(&read_pem(dir, "ca.pem")?).ok()?;
         let wanted = Identity::new(ca.cluster(), Role::Node, &config.name).ok()?;
         if CertificateInfo::from_pem(&former).ok()?.identity != wanted {
             return None;
         }
+
         let key_pem = key.to_pem();
         let work = enroll::renew_expired(endpoint, &ca, &key_pem, &former);
         match tokio::time::timeout(ATTEMPT_TIMEOUT, work).await.ok()? {
@@ -209,8 +222,7 @@ impl Membership {
     /// Returns the node's previous key and certificate. They identify the node to the control plane
     /// even after the certificate has expired.
     fn former(dir: &Path) -> Option<(LeafKey, String)> {
-        let read = |file: &str| std::fs::read_to_string(dir.join(file)).ok();
-        Some((LeafKey::from_pem(&read("node.key")?).ok()?, read("node.pem")?))
+        Some((LeafKey::from_pem(&read_pem(dir, "node.key")?).ok()?, read_pem(dir, "node.pem")?))
     }
 
     /// Renews the certificate at half of its lifetime. Runs until dropped.
@@ -250,6 +262,8 @@ impl Membership {
 
     async fn renew(&self, endpoint: &str) -> Result<(), MembershipError> {
         let _renewing = self.renewing.lock().await;
+
+        // An expired certificate cannot open a connection, so it is renewed in another way.
         let enroll = MembershipError::Enroll;
         let mut rotated = None;
         let (certificate, _) = if self.store.info().not_after <= SystemTime::now() {
@@ -268,6 +282,8 @@ impl Membership {
             rotated = newer.map(|ca| (ca, answer.ca_pem));
             (answer.certificate_pem, answer.members)
         };
+
+        // Replacing the certificate validates it, so do that before it reaches the disk.
         let checked = self.store.replace(&certificate, &self.key_pem, &self.ca);
         checked.map_err(|e| MembershipError::Keep(e.into()))?;
         persist(&self.dir, "node.pem", &certificate)?;
@@ -278,6 +294,10 @@ impl Membership {
         }
         Ok(())
     }
+}
+
+fn read_pem(dir: &Path, name: &str) -> Option<String> {
+    std::fs::read_to_string(dir.join(name)).ok()
 }
 
 fn persist(dir: &Path, name: &str, text: &str) -> Result<(), MembershipError> {

@@ -57,8 +57,10 @@ impl StoredRights {
             let rights = Arc::clone(&changes.borrow_and_update());
             let data_dir = self.data_dir.clone();
 
-            let write = move || store::write(&data_dir, FILE, &rights.encode_to_vec());
-            if let Ok(Err(error)) = crashes::spawn_blocking(write).await {
+            let write = crashes::spawn_blocking(move || {
+                store::write(&data_dir, FILE, &rights.encode_to_vec())
+            });
+            if let Ok(Err(error)) = write.await {
                 tracing::warn!(reason = chain(&error), "could not store the cluster's rights");
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 changes.mark_changed();

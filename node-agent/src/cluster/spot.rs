@@ -29,7 +29,12 @@ pub(crate) async fn watch(source: Option<&SpotNotice>, mut client: DrainClient) 
     let mut has_failed = false;
     loop {
         match follow(source, &mut client, is_draining).await {
-            Ok(has_notice) => (is_draining, has_failed) = (has_notice, false),
+            Ok(has_notice) => {
+                is_draining = has_notice;
+                has_failed = false;
+            }
+
+            // The check runs every second, so only the first of a series of failures is logged.
             Err(error) if !has_failed => {
                 has_failed = true;
                 tracing::warn!(reason = format!("{error:#}"), "cannot follow spot notices");
@@ -46,6 +51,7 @@ async fn follow(source: &SpotNotice, client: &mut DrainClient, is_draining: bool
     let has_notice = check
         .unwrap_or_else(|elapsed| Err(elapsed.into()))
         .with_context(|| format!("asking the metadata service at {}", source.address))?;
+
     if has_notice && !is_draining {
         // Leave a quarter of a minute or more for sandboxes to stop.
         let stop_after = Duration::from_secs(match source.cloud {
@@ -107,6 +113,7 @@ async fn send(
     let request = Request::builder().method(method).uri(path).header("Host", address);
     let request = request.header("Content-Length", "0").header(name, value);
     let request = request.body(Empty::<Bytes>::new())?;
+
     let exchange = async move {
         let response = sender.send_request(request).await?;
         let status = response.status();

@@ -159,6 +159,7 @@ impl Uplink {
         let mut session = 0;
         // Each reason is logged once for each member, until the node has had a session.
         let mut logged = BTreeSet::new();
+
         loop {
             session += 1;
             self.publish_expiry();
@@ -167,6 +168,8 @@ impl Uplink {
             let result = self.session(session, &endpoint, &mut reports, &mut registered).await;
             let Err(error) = result;
             self.session.send_replace(None);
+
+            // Choose the member for the next attempt. An outdated registration is no fault of this one.
             if !matches!(error, SessionError::Outdated) {
                 self.members.failed(&error.to_rpc_error());
             }
@@ -175,7 +178,11 @@ impl Uplink {
             if matches!(error, SessionError::Stopping) {
                 return;
             }
+
             let reason = chain(&error);
+
+            // The core knows only of sessions that were registered. After one, the backoff starts
+            // anew.
             if registered {
                 tracing::warn!(endpoint, reason, "session with the control plane ended");
                 if self.inputs.send(Input::Disconnected { session }).await.is_err() {
@@ -190,6 +197,7 @@ impl Uplink {
             } else {
                 tracing::debug!(endpoint, reason, "no session with the control plane");
             }
+
             let wait = backoff.next(Duration::ZERO).unwrap_or(RECONNECT_POLICY.longest);
             tokio::time::sleep(wait).await;
         }
@@ -202,11 +210,14 @@ impl Uplink {
         reports: &mut mpsc::Receiver<Outgoing>,
         is_registered: &mut bool,
     ) -> Result<std::convert::Infallible, SessionError> {
+        // The registration that `open` sends is the latest, so only a later change outdates it.
         let mut register = self.register.clone();
         register.mark_unchanged();
+
         let (up, mut down) = timeout(REGISTER_TIMEOUT, self.open(endpoint))
             .await
             .map_err(|_| SessionError::Silent)??;
+
         let first =
             timeout(REGISTER_TIMEOUT, down.message()).await.map_err(|_| SessionError::Silent)?;
         match first?.and_then(|message| message.directive) {
@@ -227,8 +238,11 @@ impl Uplink {
         }
         *is_registered = true;
         tracing::info!(endpoint, session, "registered with the control plane");
+
+        // Rotated keys are fetched beside the session, so that heartbeats continue meanwhile.
         let generation = self.registered.borrow().as_ref().map_or(0, |it| it.key_generation);
         let mut rotation = Box::pin(self.membership.follow_rotation(endpoint, generation).fuse());
+
         let mut usage = self.usage.clone();
         let mut health = self.health.subscribe();
         let mut health_due = interval(HEALTH_INTERVAL);
@@ -238,54 +252,59 @@ impl Uplink {
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The send time of the latest acknowledged heartbeat.
         let mut answered = boottime();
+
         loop {
             tokio::select! {
-                directive = down.message() => {
-                    let directive = directive?.ok_or(SessionError::Ended)?;
-                    if let Some(Directive::Heartbeat(answer)) = &directive.directive {
-                        answered = Duration::from_millis(answer.sent_boottime_ms).min(boottime());
-                    }
-                    self.directive(session, directive).await?;
-                }
-                () = &mut rotation => {}
-                Ok(()) = register.changed() => return Err(SessionError::Outdated),
-                Ok(()) = usage.changed() => {
-                    let report = Report::Usage(usage.borrow_and_update().clone());
-                    // Drop the report if the queue is full: the next one replaces it.
-                    let _ = up.try_send(NodeReport { report: Some(report) });
-                }
-                _ = health_due.tick() => self.publish_expiry(),
-                Ok(()) = health.changed() => {
-                    let report = health.borrow_and_update().clone();
-                    if disk_pressure != has_pressure(&report) {
-                        disk_pressure = !disk_pressure;
-                        beat.reset_immediately();
-                    }
-                    // Drop the report if the queue is full: the next one replaces it.
-                    let _ = up.try_send(NodeReport { report: Some(Report::Health(report)) });
-                }
-                _ = beat.tick() => {
-                    if boottime().saturating_sub(answered) > IDLE_TIMEOUT {
-                        return Err(SessionError::Unanswered);
-                    }
-                    let sent_boottime_ms = u64::try_from(boottime().as_millis()).unwrap_or(u64::MAX);
-                    let key_generation = self.membership.ca.generation();
-                    let heartbeat = Heartbeat { sent_boottime_ms, key_generation, disk_pressure };
-                    let report = Report::Heartbeat(heartbeat);
-                    // Drop the heartbeat if the queue is full: the next one follows in a second.
-                    let _ = up.try_send(NodeReport { report: Some(report) });
-                }
-                outgoing = reports.recv() => {
-                    let outgoing = outgoing.ok_or(SessionError::Stopping)?;
-                    if outgoing.session == session {
-                        let report = Some(self.with_access(outgoing.report));
-                        timeout(IDLE_TIMEOUT, up.send(NodeReport { report }))
-                            .await
-                            .map_err(|_| SessionError::Unanswered)?
-                            .map_err(|_| SessionError::Ended)?;
-                    }
-                }
-            }
+                            directive = down.message() => {
+                                let directive = directive?.ok_or(SessionError::Ended)?;
+                                if let Some(Directive::Heartbeat(answer)) = &directive.directive {
+                                    answered = Duration::from_millis(answer.sent_boottime_ms).min(boottime());
+                                }
+                                self.directive(session, directive).await?;
+                            }
+                            () = &mut rotation => {}
+                            Ok(()) = register.changed() => return Err(SessionError::Outdated),
+                            Ok(()) = usage.changed() => {
+                                let report = Report::Usage(usage.borrow_and_update().clone());
+                                // Drop the report if the queue is full: the next one replaces it.
+                                let _ = up.try_send(NodeReport { report: Some(report) });
+                            }
+                            _ = health_due.tick() => self.publish_expiry(),
+                            Ok(()) = health.changed() => {
+                                let report = health.borrow_and_update().clone();
+            // The heartbeat carries the pressure, so send one at once when that changes.
+                                if disk_pressure != has_pressure(&report) {
+                                    disk_pressure = !disk_pressure;
+                                    beat.reset_immediately();
+                                }
+                                // Drop the report if the queue is full: the next one replaces it.
+                                let _ = up.try_send(NodeReport { report: Some(Report::Health(report)) });
+                            }
+                            _ = beat.tick() => {
+                                if boottime().saturating_sub(answered) > IDLE_TIMEOUT {
+                                    return Err(SessionError::Unanswered);
+                                }
+                                let sent_boottime_ms = u64::try_from(boottime().as_millis()).unwrap_or(u64::MAX);
+                                let key_generation = self.membership.ca.generation();
+                                let heartbeat = Heartbeat { sent_boottime_ms, key_generation, disk_pressure };
+                                let report = Report::Heartbeat(heartbeat);
+                                // Drop the heartbeat if the queue is full: the next one follows soon.
+                                let _ = up.try_send(NodeReport { report: Some(report) });
+                            }
+                            outgoing = reports.recv() => {
+                                let outgoing = outgoing.ok_or(SessionError::Stopping)?;
+
+                                // A report for an earlier session is obsolete: each session sends
+                                // the full state.
+                                if outgoing.session == session {
+                                    let report = Some(self.with_access(outgoing.report));
+                                    timeout(IDLE_TIMEOUT, up.send(NodeReport { report }))
+                                        .await
+                                        .map_err(|_| SessionError::Unanswered)?
+                                        .map_err(|_| SessionError::Ended)?;
+                                }
+                            }
+                        }
         }
     }
 
@@ -332,6 +351,7 @@ impl Uplink {
         let forgotten = answer.forgotten.clone();
         // The control plane sends no list of images until there is one.
         self.held_images.send_replace(Vec::new());
+
         self.session.send_replace(Some(answer.clone()));
         self.registered.send_replace(Some(answer));
         self.input(Input::Registered { session, node, forgotten }).await
@@ -348,6 +368,9 @@ impl Uplink {
                     if assignment.desired == Desired::Running {
                         self.traces.set_parent(assignment.sandbox, directive.traceparent);
                     }
+
+                    // The sandbox's rules and trace context must be in place before the core can
+                    // start it.
                     self.access.desired(&assignment);
                     let assignment = Box::new(assignment);
                     self.input(Input::Desired { session, assignment }).await

@@ -14,22 +14,27 @@ pub(super) struct GcFile {
 
 impl GcFile {
     pub(super) fn read(self) -> Result<Marks, String> {
-        let read = |key: &str, given: Option<String>, default: Mark| {
-            let Some(text) = given else { return Ok(default) };
-            parse(&text).ok_or_else(|| {
-                format!(
-                    "`gc.{key}` is `{text}`; expected available space, such as \"15%\", \"500MiB\" \
-                     or \"10GiB\""
-                )
-            })
-        };
         let defaults = Marks::default();
         Ok(Marks {
-            pressure_below: read("pressure_below", self.pressure_below, defaults.pressure_below)?,
-            collect_below: read("collect_below", self.collect_below, defaults.collect_below)?,
-            collect_until: read("collect_until", self.collect_until, defaults.collect_until)?,
+            pressure_below: read_mark(
+                "pressure_below",
+                self.pressure_below,
+                defaults.pressure_below,
+            )?,
+            collect_below: read_mark("collect_below", self.collect_below, defaults.collect_below)?,
+            collect_until: read_mark("collect_until", self.collect_until, defaults.collect_until)?,
         })
     }
+}
+
+fn read_mark(key: &str, given: Option<String>, default: Mark) -> Result<Mark, String> {
+    let Some(text) = given else { return Ok(default) };
+    parse(&text).ok_or_else(|| {
+        format!(
+            "`gc.{key}` is `{text}`; expected available space, such as \"15%\", \"500MiB\" \
+             or \"10GiB\""
+        )
+    })
 }
 
 fn parse(text: &str) -> Option<Mark> {

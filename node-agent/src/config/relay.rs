@@ -33,6 +33,7 @@ impl RelayChoice {
             Some(Value::Array(several)) => several.iter().map(Value::as_str).collect(),
             Some(one) => one.as_str().map(|one| vec![one]),
         };
+
         let relays = relays.unwrap_or_default();
         if relays.is_empty() || relays.len() > RELAYS_MAX || !relays.iter().all(is_address) {
             return Err(ValueError::InvalidRelay);
@@ -46,12 +47,12 @@ impl RelayChoice {
 
 fn is_address(text: &&str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
-    let fits = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'@' | b',');
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'@' | b','));
     let port = port.parse::<u16>().unwrap_or(0);
     // Without brackets, the last group of an IPv6 address would be read as the port.
     let in_brackets = host.starts_with('[') && host.ends_with(']');
     let is_host = !host.is_empty() && host.contains(':') == in_brackets;
-    is_host && port != 0 && text.len() <= ADDRESS_MAX && text.bytes().all(fits)
+    is_host && port != 0 && text.len() <= ADDRESS_MAX && is_plain
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use towline_proto::v1::Isolation;
 use super::Check;
 use crate::config::Config;
 use crate::error::chain;
-use crate::gpu::vfio::Driver;
+use crate::gpu::vfio::GuestDriver;
 use crate::gpu::{Gpus, models};
 use crate::gpu_driver;
 use crate::vm::{Vmm, kernel};
@@ -17,24 +17,25 @@ const CAP_SYS_RESOURCE: u32 = 24;
 /// Returns no checks on a machine that neither has nor is configured to offer GPUs.
 pub(super) fn check(config: Option<&Config>, vmm: Option<Vmm>) -> Vec<Check> {
     let host = Host::default();
-    let gpus = config.map(|config| {
-        let release = match kernel::status(&config.cache_dir, config.kernel.as_deref()) {
-            Ok(kernel::Status::Cached { kernel, .. }) => kernel.release,
-            Ok(kernel::Status::Usable { release, .. }) => release,
-            _ => String::new(),
-        };
-        Gpus::new(config.gpus.clone(), config.helper.as_deref(), &config.data_dir, release, vmm)
-    });
-    let Some((config, gpus)) = config.zip(gpus).filter(|(_, gpus)| gpus.isolation().is_some())
-    else {
-        return unoffered(&host, &[]);
+    let Some(config) = config else { return unoffered(&host, &[]) };
+    let release = match kernel::status(&config.cache_dir, config.kernel.as_deref()) {
+        Ok(kernel::Status::Cached { kernel, .. }) => kernel.release,
+        Ok(kernel::Status::Usable { release, .. }) => release,
+        _ => String::new(),
     };
+    let gpus =
+        Gpus::new(config.gpus.clone(), config.helper.as_deref(), &config.data_dir, release, vmm);
+    if gpus.isolation().is_none() {
+        return unoffered(&host, &[]);
+    }
+
     let mut checks = Vec::new();
     if gpus.isolation() == Some(Isolation::Vm) {
         let helper = config.helper.as_ref().and_then(|socket| Helper::new(socket).pid().ok());
         checks.extend([iommu(&host), vfio(&host), driver(gpus.driver())]);
         checks.extend(helper.map(|pid| locked_memory(&host, pid)));
     }
+
     if let Err(error) = gpus.refresh() {
         checks.push(Check::missing("gpu", chain(&error), "correct this, or remove `[gpus]`"));
         return checks;
@@ -43,12 +44,13 @@ pub(super) fn check(config: Option<&Config>, vmm: Option<Vmm>) -> Vec<Check> {
     for gpu in &offered {
         let device = gpu.id.clone().try_into().ok().and_then(|address| host.device(&address));
         let facts = device.map(|device| facts(&host, &device)).unwrap_or_default();
-        let found = format!("{} is {}{facts}", gpu.id, gpu.model);
+        let state = format!("{} is {}{facts}", gpu.id, gpu.model);
         checks.push(match gpu.problem.as_str() {
-            "" => Check::ok("gpu", found),
-            problem => Check::missing("gpu", found, problem),
+            "" => Check::ok("gpu", state),
+            problem => Check::missing("gpu", state, problem),
         });
     }
+
     if offered.is_empty() {
         let todo = "list the GPUs in `devices` in the helper's configuration, or in `gpus.devices`";
         checks.push(Check::missing("gpu", "`[gpus]` selects no device", todo));
@@ -61,12 +63,16 @@ pub(super) fn check(config: Option<&Config>, vmm: Option<Vmm>) -> Vec<Check> {
 
 /// Lists the GPUs that the configuration leaves to the host.
 fn unoffered(host: &Host, offered: &[&str]) -> Vec<Check> {
-    let is_left =
-        |it: &Device| models::vendor(it).is_some() && !offered.contains(&it.address.as_str());
-    let note = |device: Device| {
+    let mut checks = Vec::new();
+    for device in host.devices() {
+        if models::vendor(&device).is_none() || offered.contains(&device.address.as_str()) {
+            continue;
+        }
+
         let model = models::identify(&device).0;
         let facts = facts(host, &device);
-        let found = format!("{} is {model}{facts}; it is not offered", device.address);
+        let state = format!("{} is {model}{facts}; it is not offered", device.address);
+
         let functions = device.group.map(|group| host.endpoints(group)).unwrap_or_default();
         let functions: Vec<&str> = functions.iter().map(|it| it.address.as_str()).collect();
         let todo = match host.usage(&device) {
@@ -77,21 +83,20 @@ fn unoffered(host: &Host, offered: &[&str]) -> Vec<Check> {
                  `devices = \"auto\"` under [gpus] in node-agent.toml"
             ),
         };
-        Check::note("gpu", found, todo)
-    };
-    host.devices().into_iter().filter(is_left).map(note).collect()
+        checks.push(Check::note("gpu", state, todo));
+    }
+    checks
 }
 
 fn facts(host: &Host, device: &Device) -> String {
-    let others = |group| match host.endpoints(group).len() {
-        0 | 1 => String::new(),
-        count => format!(" of {count} functions"),
-    };
     let memory_mib = models::identify(device).1;
     let functions = device.virtual_functions;
     let facts = [
         (memory_mib > 0).then(|| format!("{} GiB", memory_mib.div_ceil(1024))),
-        device.group.map(|group| format!("IOMMU group {group}{}", others(group))),
+        device.group.map(|group| match host.endpoints(group).len() {
+            0 | 1 => format!("IOMMU group {group}"),
+            count => format!("IOMMU group {group} of {count} functions"),
+        }),
         device.numa_node.map(|node| format!("NUMA node {node}")),
         (functions > 0).then(|| format!("{functions} virtual functions")),
         Some(match device.reset_methods.as_str() {
@@ -115,41 +120,40 @@ fn iommu(host: &Host) -> Check {
 }
 
 fn vfio(host: &Host) -> Check {
-    match host.path("sys/bus/pci/drivers/vfio-pci").exists() {
-        true => Check::ok("vfio", "vfio-pci is loaded"),
-        false => Check::missing(
-            "vfio",
-            "vfio-pci is not loaded",
-            "modprobe vfio-pci && echo vfio-pci > /etc/modules-load.d/vfio-pci.conf",
-        ),
+    if host.path("sys/bus/pci/drivers/vfio-pci").exists() {
+        return Check::ok("vfio", "vfio-pci is loaded");
     }
+    Check::missing(
+        "vfio",
+        "vfio-pci is not loaded",
+        "modprobe vfio-pci && echo vfio-pci > /etc/modules-load.d/vfio-pci.conf",
+    )
 }
 
-fn driver(driver: Driver) -> Check {
+fn driver(driver: GuestDriver) -> Check {
     const NAME: &str = "gpu driver";
     match driver {
-        Driver::Disk { vendor, version } => match gpu_driver::outdated(&vendor, &version) {
+        GuestDriver::Disk { vendor, version } => match gpu_driver::outdated(&vendor, &version) {
             Some(todo) => Check::note(NAME, format!("{vendor} {version}"), todo),
             None => Check::ok(NAME, format!("{vendor} {version}")),
         },
-        Driver::InImages => Check::ok(NAME, "images bring their own"),
-        Driver::Unusable { problem, .. } => Check::note(NAME, "no usable driver disk", problem),
+        GuestDriver::InImages => Check::ok(NAME, "images bring their own"),
+        GuestDriver::Unusable { problem, .. } => {
+            Check::note(NAME, "no usable driver disk", problem)
+        }
     }
 }
 
 /// Checks that the helper can raise a VMM's limit to the guest's memory, which VFIO pins.
 fn locked_memory(host: &Host, helper: i32) -> Check {
     const NAME: &str = "locked memory";
-    let field = |file: &str, key: &str| {
-        let text = std::fs::read_to_string(host.path(&format!("proc/{helper}/{file}"))).ok()?;
-        Some(text.lines().find_map(|line| line.strip_prefix(key))?.to_owned())
-    };
-    let capabilities =
-        field("status", "CapEff:").and_then(|it| u64::from_str_radix(it.trim(), 16).ok());
-    let limits = field("limits", "Max locked memory").unwrap_or_default();
+    let capabilities = process_field(host, helper, "status", "CapEff:");
+    let capabilities = capabilities.and_then(|it| u64::from_str_radix(it.trim(), 16).ok());
+    let limits = process_field(host, helper, "limits", "Max locked memory").unwrap_or_default();
+
     match (capabilities, limits.split_whitespace().nth(1)) {
         (_, Some("unlimited")) => Check::ok(NAME, "the helper has no limit"),
-        (Some(held), _) if held >> CAP_SYS_RESOURCE & 1 == 1 => {
+        (Some(effective), _) if effective >> CAP_SYS_RESOURCE & 1 == 1 => {
             Check::ok(NAME, "the helper raises each VMM's limit")
         }
         (None, _) => Check::note(NAME, "the helper's limits are not visible", "run this as root"),
@@ -159,6 +163,12 @@ fn locked_memory(host: &Host, helper: i32) -> Check {
             "set LimitMEMLOCK=infinity in the helper's service",
         ),
     }
+}
+
+/// Returns the rest of the line that begins with `key`, in one of a process's files in /proc.
+fn process_field(host: &Host, pid: i32, file: &str, key: &str) -> Option<String> {
+    let text = std::fs::read_to_string(host.path(&format!("proc/{pid}/{file}"))).ok()?;
+    Some(text.lines().find_map(|line| line.strip_prefix(key))?.to_owned())
 }
 
 #[cfg(test)]
@@ -184,7 +194,7 @@ mod tests {
     #[test]
     fn a_driver_that_is_too_old_for_cuda_13_is_noted() {
         let grade = |vendor: &str, version: &str| {
-            driver(Driver::Disk { vendor: vendor.into(), version: version.into() }).grade
+            driver(GuestDriver::Disk { vendor: vendor.into(), version: version.into() }).grade
         };
         for version in ["535.261.03", "570.144", "575.64.05"] {
             assert_eq!(grade("nvidia", version), Grade::Note, "{version}");

@@ -37,34 +37,35 @@ pub fn guest_kernel(cache_dir: &Path, configured: Option<&Path>) -> Check {
 }
 
 fn describe(status: Status) -> Check {
-    let (found, snapshots) = match status {
+    let (state, snapshots) = match status {
         Status::Download { package: Some(package) } => {
             let todo = format!("the node downloads {package} when it first starts");
             return Check::note(NAME, "not downloaded yet", todo);
         }
         Status::Download { package: None } => {
-            let found = "not downloaded yet, and apt's package lists do not have it";
+            let state = "not downloaded yet, and apt's package lists do not have it";
             let todo = "the node fetches its own lists when it first starts, which needs a Debian \
                         mirror; without one it tries the host's kernel";
-            return Check::note(NAME, found, todo);
+            return Check::note(NAME, state, todo);
         }
         Status::Usable { release, origin, snapshots } => {
             (format!("Linux {release} from `{origin}`, not unpacked yet"), snapshots)
         }
         Status::Cached { kernel, origin } => {
             let dir = kernel.vmlinux.parent().unwrap_or(&kernel.vmlinux).display();
-            let found = format!("Linux {} from `{origin}`", kernel.release);
+            let state = format!("Linux {} from `{origin}`", kernel.release);
             if kernel.modules_disk.is_none() {
                 let kmod = Distribution::of_host().advice(Package::Kmod);
                 let todo = format!("{kmod}; then, while no sandbox runs, delete `{dir}`");
-                return Check::note(NAME, format!("{found}; guests have no /lib/modules"), todo);
+                return Check::note(NAME, format!("{state}; guests have no /lib/modules"), todo);
             }
-            (found, kernel.has_module("virtio_blk"))
+            (state, kernel.has_module("virtio_blk"))
         }
     };
+
     if snapshots {
-        return Check::ok(NAME, found);
+        return Check::ok(NAME, state);
     }
-    let found = format!("{found}; virtio_blk is built in, so there are no warm starts");
-    Check::note(NAME, found, "`towline-node-agent kernel update` downloads a kernel that has them")
+    let state = format!("{state}; virtio_blk is built in, so there are no warm starts");
+    Check::note(NAME, state, "`towline-node-agent kernel update` downloads a kernel that has them")
 }

@@ -35,6 +35,7 @@ pub async fn microvm(config: &Config) -> Check {
         let Some(qemu) = prepared.await?? else { return anyhow::Ok(None) };
         Ok(Some(vm_driver(config, None, qemu).await?))
     };
+
     match driver.await {
         Ok(Some(driver)) => with_driver(driver.as_ref(), &config.cache_dir).await,
         Ok(None) => Check::note(
@@ -52,6 +53,7 @@ pub async fn microvm(config: &Config) -> Check {
 pub(super) async fn with_driver(driver: &dyn Hypervisor, cache_dir: &Path) -> Check {
     let has = driver.capabilities();
     let vmm = format!("{} {} with {}", has.driver, has.version, has.accel.as_str());
+
     let booted = async {
         let work = tempfile::Builder::new().prefix("doctor-").tempdir_in(cache_dir)?;
         let vm = Arc::new(driver.boot(&spec(work.path(), "first")?).await?);
@@ -62,10 +64,11 @@ pub(super) async fn with_driver(driver: &dyn Hypervisor, cache_dir: &Path) -> Ch
     let (work, _guard, vm, _link) = match booted.await {
         Ok(booted) => booted,
         Err(error) => {
-            let found = format!("no guest boots under {vmm}: {error:#}");
-            return Check::missing(NAME, found, "fix that, or use another build of the VMM");
+            let state = format!("no guest boots under {vmm}: {error:#}");
+            return Check::missing(NAME, state, "fix that, or use another build of the VMM");
         }
     };
+
     match save_and_restore(driver, &vm, work.path()).await {
         Ok(()) if !has.accel_reason.is_empty() => Check::note(
             NAME,
@@ -95,6 +98,7 @@ async fn save_and_restore(driver: &dyn Hypervisor, vm: &Vm, work: &Path) -> anyh
     outcome.context("saving it timed out")?.context("it could not be saved")?;
     vm.kill()?;
     vm.wait_exit().await;
+
     let restore = async {
         let copy = Arc::new(driver.start_copy(&spec(work, "second")?, &saved).await?);
         let _guard = KillOnDrop(Some(Arc::clone(&copy)));

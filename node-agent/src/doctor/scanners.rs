@@ -13,6 +13,7 @@ pub async fn scanners(settings: &Settings, cache_dir: &Path) -> Vec<Check> {
         Err(error) => return vec![Check::note("syft", format!("not checked: {error}"), "")],
     };
     let scanner = Scanner::new(settings, state.path().to_owned(), cache_dir);
+
     let mut checks = Vec::new();
     for (program, without) in [
         (Program::Syft, "images get no SBOM and cannot be scanned"),
@@ -21,13 +22,12 @@ pub async fn scanners(settings: &Settings, cache_dir: &Path) -> Vec<Check> {
         let name = program.name();
         let advice = program.advice(cache_dir);
         checks.push(match scanner.find(program).await {
-            Ok(found) => {
-                let text = format!("{} at `{}`", found.version, found.path.display());
-                match found.version == program.version() {
-                    true => Check::ok(name, text),
-                    false => {
-                        Check::note(name, text, format!("only {} is tested", program.version()))
-                    }
+            Ok(installed) => {
+                let text = format!("{} at `{}`", installed.version, installed.path.display());
+                if installed.version == program.version() {
+                    Check::ok(name, text)
+                } else {
+                    Check::note(name, text, format!("only {} is tested", program.version()))
                 }
             }
             Err(ScanError::NotInstalled { .. }) => {

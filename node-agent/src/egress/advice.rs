@@ -26,10 +26,12 @@ impl SettingsFile {
         if !is_embedded {
             return Self::Operator(std::path::absolute(path).unwrap_or_else(|_| path.to_owned()));
         }
+
         // An embedded node inherits the environment of `tow up`.
-        let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-        let home = || Path::new(&variable("HOME").unwrap_or_default()).join(".config");
-        let directory = variable("XDG_CONFIG_HOME").map_or_else(home, PathBuf::from);
+        let directory = match variable("XDG_CONFIG_HOME") {
+            Some(directory) => directory,
+            None => variable("HOME").unwrap_or_default().join(".config"),
+        };
         Self::Embedded(directory.join("towline/node-agent.toml"))
     }
 
@@ -78,6 +80,11 @@ impl SettingsFile {
             }
         }
     }
+}
+
+/// Returns the path in an environment variable, unless it is unset or empty.
+fn variable(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
 #[cfg(test)]

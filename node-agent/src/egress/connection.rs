@@ -1,4 +1,4 @@
-//! Carries one TCP connection or UDP flow under a sandbox's rules: admits it, holds it for an
+//! Carries one TCP connection or UDP flow under a sandbox's rules: admits it, waits for an
 //! approval, dials it, and closes it when a change no longer allows it.
 
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ use towline_streams::{FrameReader, FrameWriter};
 use super::dial::{self, Target, Verdict};
 use super::policy::{Decision, PUBLIC_RULE};
 use super::proxy::Route;
-use super::screen::{Admission, Attempt, Grant, History, by_node};
+use super::screen::{Admission, Attempt, ConnectionHistory, Grant, by_node};
 use super::{HELD_MAX, SandboxEgress, udp};
 use crate::gates::{Pass, Refused};
 use crate::streams;
@@ -54,7 +54,7 @@ pub(super) struct Connection {
     pub(super) pass: Pass,
     pub(super) attempt: Attempt,
     pub(super) target: Target,
-    pub(super) history: Mutex<History>,
+    pub(super) history: Mutex<ConnectionHistory>,
 }
 
 impl Connection {
@@ -85,19 +85,17 @@ impl Connection {
         let admitted = match admission {
             Admission::Allow(grant) => Ok(grant),
             Admission::Deny(denial) => Err(denial),
-            Admission::Ask(question) => self.hold(question).await,
+            Admission::Ask(question) => self.await_approval(question).await,
         };
         admitted.inspect_err(|denial| self.record_denial(denial))
     }
 
-    async fn hold(&self, question: Denial) -> Result<Grant, Denial> {
-        let unanswered = |why: String| {
-            let denial = by_node(&format!("{} ({why})", question.rule), question.command.clone());
-            Denial { origin: question.origin.clone(), ..denial }
+    async fn await_approval(&self, question: Denial) -> Result<Grant, Denial> {
+        let Ok(_slot) = self.egress.approval_slots.try_acquire() else {
+            return Err(unanswered(&question, &format!("{HELD_MAX} connections are already held")));
         };
-        let Ok(_held) = self.egress.held.try_acquire() else {
-            return Err(unanswered(format!("{HELD_MAX} connections are already held")));
-        };
+
+        // An approval changes the sandbox's rules, so decide again after each change.
         self.egress.feed.egress(EgressDecision { held: true, ..self.denial_entry(&question) });
         let answer = self.egress.access.until(|current| {
             match self.egress.screen(current).admit(&self.attempt) {
@@ -106,9 +104,9 @@ impl Connection {
                 Admission::Ask(_) => None,
             }
         });
-        let bound = self.egress.hold_timeout;
+        let bound = self.egress.approval_timeout;
         timeout(bound, answer).await.unwrap_or_else(|_| {
-            Err(unanswered(format!("not approved within {} s", bound.as_secs())))
+            Err(unanswered(&question, &format!("not approved within {} s", bound.as_secs())))
         })
     }
 
@@ -137,15 +135,19 @@ impl Connection {
             Some(Ok(stream)) => return Ok(stream),
             Some(Err(error)) => error,
         };
+
+        // The proxy has failed. The route has direct addresses unless the proxy is required.
         let direct = dial::connect(&route.direct, port);
         if let Ok(Ok(stream)) = timeout(dial::FALLBACK_TIMEOUT, direct).await {
             tracing::debug!(sandbox = %self.egress.sandbox, %error, "connected without the proxy");
             return Ok(stream);
         }
+
         self.record_denial(&by_node("proxy", error.to_string()));
-        let code = match error.is_transient() {
-            true => StreamErrorCode::Unreachable,
-            false => StreamErrorCode::Blocked,
+        let code = if error.is_transient() {
+            StreamErrorCode::Unreachable
+        } else {
+            StreamErrorCode::Blocked
         };
         Err(Refused::new(code, "the node's proxy did not open the connection").into())
     }
@@ -153,38 +155,48 @@ impl Connection {
     /// Resolves the destination and checks its addresses, and records the decision in the feed.
     async fn route(&self, grant: &Grant) -> Result<Route, Failure> {
         let Self { egress, target, attempt: Attempt { port, protocol, .. }, .. } = self;
+
         let lookup = match target {
             Target::Name(_) => Some(egress.lookups.acquire().await),
             Target::Address(_) => None,
         };
-        let denied =
-            |address| egress.screen(&egress.access.current()).address(address, *port).err();
         let chosen = egress.node.dialer.choose(target, *port, *protocol, |address| {
-            let denial = denied(address)?;
+            let denial = self.denial_of(address)?;
             Some(Decision { allowed: false, rule: denial.rule, hint: denial.command })
         });
         let chosen = chosen.await?;
         drop(lookup);
-        let record = |address: Option<IpAddr>, entry: EgressDecision| {
-            let address = address.filter(|_| matches!(target, Target::Name(_)));
-            let address = address.map(|address| address.to_string()).unwrap_or_default();
-            egress.access.history.decided(&entry);
-            egress.feed.egress(EgressDecision { address, ..entry });
-        };
+
         match chosen {
             Verdict::Allowed(address, decision, route) => {
+                // Name the operator's rule if one was needed, and otherwise the sandbox's own.
                 let rule = if decision.rule == PUBLIC_RULE { &grant.rule } else { &decision.rule };
-                record(address, self.entry(true, rule));
+                self.record_decision(address, self.entry(true, rule));
                 self.remember(&route)?;
                 Ok(route)
             }
             Verdict::Blocked(address, decision) => {
-                let denial = address.and_then(denied);
+                let denial = address.and_then(|address| self.denial_of(address));
                 let denial = denial.unwrap_or_else(|| by_node(&decision.rule, decision.hint));
-                record(address, self.denial_entry(&denial));
+                self.record_decision(address, self.denial_entry(&denial));
                 Err(Failure::Denied(denial))
             }
         }
+    }
+
+    /// Applies the sandbox's `deny` ranges to one of the destination's addresses.
+    fn denial_of(&self, address: IpAddr) -> Option<Denial> {
+        self.egress.screen(&self.egress.access.current()).address(address, self.attempt.port).err()
+    }
+
+    /// Adds a decision to the history and the feed. The feed shows the address to which a name resolved.
+    fn record_decision(&self, address: Option<IpAddr>, entry: EgressDecision) {
+        let address = match (&self.target, address) {
+            (Target::Name(_), Some(address)) => address.to_string(),
+            _ => String::new(),
+        };
+        self.egress.access.history.decided(&entry);
+        self.egress.feed.egress(EgressDecision { address, ..entry });
     }
 
     /// Keeps a route's addresses for later `deny` ranges.
@@ -202,7 +214,7 @@ impl Connection {
         Ok(())
     }
 
-    pub(super) fn history(&self) -> MutexGuard<'_, History> {
+    pub(super) fn history(&self) -> MutexGuard<'_, ConnectionHistory> {
         self.history.lock()
     }
 
@@ -218,6 +230,12 @@ impl Connection {
         let Attempt { port, protocol, .. } = self.attempt;
         entry(protocol, &self.target, port, allowed, rule)
     }
+}
+
+/// Returns the denial of a connection whose question got no answer.
+fn unanswered(question: &Denial, why: &str) -> Denial {
+    let denial = by_node(&format!("{} ({why})", question.rule), question.command.clone());
+    Denial { origin: question.origin.clone(), ..denial }
 }
 
 /// Returns the feed entry for one decision.

@@ -95,14 +95,16 @@ impl Dialer {
                 Err(error) => {
                     let decision = self.unresolved(name, port, protocol);
                     let decision = decision.ok_or_else(|| not_found(name, &error))?;
+                    if !decision.allowed {
+                        return Ok(Verdict::Blocked(None, decision));
+                    }
                     let route = Route { tunnels: vec![name.to_string()], direct: Vec::new() };
-                    return Ok(match decision.allowed {
-                        true => Verdict::Allowed(None, decision, route),
-                        false => Verdict::Blocked(None, decision),
-                    });
+                    return Ok(Verdict::Allowed(None, decision, route));
                 }
             },
         };
+
+        // A name can have both allowed and blocked addresses. Only the allowed ones enter the route.
         let of_proxy = self.proxy_addresses().await;
         let mut allowed = Vec::new();
         let mut first = None;
@@ -124,6 +126,7 @@ impl Dialer {
                 blocked.get_or_insert((address, decision));
             }
         }
+
         let route = self.proxy.route(name, port, protocol, &allowed, blocked.is_none());
         match (first, blocked) {
             (Some((address, _)), _) if route == Route::default() => {
@@ -153,8 +156,9 @@ impl Dialer {
         port: u16,
         protocol: EgressProtocol,
     ) -> Option<Decision> {
-        let decision = self.proxy.unresolved(name, port, protocol);
-        decision.filter(|_| !self.own.is_cluster_name(name.as_str()))
+        let decision = self.proxy.unresolved(name, port, protocol)?;
+        // The proxy must not resolve a name of the cluster, whose address the node could not check.
+        if self.own.is_cluster_name(name.as_str()) { None } else { Some(decision) }
     }
 
     /// Returns the proxy's addresses. If a lookup fails, the previous ones stay.
@@ -163,6 +167,7 @@ impl Dialer {
         if let Ok(address) = proxy.host().parse::<IpAddr>() {
             return vec![address.to_canonical()];
         }
+
         let mut cache = self.proxy_addresses.lock().await;
         let (at, mut addresses) = cache.clone().unzip();
         if at.is_none_or(|at| at.elapsed() > PROXY_TTL)
@@ -191,6 +196,7 @@ impl Dialer {
                     reason: error.to_string(),
                 })
             });
+
             if !matches!(result, Err(ProxyError::Failed { .. })) {
                 return Some(result);
             }
@@ -233,6 +239,7 @@ pub(crate) async fn connect(allowed: &[IpAddr], port: u16) -> Result<TcpStream, 
             Ok(Err(error)) => socket_refusal(&error),
             Err(_) => socket_refusal(&io::ErrorKind::TimedOut.into()),
         };
+
         if worst.as_ref().is_none_or(|worst| severity(worst) <= severity(&refused)) {
             worst = Some(refused);
         }

@@ -1,4 +1,4 @@
-//! Proxies a connection's HTTP requests through `towline_intercept`, to which it lends the sandbox's
+//! Proxies a connection's HTTP requests through `towline_intercept`, which gets the sandbox's
 //! rules, secrets and feed. Each upstream is dialled like any other connection.
 
 use std::io;
@@ -131,6 +131,9 @@ impl Hooks for Requests {
 
     async fn dial(&self) -> Result<Self::Upstream, DialError> {
         let Connection { egress, pass, .. } = &*self.connection;
+
+        // The connection that was dialled before the first request needs no permit of its own,
+        // because the guest's connection has one.
         let unused = self.unused.lock().take();
         let (stream, _permit) = match unused {
             Some(stream) => (stream, None),
@@ -143,6 +146,7 @@ impl Hooks for Requests {
                 }
             }
         };
+
         let (from, to) = stream.into_split();
         let meter = &egress.access.egress;
         let from = Receiving { from: meter.count(from), _permit };

@@ -26,11 +26,11 @@ const CLUSTER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct LocalAddresses {
     cluster: Mutex<BTreeSet<String>>,
     fixed: Option<OwnAddresses>,
-    cache: Mutex<Cache>,
+    cache: Mutex<AddressCache>,
 }
 
 #[derive(Debug, Default)]
-struct Cache {
+struct AddressCache {
     node: Option<(Instant, Vec<IpAddr>)>,
     cluster: Vec<IpAddr>,
     /// Time of the last lookup; `None` forces a new one.
@@ -42,10 +42,9 @@ impl LocalAddresses {
     /// is the node's public `host` or `host:port`, which NAT may route back to it.
     pub fn for_host(control_plane: Vec<String>, advertised: Option<&str>) -> Self {
         let mut cluster = BTreeSet::from_iter(control_plane);
-        cluster.extend(advertised.map(|host| match host.contains(':') {
-            true => host.to_owned(),
-            false => format!("{host}:0"),
-        }));
+        if let Some(host) = advertised {
+            cluster.insert(if host.contains(':') { host.to_owned() } else { format!("{host}:0") });
+        }
         Self { cluster: Mutex::new(cluster), fixed: None, cache: Mutex::default() }
     }
 
@@ -104,6 +103,7 @@ impl LocalAddresses {
             }
             cache.cluster.clone()
         };
+
         let endpoints = self.cluster.lock().clone();
         let looked_up = tokio::task::spawn_blocking(move || {
             let addresses = endpoints.iter().filter_map(|endpoint| endpoint.to_socket_addrs().ok());
@@ -111,9 +111,12 @@ impl LocalAddresses {
         });
         let looked_up = tokio::time::timeout(CLUSTER_LOOKUP_TIMEOUT, looked_up).await;
         let mut addresses = looked_up.ok().and_then(Result::ok).unwrap_or_default();
+
+        // A failed lookup must not make the control plane reachable, so keep the old addresses.
         if addresses.is_empty() {
             addresses = old;
         }
+
         let mut cache = self.cache.lock();
         cache.cluster.clone_from(&addresses);
         cache.cluster_at = Some(Instant::now());
@@ -124,17 +127,19 @@ impl LocalAddresses {
 /// Returns whether the kernel routes this address to the host itself, as a local route without an
 /// interface address does. Such an address is also the chosen source address. Sends no packet.
 fn routes_to_itself(address: IpAddr) -> bool {
+    // An address without a route is unreachable anyway.
+    source_address(address).is_ok_and(|source| source == address)
+}
+
+/// Returns the source address that the kernel chooses for packets to `address`.
+fn source_address(address: IpAddr) -> io::Result<IpAddr> {
     let any: SocketAddr = match address {
         IpAddr::V4(_) => ([0, 0, 0, 0], 0).into(),
         IpAddr::V6(_) => ([0u16; 8], 0).into(),
     };
-    let source = || -> io::Result<IpAddr> {
-        let socket = UdpSocket::bind(any)?;
-        socket.connect((address, 9))?;
-        Ok(socket.local_addr()?.ip())
-    };
-    // An address without a route is unreachable anyway.
-    source().is_ok_and(|source| source == address)
+    let socket = UdpSocket::bind(any)?;
+    socket.connect((address, 9))?;
+    Ok(socket.local_addr()?.ip())
 }
 
 #[cfg(test)]

@@ -2,15 +2,14 @@
 //! its records of another type. Addresses are not revealed to the guest.
 //!
 //! A name that is not allowed is never looked up, so not even its labels leak. Except under policy
-//! `none`, it still has an IPv4 address: the connection to it is then held, or denied with a reason.
+//! `none`, it still has an IPv4 address: the connection to it then waits for an approval, or is denied
+//! with a reason.
 
 use std::net::IpAddr;
 
 use tokio::io::AsyncWrite;
 use towline_proto::frame::{Frame, FrameKind};
-use towline_proto::v1::{
-    EgressDecision, EgressProtocol, LookupAnswer, LookupOpen, StreamErrorCode,
-};
+use towline_proto::v1::{EgressDecision, EgressProtocol, LookupAnswer, LookupOpen};
 use towline_streams::FrameWriter;
 
 use super::connection::entry;
@@ -18,7 +17,7 @@ use super::dial::Target;
 use super::name::TargetName;
 use super::resolver::ResolveError;
 use super::screen::{Admission, Attempt};
-use super::{SandboxEgress, host_of};
+use super::{SandboxEgress, host_of, invalid};
 use crate::gates::Refused;
 use crate::streams;
 
@@ -50,6 +49,7 @@ impl SandboxEgress {
             answer = self.look_up(&open) => answer,
             () = pass.revoked() => return,
         };
+
         match answer {
             Ok(answer) => {
                 let frame = Frame::message(FrameKind::LookupAnswer, &answer);
@@ -62,30 +62,32 @@ impl SandboxEgress {
     }
 
     async fn look_up(&self, open: &LookupOpen) -> Result<LookupAnswer, Refused> {
-        let invalid = |message: String| Refused::new(StreamErrorCode::Invalid, message);
         let name = TargetName::parse(&open.name).map_err(|error| invalid(error.to_string()))?;
         let wanted = u16::try_from(open.record_type)
             .map_err(|_| invalid(format!("{} is not a record type", open.record_type)))?;
+
         if let Some(answer) = self.answer_locally(&name, wanted)? {
             return Ok(answer);
         }
         if wanted == 0 || META_TYPES.contains(&wanted) {
             return Ok(LookupAnswer { response_code: REFUSED, ..LookupAnswer::default() });
         }
+
         let permit = self.lookups.acquire().await;
         let resolver = &self.node.dialer.resolver;
         let answer = if [A, AAAA].contains(&wanted) {
-            let found = self.node.dialer.resolve(&name).await.map(|addresses| LookupAnswer {
+            let answer = self.node.dialer.resolve(&name).await.map(|addresses| LookupAnswer {
                 has_ipv4: addresses.iter().any(IpAddr::is_ipv4),
                 has_ipv6: addresses.iter().any(IpAddr::is_ipv6),
                 ..LookupAnswer::default()
             });
-            found.or_else(|error| self.answer_for_proxy(name).ok_or(error))
+            answer.or_else(|error| self.answer_for_proxy(name).ok_or(error))
         } else {
             let records = resolver.records(name, wanted).await;
             records.map(|records| LookupAnswer { records, ..LookupAnswer::default() })
         };
         drop(permit);
+
         Ok(answer.unwrap_or_else(|error| LookupAnswer {
             response_code: match error {
                 ResolveError::NoSuchName => NO_SUCH_NAME,
@@ -107,14 +109,18 @@ impl SandboxEgress {
         if current.rules.is_unrestricted() {
             return Ok(None);
         }
+
         let protocol = EgressProtocol::Unspecified;
         match self.screen(&current).admit(&Attempt { host: host_of(&target)?, port: 0, protocol }) {
             Admission::Allow(_) => {
-                return Ok(SERVICE_TYPES.contains(&wanted).then(LookupAnswer::default));
+                // The empty answer for the types that hide a server's name keeps clients inspectable.
+                let is_hidden = SERVICE_TYPES.contains(&wanted);
+                return Ok(if is_hidden { Some(LookupAnswer::default()) } else { None });
             }
             Admission::Ask(_) => {}
             Admission::Deny(denial) => self.record_lookup(&target, &denial.rule, denial.command),
         }
+
         Ok(Some(match wanted {
             A | AAAA if !current.rules.is_closed() => {
                 LookupAnswer { has_ipv4: true, ..LookupAnswer::default() }
@@ -135,7 +141,8 @@ impl SandboxEgress {
         let decision = self.node.dialer.unresolved(&name, 0, protocol)?;
         if !decision.allowed {
             self.record_lookup(&Target::Name(name), &decision.rule, decision.hint);
+            return None;
         }
-        decision.allowed.then(|| LookupAnswer { has_ipv4: true, ..LookupAnswer::default() })
+        Some(LookupAnswer { has_ipv4: true, ..LookupAnswer::default() })
     }
 }

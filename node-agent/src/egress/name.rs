@@ -23,13 +23,7 @@ impl TargetName {
     /// Validates a name. Labels may contain `_`, as service names do.
     pub fn parse(text: &str) -> Result<Self, NameError> {
         let text = text.strip_suffix('.').unwrap_or(text);
-        let label = |label: &str| {
-            (1..=LABEL_MAX).contains(&label.len())
-                && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
-                && !label.starts_with('-')
-                && !label.ends_with('-')
-        };
-        if text.len() > NAME_MAX || !text.split('.').all(label) {
+        if text.len() > NAME_MAX || !text.split('.').all(is_label) {
             return Err(NameError);
         }
         Ok(Self(text.to_ascii_lowercase()))
@@ -44,6 +38,13 @@ impl TargetName {
     pub(crate) fn is_below(&self, other: &Self) -> bool {
         self.0.strip_suffix(&other.0).is_some_and(|rest| rest.ends_with('.'))
     }
+}
+
+fn is_label(label: &str) -> bool {
+    (1..=LABEL_MAX).contains(&label.len())
+        && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
+        && !label.starts_with('-')
+        && !label.ends_with('-')
 }
 
 impl fmt::Display for TargetName {

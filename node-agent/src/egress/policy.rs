@@ -101,10 +101,13 @@ pub(crate) fn decide_with_proxy(
     if policy == Policy::None {
         return closed();
     }
+
+    // An operator's rule comes first, because its purpose is to open a blocked range or port.
     let blocks = blocks(wanted.address, rules, own, proxy);
     if let Some(rule) = rules.for_port(wanted.port).find(|rule| admits(rule, &wanted, &blocks)) {
         return Decision { allowed: true, rule: rule.to_string(), hint: String::new() };
     }
+
     if let Some(block) = blocks.first() {
         let rule = format!("{} {}", block.name, block.range);
         return Decision { allowed: false, rule, hint: hint(rules, &wanted, &blocks) };
@@ -134,31 +137,38 @@ fn blocks(
     proxy: &[IpAddr],
 ) -> Vec<Special> {
     let forms = [address].into_iter().chain(carried(address).into_iter().map(IpAddr::V4));
-    let of_proxy = |form: IpAddr| {
-        let block = Special { name: "the proxy's address", range: form.into(), guarded: false };
-        proxy.contains(&form).then_some(block)
-    };
-    let of_operator = |form: IpAddr| {
-        let range = *rules.private.iter().find(|range| range.contains(&form))?;
-        Some(Special { name: "private", range, guarded: false })
-    };
-
-    let all = |form| [owned(form, own), special(form), of_proxy(form), of_operator(form)];
-    forms.flat_map(all).flatten().collect()
+    let mut blocks = Vec::new();
+    for form in forms {
+        blocks.extend(owned(form, own));
+        blocks.extend(special(form));
+        if proxy.contains(&form) {
+            blocks.push(Special {
+                name: "the proxy's address",
+                range: form.into(),
+                guarded: false,
+            });
+        }
+        if let Some(&range) = rules.private.iter().find(|range| range.contains(&form)) {
+            blocks.push(Special { name: "private", range, guarded: false });
+        }
+    }
+    blocks
 }
 
 fn owned(address: IpAddr, own: &OwnAddresses) -> Option<Special> {
-    let block = |name| Special { name, range: IpNet::from(address), guarded: true };
     // Loopback and link-local have names of their own.
     if special(address).is_some_and(|special| special.guarded) {
-        None
-    } else if own.node.contains(&address) {
-        Some(block("the node's own address"))
-    } else if own.cluster.contains(&address) {
-        Some(block("the cluster's address"))
-    } else {
-        None
+        return None;
     }
+
+    let name = if own.node.contains(&address) {
+        "the node's own address"
+    } else if own.cluster.contains(&address) {
+        "the cluster's address"
+    } else {
+        return None;
+    };
+    Some(Special { name, range: IpNet::from(address), guarded: true })
 }
 
 /// Returns whether a rule allows the destination. A name rule never opens a guarded block. A range

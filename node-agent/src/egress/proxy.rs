@@ -64,6 +64,27 @@ enum Pattern {
     Exact(TargetName),
 }
 
+impl Pattern {
+    fn parse(text: &str) -> Option<Self> {
+        if text == "*" {
+            return Some(Self::Any);
+        }
+
+        let domain = text.strip_prefix("*.");
+        let name =
+            TargetName::parse(domain.unwrap_or(text)).ok().filter(|name| !is_numeric(name))?;
+        Some(if domain.is_some() { Self::Below(name) } else { Self::Exact(name) })
+    }
+
+    fn matches(&self, name: &TargetName) -> bool {
+        match self {
+            Self::Any => looks_public(name),
+            Self::Below(domain) => name.is_below(domain),
+            Self::Exact(exact) => name == exact,
+        }
+    }
+}
+
 /// The operator's settings for the proxy.
 #[derive(Debug, Clone, Default)]
 pub struct ProxyRules {
@@ -78,16 +99,11 @@ impl ProxyRules {
         if names.len() > NAMES_MAX {
             return Err(ProxyNamesError::TooMany);
         }
-        let pattern = |text: &String| {
-            let name = |name: &str| TargetName::parse(name).ok().filter(|name| !is_numeric(name));
-            let pattern = match text.strip_prefix("*.") {
-                _ if text == "*" => Some(Pattern::Any),
-                Some(domain) => name(domain).map(Pattern::Below),
-                None => name(text).map(Pattern::Exact),
-            };
-            pattern.ok_or_else(|| ProxyNamesError::Entry(text.clone()))
-        };
-        let names = names.iter().map(pattern).collect::<Result<_, _>>()?;
+
+        let patterns = names
+            .iter()
+            .map(|text| Pattern::parse(text).ok_or_else(|| ProxyNamesError::Entry(text.clone())));
+        let names = patterns.collect::<Result<_, _>>()?;
         Ok(Self { mode, names, file: SettingsFile::default() })
     }
 
@@ -148,14 +164,9 @@ impl EgressProxy {
 
     /// Returns whether the proxy may be given this name to resolve.
     pub(crate) fn resolves(&self, name: &TargetName) -> bool {
-        let matches = |pattern: &Pattern| match pattern {
-            Pattern::Any => looks_public(name),
-            Pattern::Below(domain) => name.is_below(domain),
-            Pattern::Exact(exact) => name == exact,
-        };
         self.used().is_some()
             && !self.proxies.is_proxy_host(name.as_str())
-            && self.rules.names.iter().any(matches)
+            && self.rules.names.iter().any(|pattern| pattern.matches(name))
     }
 
     /// Decides about a name that the node could not resolve. Returns `None` if the proxy makes no
@@ -171,6 +182,7 @@ impl EgressProxy {
         if is_exempt || protocol == EgressProtocol::Udp || port == MAIL_PORT {
             return None;
         }
+
         if self.resolves(name) {
             return Some(Decision {
                 allowed: true,
@@ -178,12 +190,12 @@ impl EgressProxy {
                 hint: String::new(),
             });
         }
+        if !looks_public(name) {
+            return None;
+        }
+
         let hint = self.rules.file.to_resolve_by_proxy(name.as_str());
-        looks_public(name).then(|| Decision {
-            allowed: false,
-            rule: "unresolved name".into(),
-            hint,
-        })
+        Some(Decision { allowed: false, rule: "unresolved name".into(), hint })
     }
 
     /// Returns the route to a destination's `allowed` addresses. `is_complete` says that the name
@@ -199,17 +211,23 @@ impl EgressProxy {
         let mut direct: Vec<IpAddr> = allowed.iter().map(|it| it.address).collect();
         let is_used = self.used().is_some();
         let is_required = self.rules.mode == ProxyMode::Required;
-        let is_exempt = |host: &str| self.proxies.is_exempt(host, port);
-        if !(is_used || is_required) || name.is_some_and(|name| is_exempt(name.as_str())) {
+        if !(is_used || is_required)
+            || name.is_some_and(|name| self.proxies.is_exempt(name.as_str(), port))
+        {
             return Route { tunnels: Vec::new(), direct };
         }
+
         let public = allowed.iter().filter(|it| it.is_public).map(|it| it.address);
-        let mut proxied: Vec<IpAddr> = public.filter(|it| !is_exempt(&it.to_string())).collect();
+        let mut proxied: Vec<IpAddr> =
+            public.filter(|it| !self.proxies.is_exempt(&it.to_string(), port)).collect();
         if is_required {
             direct.retain(|address| !proxied.contains(address));
         }
+
         // The resolver's order reflects the node's routes, and many proxies lack IPv6.
         proxied.sort_by_key(IpAddr::is_ipv6);
+
+        // The proxy gets the name only if it may use every address that the node has found for it.
         let tunnels = match name {
             _ if !is_used || protocol == EgressProtocol::Udp => Vec::new(),
             Some(name) if is_complete && proxied.len() == allowed.len() && self.resolves(name) => {

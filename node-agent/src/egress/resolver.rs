@@ -124,8 +124,8 @@ impl Resolve for SystemResolver {
 
 fn system_addresses(name: &TargetName) -> Result<Vec<IpAddr>, ResolveError> {
     let hints = AddrInfoHints { socktype: SockType::Stream.into(), ..AddrInfoHints::default() };
-    let found = getaddrinfo(Some(name.as_str()), None, Some(hints));
-    let found = found.map_err(|error| match error.kind() {
+    let infos = getaddrinfo(Some(name.as_str()), None, Some(hints));
+    let infos = infos.map_err(|error| match error.kind() {
         LookupErrorKind::NoName => ResolveError::NoSuchName,
         LookupErrorKind::NoData => ResolveError::NoData,
         _ => {
@@ -133,8 +133,9 @@ fn system_addresses(name: &TargetName) -> Result<Vec<IpAddr>, ResolveError> {
             ResolveError::Failed(error.to_string())
         }
     })?;
+
     let mut addresses = Vec::new();
-    for info in found.flatten() {
+    for info in infos.flatten() {
         let address = info.sockaddr.ip();
         if !addresses.contains(&address) && addresses.len() < ADDRESSES_MAX {
             addresses.push(address);
@@ -144,9 +145,9 @@ fn system_addresses(name: &TargetName) -> Result<Vec<IpAddr>, ResolveError> {
 }
 
 fn system_dns() -> Result<TokioResolver, ResolveError> {
-    let failed = |error: &dyn fmt::Display| ResolveError::Failed(error.to_string());
-    let builder = TokioResolver::builder_tokio().map_err(|error| failed(&error))?;
-    builder.build().map_err(|error| failed(&error))
+    let builder =
+        TokioResolver::builder_tokio().map_err(|error| ResolveError::Failed(error.to_string()))?;
+    builder.build().map_err(|error| ResolveError::Failed(error.to_string()))
 }
 
 async fn dns_records(
@@ -165,6 +166,7 @@ async fn dns_records(
             ResolveError::Failed(error.to_string())
         }
     })?;
+
     let records = answer.answers().iter().filter(|record| record.record_type() == wanted);
     let records = records.take(RECORDS_MAX).filter_map(|record| {
         let data = record.data.to_bytes().ok()?;

@@ -52,7 +52,7 @@ pub(super) enum Handling {
 
 /// The facts about an open connection or flow, for a decision under later rules.
 #[derive(Debug, Default)]
-pub(super) struct History {
+pub(super) struct ConnectionHistory {
     /// The addresses that may have been dialled.
     pub(super) addresses: Vec<IpAddr>,
     pub(super) handled: Option<(Opening, Handling)>,
@@ -77,13 +77,16 @@ impl Screen<'_> {
             let hint = "wait until the node reaches the control plane, or upgrade its node agent";
             return Admission::Deny(by_node("the node has no rules for the sandbox", hint.into()));
         }
+
         let port = *port;
         let udp = *protocol == EgressProtocol::Udp;
         let decision = self.decide(match protocol {
             EgressProtocol::Unspecified => Request::Lookup { host },
             EgressProtocol::Tcp | EgressProtocol::Udp => Request::Connect { host, port, udp },
         });
-        // A wildcard covers an address only if there is no rule for a name to get around.
+
+        // A client must name the host unless the rule is explicit. An address counts as explicit,
+        // because a wildcard covers one only if there is no rule for a name that it could bypass.
         let is_explicit = decision.explicit || host.address().is_some();
         let rules = &self.current.rules;
         match decision.verdict {
@@ -144,24 +147,27 @@ impl Screen<'_> {
     }
 
     /// Returns the reason to close an open connection or flow, if these rules give one.
-    pub(super) fn revokes(&self, attempt: &Attempt, history: &History) -> Option<Denial> {
-        let check = || {
-            let is_inspected = self.granted(attempt)?.inspect == Inspect::Required;
-            let reconnect =
-                || by_node("the connection now needs inspection", "connect again".into());
-            history.addresses.iter().try_for_each(|it| self.address(*it, attempt.port))?;
-            match &history.handled {
-                Some((opening, Handling::Splice))
-                    if self.handle(attempt, opening)? != Handling::Splice =>
-                {
-                    Err(reconnect())
-                }
-                // The client has been silent, but the server's bytes pass.
-                None if is_inspected && !history.addresses.is_empty() => Err(reconnect()),
-                _ => Ok(()),
-            }
+    pub(super) fn revokes(&self, attempt: &Attempt, history: &ConnectionHistory) -> Option<Denial> {
+        self.check_open(attempt, history).err()
+    }
+
+    fn check_open(&self, attempt: &Attempt, history: &ConnectionHistory) -> Result<(), Denial> {
+        let is_inspected = self.granted(attempt)?.inspect == Inspect::Required;
+        for address in &history.addresses {
+            self.address(*address, attempt.port)?;
+        }
+
+        // A spliced connection cannot be turned into an inspected one.
+        let needs_reconnect = match &history.handled {
+            Some((opening, Handling::Splice)) => self.handle(attempt, opening)? != Handling::Splice,
+            Some(_) => false,
+            // The client has been silent, but the server's bytes pass.
+            None => is_inspected && !history.addresses.is_empty(),
         };
-        check().err()
+        if needs_reconnect {
+            return Err(by_node("the connection now needs inspection", "connect again".into()));
+        }
+        Ok(())
     }
 
     fn tls(
@@ -172,6 +178,9 @@ impl Screen<'_> {
     ) -> Result<Handling, Denial> {
         let is_address = attempt.host.address().is_some();
         let is_spliced = grant.inspect == Inspect::No;
+
+        // The name in the handshake must be the one that was allowed. Otherwise a client could reach
+        // another site that shares the server's address.
         match name {
             None if is_address || (grant.is_explicit && is_spliced) => {}
             None if is_spliced => {
@@ -190,6 +199,7 @@ impl Screen<'_> {
                 Ok(_) | Err(_) => return Err(other_name(name)),
             },
         }
+
         match (is_spliced, self.has_ca) {
             (true, _) => Ok(Handling::Splice),
             (false, true) => Ok(Handling::Https),

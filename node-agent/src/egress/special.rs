@@ -23,12 +23,12 @@ pub struct Special {
 
 /// The classification of a block.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Scope {
+enum Reach {
     Global,
     NonGlobal,
     Guarded,
 }
-use Scope::{Global, Guarded, NonGlobal};
+use Reach::{Global, Guarded, NonGlobal};
 
 const fn v4(a: u8, b: u8, c: u8, d: u8, prefix: u8) -> Ipv4Net {
     Ipv4Net::new_assert(Ipv4Addr::new(a, b, c, d), prefix)
@@ -39,7 +39,7 @@ const fn v6(high: [u16; 4], low: u16, prefix: u8) -> Ipv6Net {
     Ipv6Net::new_assert(Ipv6Addr::new(a, b, c, d, 0, 0, 0, low), prefix)
 }
 
-const V4: &[(Ipv4Net, &str, Scope)] = &[
+const V4: &[(Ipv4Net, &str, Reach)] = &[
     (v4(0, 0, 0, 0, 0), "public", Global),
     (v4(0, 0, 0, 0, 8), "this network", Guarded),
     (v4(10, 0, 0, 0, 8), "private", NonGlobal),
@@ -67,7 +67,7 @@ const V4: &[(Ipv4Net, &str, Scope)] = &[
     (v4(255, 255, 255, 255, 32), "broadcast", Guarded),
 ];
 
-const V6: &[(Ipv6Net, &str, Scope)] = &[
+const V6: &[(Ipv6Net, &str, Reach)] = &[
     (v6([0; 4], 0, 0), "reserved", NonGlobal),
     (v6([0; 4], 0, 96), "IPv4-compatible", Guarded),
     (v6([0; 4], 0, 128), "unspecified", Guarded),
@@ -118,7 +118,7 @@ pub fn special(address: IpAddr) -> Option<Special> {
             (IpNet::V6(*range), *name, *reach)
         }
     };
-    (reach != Global).then_some(Special { name, range, guarded: reach == Guarded })
+    if reach == Global { None } else { Some(Special { name, range, guarded: reach == Guarded }) }
 }
 
 #[cfg(test)]

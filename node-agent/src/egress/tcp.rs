@@ -86,10 +86,14 @@ impl Connection {
             Ok(grant) if grant.inspect == Inspect::Required => Ok((grant, None)),
             Ok(grant) => self.dial(&grant).await.map(|stream| (grant, Some(stream))),
         };
+
+        // Under a policy with rules, a denied connection is accepted anyway, so that an HTTP client
+        // can be told the reason.
         let explains = {
             let rules = &self.egress.access.current().rules;
             !rules.is_unrestricted() && !rules.is_closed()
         };
+
         match dialled {
             Ok((grant, stream)) => {
                 let upstream = Upstream(stream);
@@ -121,10 +125,10 @@ impl Connection {
         R: AsyncRead + Unpin + Send + 'static,
         W: AsyncWrite + Unpin + Send + 'static,
     {
-        let mut passed = 0;
+        let mut sent_bytes = 0;
         let opening = match &mut upstream.0 {
             None => client.opening().await?,
-            Some(stream) => match self.splice(stream, &mut client, &mut passed).await {
+            Some(stream) => match self.splice(stream, &mut client, &mut sent_bytes).await {
                 Ok(()) => {
                     upstream.0 = None;
                     return Ok(());
@@ -133,11 +137,13 @@ impl Connection {
                 Err(Interruption::Broken(error)) => return Err(error),
             },
         };
+
         match self.handle(&opening) {
             // The rules have changed since the connection was accepted, and the client must retry.
             Ok(Handling::Splice) => {}
             Ok(handling) => {
-                let unused = upstream.0.take_if(|_| passed == 0);
+                // The proxy can reuse the server's connection only if nothing has been sent on it.
+                let unused = if sent_bytes == 0 { upstream.0.take() } else { None };
                 drop(upstream);
                 self.proxy(client.into_stream(), handling, grant, unused).await;
             }
@@ -150,33 +156,40 @@ impl Connection {
         Ok(())
     }
 
-    /// Copies until both directions have ended. Counts in `passed` the client's first bytes that the
+    /// Copies until both directions have ended. Counts in `sent_bytes` the client's first bytes that the
     /// server has received.
     async fn splice<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
         &self,
         stream: &mut TcpStream,
         client: &mut Client<R, W>,
-        passed: &mut usize,
+        sent_bytes: &mut usize,
     ) -> Result<(), Interruption> {
         let access = &self.egress.access;
         let Client { from: from_guest, to: to_guest, first } = client;
         let (from, to) = stream.split();
         let mut to = self.pass.guard(access.egress.count(to));
+
         let up = async {
             let opening = loop {
                 let opening = classify(first);
                 if opening != Opening::NeedMore {
                     break opening;
                 }
+
+                // Wait briefly for the rest of the opening. If none comes, the client may be waiting
+                // for the server, so forward what it has sent so far.
                 let mut read = None;
-                if *passed == 0 && !first.is_empty() && !access.current().rules.is_unrestricted() {
+                if *sent_bytes == 0
+                    && !first.is_empty()
+                    && !access.current().rules.is_unrestricted()
+                {
                     read = timeout(FRAGMENT_TIMEOUT, read_more(from_guest, first)).await.ok();
                 }
                 let read = match read {
                     Some(read) => read,
                     None => {
-                        to.write_all(&first[*passed..]).await?;
-                        *passed = first.len();
+                        to.write_all(&first[*sent_bytes..]).await?;
+                        *sent_bytes = first.len();
                         read_more(from_guest, first).await
                     }
                 };
@@ -184,13 +197,15 @@ impl Connection {
                     break opening;
                 }
             };
+
             if !first.is_empty() && self.handle(&opening) != Ok(Handling::Splice) {
                 return Err(Interruption::Opened(opening));
             }
             self.record_placeholders(first);
-            to.write_all(&std::mem::take(first)[*passed..]).await?;
+            to.write_all(&std::mem::take(first)[*sent_bytes..]).await?;
             Ok::<_, Interruption>(copy(from_guest, to).await?)
         };
+
         let down =
             async { Ok::<_, Interruption>(copy(access.egress.count(from), to_guest).await?) };
         tokio::try_join!(up, down).map(drop)
@@ -269,6 +284,8 @@ async fn copy(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin)
         }
         to.write_all(&buffer[..len]).await?;
         to.flush().await?;
+
+        // A full buffer suggests a bulk transfer, for which a larger one is faster.
         if len == buffer.len() && len < BUFFER_MAX {
             buffer.resize(len * 2, 0);
         }

@@ -31,6 +31,7 @@ pub(super) async fn relay<R, W>(
     if super::send_opened(&mut writer).await.is_err() {
         return;
     }
+
     let mut buffer = vec![0; DATAGRAM_MAX];
     let mut deadline = Instant::now() + IDLE_TIMEOUT;
     while !meter.is_exhausted() {
@@ -54,6 +55,7 @@ pub(super) async fn relay<R, W>(
             },
             () = sleep_until(deadline) => break,
         };
+
         match passed {
             Ok(len) => {
                 meter.add(len);

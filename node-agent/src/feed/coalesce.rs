@@ -45,6 +45,8 @@ impl Coalescer {
     pub(super) fn take(&mut self, now: Duration, decision: EgressDecision) -> Vec<EgressDecision> {
         let d = &decision;
         let key = (d.protocol, d.port, [&d.target, &d.rule, &d.method, &d.path].map(String::clone));
+
+        // A known decision is counted, and emitted with its count at most once per interval.
         if let Some(emitted) = self.emitted.get_mut(&key) {
             let count = emitted.since.count.saturating_add(1);
             emitted.since = EgressDecision { count, ..decision };
@@ -58,10 +60,12 @@ impl Coalescer {
                 .into_iter()
                 .collect();
         }
+
         if !self.spend(now) {
             self.suppressed += 1;
             return Vec::new();
         }
+
         let mut all = self.evict();
         let since = EgressDecision { count: 0, ..decision.clone() };
         self.emitted.insert(key, Emitted { at: now, since });
@@ -95,11 +99,10 @@ impl Coalescer {
         }
         let oldest =
             self.emitted.iter().min_by_key(|(_, emitted)| emitted.at).map(|(key, _)| key.clone());
-        let gone = oldest.and_then(|key| self.emitted.remove(&key));
-        gone.filter(|emitted| emitted.since.count > 0)
-            .map(|emitted| emitted.since)
-            .into_iter()
-            .collect()
+        match oldest.and_then(|key| self.emitted.remove(&key)) {
+            Some(evicted) if evicted.since.count > 0 => vec![evicted.since],
+            _ => Vec::new(),
+        }
     }
 
     fn spend(&mut self, now: Duration) -> bool {
@@ -109,9 +112,10 @@ impl Coalescer {
             self.tokens = self.tokens.saturating_add(steps).min(BURST);
             self.refilled = now;
         }
-        let some = self.tokens > 0;
+
+        let has_token = self.tokens > 0;
         self.tokens = self.tokens.saturating_sub(1);
-        some
+        has_token
     }
 }
 

@@ -1,5 +1,5 @@
-//! A lane of a feed on disk: two files, rotated when the newer one is full. Each entry is prefixed with its
-//! length and checksum, so reading stops at an entry torn by a crash.
+//! A lane of a feed on disk: two files, rotated when the newer one is full. Each entry is prefixed with
+//! its length and checksum, so reading stops at an entry torn by a crash.
 //!
 //! Nothing is synced: losing entries in a power cut does not harm the sandbox. A full or missing
 //! disk loses only entries.
@@ -31,11 +31,15 @@ impl FeedFile {
     /// Opens a lane and returns its newest sequence number. A torn or corrupt tail is dropped.
     pub(super) fn open(folder: &Path, lane: Lane) -> (Self, u64) {
         let paths = paths(folder, lane);
-        let newest = |bodies: Vec<&[u8]>| Some(FeedEntry::decode(*bodies.last()?).ok()?.sequence);
         let bytes = read(File::open(&paths[1]).ok(), lane);
         let (bodies, good) = parse(&bytes);
-        let older = || newest(parse(&read(File::open(&paths[0]).ok(), lane)).0);
-        let newest = newest(bodies).or_else(older).unwrap_or(0);
+        let newest = last_sequence(&bodies).or_else(|| {
+            let older = read(File::open(&paths[0]).ok(), lane);
+            last_sequence(&parse(&older).0)
+        });
+        let newest = newest.unwrap_or(0);
+
+        // An entry that is appended after a damaged one could never be read, so cut the damage off.
         let mut this = Self { lane, paths, file: None, len: good as u64 };
         if good < bytes.len() {
             let cut = OpenOptions::new().write(true).open(&this.paths[1]);
@@ -52,6 +56,7 @@ impl FeedFile {
         if self.len + bytes.len() as u64 > self.lane.file_max() {
             self.rotate();
         }
+
         if self.file.is_none() {
             let open =
                 OpenOptions::new().create(true).append(true).mode(0o600).open(&self.paths[1]);
@@ -75,6 +80,10 @@ impl FeedFile {
     }
 }
 
+fn last_sequence(bodies: &[&[u8]]) -> Option<u64> {
+    Some(FeedEntry::decode(*bodies.last()?).ok()?.sequence)
+}
+
 /// Returns the paths of a lane's older and newer file.
 pub(super) fn paths(folder: &Path, lane: Lane) -> [PathBuf; 2] {
     [".old", ""].map(|suffix| folder.join(format!("{}{suffix}", lane.file_name())))
@@ -85,6 +94,7 @@ pub(super) fn entries(folder: &Path, lane: Lane) -> Vec<FeedEntry> {
     let files = paths(folder, lane).map(|path| read(File::open(path).ok(), lane));
     let bodies = files.iter().flat_map(|bytes| parse(bytes).0);
     let mut entries: Vec<_> = bodies.filter_map(|body| FeedEntry::decode(body).ok()).collect();
+
     // Drop entries whose sequence does not increase: they come from another file or were tampered
     // with.
     let mut last = 0;

@@ -29,12 +29,6 @@ const ENVD_CLIENT: &str = "the E2B API";
 impl Feed {
     /// Records a stream to the guest, if it is of interest. `client` is empty for the node's own.
     pub(crate) fn add_stream(self: &Arc<Self>, open: &StreamOpen, client: &str) {
-        let port = |action: PortAction, port, udp, socket: &[u8]| {
-            let action = action.into();
-            let socket = path(socket.to_vec());
-            let client = client.to_owned();
-            What::Port(PortEvent { action, port, udp, socket, pid: 0, client, count: 1 })
-        };
         let what = match &open.kind {
             Some(Kind::Exec(ExecOpen { exec_id, how: Some(exec_open::How::Start(start)) })) => {
                 let command = CommandEvent {
@@ -54,15 +48,21 @@ impl Feed {
             }
             Some(Kind::Tcp(tcp)) => match &tcp.how {
                 Some(tcp_open::How::Connect(to)) => {
-                    port(PortAction::Connect, to.port, false, &to.unix_path)
+                    port_event(client, PortAction::Connect, to.port, false, &to.unix_path)
                 }
                 _ => return,
             },
-            Some(Kind::Udp(udp)) => port(PortAction::Connect, udp.port, true, b""),
+            Some(Kind::Udp(udp)) => port_event(client, PortAction::Connect, udp.port, true, b""),
             Some(Kind::Forward(forward)) => match &forward.listener {
-                Some(Listener::Port(it)) => port(PortAction::Forward, it.port, false, b""),
-                Some(Listener::UdpPort(it)) => port(PortAction::Forward, it.port, true, b""),
-                Some(Listener::SshAgent(_)) => port(PortAction::Forward, 0, false, b"ssh-agent"),
+                Some(Listener::Port(it)) => {
+                    port_event(client, PortAction::Forward, it.port, false, b"")
+                }
+                Some(Listener::UdpPort(it)) => {
+                    port_event(client, PortAction::Forward, it.port, true, b"")
+                }
+                Some(Listener::SshAgent(_)) => {
+                    port_event(client, PortAction::Forward, 0, false, b"ssh-agent")
+                }
                 None => return,
             },
             Some(Kind::Copy(copy)) => What::Sync(SyncEvent {
@@ -74,6 +74,7 @@ impl Feed {
             }),
             _ => return,
         };
+
         self.record(entry(FeedSource::Node, what));
     }
 
@@ -86,6 +87,7 @@ impl Feed {
         {
             return false;
         }
+
         commands.truncate(COMMANDS_MAX - 1);
         commands.push_front(command.clone());
         true
@@ -96,6 +98,8 @@ impl Feed {
         let now_ms = unix_ms();
         let mut invalid = 0;
         for reported in batch.entries {
+            // The node records the start of a command itself, so a guest may report only its end.
+            // The exception is the E2B API, whose commands the node does not see.
             let what = match reported.what {
                 Some(What::Command(start)) if start.exit.is_none() && self.lock().has_envd => {
                     let client = ENVD_CLIENT.to_owned();
@@ -107,21 +111,37 @@ impl Feed {
                 invalid += 1;
                 continue;
             };
+
             if let What::Command(exit) = &mut what
                 && let Some(start) =
                     self.lock().commands.iter().find(|it| it.exec_id == exit.exec_id)
             {
                 exit.traceparent.clone_from(&start.traceparent);
             }
+
+            // The guest's clock is not trusted. Only an event's age is taken from it, within a limit.
             let age_ms = batch.now_ms.saturating_sub(reported.unix_ms).min(AGE_MAX_MS);
             let unix_ms = now_ms.saturating_sub(age_ms);
             self.record(FeedEntry { unix_ms, ..entry(FeedSource::Guest, what) });
         }
+
         if invalid > 0 {
             let dropped = DroppedEvents { kind: 0, count: invalid, reason: "invalid".into() };
             self.record(entry(FeedSource::Guest, What::Dropped(dropped)));
         }
     }
+}
+
+fn port_event(client: &str, action: PortAction, port: u32, udp: bool, socket: &[u8]) -> What {
+    What::Port(PortEvent {
+        action: action.into(),
+        port,
+        udp,
+        socket: path(socket.to_vec()),
+        pid: 0,
+        client: client.to_owned(),
+        count: 1,
+    })
 }
 
 fn with_request(command: CommandEvent, start: &ExecStart) -> CommandEvent {
@@ -139,11 +159,9 @@ fn with_request(command: CommandEvent, start: &ExecStart) -> CommandEvent {
 
 /// Returns the part of an event that a guest may report, within the limits.
 pub(super) fn of_guest(what: Option<What>) -> Option<What> {
-    let status =
-        |exit: ExitStatus| ExitStatus { how: exit.how, reason: excerpt(&exit.reason), usage: None };
     Some(match what? {
         What::Command(mut it) => {
-            let exit = Some(status(it.exit.take()?));
+            let exit = Some(reported_exit(it.exit.take()?));
             let duration_ms = it.duration_ms;
             What::Command(CommandEvent { exit, duration_ms, ..reported_command(it) })
         }
@@ -155,7 +173,7 @@ pub(super) fn of_guest(what: Option<What>) -> Option<What> {
                 truncated,
                 executable: path(it.executable),
                 cwd: path(it.cwd),
-                exit: it.exit.map(status),
+                exit: it.exit.map(reported_exit),
                 ..it
             })
         }
@@ -187,6 +205,10 @@ pub(super) fn of_guest(what: Option<What>) -> Option<What> {
             return None;
         }
     })
+}
+
+fn reported_exit(exit: ExitStatus) -> ExitStatus {
+    ExitStatus { how: exit.how, reason: excerpt(&exit.reason), usage: None }
 }
 
 /// Returns the id, the arguments and the user of a command that a guest reports.

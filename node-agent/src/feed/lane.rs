@@ -94,10 +94,13 @@ impl Budget {
         let gained = elapsed.as_micros() * u128::from(self.size) / REFILL_PERIOD.as_micros();
         let gained = u64::try_from(gained).unwrap_or(u64::MAX);
         self.tokens = self.tokens.saturating_add(gained).min(self.size);
-        if let Some(left) = self.tokens.checked_sub(entry.encoded_len() as u64 + ENTRY_COST) {
-            self.tokens = left;
+
+        if let Some(remaining) = self.tokens.checked_sub(entry.encoded_len() as u64 + ENTRY_COST) {
+            self.tokens = remaining;
             return true;
         }
+
+        // The entry is dropped. It may stand for several events, all of which count.
         let events = match &entry.what {
             Some(What::Dropped(dropped)) => dropped.count,
             _ => count_of(&mut entry.clone()).map_or(1, |count| u64::from(*count)),
@@ -123,14 +126,22 @@ impl Repeats {
         if !matches!(entry.what, Some(What::File(_) | What::Connect(_) | What::Port(_))) {
             return false;
         }
+
+        // Events are the same if they differ only in their time and their count.
         let mut first = FeedEntry { unix_ms: 0, ..entry.clone() };
-        count_of(&mut first).into_iter().for_each(|count| *count = 0);
+        if let Some(count) = count_of(&mut first) {
+            *count = 0;
+        }
         let key = first.encode_to_vec();
+
         if let Some(earlier) = self.0.get_mut(&key) {
             earlier.unix_ms = entry.unix_ms;
-            count_of(earlier).into_iter().for_each(|count| *count = count.saturating_add(1));
+            if let Some(count) = count_of(earlier) {
+                *count = count.saturating_add(1);
+            }
             return true;
         }
+
         if self.0.len() < REPEATS_MAX {
             self.0.insert(key, first);
         }
@@ -139,6 +150,7 @@ impl Repeats {
 
     /// Returns an entry for each event that was repeated, and forgets all.
     pub(super) fn flush(&mut self) -> Vec<FeedEntry> {
+        // Only a repeat gives an entry a time.
         let all = std::mem::take(&mut self.0).into_values();
         all.filter(|entry| entry.unix_ms != 0).collect()
     }

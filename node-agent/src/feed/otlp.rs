@@ -78,7 +78,7 @@ enum Problem {
 pub(crate) struct Receiver {
     feed: Arc<Feed>,
     connections: Semaphore,
-    /// Held while a request is read and recorded.
+    /// Locked while a request is read and recorded.
     turn: Mutex<()>,
 }
 
@@ -103,18 +103,21 @@ impl Receiver {
     {
         let is_served =
             open.protocol() == EgressProtocol::Tcp && [GRPC_PORT, HTTP_PORT].contains(&open.port);
-        let Some(_permit) = self.connections.try_acquire().ok().filter(|_| is_served) else {
+        let permit = if is_served { self.connections.try_acquire().ok() } else { None };
+        let Some(_permit) = permit else {
             let why =
                 format!("{HOST} takes {CONNECTIONS_MAX} connections to {GRPC_PORT} or {HTTP_PORT}");
             let refused = Refused::new(StreamErrorCode::ConnectionRefused, why);
             return streams::refuse(&mut writer, &refused).await;
         };
+
         if writer.send_message(FrameKind::EgressOpened, &EgressOpened {}).await.is_err() {
             return;
         }
         let (from, first) = reader.into_parts();
         let from = tokio::io::AsyncReadExt::chain(std::io::Cursor::new(first), from);
         let stream = TokioIo::new(tokio::io::join(from, writer.into_inner()));
+
         let this = Arc::clone(self);
         let is_grpc = open.port == GRPC_PORT;
         let service =
@@ -148,31 +151,37 @@ impl Receiver {
         is_json: bool,
     ) -> Result<(), Problem> {
         let (head, body) = request.into_parts();
-        let signal = Signal::of_path(head.uri.path()).filter(|_| head.method == Method::POST);
+        let signal =
+            if head.method == Method::POST { Signal::of_path(head.uri.path()) } else { None };
+
         let _turn = self.turn.lock().await;
         let body = tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, BODY_MAX).collect()).await;
         let mut body = body.ok().and_then(Result::ok).ok_or(Problem::Size)?.to_bytes();
         let signal = signal.ok_or(Problem::Path)?;
+
         let mut is_gzip = head.headers.get(CONTENT_ENCODING).is_some_and(|it| it == "gzip");
         if is_grpc {
             is_gzip = body.get(..GRPC_PREFIX).ok_or(Problem::Content)?[0] == 1;
             body = body.slice(GRPC_PREFIX..);
         }
+
         let feed = Arc::clone(&self.feed);
         let permit = DECODERS.acquire().await;
-        let record = move || {
+        let record = crashes::spawn_blocking(move || {
             let _permit = permit;
             let body = if is_gzip { gunzip(&body) } else { Ok(body) };
             let len = body.as_ref().map_or(BODY_MAX, Bytes::len);
-            let add = |event| feed.record(entry(FeedSource::Agent, What::Agent(event)));
-            (
-                body.and_then(|body| {
-                    records::read(signal, &body, is_json, add).ok_or(Problem::Content)
-                }),
-                len,
-            )
-        };
-        let (result, len) = crashes::spawn_blocking(record).await.map_err(|_| Problem::Content)?;
+            let result = body.and_then(|body| {
+                let read = records::read(signal, &body, is_json, |event| {
+                    feed.record(entry(FeedSource::Agent, What::Agent(event)));
+                });
+                read.ok_or(Problem::Content)
+            });
+            (result, len)
+        });
+        let (result, len) = record.await.map_err(|_| Problem::Content)?;
+
+        // The request keeps its turn during the pause, which limits the rate of the whole sandbox.
         tokio::time::sleep(REQUEST_INTERVAL + Duration::from_micros(len as u64)).await;
         result
     }

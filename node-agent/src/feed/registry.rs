@@ -71,7 +71,7 @@ impl fmt::Debug for Shared {
 /// A feed that has been loaded.
 #[derive(Debug)]
 enum Loaded {
-    Kept(Arc<Feed>),
+    Resident(Arc<Feed>),
     /// It is in memory only while a guest or a reader has it.
     Released(Weak<Feed>),
 }
@@ -110,27 +110,23 @@ impl Feeds {
     /// Returns a sandbox's feed, loading it on first use.
     pub fn of(&self, sandbox: SandboxId) -> Arc<Feed> {
         let mut feeds = self.feeds.lock();
-        let open = || {
-            let dir = self.store.sandbox(sandbox);
-            let origin = dir.record().map(|record| {
-                let it = record.assignment;
-                Origin {
-                    id: sandbox,
-                    name: it.spec.name.clone(),
-                    project: it.project,
-                    owner: it.owner,
-                }
-            });
-            Feed::open_for(&dir.feed(), origin, Arc::clone(&self.shared))
-        };
-        match feeds.entry(sandbox).or_insert_with(|| Loaded::Kept(open())) {
-            Loaded::Kept(feed) => Arc::clone(feed),
+        match feeds.entry(sandbox).or_insert_with(|| Loaded::Resident(self.open(sandbox))) {
+            Loaded::Resident(feed) => Arc::clone(feed),
             Loaded::Released(known) => known.upgrade().unwrap_or_else(|| {
-                let feed = open();
+                let feed = self.open(sandbox);
                 *known = Arc::downgrade(&feed);
                 feed
             }),
         }
+    }
+
+    fn open(&self, sandbox: SandboxId) -> Arc<Feed> {
+        let dir = self.store.sandbox(sandbox);
+        let origin = dir.record().map(|record| {
+            let it = record.assignment;
+            Origin { id: sandbox, name: it.spec.name.clone(), project: it.project, owner: it.owner }
+        });
+        Feed::open_for(&dir.feed(), origin, Arc::clone(&self.shared))
     }
 
     /// Closes the files of a stopped sandbox's feed and frees its memory, whenever it is not in use.

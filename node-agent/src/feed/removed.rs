@@ -62,18 +62,18 @@ pub(crate) struct Removed {
     root: PathBuf,
     retention: Retention,
     /// Oldest first. `None`: the directory has not been read yet.
-    index: Mutex<Option<Vec<Kept>>>,
+    index: Mutex<Option<Vec<RemovedFeed>>>,
     readers: Semaphore,
 }
 
 #[derive(Debug, Clone)]
-struct Kept {
+struct RemovedFeed {
     sandbox: RemovedSandbox,
     dir: PathBuf,
     bytes: u64,
 }
 
-impl Kept {
+impl RemovedFeed {
     fn read(dir: PathBuf) -> Option<Self> {
         let sandbox = RemovedSandbox::decode(&fs::read(dir.join(RECORD)).ok()?[..]).ok()?;
         let sizes = fs::read_dir(&dir).ok()?.filter_map(|it| Some(it.ok()?.metadata().ok()?.len()));
@@ -110,6 +110,7 @@ impl Removed {
         if self.retention.time.is_zero() {
             return Ok(());
         }
+
         let dir = self.root.join(name);
         self.with_index(|index| {
             private_dir(&dir).map_err(io::Error::other)?;
@@ -121,8 +122,9 @@ impl Removed {
                     }
                 }
             }
-            index.retain(|kept| kept.dir != dir);
-            index.extend(Kept::read(dir));
+
+            index.retain(|feed| feed.dir != dir);
+            index.extend(RemovedFeed::read(dir));
             self.trim(index);
             Ok(())
         })
@@ -144,8 +146,8 @@ impl Removed {
         ticket: &CheckedTicket,
         mut stream: LinkStream,
     ) {
-        let found = self.find(ticket, move |kept| kept.is_selected(&open)).await;
-        let mut sandboxes: Vec<_> = found.into_iter().map(|kept| kept.sandbox).collect();
+        let matches = self.find(ticket, move |feed| feed.is_selected(&open)).await;
+        let mut sandboxes: Vec<_> = matches.into_iter().map(|feed| feed.sandbox).collect();
         sandboxes.iter_mut().for_each(|it| it.folder.truncate(LISTED_FOLDER_MAX));
         let list = RemovedSandboxes { sandboxes };
         if stream.writer.send_message(FrameKind::RemovedSandboxes, &list).await.is_ok() {
@@ -161,12 +163,13 @@ impl Removed {
         mut stream: LinkStream,
     ) {
         let RemovedFeedOpen { sandbox_id, feed } = open;
-        let found = self.find(ticket, move |kept| kept.sandbox.id == sandbox_id).await;
-        let Some(Kept { dir, .. }) = found.into_iter().next() else {
+        let matches = self.find(ticket, move |removed| removed.sandbox.id == sandbox_id).await;
+        let Some(RemovedFeed { dir, .. }) = matches.into_iter().next() else {
             let why = "the node has no events of this sandbox";
             let refused = Refused::new(StreamErrorCode::NotFound, why);
             return streams::refuse(&mut stream.writer, &refused).await;
         };
+
         let _permit = self.readers.acquire().await;
         let sending = serve::serve_files(dir, feed.unwrap_or_default(), stream);
         let _ = tokio::time::timeout(READ_TIMEOUT, sending).await;
@@ -176,41 +179,40 @@ impl Removed {
     async fn find(
         self: &Arc<Self>,
         ticket: &CheckedTicket,
-        is_wanted: impl Fn(&Kept) -> bool + Send + 'static,
-    ) -> Vec<Kept> {
+        is_wanted: impl Fn(&RemovedFeed) -> bool + Send + 'static,
+    ) -> Vec<RemovedFeed> {
         let this = Arc::clone(self);
         let ticket = ticket.clone();
-        let find = move || {
+        let search = crashes::spawn_blocking(move || {
             this.with_index(|index| {
-                let found = index
-                    .iter()
-                    .rev()
-                    .filter(|kept| kept.is_visible_to(&ticket) && is_wanted(kept));
-                found.take(LISTED_MAX).cloned().collect::<Vec<_>>()
+                let newest_first = index.iter().rev();
+                let matches =
+                    newest_first.filter(|feed| feed.is_visible_to(&ticket) && is_wanted(feed));
+                matches.take(LISTED_MAX).cloned().collect::<Vec<_>>()
             })
-        };
-        crashes::spawn_blocking(find).await.unwrap_or_default()
+        });
+        search.await.unwrap_or_default()
     }
 
     /// Calls `work` with the feeds that have not expired. Blocks.
-    fn with_index<T>(&self, work: impl FnOnce(&mut Vec<Kept>) -> T) -> T {
+    fn with_index<T>(&self, work: impl FnOnce(&mut Vec<RemovedFeed>) -> T) -> T {
         let mut index = self.index.lock();
         let index = index.get_or_insert_with(|| {
             let mut all = Vec::new();
             for dir in fs::read_dir(&self.root).into_iter().flatten().flatten() {
-                match Kept::read(dir.path()) {
-                    Some(kept) => all.push(kept),
+                match RemovedFeed::read(dir.path()) {
+                    Some(feed) => all.push(feed),
                     None => drop(fs::remove_dir_all(dir.path())),
                 }
             }
-            all.sort_by_key(|kept| kept.sandbox.removed_ms);
+            all.sort_by_key(|feed| feed.sandbox.removed_ms);
             all
         });
         self.trim(index);
         work(index)
     }
 
-    fn trim(&self, index: &mut Vec<Kept>) {
+    fn trim(&self, index: &mut Vec<RemovedFeed>) {
         while let Some(at) = next_to_delete(index, self.retention, unix_ms()) {
             let _ = fs::remove_dir_all(index.remove(at).dir);
         }
@@ -219,20 +221,21 @@ impl Removed {
 
 /// Returns the position of an expired feed or, if there are too many bytes, of the oldest feed of the
 /// owner who has the most. One user's sandboxes thus cannot push out those of others.
-fn next_to_delete(index: &[Kept], retention: Retention, now_ms: u64) -> Option<usize> {
+fn next_to_delete(index: &[RemovedFeed], retention: Retention, now_ms: u64) -> Option<usize> {
     let age = Duration::from_millis(now_ms.saturating_sub(index.first()?.sandbox.removed_ms));
     if age >= retention.time {
         return Some(0);
     }
-    if index.iter().map(|kept| kept.bytes).sum::<u64>() <= retention.bytes {
+    if index.iter().map(|feed| feed.bytes).sum::<u64>() <= retention.bytes {
         return None;
     }
+
     let mut owners: BTreeMap<&str, u64> = BTreeMap::new();
-    for kept in index {
-        *owners.entry(&kept.sandbox.owner).or_default() += kept.bytes;
+    for feed in index {
+        *owners.entry(&feed.sandbox.owner).or_default() += feed.bytes;
     }
     let (owner, _) = owners.into_iter().max_by_key(|(_, bytes)| *bytes)?;
-    index.iter().position(|kept| kept.sandbox.owner == owner)
+    index.iter().position(|feed| feed.sandbox.owner == owner)
 }
 
 #[cfg(test)]
@@ -259,7 +262,7 @@ mod tests {
     fn a_later_user_of_a_name_sees_only_later_sandboxes() {
         let sees = |revision| {
             let sandbox = RemovedSandbox { owner: "ada".into(), revision, ..Default::default() };
-            let kept = Kept { sandbox, dir: PathBuf::new(), bytes: 0 };
+            let kept = RemovedFeed { sandbox, dir: PathBuf::new(), bytes: 0 };
             kept.is_visible_to(&ticket(Role::User, "ada", 7))
         };
         assert_eq!([0, 6, 7, 8].map(sees), [false, false, false, true]);
@@ -269,7 +272,7 @@ mod tests {
     fn feeds_expire_and_the_largest_owner_makes_room() {
         let kept = |owner: &str, removed_ms, bytes| {
             let sandbox = RemovedSandbox { owner: owner.into(), removed_ms, ..Default::default() };
-            Kept { sandbox, dir: PathBuf::new(), bytes }
+            RemovedFeed { sandbox, dir: PathBuf::new(), bytes }
         };
         let index = [kept("ada", 1000, 10), kept("bob", 2000, 10), kept("bob", 3000, 10)];
         let limits = |bytes| Retention { time: Duration::from_secs(5), bytes };
@@ -284,7 +287,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let record = b"\x0a\x01\x07\x12\x03web\x1a\x02ml\x22\x03ada\x2a\x02/p\x30\x09";
         fs::write(dir.path().join("sandbox.1"), record).unwrap();
-        let kept = Kept::read(dir.path().to_owned()).unwrap();
+        let kept = RemovedFeed::read(dir.path().to_owned()).unwrap();
         let open = RemovedSandboxesOpen { name: "ml/web".into(), folder: b"/p".to_vec() };
         assert!(kept.is_selected(&open) && kept.sandbox.removed_ms == 9);
         let sees = |role, name| kept.is_visible_to(&ticket(role, name, 0));

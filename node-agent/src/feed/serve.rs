@@ -40,17 +40,22 @@ pub(crate) async fn serve(feed: Arc<Feed>, mut open: FeedOpen, stream: LinkStrea
     let mut newest = feed.newest.subscribe();
     let follow = open.follow;
     feed.flush();
+
     let work = async {
         loop {
             newest.borrow_and_update();
+
+            // Reading the files takes much memory, so the permit lasts until they are sent.
             let (permit, (entries, upto)) = match feed.in_memory(&open) {
                 Some(part) => (None, part),
                 None => (feed.backlogs.acquire().await.ok(), feed.backlog(open.clone()).await),
             };
             send(&mut writer, entries).await?;
             drop(permit);
+
             let has_advanced = upto > open.after_sequence;
-            (open.after_sequence, open.last) = (upto.max(open.after_sequence), 0);
+            open.after_sequence = upto.max(open.after_sequence);
+            open.last = 0;
             if has_advanced {
                 continue;
             }
@@ -59,9 +64,10 @@ pub(crate) async fn serve(feed: Arc<Feed>, mut open: FeedOpen, stream: LinkStrea
             }
         }
     };
+
     // The client sends nothing after OPEN, so the end of its side means that it left. Without
     // `follow`, however, it may close its side at once.
-    let left = async {
+    let client_gone = async {
         while let Ok(Some(_)) = reader.next().await {}
         if !follow {
             std::future::pending::<()>().await;
@@ -71,14 +77,15 @@ pub(crate) async fn serve(feed: Arc<Feed>, mut open: FeedOpen, stream: LinkStrea
         result = work => if let Err(error) = result {
             tracing::debug!(%error, "feed client disconnected");
         },
-        () = left => {}
+        () = client_gone => {}
     }
 }
 
 /// Serves the feed that is stored in a directory, and that nothing writes to.
 pub(super) async fn serve_files(folder: PathBuf, open: FeedOpen, mut stream: LinkStream) {
-    let reading = move || select(open_files(&folder), Vec::new(), &open, u64::MAX);
-    let (entries, last) = crashes::spawn_blocking(reading).await.unwrap_or_default();
+    let reading =
+        crashes::spawn_blocking(move || select(open_files(&folder), Vec::new(), &open, u64::MAX));
+    let (entries, last) = reading.await.unwrap_or_default();
     if send(&mut stream.writer, entries).await.is_ok() {
         let _ = end(&mut stream.writer, last).await;
     }
@@ -106,12 +113,16 @@ impl Feed {
         let entries: Vec<FeedEntry> = if open.kinds.is_empty() {
             self.after(after, BATCH)
         } else {
+            // The newest entries of the wanted kinds may be older than any that is in memory.
+            if open.last != 0 {
+                return None;
+            }
             let state = self.lock();
             let before = state.recent.front().map_or(*self.newest.borrow(), |it| it.sequence - 1);
-            let skipped =
-                usize::try_from(after.checked_sub(before)?).ok().filter(|_| open.last == 0)?;
+            let skipped = usize::try_from(after.checked_sub(before)?).ok()?;
             state.recent.iter().skip(skipped).take(BATCH).cloned().collect()
         };
+
         let wanted = entries.iter().filter(|entry| is_selected(open, entry));
         let wanted = wanted.map(|entry| entry.encode_to_vec().into()).collect();
         Some((wanted, entries.last().map_or(after, |entry| entry.sequence)))
@@ -120,7 +131,7 @@ impl Feed {
     /// Returns all stored entries that a reader wants.
     pub(super) async fn backlog(self: &Arc<Self>, open: FeedOpen) -> Part {
         let feed = Arc::clone(self);
-        let reading = move || {
+        let reading = crashes::spawn_blocking(move || {
             // No file is rotated under the lock. The copies in memory make up for a full disk.
             let state = feed.lock();
             let files = open_files(&feed.folder);
@@ -128,14 +139,17 @@ impl Feed {
             let memory = state.entries.iter().chain(&state.recent).cloned().collect();
             drop(state);
             (select(files, memory, &open, newest).0, newest)
-        };
-        crashes::spawn_blocking(reading).await.unwrap_or_default()
+        });
+        reading.await.unwrap_or_default()
     }
 }
 
 fn open_files(folder: &Path) -> Vec<(Option<File>, Lane)> {
-    let of_lane = |lane| file::paths(folder, lane).map(|path| (File::open(path).ok(), lane));
-    Lane::ALL.into_iter().flat_map(of_lane).collect()
+    let mut files = Vec::new();
+    for lane in Lane::ALL {
+        files.extend(file::paths(folder, lane).map(|path| (File::open(path).ok(), lane)));
+    }
+    files
 }
 
 /// Merges the lanes up to the sequence number `newest`, and selects a reader's entries. Entries that
@@ -146,22 +160,20 @@ fn select(
     open: &FeedOpen,
     newest: u64,
 ) -> Part {
-    let mut all: Vec<(u64, u64, Option<Bytes>)> = Vec::new();
-    let mut add = |entry: FeedEntry| {
-        if entry.sequence > open.after_sequence && entry.sequence <= newest {
-            let body = is_selected(open, &entry).then(|| entry.encode_to_vec().into());
-            all.push((entry.sequence, entry.unix_ms, body));
-        }
-    };
+    let mut all = Vec::new();
     for (source, lane) in files {
         let bytes = file::read(source, lane);
         let bodies = file::parse(&bytes).0.into_iter();
-        bodies.filter_map(|body| FeedEntry::decode(body).ok()).for_each(&mut add);
+        let stored = bodies.filter_map(|body| FeedEntry::decode(body).ok());
+        all.extend(stored.filter_map(|entry| summarize(&entry, open, newest)));
     }
-    memory.into_iter().for_each(add);
+    all.extend(memory.into_iter().filter_map(|entry| summarize(&entry, open, newest)));
+
     all.sort_by_key(|(sequence, ..)| *sequence);
     all.dedup_by_key(|(sequence, ..)| *sequence);
     let last = all.last().map_or(open.after_sequence, |(sequence, ..)| *sequence);
+
+    // A gap in the sequence numbers stands for entries that have been rotated out.
     let mut previous = open.after_sequence;
     let mut missing = 0;
     let mut first_gap = None;
@@ -172,16 +184,30 @@ fn select(
         }
         previous = *sequence;
     }
+
     if let Some((at, sequence, unix_ms)) = first_gap {
         let dropped = DroppedEvents { kind: 0, count: missing, reason: "size limit".into() };
         let gap =
             FeedEntry { sequence, unix_ms, ..entry(FeedSource::Node, What::Dropped(dropped)) };
-        let body = is_selected(open, &gap).then(|| gap.encode_to_vec().into());
-        all.insert(at, (sequence, unix_ms, body));
+        all.insert(at, (sequence, unix_ms, body_if_selected(open, &gap)));
     }
+
     let mut bodies: Vec<Bytes> = all.into_iter().filter_map(|(.., body)| body).collect();
     if open.last > 0 {
         bodies.drain(..bodies.len().saturating_sub(open.last as usize));
     }
     (bodies, last)
+}
+
+/// Returns the sequence number, the time and the body of an entry in the requested range. An entry
+/// that the reader does not want is returned without a body, so that it is not mistaken for a gap.
+fn summarize(entry: &FeedEntry, open: &FeedOpen, newest: u64) -> Option<(u64, u64, Option<Bytes>)> {
+    if entry.sequence <= open.after_sequence || entry.sequence > newest {
+        return None;
+    }
+    Some((entry.sequence, entry.unix_ms, body_if_selected(open, entry)))
+}
+
+fn body_if_selected(open: &FeedOpen, entry: &FeedEntry) -> Option<Bytes> {
+    is_selected(open, entry).then(|| entry.encode_to_vec().into())
 }

@@ -52,6 +52,7 @@ impl Gates {
     ) -> Option<Ends> {
         let wait = async {
             loop {
+                // Subscribe before looking, so that no change in between is missed.
                 let changed = self.uploads.changed.notified();
                 if let Some(stream) = self.take_offer(sandbox, epoch, &seed) {
                     return Some(stream);
@@ -74,6 +75,7 @@ impl Gates {
         let offer = self.uploads.offers.lock().remove(&(sandbox, epoch))?;
         let [(to_writer, from_client), (to_client, from_writer)] =
             [BUFFER_BYTES; 2].map(tokio::io::duplex);
-        offer.send(((from_client, to_client), seed())).ok().map(|()| (from_writer, to_writer))
+        offer.send(((from_client, to_client), seed())).ok()?;
+        Some((from_writer, to_writer))
     }
 }

@@ -96,8 +96,9 @@ struct Mount {
 impl Spec {
     /// Reads the configured spec, else the first default one.
     pub(crate) fn find(configured: Option<&Path>) -> Result<Self, CdiError> {
-        let default = || DEFAULT_PATHS.iter().map(Path::new).find(|path| path.exists());
-        let path = configured.or_else(default).ok_or(CdiError::NotFound)?;
+        let path =
+            configured.or_else(|| DEFAULT_PATHS.iter().map(Path::new).find(|path| path.exists()));
+        let path = path.ok_or(CdiError::NotFound)?;
         let text = config_file::read(path, SPEC_BYTES_MAX)
             .map_err(|error| CdiError::Read(path.to_owned(), error))?;
         // JSON is YAML.
@@ -112,27 +113,27 @@ impl Spec {
             Selection::Listed(listed) => listed.clone(),
             // The same GPUs are listed again by UUID, and as `all`.
             Selection::Auto => {
-                let is_index = |name: &&String| {
-                    name.len() <= TEXT_MAX && name.split(':').all(|it| it.parse::<u32>().is_ok())
-                };
-                let names = self.devices.iter().map(|device| &device.name).filter(is_index);
+                let names =
+                    self.devices.iter().map(|device| &device.name).filter(|name| is_index(name));
                 names.map(|id| Listed { id: id.clone(), ..Listed::default() }).collect()
             }
         };
-        let gpu = |listed: &Listed| {
-            let resolved = self.resolve(&[&listed.id]);
-            let mut nodes = resolved.iter().flat_map(|(devices, _)| &devices.nodes);
-            let mut gpu =
-                models::describe(listed, nodes.find_map(|it| function(it, host)).as_ref());
-            // A MIG partition is named `GPU:INDEX`.
-            if listed.id.contains(':') && listed.model.is_none() {
-                gpu.model.push_str("-MIG");
-                gpu.memory_mib = listed.memory_mib.unwrap_or(0);
-            }
-            let problem = resolved.err().map(|error| chain(&error)).unwrap_or_default();
-            Gpu { shared: true, problem, ..gpu }
-        };
-        selected.iter().map(gpu).collect()
+        selected.iter().map(|listed| self.describe(listed, host)).collect()
+    }
+
+    fn describe(&self, listed: &Listed, host: &Host) -> Gpu {
+        let resolved = self.resolve(&[&listed.id]);
+        let mut nodes = resolved.iter().flat_map(|(devices, _)| &devices.nodes);
+        let mut gpu = models::describe(listed, nodes.find_map(|it| function(it, host)).as_ref());
+
+        // A MIG partition is named `GPU:INDEX`.
+        if listed.id.contains(':') && listed.model.is_none() {
+            gpu.model.push_str("-MIG");
+            gpu.memory_mib = listed.memory_mib.unwrap_or(0);
+        }
+
+        let problem = resolved.err().map(|error| chain(&error)).unwrap_or_default();
+        Gpu { shared: true, problem, ..gpu }
     }
 
     /// Returns the nodes, files and variables of a sandbox with these devices.
@@ -145,6 +146,7 @@ impl Spec {
             );
         }
         edits.push(&self.container_edits);
+
         let mut nodes: Vec<DeviceNode> = Vec::new();
         for node in edits.iter().flat_map(|edits| &edits.device_nodes) {
             let node = node.resolve()?;
@@ -152,10 +154,12 @@ impl Spec {
                 nodes.push(node);
             }
         }
+
         let mut files = BTreeMap::new();
         for mount in edits.iter().flat_map(|edits| &edits.mounts) {
             files.extend(mount.resolve()?.map(|file| (file.name.clone(), file)));
         }
+
         let env = edits.iter().flat_map(|edits| edits.env.iter().cloned()).collect();
         let files = files.into_values().collect();
         Ok((GpuDevices { nodes, files, ..GpuDevices::default() }, env))
@@ -169,7 +173,7 @@ impl Node {
         let is_plain = self.path.components().skip(1).all(|it| matches!(it, Component::Normal(_)));
         let is_device =
             is_plain && self.path.starts_with("/dev") && file.file_type().is_char_device();
-        let path = self.path.to_str().filter(|_| is_device);
+        let path = if is_device { self.path.to_str() } else { None };
         Ok(DeviceNode {
             path: path.ok_or_else(|| CdiError::NotDevice(self.path.clone()))?.to_owned(),
             major: rustix::fs::major(file.rdev()),
@@ -189,21 +193,37 @@ impl Mount {
         if !is_library && !is_program {
             return Ok(None);
         }
+
         let source = self.host_path.canonicalize();
         let source = source.map_err(|_| CdiError::Stale(self.host_path.clone()))?;
-        // The host's links to a library, such as `libcuda.so.1`, are the names that programs load.
-        let stem = name.split_inclusive(".so").next().unwrap_or(name);
-        let siblings = self.host_path.parent().filter(|_| is_library).map(fs::read_dir);
-        let links = siblings.into_iter().flatten().flatten().flatten().filter_map(|entry| {
-            let link = entry.file_name().into_string().ok()?;
-            let is_link = link != name && link.starts_with(stem);
-            (is_link && entry.path().canonicalize().ok()? == source).then_some(link)
-        });
-        let mut links: Vec<String> = links.collect();
-        links.sort();
+        let links = if is_library { self.links_to(&source, name) } else { Vec::new() };
         let name = format!("{}/{name}", if is_library { "lib" } else { "bin" });
         Ok(Some(DriverFile { source: source.into_os_string().into_encoded_bytes(), name, links }))
     }
+
+    /// Returns the host's links to a library, such as `libcuda.so.1`. Programs load it by these names.
+    fn links_to(&self, library: &Path, name: &str) -> Vec<String> {
+        let Some(dir) = self.host_path.parent() else { return Vec::new() };
+        let stem = name.split_inclusive(".so").next().unwrap_or(name);
+
+        let mut links = Vec::new();
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            if let Ok(link) = entry.file_name().into_string()
+                && link != name
+                && link.starts_with(stem)
+                && entry.path().canonicalize().is_ok_and(|target| target == library)
+            {
+                links.push(link);
+            }
+        }
+        links.sort();
+        links
+    }
+}
+
+/// Returns whether a device's name is an index, such as `0`, or `0:1` for a MIG partition.
+fn is_index(name: &str) -> bool {
+    name.len() <= TEXT_MAX && name.split(':').all(|it| it.parse::<u32>().is_ok())
 }
 
 /// Returns the PCI function behind a device node.

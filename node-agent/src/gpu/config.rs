@@ -101,19 +101,21 @@ impl GpusFile {
             Some("process") => Isolation::Process,
             Some(_) => return Err(GpuConfigError::Isolation),
         };
+
         let devices = match self.devices {
             Some(toml::Value::String(word)) if word == "auto" => Selection::Auto,
             Some(toml::Value::Array(all)) if all.len() <= super::GPUS_MAX => {
                 let all = all.into_iter().map(|device| listed(device, isolation));
                 let all: Vec<Listed> = all.collect::<Result<_, _>>()?;
-                let mut seen = BTreeSet::new();
-                if let Some(again) = all.iter().find(|device| !seen.insert(&device.id)) {
+                let mut ids = BTreeSet::new();
+                if let Some(again) = all.iter().find(|device| !ids.insert(&device.id)) {
                     return Err(GpuConfigError::Repeated(again.id.clone()));
                 }
                 Selection::Listed(all)
             }
             _ => return Err(GpuConfigError::Devices),
         };
+
         let driver =
             self.driver.map(|it| if it == Path::new(NO_DRIVER) { it } else { dir.join(it) });
         let cdi = self.cdi.map(|path| dir.join(path));
@@ -132,6 +134,7 @@ fn listed(value: toml::Value, isolation: Isolation) -> Result<Listed, GpuConfigE
     } else if device.id.len() > TEXT_MAX {
         return Err(GpuConfigError::Devices);
     }
+
     if let Some(model) = &mut device.model {
         let is_plain = model.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
         if !is_plain || !(1..=TEXT_MAX).contains(&model.len()) {
@@ -145,8 +148,10 @@ fn listed(value: toml::Value, isolation: Isolation) -> Result<Listed, GpuConfigE
 impl GpuConfig {
     /// Returns the path of the driver disk.
     pub fn driver_path(&self, data_dir: &Path) -> PathBuf {
-        let configured = self.driver.clone().filter(|_| self.uses_driver_disk());
-        configured.unwrap_or_else(|| data_dir.join("gpu-driver.img"))
+        match &self.driver {
+            Some(path) if self.uses_driver_disk() => path.clone(),
+            _ => data_dir.join("gpu-driver.img"),
+        }
     }
 
     pub(crate) fn uses_driver_disk(&self) -> bool {

@@ -68,16 +68,20 @@ pub(crate) fn describe(listed: &Listed, device: Option<&Device>) -> Gpu {
 
 /// Returns a device's model and its memory in MiB, or 0.
 pub(crate) fn identify(device: &Device) -> (String, u64) {
-    let is_it = |row: &&(u32, &[u32], _, _)| row.0 == device.vendor && row.1.contains(&device.id);
-    let (model, gib) = match MODELS.iter().find(is_it) {
+    let row = MODELS
+        .iter()
+        .find(|(vendor, ids, ..)| *vendor == device.vendor && ids.contains(&device.id));
+    let (model, gib) = match row {
         Some((_, _, model, gib)) => ((*model).to_owned(), *gib),
         None => {
             let vendor = vendor(device).map_or(format!("{:04X}", device.vendor), str::to_owned);
             (format!("{vendor}-{:04X}", device.id), 0)
         }
     };
-    match device.is_virtual {
-        true => (format!("{model}-VF"), device.memory_mib.unwrap_or(0)),
-        false => (model, device.memory_mib.unwrap_or(gib << 10)),
+
+    if device.is_virtual {
+        (format!("{model}-VF"), device.memory_mib.unwrap_or(0))
+    } else {
+        (model, device.memory_mib.unwrap_or(gib << 10))
     }
 }

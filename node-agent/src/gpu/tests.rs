@@ -6,7 +6,7 @@ use std::os::unix::fs::symlink;
 use towline_node_helper::protocol::DeviceStatus;
 
 use super::config::{GpuConfigError, GpusFile};
-use super::vfio::Driver;
+use super::vfio::GuestDriver;
 use super::*;
 
 /// The files of a machine.
@@ -76,7 +76,7 @@ fn auto_offers_the_gpus_that_the_helper_allows() {
     machine.add(7, H100, 7, &[]);
     let config = read("devices = 'auto'").unwrap();
     let host = machine.host();
-    let found = vfio::inventory(&config, &host, &states(1..=6), &Driver::InImages, None, &[]);
+    let found = vfio::inventory(&config, &host, &states(1..=6), &GuestDriver::InImages, None, &[]);
     let wanted = [
         ("H100", 81920, true),
         ("AMD-7FFF", 8192, true),
@@ -96,13 +96,13 @@ fn a_gpu_needs_a_driver_disk_of_its_vendor_and_other_devices_need_none() {
     let config = read("devices = ['01:00.0', { address = '02:00.0', model = 'card' }, '09:00.0']");
     let config = config.unwrap();
     let host = machine.host();
-    let healthy = |driver: Driver| -> Vec<bool> {
+    let healthy = |driver: GuestDriver| -> Vec<bool> {
         let found = vfio::inventory(&config, &host, &states(1..=2), &driver, None, &[]);
         assert_eq!(found.gpus[1].model, "CARD");
         found.gpus.iter().map(|gpu| gpu.problem.is_empty()).collect()
     };
-    let disk = |vendor: &str| Driver::Disk { vendor: vendor.into(), version: "1".into() };
-    let unusable = |is_absent| Driver::Unusable { problem: "unusable".into(), is_absent };
+    let disk = |vendor: &str| GuestDriver::Disk { vendor: vendor.into(), version: "1".into() };
+    let unusable = |is_absent| GuestDriver::Unusable { problem: "unusable".into(), is_absent };
     assert_eq!(healthy(disk("nvidia")), [true, true, false]);
     assert_eq!(healthy(disk("amd")), [false, true, false]);
     assert_eq!(healthy(unusable(true)), [false, true, false]);
@@ -119,8 +119,14 @@ fn a_gpu_that_needs_a_root_port_is_offered_only_under_qemu() {
     let config = read("devices = 'auto'").unwrap();
     let healthy = |driver| -> Vec<bool> {
         let vmm = Vmm::of_driver(driver);
-        let found =
-            vfio::inventory(&config, &machine.host(), &states(1..=4), &Driver::InImages, vmm, &[]);
+        let found = vfio::inventory(
+            &config,
+            &machine.host(),
+            &states(1..=4),
+            &GuestDriver::InImages,
+            vmm,
+            &[],
+        );
         found.gpus.iter().map(|gpu| gpu.problem.is_empty()).collect()
     };
     assert_eq!(healthy("qemu"), [true; 4]);
@@ -169,13 +175,14 @@ fn a_gpu_that_vanishes_stays_listed_and_fails_its_sandbox() {
     let config = read("devices = 'auto'").unwrap();
     let host = machine.host();
     let mut states = states([1]);
-    let before = vfio::inventory(&config, &host, &states, &Driver::InImages, None, &[]);
+    let before = vfio::inventory(&config, &host, &states, &GuestDriver::InImages, None, &[]);
     assert!(host.responds(&host.device(&address(1)).unwrap()));
     fs::write(host.directory(&address(1)).join("config"), [0xff; 64]).unwrap();
     assert!(!host.responds(&host.device(&address(1)).unwrap()));
     fs::remove_dir_all(host.directory(&address(1))).unwrap();
     (states[0].owner, states[0].problem) = (Some(Name::of(Path::new("/"))), Some("gone".into()));
-    let after = vfio::inventory(&config, &host, &states, &Driver::InImages, None, &before.gpus);
+    let after =
+        vfio::inventory(&config, &host, &states, &GuestDriver::InImages, None, &before.gpus);
     assert_eq!(summary(&after.gpus), [("H100", 81920, false)]);
     assert_eq!(after.failed.keys().collect::<Vec<_>>(), ["0000:01:00.0"]);
 }

@@ -20,7 +20,7 @@ const IORESOURCE_MEM: u64 = 0x200;
 
 /// The source of the guests' driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Driver {
+pub(crate) enum GuestDriver {
     Disk {
         vendor: String,
         version: String,
@@ -40,22 +40,23 @@ pub(crate) fn inventory(
     config: &GpuConfig,
     host: &Host,
     states: &[DeviceStatus],
-    driver: &Driver,
+    driver: &GuestDriver,
     vmm: Option<Vmm>,
     before: &[Gpu],
 ) -> Inventory {
-    let known = |id: &str| before.iter().find(|gpu| gpu.id == id);
     let selected = match &config.devices {
         Selection::None => Vec::new(),
         Selection::Listed(listed) => listed.clone(),
         Selection::Auto => {
-            let is_gpu = |it: Device| models::vendor(&it).is_some() && it.virtual_functions == 0;
             let addresses = states.iter().map(|state| &state.address);
-            let gpus =
-                addresses.filter(|it| host.device(it).map_or(known(it.as_str()).is_some(), is_gpu));
+            let gpus = addresses.filter(|address| match host.device(address) {
+                Some(device) => models::vendor(&device).is_some() && device.virtual_functions == 0,
+                None => before.iter().any(|gpu| gpu.id == address.as_str()),
+            });
             gpus.map(|address| Listed { id: address.to_string(), ..Listed::default() }).collect()
         }
     };
+
     let mut inventory = Inventory::default();
     let mut groups = BTreeMap::new();
     for listed in &selected {
@@ -65,6 +66,8 @@ pub(crate) fn inventory(
         if let Some(DeviceStatus { owner: Some(_), problem: Some(problem), .. }) = state {
             inventory.failed.insert(id.to_owned(), problem.clone());
         }
+
+        // A whole IOMMU group goes to one VM, so only the first GPU of each can be offered.
         let first = device.as_ref().and_then(|it| Some(*groups.entry(it.group?).or_insert(id)));
         let problem = match (state, first) {
             (None, _) => Some(format!(
@@ -78,7 +81,9 @@ pub(crate) fn inventory(
                 vmm_problem(device, vmm).or_else(|| driver_problem(device, driver))
             }),
         };
-        let remembered = known(id).filter(|_| device.is_none()).cloned();
+
+        let remembered =
+            if device.is_none() { before.iter().find(|gpu| gpu.id == id).cloned() } else { None };
         let gpu = remembered.unwrap_or_else(|| models::describe(listed, device.as_ref()));
         inventory.gpus.push(Gpu { problem: problem.unwrap_or_default(), ..gpu });
     }
@@ -99,16 +104,21 @@ pub(super) fn devices(config: &GpuConfig, host: &Host, addresses: &[Address]) ->
 
 /// Returns the total size of a device's memory regions.
 fn bar_bytes(host: &Host, address: &Address) -> u64 {
-    let size = |line: &str| {
-        let hex = |word: &str| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok();
-        let mut numbers = line.split_whitespace().map(hex);
-        let first = numbers.next()??;
-        let last = numbers.next()??;
-        let flags = numbers.next()??;
-        last.checked_sub(first)?.checked_add(1).filter(|_| flags & IORESOURCE_MEM != 0)
-    };
     let resources = std::fs::read_to_string(host.directory(address).join("resource"));
-    resources.unwrap_or_default().lines().take(BARS).filter_map(size).sum()
+    resources.unwrap_or_default().lines().take(BARS).filter_map(memory_region_bytes).sum()
+}
+
+/// Returns the size of the region in a line of `resource`, if it is memory.
+fn memory_region_bytes(line: &str) -> Option<u64> {
+    let mut numbers =
+        line.split_whitespace().map(|word| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok());
+    let first = numbers.next()??;
+    let last = numbers.next()??;
+    let flags = numbers.next()??;
+    if flags & IORESOURCE_MEM == 0 {
+        return None;
+    }
+    last.checked_sub(first)?.checked_add(1)
 }
 
 fn vmm_problem(device: &Device, vmm: Option<Vmm>) -> Option<String> {
@@ -121,15 +131,17 @@ fn vmm_problem(device: &Device, vmm: Option<Vmm>) -> Option<String> {
     })
 }
 
-fn driver_problem(device: &Device, driver: &Driver) -> Option<String> {
+fn driver_problem(device: &Device, driver: &GuestDriver) -> Option<String> {
     match (driver, models::vendor(device)) {
-        (Driver::Unusable { is_absent: true, .. }, None) => None,
-        (Driver::Unusable { problem, .. }, _) => Some(problem.clone()),
-        (Driver::Disk { vendor, .. }, Some(wanted)) if !vendor.eq_ignore_ascii_case(wanted) => {
+        (GuestDriver::Unusable { is_absent: true, .. }, None) => None,
+        (GuestDriver::Unusable { problem, .. }, _) => Some(problem.clone()),
+        (GuestDriver::Disk { vendor, .. }, Some(wanted))
+            if !vendor.eq_ignore_ascii_case(wanted) =>
+        {
             Some(format!(
                 "the driver disk is not for {wanted}; run `towline-node-agent gpu-driver build`"
             ))
         }
-        (Driver::Disk { .. } | Driver::InImages, _) => None,
+        (GuestDriver::Disk { .. } | GuestDriver::InImages, _) => None,
     }
 }

@@ -14,8 +14,10 @@ const MODULE: &str = "amdgpu";
 
 /// Returns whether these files have a part of AMD's driver.
 pub(super) fn is_in(files: &Files) -> bool {
-    let is_module = |path: &Path| module_name(path).is_some_and(|name| name == MODULE);
-    files.regular.iter().any(|path| is_module(path) || is_firmware(path))
+    files
+        .regular
+        .iter()
+        .any(|path| module_name(path).is_some_and(|name| name == MODULE) || is_firmware(path))
 }
 
 /// Adds the driver to the disk, and returns its version.
@@ -23,6 +25,7 @@ pub(super) fn stage(files: &Files, release: &str, stage: &mut Stage) -> Result<S
     let modules = modules(files, release);
     let firmware = files.regular.iter().chain(&files.links);
     let firmware: Vec<_> = firmware.filter(|path| is_firmware(path) && path.is_file()).collect();
+
     let mut missing = Vec::new();
     if !modules.contains_key(MODULE) {
         missing.push(format!(
@@ -36,18 +39,19 @@ pub(super) fn stage(files: &Files, release: &str, stage: &mut Stage) -> Result<S
     if !missing.is_empty() {
         return Err(BuildError::MissingParts(missing));
     }
+
     let version = add(MODULE, &modules, release, &mut BTreeSet::new(), stage)?;
     // The first of several files with one name is written last.
     for path in firmware.into_iter().rev() {
         stage.file(&format!("firmware/{MODULE}/{}", firmware_name(path)), &read(path)?)?;
     }
+
     // A module that comes with the kernel has no version of its own.
     Ok(version.unwrap_or_else(|| release.into()))
 }
 
 /// Returns the file of each module. As with depmod, one from DKMS replaces the kernel's own.
 fn modules<'a>(files: &'a Files, release: &str) -> BTreeMap<String, &'a Path> {
-    let is_under = |path: &Path, dir: &str| path.iter().any(|part| part == dir);
     let named = files.regular.iter().filter_map(|path| Some((module_name(path)?, path.as_path())));
     let mut named: Vec<_> = named.collect();
     named.sort_by_key(|(_, path)| {
@@ -61,20 +65,27 @@ fn add(
     name: &str,
     modules: &BTreeMap<String, &Path>,
     release: &str,
-    seen: &mut BTreeSet<String>,
+    added_names: &mut BTreeSet<String>,
     stage: &mut Stage,
 ) -> Result<Option<String>, BuildError> {
-    if !seen.insert(name.into()) {
+    if !added_names.insert(name.into()) {
         return Ok(None);
     }
-    let missing = || format!("the module {name} for Linux {release}, which {MODULE} needs");
-    let path = modules.get(name).ok_or_else(|| BuildError::MissingParts(vec![missing()]))?;
+
+    let Some(path) = modules.get(name) else {
+        let part = format!("the module {name} for Linux {release}, which {MODULE} needs");
+        return Err(BuildError::MissingParts(vec![part]));
+    };
     let bytes = read(path)?;
     for needed in elf::dependencies(&bytes).unwrap_or_default() {
-        add(&needed, modules, release, seen, stage)?;
+        add(&needed, modules, release, added_names, stage)?;
     }
     stage.module(name, &bytes, release)?;
     Ok(elf::modinfo(&bytes, "version").map(str::to_owned))
+}
+
+fn is_under(path: &Path, dir: &str) -> bool {
+    path.iter().any(|part| part == dir)
 }
 
 fn is_firmware(path: &Path) -> bool {

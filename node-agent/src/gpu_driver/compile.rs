@@ -31,6 +31,7 @@ pub(super) fn compile(
     require_tool("make", "make")?;
     require_tool("cc", "gcc")?;
     require_tool("strip", "binutils")?;
+
     let mut copy = Command::new("cp");
     copy.arg("-RL").arg(source).arg(dir);
     run("copying the modules' sources", copy, TOOL_TIMEOUT)?;
@@ -64,9 +65,8 @@ fn adapt_to_resize(
 ) -> Result<(), BuildError> {
     const CALL: &str = "pci_resize_resource(pci_dev, NV_GPU_BAR1, requested_size";
     let path = dir.join("nvidia/nv-pci.c");
-    let text = |path: &Path| fs::read_to_string(path).unwrap_or_default();
-    let source = text(&path);
-    let header = text(&headers.source.join("include/linux/pci.h"));
+    let source = fs::read_to_string(&path).unwrap_or_default();
+    let header = fs::read_to_string(headers.source.join("include/linux/pci.h")).unwrap_or_default();
     let old = format!("{CALL});");
     // A driver that supports both forms has both calls.
     if !header.contains("exclude_bars")
@@ -75,6 +75,7 @@ fn adapt_to_resize(
     {
         return Ok(());
     }
+
     progress("adapting the driver's call of pci_resize_resource to this kernel");
     fs::write(&path, source.replace(&old, &format!("{CALL}, 0);"))).map_err(failed("write", &path))
 }
@@ -85,6 +86,7 @@ fn follow(mut make: Command, progress: &dyn Fn(&str)) -> io::Result<Option<Strin
     let mut child = make.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer).spawn()?;
     // The command holds the pipe open.
     drop(make);
+
     let mut compiled = 0;
     let mut errors = Vec::new();
     let mut last = VecDeque::new();
@@ -102,8 +104,12 @@ fn follow(mut make: Command, progress: &dyn Fn(&str)) -> io::Result<Option<Strin
             last.drain(..last.len().saturating_sub(LINES_SHOWN));
         }
     }
+
+    if child.wait()?.success() {
+        return Ok(None);
+    }
     errors.extend(last);
-    Ok((!child.wait()?.success()).then(|| errors.join("\n")))
+    Ok(Some(errors.join("\n")))
 }
 
 fn is_error(line: &str) -> bool {

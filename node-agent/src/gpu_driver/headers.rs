@@ -26,23 +26,27 @@ pub(super) fn find(
     work: &Path,
     progress: &dyn Fn(&str),
 ) -> Result<Headers, BuildError> {
-    let on_host = || Headers::at(&Path::new("/lib/modules").join(release).join("build"), release);
-    if let Some(headers) = Headers::among(inputs, release).or_else(on_host) {
+    let on_host = Path::new("/lib/modules").join(release).join("build");
+    if let Some(headers) =
+        Headers::among(inputs, release).or_else(|| Headers::at(&on_host, release))
+    {
         return Ok(headers);
     }
+
     progress(&format!("downloading the headers of Linux {release}"));
-    let missing = |source| BuildError::NoHeaders { release: release.into(), source };
     let downloads = work.join("downloads");
     fs::create_dir(&downloads).map_err(failed("create", &downloads))?;
-    package::download_headers(&downloads, release).map_err(|error| missing(Some(error)))?;
+    package::download_headers(&downloads, release)
+        .map_err(|error| BuildError::NoHeaders { release: release.into(), source: Some(error) })?;
     let files = Files::unpack(&[downloads], &work.join("headers"), progress)?;
-    Headers::among(&files, release).ok_or_else(|| missing(None))
+    Headers::among(&files, release)
+        .ok_or_else(|| BuildError::NoHeaders { release: release.into(), source: None })
 }
 
 impl Headers {
     fn among(files: &Files, release: &str) -> Option<Self> {
-        let mut found = files.regular.iter().filter(|path| path.ends_with(RELEASE_FILE));
-        found.find_map(|path| Self::at(path.ancestors().nth(3)?, release))
+        let mut release_files = files.regular.iter().filter(|path| path.ends_with(RELEASE_FILE));
+        release_files.find_map(|path| Self::at(path.ancestors().nth(3)?, release))
     }
 
     /// Returns the headers with this build directory, if they are complete and of this release.
@@ -52,6 +56,7 @@ impl Headers {
         if !named.contains(&format!("\"{release}\"")) {
             return None;
         }
+
         // A separate build directory's Makefile only includes that of the sources, by the path at
         // which it would be installed.
         let makefile = fs::read_to_string(build.join("Makefile")).ok()?;
@@ -60,11 +65,12 @@ impl Headers {
         let places = included.flat_map(|dir| {
             [build.with_file_name(dir.rsplit('/').next().unwrap_or(dir)), build.join(dir)]
         });
-        let is_complete = |dir: &PathBuf| {
-            dir.join("include/linux/module.h").is_file()
-                && dir.join("scripts/Makefile.build").is_file()
-        };
-        let source = [build.clone()].into_iter().chain(places).find(is_complete)?;
+        let source = [build.clone()].into_iter().chain(places).find(|dir| has_sources(dir))?;
         Some(Self { source, build })
     }
+}
+
+/// Returns whether a directory has the headers and the build scripts that a module needs.
+fn has_sources(dir: &Path) -> bool {
+    dir.join("include/linux/module.h").is_file() && dir.join("scripts/Makefile.build").is_file()
 }

@@ -34,24 +34,27 @@ impl Files {
         for input in inputs {
             let input = fs::canonicalize(input).map_err(failed("read", input))?;
             if input.is_dir() {
-                let is_archive = |path: &PathBuf| {
+                let files = entries(&input)?.into_iter();
+                archives.extend(files.filter(|path| {
                     path.extension().is_some_and(|ext| ext == "deb" || ext == "run")
-                };
-                archives.extend(entries(&input)?.into_iter().filter(is_archive));
+                }));
                 roots.push(input);
             } else {
                 archives.push(input);
             }
         }
-        let kinds = archives.iter().map(|path| Kind::of(path)).collect::<Result<Vec<_>, _>>()?;
+
+        // Recognise all inputs before the slow unpacking begins.
+        let kinds =
+            archives.iter().map(|path| InputKind::of(path)).collect::<Result<Vec<_>, _>>()?;
         fs::create_dir_all(work).map_err(failed("create", work))?;
         for (number, (path, kind)) in archives.iter().zip(kinds).enumerate() {
             progress(&format!("unpacking {} ({} of {})", name(path), number + 1, archives.len()));
             match kind {
                 // Packages share a root, because the links of one lead into another.
-                Kind::Package => archive::unpack_package(path, &work.join("packages"))
+                InputKind::Package => archive::unpack_package(path, &work.join("packages"))
                     .map_err(failed("unpack", path))?,
-                Kind::Installer => {
+                InputKind::Installer => {
                     let mut extract = Command::new("sh");
                     extract.arg(path).args(["--extract-only", "--target"]);
                     extract.arg(work.join(format!("installer-{number}"))).current_dir(work);
@@ -59,6 +62,7 @@ impl Files {
                 }
             }
         }
+
         roots.push(work.to_owned());
         Self::list(roots)
     }
@@ -89,12 +93,12 @@ impl Files {
 }
 
 /// The kind of an input file.
-enum Kind {
+enum InputKind {
     Package,
     Installer,
 }
 
-impl Kind {
+impl InputKind {
     fn of(path: &Path) -> Result<Self, BuildError> {
         let start = if path.is_file() { start(path)? } else { Vec::new() };
         if start.starts_with(archive::AR_MAGIC) {
@@ -109,9 +113,10 @@ impl Kind {
 
 /// Returns a directory's entries, sorted.
 fn entries(dir: &Path) -> Result<Vec<PathBuf>, BuildError> {
-    let list = || fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect();
-    let listed: std::io::Result<Vec<PathBuf>> = list();
-    let mut entries = listed.map_err(failed("read", dir))?;
+    let mut entries = Vec::new();
+    for entry in fs::read_dir(dir).map_err(failed("read", dir))? {
+        entries.push(entry.map_err(failed("read", dir))?.path());
+    }
     entries.sort();
     Ok(entries)
 }

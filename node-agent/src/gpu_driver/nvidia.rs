@@ -48,12 +48,12 @@ pub(super) struct Driver {
     /// The directory with the sources of the open modules.
     source: PathBuf,
     smi: PathBuf,
-    parts: Parts,
+    parts: DriverFiles,
 }
 
 /// The files that were found. Of several with one name, the first is kept.
 #[derive(Debug, Default)]
-struct Parts {
+struct DriverFiles {
     source: Option<PathBuf>,
     smi: Option<PathBuf>,
     /// The libraries, by their names without `.so`.
@@ -66,7 +66,7 @@ struct Parts {
 impl Driver {
     /// Returns the driver in these files, or `None` if they have no part of one.
     pub(super) fn find(files: &Files) -> Result<Option<Self>, BuildError> {
-        let mut parts = Parts::default();
+        let mut parts = DriverFiles::default();
         for path in &files.regular {
             parts.consider(path)?;
         }
@@ -74,6 +74,7 @@ impl Driver {
             return Err(parts.mixed());
         }
         parts.add_other_firmware(files);
+
         let version = parts.versions.keys().next().cloned();
         let missing = parts.missing();
         match (version, parts.source.take(), parts.smi.take()) {
@@ -104,6 +105,7 @@ impl Driver {
             stage.file(&format!("firmware/nvidia/{version}/{name}"), &read(path)?)?;
         }
         stage.file(&format!("bin/{SMI}"), &read(&self.smi)?)?;
+
         for (library, path) in &self.parts.libraries {
             let file = name(path);
             let bytes = read(path)?;
@@ -117,6 +119,7 @@ impl Driver {
                 stage.library_link("libcuda.so", file)?;
             }
         }
+
         progress(&format!("compiling NVIDIA {version} for Linux {release}, which takes minutes"));
         let files = compile(&self.source, headers, release, &work.join("source"), progress)?;
         for (name, file) in MODULES.iter().zip(files) {
@@ -126,11 +129,12 @@ impl Driver {
     }
 }
 
-impl Parts {
+impl DriverFiles {
     /// Records a file if it is a part of the driver.
     fn consider(&mut self, path: &Path) -> Result<(), BuildError> {
         let file = name(path);
         let firmware = firmware_name(path);
+
         if path.ends_with(CORE) {
             let Some(dir) = path.ancestors().nth(2) else { return Ok(()) };
             if contains(&read(path)?, OPEN_MARK)
@@ -183,10 +187,10 @@ impl Parts {
     }
 
     fn mixed(&self) -> BuildError {
-        let describe = |(version, parts): (&String, &BTreeSet<String>)| {
+        let versions = self.versions.iter().map(|(version, parts)| {
             format!("{version} ({})", Vec::from_iter(parts.iter().cloned()).join(", "))
-        };
-        BuildError::MixedVersions(self.versions.iter().map(describe).collect())
+        });
+        BuildError::MixedVersions(versions.collect())
     }
 
     /// Names the parts that were not found, with their Debian packages.
@@ -198,7 +202,7 @@ impl Parts {
         ];
         let libraries =
             REQUIRED.map(|(name, package)| (self.libraries.contains_key(name), name, package));
-        let missing = others.into_iter().chain(libraries).filter(|(found, ..)| !found);
+        let missing = others.into_iter().chain(libraries).filter(|(is_present, ..)| !is_present);
         missing.map(|(_, part, package)| format!("{part} (Debian package {package})")).collect()
     }
 }

@@ -31,11 +31,11 @@ impl Stage {
         bytes: &[u8],
         release: &str,
     ) -> Result<(), BuildError> {
-        let found = elf::modinfo(bytes, "vermagic").and_then(|magic| magic.split(' ').next());
-        if found != Some(release) {
+        let built_for = elf::modinfo(bytes, "vermagic").and_then(|magic| magic.split(' ').next());
+        if built_for != Some(release) {
             return Err(BuildError::OtherKernel {
                 module: name.into(),
-                found: found.unwrap_or("of an unknown release").into(),
+                found: built_for.unwrap_or("of an unknown release").into(),
                 expected: release.into(),
             });
         }
@@ -47,12 +47,9 @@ impl Stage {
     pub(super) fn file(&self, name: &str, bytes: &[u8]) -> Result<(), BuildError> {
         let path = self.root.join(name);
         let mode = if name.starts_with("bin/") { 0o755 } else { 0o644 };
-        let write = || {
-            create_dir(path.parent().unwrap_or(&self.root))?;
-            fs::write(&path, bytes)?;
-            fs::set_permissions(&path, Permissions::from_mode(mode))
-        };
-        write().map_err(failed("write", &path))
+        create_dir(path.parent().unwrap_or(&self.root)).map_err(failed("write", &path))?;
+        fs::write(&path, bytes).map_err(failed("write", &path))?;
+        fs::set_permissions(&path, Permissions::from_mode(mode)).map_err(failed("write", &path))
     }
 
     /// Adds a link to a library.

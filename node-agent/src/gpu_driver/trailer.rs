@@ -87,21 +87,23 @@ struct Trailer<T> {
 /// Returns the description of the driver disk at `path`, if guests with this kernel can use it.
 /// It reads only the disk's first and last bytes.
 pub fn check(path: &Path, kernel_release: &str) -> Result<DriverDisk, DriverDiskError> {
-    let not_a_disk = || DriverDiskError::NotADriverDisk(path.to_owned());
     let bytes = read(path).map_err(|error| match error.kind() {
         ErrorKind::NotFound => DriverDiskError::Missing(path.to_owned()),
         _ => DriverDiskError::Unreadable { path: path.to_owned(), error },
     })?;
-    let trailer: Trailer<serde_json::Value> =
-        bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()).ok_or_else(not_a_disk)?;
-    if trailer.format != FORMAT {
-        return Err(not_a_disk());
-    }
+
+    let trailer: Option<Trailer<serde_json::Value>> =
+        bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+    let Some(trailer) = trailer.filter(|trailer| trailer.format == FORMAT) else {
+        return Err(DriverDiskError::NotADriverDisk(path.to_owned()));
+    };
     if trailer.format_version > FORMAT_VERSION {
         let version = trailer.format_version;
         return Err(DriverDiskError::NewerFormat { path: path.to_owned(), version });
     }
-    let disk: DriverDisk = serde_json::from_value(trailer.rest).map_err(|_| not_a_disk())?;
+
+    let disk: DriverDisk = serde_json::from_value(trailer.rest)
+        .map_err(|_| DriverDiskError::NotADriverDisk(path.to_owned()))?;
     if disk.kernel_release != kernel_release {
         let found = disk.kernel_release;
         let expected = kernel_release.to_owned();
@@ -116,6 +118,7 @@ fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     if !fs::metadata(path)?.is_file() {
         return Ok(None);
     }
+
     let file = File::open(path)?;
     let Some(at) = file.metadata()?.len().checked_sub(TRAILER_LEN as u64) else { return Ok(None) };
     let mut magic = [0; 4];

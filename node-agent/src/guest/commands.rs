@@ -44,9 +44,12 @@ impl Guest {
     pub(crate) async fn start_main(&self, id: &[u8], start: ExecStart) -> Result<(), ExitStatus> {
         let start = ExecStart { detached: true, main: true, stdin_closed: true, ..start };
         let open = ExecOpen { exec_id: id.to_vec(), how: Some(exec_open::How::Start(start)) };
+
         self.access.history.opened(&Kind::Exec(open.clone()));
         let stream = StreamOpen { kind: Some(Kind::Exec(open.clone())), ..StreamOpen::default() };
         self.feed().add_stream(&stream, "");
+
+        // Repeating the request is safe, because the guest starts each id only once.
         loop {
             match self.request(Kind::Exec(open.clone())).await {
                 Some(frame) if frame.is(FrameKind::Error) => {
@@ -80,8 +83,10 @@ impl Guest {
     async fn exit_of(&self, id: &[u8]) -> Option<ExitStatus> {
         loop {
             if let Some(frame) = self.request(Kind::ExecList(ExecListOpen {})).await {
-                let list: ExecList =
-                    frame.is(FrameKind::ExecList).then(|| frame.decode().ok())??;
+                if !frame.is(FrameKind::ExecList) {
+                    return None;
+                }
+                let list: ExecList = frame.decode().ok()?;
                 if let Some(exit) = list.execs.into_iter().find(|it| it.exec_id == id)?.exited {
                     return Some(ExitStatus { reason: sanitize(&exit.reason), ..exit });
                 }

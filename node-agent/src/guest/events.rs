@@ -44,7 +44,7 @@ struct EncodedBatch {
 
 /// The receiving end of one guest's events.
 #[derive(Debug)]
-pub(super) struct Collector {
+pub(super) struct EventCollector {
     feed: Arc<Feed>,
     /// Counts synced changes as use. The bytes of a files stream include scans that find nothing.
     uses: Arc<Meter>,
@@ -52,20 +52,25 @@ pub(super) struct Collector {
     received: Mutex<u64>,
 }
 
-impl Collector {
+impl EventCollector {
     pub(super) fn new(feed: Arc<Feed>, uses: Arc<Meter>) -> Arc<Self> {
         Arc::new(Self { feed, uses, received: Mutex::default() })
     }
 
     /// Records the events that are new, and returns whether the guest has more. Blocks.
     fn take(&self, frame: &Frame) -> Option<bool> {
-        let batch: EncodedBatch =
-            frame.is(FrameKind::GuestEvents).then(|| frame.decode().ok())??;
+        if !frame.is(FrameKind::GuestEvents) {
+            return None;
+        }
+        let batch: EncodedBatch = frame.decode().ok()?;
+
+        // Two requests can overlap and return the same events, so skip those that are recorded.
         let mut received = self.received.lock();
         let entries = batch.entries.into_iter().take(BATCH_MAX);
         let entries = entries.filter_map(|bytes| FeedEntry::decode(bytes).ok());
         let entries: Vec<_> = entries.filter(|entry| entry.sequence > *received).collect();
         *received = entries.last().map_or(*received, |entry| entry.sequence);
+
         let syncs = entries.iter().filter(|entry| matches!(entry.what, Some(What::Sync(_))));
         self.uses.add(syncs.count());
         self.feed.add_from_guest(GuestEvents { entries, now_ms: batch.now_ms, more: false });
@@ -132,26 +137,34 @@ impl GuestSupervisor {
     /// the sandbox as they say.
     pub(super) fn watch_events(&self) -> impl Future<Output = Infallible> + use<> {
         let egress = &self.served.egress;
+
+        // The observer runs under the feed's lock and cannot wait, so it only leaves an order for
+        // the returned future.
         let orders = watch::Sender::new(None);
         let access = Arc::clone(egress.access());
         let mut counts = EventWatch::default();
         let mut order = orders.subscribe();
+
         egress.feed().observe_with(Observer(Box::new(move |entry: &FeedEntry| {
             let fired = counts.check(&access.current().rules, entry, now_ms());
-            let alert = |(rule, action): (String, EventAction)| {
+            let mut alerts = Vec::new();
+            for (rule, action) in fired {
                 let cause = summary(entry);
                 let reason = super::sanitize(&format!("{RULE_REASON} `{rule}`: {cause}"));
-                // A stop is final, and a later pause must not replace it.
                 orders.send_if_modified(|order: &mut Option<(EventAction, String)>| {
+                    // A stop is final, and a later pause must not replace it.
                     let is_stopping = matches!(order, Some((EventAction::Stop, _)));
-                    (action != EventAction::Alert && !is_stopping)
-                        .then(|| *order = Some((action, reason)))
-                        .is_some()
+                    if action == EventAction::Alert || is_stopping {
+                        return false;
+                    }
+                    *order = Some((action, reason));
+                    true
                 });
-                AlertEvent { rule, action: action.as_str().into(), cause }
-            };
-            fired.into_iter().map(alert).collect()
+                alerts.push(AlertEvent { rule, action: action.as_str().into(), cause });
+            }
+            alerts
         })));
+
         let sandbox = self.sandbox;
         let run = self.run;
         let inputs = self.inputs.clone();
@@ -163,7 +176,9 @@ impl GuestSupervisor {
                     sleep(REQUEST_INTERVAL).await;
                     continue;
                 }
-                // Only a running sandbox takes the request. This task ends with the VM.
+
+                // The core ignores a stop request unless the sandbox is running, so repeat it. This
+                // task ends with the VM.
                 loop {
                     let reason = reason.clone();
                     let _ = inputs.send(Input::StopRequested { sandbox, run, reason }).await;

@@ -28,6 +28,8 @@ impl Guest {
                 let _ = timeout(TRIM_TIMEOUT, self.vm.trim_mounts()).await;
                 return true;
             }
+
+            // `orders` tells whether the VM is paused, in which case its guest cannot answer.
             if *self.orders.lock().await {
                 return true;
             }
@@ -39,6 +41,7 @@ impl Guest {
                 _ = self.vm.wait_exit() => true,
             }
         };
+
         let has_synced = timeout(FLUSH_TIMEOUT, sync).await == Ok(true);
         if !has_synced {
             tracing::warn!(sandbox = %self.sandbox, "guest did not sync its disk");

@@ -37,7 +37,7 @@ pub(crate) struct HotLayers {
     /// The newest comes first.
     current: Mutex<VecDeque<Arc<Layer>>>,
     is_space_short: AtomicBool,
-    /// Held during a build or a sweep.
+    /// Locked during a build or a sweep.
     changing: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -74,11 +74,11 @@ impl HotLayers {
         }
     }
 
-    /// Returns the path of a sandbox's layer that is the same for all sandboxes, and so for a ready guest.
+    /// Returns the path of a sandbox's layer in the shared directory, which a ready guest uses too.
     pub(crate) fn shared_path(&self, sandbox: &SandboxDir) -> Option<PathBuf> {
         let inode = sandbox.hot_layer().metadata().ok()?.ino();
         let shared = self.dir.join(inode.to_string());
-        (shared.metadata().ok()?.ino() == inode).then_some(shared)
+        if shared.metadata().ok()?.ino() == inode { Some(shared) } else { None }
     }
 
     /// Adds the files that a guest has read to its owner's layer, in the background. Returns false if
@@ -87,15 +87,16 @@ impl HotLayers {
         let Ok(changing) = Arc::clone(&self.changing).try_lock_owned() else { return false };
         let layers = Arc::clone(self);
         let image = Arc::clone(image);
-        let build = move || {
+
+        let thread = std::thread::Builder::new().spawn(move || {
             let _changing = changing;
             // On Linux this affects only the thread and its children.
             let _ = rustix::process::nice(19);
             if let Err(error) = layers.extend(&image, &read) {
                 tracing::info!(error = format!("{error:#}"), "could not build a hot layer");
             }
-        };
-        std::thread::Builder::new().spawn(build).is_ok()
+        });
+        thread.is_ok()
     }
 
     fn extend(&self, image: &LocalImage, read: &BTreeSet<u32>) -> anyhow::Result<()> {
@@ -106,6 +107,7 @@ impl HotLayers {
         else {
             return Ok(());
         };
+
         private_dir(&self.dir)?;
         let has_room =
             !self.is_space_short.load(Ordering::Relaxed) && self.remove_unused() < TOTAL_BYTES_MAX;
@@ -117,13 +119,18 @@ impl HotLayers {
         // A VMM may run as another user. The directory keeps everybody else out.
         new.as_file().set_permissions(fs::Permissions::from_mode(0o644))?;
         new.as_file().sync_all()?;
+
+        // The name is the inode, by which a sandbox's hard link leads back to this path.
         let path = self.dir.join(new.as_file().metadata()?.ino().to_string());
         new.persist_noclobber(&path)?;
+
         let bytes = files.bytes();
         let since = previous.map_or_else(Instant::now, |layer| layer.since);
         let mut current = self.current.lock();
         current.retain(|layer| layer.owner != image.owner);
         current.push_front(Arc::new(Layer { owner: image.owner.clone(), path, files, since }));
+
+        // Evict the oldest layer of the project that has the most.
         if current.len() > LAYERS_MAX {
             let by_project: Vec<_> =
                 current.iter().rev().map(|layer| (&layer.owner.0, 1)).collect();
@@ -137,7 +144,9 @@ impl HotLayers {
     /// Records whether disk space is short. While it is, no layer is current or built.
     pub(crate) fn set_space_short(&self, is_short: bool) {
         self.is_space_short.store(is_short, Ordering::Relaxed);
-        self.current.lock().retain(|_| !is_short);
+        if is_short {
+            self.current.lock().clear();
+        }
     }
 
     /// Deletes the layers of owners who are gone, after any build in progress. Blocks.
@@ -160,7 +169,7 @@ impl HotLayers {
         for file in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             let is_current = self.current.lock().iter().any(|layer| layer.path == file.path());
             match file.metadata() {
-                Ok(found) if is_current || found.nlink() > 1 => kept_bytes += found.len(),
+                Ok(meta) if is_current || meta.nlink() > 1 => kept_bytes += meta.len(),
                 _ => drop(fs::remove_file(file.path())),
             }
         }

@@ -47,7 +47,7 @@ pub(crate) struct Idle {
 impl Guest {
     /// Restarts the idle timer. A timeout of zero stops it.
     pub(crate) fn watch_idle(&self, timeout: Duration, can_hibernate: bool) {
-        let watch = Some(Watch { timeout, can_hibernate }).filter(|_| !timeout.is_zero());
+        let watch = if timeout.is_zero() { None } else { Some(Watch { timeout, can_hibernate }) };
         *self.idleness.timer.lock() = watch.map(|watch| SleepTimer::new(watch.timeout));
         self.idleness.watch.send_replace(watch);
     }

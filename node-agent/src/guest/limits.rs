@@ -22,10 +22,13 @@ impl GuestSupervisor {
         let egress = &self.served.egress;
         let access = self.served.egress.access();
         let mut timer = None;
-        let mut stored = 0;
+        let mut stored_bytes = 0;
+
         loop {
             let mut changes = access.changes();
             let limits = access.current().rules.limits();
+
+            // Without any limit there is nothing to check until the rules change.
             if limits.idle.is_none() {
                 timer = None;
                 if limits.egress_bytes.is_none() {
@@ -34,14 +37,18 @@ impl GuestSupervisor {
                     continue;
                 }
             }
+
+            // Store the count, so that a restart of the node agent does not reset the limit.
             let bytes = access.egress.bytes();
-            if limits.egress_bytes.is_some() && std::mem::replace(&mut stored, bytes) != bytes {
+            if limits.egress_bytes.is_some() && std::mem::replace(&mut stored_bytes, bytes) != bytes
+            {
                 let access = Arc::clone(access);
                 let store = crashes::spawn_blocking(move || access.store_egress_bytes());
                 if let Ok(Err(error)) = store.await {
                     tracing::warn!(sandbox = %self.sandbox, %error, "egress count not stored");
                 }
             }
+
             let reason = match (limits.egress_bytes, limits.idle) {
                 _ if !egress.is_running() => {
                     timer = None;
@@ -55,6 +62,7 @@ impl GuestSupervisor {
                 }
                 _ => None,
             };
+
             if let Some(reason) = reason {
                 let sandbox = self.sandbox;
                 let run = self.run;

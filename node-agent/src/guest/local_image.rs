@@ -125,20 +125,29 @@ pub(crate) async fn serve<R, W>(
 {
     let (ahead, wanted) = mpsc::channel(PREFETCH_QUEUE_CAPACITY);
     let window = Semaphore::new(PREFETCH_BYTES_MAX);
-    let fetch = |wanted| image.prefetch(wanted, &window, &ahead);
     let reads = Reads { image: &image, files: watch::Sender::default() };
-    let answer = |frame: Frame| {
-        reads.note(&frame.body);
-        answer(Arc::clone(&image), notices.clone(), ahead.clone(), frame)
-    };
+    let requests = serve_requests(
+        &mut reader,
+        &mut writer,
+        FrameKind::FuseRequest,
+        REQUESTS_MAX,
+        |frame: Frame| {
+            reads.note(&frame.body);
+            answer(Arc::clone(&image), notices.clone(), ahead.clone(), frame)
+        },
+    );
+    let prefetches = ReceiverStream::new(wanted)
+        .for_each_concurrent(PREFETCH_MAX, |wanted| image.prefetch(wanted, &window, &ahead));
+
     tokio::select! {
-        () = reads.learn_in_pauses() => {}
-        _ = serve_requests(&mut reader, &mut writer, FrameKind::FuseRequest, REQUESTS_MAX, answer) => {}
-        () = ReceiverStream::new(wanted).for_each_concurrent(PREFETCH_MAX, fetch) => {}
-    }
+            () = reads.learn_in_pauses() => {}
+    _ = requests => {}
+    () = prefetches => {}
+        }
 }
 
-/// The files that a guest has read on one stream. They extend the hot layer in each pause, and at the end.
+/// The files that a guest has read on one stream. They extend the hot layer whenever the guest stops
+/// reading for a while, and when the stream ends.
 struct Reads<'a> {
     image: &'a Arc<LocalImage>,
     files: watch::Sender<BTreeSet<u32>>,
@@ -154,6 +163,7 @@ impl Reads<'_> {
     async fn learn_in_pauses(&self) {
         let mut files = self.files.subscribe();
         while files.changed().await.is_ok() {
+            // Wait until the guest has read no new file for a while, and no other layer is being built.
             while timeout(LEARN_DELAY, files.changed()).await.is_ok() || !self.learn() {}
         }
     }
@@ -193,6 +203,7 @@ async fn answer(
                 spawn_blocking(move || image.server.handle(&request.body)).await.ok()?
             }
         };
+
     // Publish the notice first, so that the user sees it before the guest's command fails.
     if let Some(newest) = image.server.take_messages().pop() {
         notices.send_replace(newest);
@@ -213,8 +224,15 @@ impl LocalImage {
         owner: Owner,
         hot: Option<Arc<HotLayers>>,
     ) -> Self {
-        let (related, fetching, recent) = Default::default();
-        Self { server, owner, hot, remote, related, fetching, recent }
+        Self {
+            server,
+            owner,
+            hot,
+            remote,
+            related: Mutex::default(),
+            fetching: Mutex::default(),
+            recent: Mutex::default(),
+        }
     }
 
     /// Returns whether all of a file can be read without its client. Blocks.
@@ -253,10 +271,12 @@ impl LocalImage {
         wanted: LocalContentWanted,
         ahead: &PrefetchQueue,
     ) -> Result<Bytes, BlockError> {
+        // Wait for any fetch of this block that is in progress, and then find it in the cache.
         let _fetching = self.lock_of(wanted).lock_owned().await;
         if let Some((_, bytes)) = self.recent.lock().iter().find(|(block, _)| *block == wanted) {
             return Ok(bytes.clone());
         }
+
         let key = self.server.block_key(&remote.owner, wanted);
         let cache = remote.cache.clone();
         let bytes = Bytes::from(match spawn_blocking(move || cache.get_by_key(&key)).await {
@@ -268,6 +288,7 @@ impl LocalImage {
                 self.download(remote, wanted, ahead).await?
             }
         });
+
         let mut recent = self.recent.lock();
         if recent.len() == RECENT_BLOCKS_MAX {
             recent.pop_front();
@@ -276,7 +297,7 @@ impl LocalImage {
         Ok(bytes)
     }
 
-    /// Returns the lock that is held until a block is in the cache, so that it is fetched once.
+    /// Returns the lock that stays locked until a block is in the cache, so that it is fetched once.
     fn lock_of(&self, wanted: LocalContentWanted) -> Arc<BlockLock> {
         let mut fetching = self.fetching.lock();
         fetching.retain(|_, lock| lock.strong_count() > 0);
@@ -296,6 +317,7 @@ impl LocalImage {
         let Some(remote) = &self.remote else { return };
         let bytes = u32::try_from(self.server.block_len(wanted)).unwrap_or_default();
         let _in_flight = window.acquire_many(bytes).await;
+
         let Ok(_fetching) = self.lock_of(wanted).try_lock_owned() else { return };
         // This lookup is one system call. On blocking threads, a burst would start hundreds of them.
         if !remote.cache.contains_key(&self.server.block_key(&remote.owner, wanted)) {
@@ -312,6 +334,7 @@ impl LocalImage {
     ) -> Result<Vec<u8>, BlockError> {
         let manifest = self.server.manifest();
         let content = remote.export.fetch(manifest.digest(), wanted).await?;
+
         let key = self.server.block_key(&remote.owner, wanted);
         let len = self.server.block_len(wanted);
         let cache = remote.cache.clone();
@@ -327,6 +350,7 @@ impl LocalImage {
             Ok(bytes)
         });
         let bytes = keep.await.unwrap_or_else(|error| Err(BlockError::Task(error)))?;
+
         if wanted.block == 0 {
             enqueue(ahead, self.related.lock().libraries(manifest, wanted.entry, &bytes));
         }
@@ -362,6 +386,7 @@ impl RemoteImage {
         if spawn_blocking(move || cache.get(&digest).is_some()).await.unwrap_or_default() {
             return Ok(path);
         }
+
         let bytes = self.manifest(digest).await?;
         let cache = self.cache.clone();
         let keep = spawn_blocking(move || {
@@ -386,6 +411,7 @@ impl RemoteImage {
             });
             let batch = try_join_all(batch).await;
             for block in batch.map_err(ManifestError::Block)? {
+                // The manifest's size is not known in advance. A short block is its last.
                 let is_last = block.len() < BLOCK;
                 bytes.extend(block);
                 if is_last {

@@ -44,12 +44,17 @@ async fn copy_all(guest: &Guest, newest: &Path) -> Option<()> {
     let mut store = crashes::spawn_blocking(move || LogStore::open(path)).await.ok()?;
     loop {
         let frame = request(guest, Kind::CommandUpdates(open)).await;
-        let mut answer: CommandUpdates =
-            frame.is(FrameKind::CommandUpdates).then(|| frame.decode().ok())??;
+        if !frame.is(FrameKind::CommandUpdates) {
+            return None;
+        }
+        let mut answer: CommandUpdates = frame.decode().ok()?;
         answer.updates.truncate(COMMANDS_KEPT_MAX);
+
+        // The pause before the next request grows with the work that this answer causes.
         let writes: Duration = answer.updates.iter().map(|_| UPDATE_INTERVAL).sum();
         let stored = answer.updates.iter().filter_map(CommandUpdate::position).collect();
         open = CommandUpdatesOpen { continues: true, stored };
+
         let storing = crashes::spawn_blocking(move || {
             store.apply(answer);
             store
@@ -66,8 +71,10 @@ async fn copy_newest(guest: &Guest, path: &Path) -> Option<()> {
     loop {
         let frame = request(guest, Kind::Log(open.clone())).await;
         let part = file::parse(&frame)?;
-        (open.offset, open.ended) = (part.end(), part.ended);
+        open.offset = part.end();
+        open.ended = part.ended;
         open.exec_id.clone_from(&part.exec_id);
+
         let storing = crashes::spawn_blocking(move || {
             if let Err(error) = file.store(&part) {
                 tracing::debug!(%error, path = ?file.path, "could not store a command's output");

@@ -71,6 +71,19 @@ struct Streams {
     awaited: Vec<Digest>,
 }
 
+impl Streams {
+    /// Returns the newest open stream with this manifest.
+    fn with_manifest(&self, manifest: Digest) -> Option<&ExportStream> {
+        self.open.iter().rfind(|stream| stream.manifest == manifest)
+    }
+
+    /// Returns the manifest of the newest stream that was opened at this generation or later.
+    fn manifest_since(&self, generation: u64) -> Option<Digest> {
+        let newest = self.open.iter().rfind(|stream| stream.generation >= generation);
+        newest.map(|stream| stream.manifest)
+    }
+}
+
 #[derive(Debug)]
 struct ExportStream {
     manifest: Digest,
@@ -129,18 +142,22 @@ impl HostImageExports {
 
 /// Checks that the sandbox should run on this node, at this epoch and with this image.
 fn check(dir: &SandboxDir, epoch: u64, open: &LocalImageOpen) -> Result<Digest, Refused> {
-    let refused = |code, why: &str| Err(Refused::new(code, why));
     let Some(record) = dir.record() else {
-        return refused(StreamErrorCode::NotRunning, "the node does not have this sandbox (yet)");
+        let why = "the node does not have this sandbox (yet)";
+        return Err(Refused::new(StreamErrorCode::NotRunning, why));
     };
     if record.assignment.epoch != epoch {
-        return refused(StreamErrorCode::Ticket, "the ticket's epoch differs from the sandbox's");
+        let why = "the ticket's epoch differs from the sandbox's";
+        return Err(Refused::new(StreamErrorCode::Ticket, why));
     }
-    // A workload that waits for its image cannot be frozen for a hibernation.
+
+    // A sandbox that is going to sleep needs its image too: a workload that waits for a file cannot be
+    // frozen for the hibernation.
     let is_needed = record.assignment.desired.is_up() || record.assignment.sleep.memory_id != 0;
     if record.rest.is_some() || !is_needed {
-        return refused(StreamErrorCode::NotRunning, "the sandbox is not running");
+        return Err(Refused::new(StreamErrorCode::NotRunning, "the sandbox is not running"));
     }
+
     // Until a guest is up, the node may still take a newer manifest.
     if record.came_up && !record.image_digest.is_empty() && record.image_digest != open.manifest {
         return Err(another_image());
@@ -177,29 +194,25 @@ impl HostImageExport {
     /// Returns the manifest that a client soon offers for the boot at this generation. An earlier stream
     /// does not count: that of a killed daemon stays open until its link times out.
     pub(crate) async fn manifest_for_boot(&self, generation: u64) -> Option<Digest> {
-        let offered = |streams: &Streams| {
-            let newest = streams.open.iter().rfind(|stream| stream.generation >= generation);
-            newest.map(|stream| stream.manifest)
-        };
         let mut streams = self.streams.subscribe();
-        let waited = streams.wait_for(|streams| offered(streams).is_some());
-        offered(&*timeout(RENEWAL_TIMEOUT, waited).await.ok()?.ok()?)
+        let offered = streams.wait_for(|streams| streams.manifest_since(generation).is_some());
+        timeout(RENEWAL_TIMEOUT, offered).await.ok()?.ok()?.manifest_since(generation)
     }
 
-    /// Waits until a read needs another manifest than this one. The client offers that when it is refused.
+    /// Waits until a read needs another manifest. The client offers that one when it is refused.
     async fn until_another_is_needed(&self, manifest: Digest) {
-        let needs_another =
-            |streams: &Streams| streams.awaited.iter().any(|other| *other != manifest);
+        let mut streams = self.streams.subscribe();
         // The sender lives as long as `self`.
-        let _ = self.streams.subscribe().wait_for(needs_another).await;
+        let _ = streams
+            .wait_for(|streams| streams.awaited.iter().any(|other| *other != manifest))
+            .await;
     }
 
     /// Waits for a client to connect and returns the digest of its manifest.
     pub(crate) async fn manifest(&self) -> Option<Digest> {
         let mut streams = self.streams.subscribe();
-        let is_connected = |streams: &Streams| !streams.open.is_empty();
-        let streams =
-            timeout(FIRST_CONNECT_TIMEOUT, streams.wait_for(is_connected)).await.ok()?.ok()?;
+        let connected = streams.wait_for(|streams| !streams.open.is_empty());
+        let streams = timeout(FIRST_CONNECT_TIMEOUT, connected).await.ok()?.ok()?;
         streams.open.last().map(|stream| stream.manifest)
     }
 
@@ -212,8 +225,7 @@ impl HostImageExport {
     ) -> Vec<LocalContentWanted> {
         let streams = self.streams.borrow();
         let manifest = server.manifest().digest();
-        let stream = streams.open.iter().rfind(|stream| stream.manifest == manifest);
-        let Some(stream) = stream else { return Vec::new() };
+        let Some(stream) = streams.with_manifest(manifest) else { return Vec::new() };
         let mut ahead = stream.ahead.lock();
         ahead.next_blocks(read, |wanted| server.block_len(wanted))
     }
@@ -245,12 +257,15 @@ impl HostImageExport {
     async fn requests(&self, manifest: Digest) -> Option<mpsc::Sender<BlockRequest>> {
         let mut streams = self.streams.subscribe();
         let until = streams.borrow().disconnected_at + RECONNECT_TIMEOUT;
-        let has_it = |stream: &&ExportStream| stream.manifest == manifest;
-        let is_connected = |streams: &Streams| streams.open.iter().any(|stream| has_it(&stream));
-        let is_missing = !is_connected(&streams.borrow());
-        let _awaited = is_missing.then(|| Awaited::new(self, manifest));
-        let streams = timeout_at(until, streams.wait_for(is_connected)).await.ok()?.ok()?;
-        let requests = streams.open.iter().rfind(has_it).map(|stream| stream.requests.clone());
+
+        // While the manifest is listed as awaited, a client that exports another one is refused, and
+        // then offers this one.
+        let is_missing = streams.borrow().with_manifest(manifest).is_none();
+        let _awaited = if is_missing { Some(Awaited::new(self, manifest)) } else { None };
+
+        let connected = streams.wait_for(|streams| streams.with_manifest(manifest).is_some());
+        let streams = timeout_at(until, connected).await.ok()?.ok()?;
+        let requests = streams.with_manifest(manifest).map(|stream| stream.requests.clone());
         drop(streams);
         requests
     }
@@ -279,32 +294,34 @@ impl HostImageExport {
         });
         // Dropped before the pending requests, so that their retries do not pick this stream.
         let _open = StreamGuard { export: self, requests };
+
         let mut pending: BTreeMap<_, Vec<oneshot::Sender<LocalContent>>> = BTreeMap::new();
         loop {
             tokio::select! {
-                request = waiting.recv(), if pending.len() < IN_FLIGHT_MAX => {
-                    // The guard holds a sender, so the queue never closes.
-                    let Some(BlockRequest { wanted, answer }) = request else { return };
-                    let waiters = pending.entry((wanted.entry, wanted.block)).or_default();
-                    waiters.push(answer);
-                    // Requests are small, so all in flight fit the send buffer.
-                    let request = Frame::message(FrameKind::LocalContentWanted, &wanted);
-                    if waiters.len() == 1 && writer.send(&request).await.is_err() {
-                        return;
-                    }
-                }
-                frame = reader.next() => {
-                    let Ok(Some(frame)) = frame else { return };
-                    let content = frame.decode::<LocalContent>().ok();
-                    let content = content.filter(|_| frame.is(FrameKind::LocalContent));
-                    let Some(content) = content else { return };
-                    let wanted = content.wanted.unwrap_or_default();
-                    let waiters = pending.remove(&(wanted.entry, wanted.block)).unwrap_or_default();
-                    for answer in waiters {
-                        let _ = answer.send(content.clone());
-                    }
-                }
-            }
+                            request = waiting.recv(), if pending.len() < IN_FLIGHT_MAX => {
+                                // The guard holds a sender, so the queue never closes.
+                                let Some(BlockRequest { wanted, answer }) = request else { return };
+                                let waiters = pending.entry((wanted.entry, wanted.block)).or_default();
+                                waiters.push(answer);
+                                // Requests are small, so all in flight fit the send buffer.
+                                let request = Frame::message(FrameKind::LocalContentWanted, &wanted);
+                                if waiters.len() == 1 && writer.send(&request).await.is_err() {
+                                    return;
+                                }
+                            }
+                            frame = reader.next() => {
+                                let Ok(Some(frame)) = frame else { return };
+            if !frame.is(FrameKind::LocalContent) {
+                                    return;
+                                }
+                                let Ok(content) = frame.decode::<LocalContent>() else { return };
+                                let wanted = content.wanted.unwrap_or_default();
+                                let waiters = pending.remove(&(wanted.entry, wanted.block)).unwrap_or_default();
+                                for answer in waiters {
+                                    let _ = answer.send(content.clone());
+                                }
+                            }
+                        }
         }
     }
 }

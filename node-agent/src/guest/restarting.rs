@@ -24,7 +24,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 /// The name of the file, which is an encoded `RestartingCommands`.
 const FILE: &str = "restarting.v1";
 
-/// As the functions of [`log`] do, those here find their file by the path of the newest log.
+/// Returns the path of the file, which lies beside the newest log.
 fn path(newest_log: &Path) -> PathBuf {
     newest_log.with_file_name(FILE)
 }
@@ -38,6 +38,7 @@ pub(crate) fn read(newest_log: &Path) -> Option<RestartingCommands> {
 pub(crate) fn store(newest_log: &Path, reported: &RestartingCommands) -> bool {
     let unknown = RestartingCommands { commands: Vec::new(), unknown: true };
     let reported = if reported.encoded_len() <= RESTARTING_BYTES_MAX { reported } else { &unknown };
+
     let before = read(newest_log);
     if before.as_ref() != Some(reported)
         && log::replace(&path(newest_log), &reported.encode_to_vec()).is_err()

@@ -46,8 +46,10 @@ impl Guests {
     /// Returns a sandbox's running services, oldest first.
     fn services_of(&self, owner: SandboxId) -> Vec<Arc<Guest>> {
         let guests = self.guests.lock();
-        let is_owned = |it: &ServiceSpec| it.owner_id == owner.as_bytes();
-        guests.values().filter(|it| it.service.as_ref().is_some_and(is_owned)).cloned().collect()
+        let owned = guests.values().filter(|guest| {
+            guest.service.as_ref().is_some_and(|service| service.owner_id == owner.as_bytes())
+        });
+        owned.cloned().collect()
     }
 
     /// Gives a new command the variables of its sandbox's services, if they fit. The command's own
@@ -57,6 +59,7 @@ impl Guests {
         let Some(Kind::Exec(ExecOpen { how: Some(How::Start(start)), .. })) = &mut open.kind else {
             return;
         };
+
         let services = self.services_of(sandbox);
         let all = services.iter().rev().flat_map(|it| &it.service).flat_map(|it| &it.owner_env);
         let all: Vec<Vec<u8>> = all.map(|it| it.clone().into_bytes()).collect();
@@ -84,11 +87,12 @@ impl Siblings {
     pub(super) fn find(&self, host: &str) -> Option<Arc<Guest>> {
         let name = services::name_of_host(host).or_else(|| services::name_of_label(host))?;
         let owner = self.compose_owner.unwrap_or_else(|| self.egress.sandbox());
-        let is_wanted = |service: &ServiceSpec| {
+
+        // A service reaches only those of its siblings that belong to the Compose file too.
+        self.guests.upgrade()?.services_of(owner).into_iter().find(|guest| {
+            let Some(service) = &guest.service else { return false };
             service.name == name && (self.compose_owner.is_none() || is_of_compose_file(service))
-        };
-        let mut all = self.guests.upgrade()?.services_of(owner).into_iter();
-        all.find(|guest| guest.service.as_ref().is_some_and(is_wanted))
+        })
     }
 
     /// Returns the service that a connection is for.
@@ -114,10 +118,14 @@ impl Siblings {
             Ok(dialled) => dialled,
             Err(refused) => return streams::refuse(&mut writer, &refused).await,
         };
+
+        // The service's guest speaks the protocol of a client's forwarded connection, so the node
+        // acts as such a client.
         let pipe = Pipe::new(&self.memory);
         let Ok(attachment) = pipe.attach(0) else { return };
         // If the owner has gone, the pipe finds out and resets the service's side.
         let _ = writer.send_message(FrameKind::EgressOpened, &EgressOpened {}).await;
+
         let (from, first) = reader.into_parts();
         let from = tokio::io::AsyncReadExt::chain(std::io::Cursor::new(first), from);
         let carry = async {
@@ -126,7 +134,7 @@ impl Siblings {
                 _ => pipe.abandon(),
             }
         };
-        // A pool keeps its connections open, so only their bytes are use.
+        // A connection pool keeps idle connections open, so only their bytes count as use.
         let uses = &self.egress.access().uses;
         tokio::join!(pipe.local(Halves(uses.count(from), uses.count(writer.into_inner()))), carry);
     }
@@ -149,25 +157,28 @@ async fn dial(
     open: &EgressOpen,
 ) -> Result<(FrameReader<MuxRecv>, FrameWriter<MuxSend>), Refused> {
     let port = open.port;
-    let refused = || {
-        let message = format!("the service accepts no connection on port {port}");
-        Refused::new(StreamErrorCode::ConnectionRefused, message)
-    };
     let is_offered = service.service.as_ref().is_some_and(|it| it.ports.contains(&port));
     if !is_offered || open.protocol() != EgressProtocol::Tcp {
-        return Err(refused());
+        return Err(refused(port));
     }
-    let stream_id = random::<16>().map_err(|_| refused())?.to_vec();
+
+    let stream_id = random::<16>().map_err(|_| refused(port))?.to_vec();
     let how = Some(tcp_open::How::Connect(TcpConnect { port, ..TcpConnect::default() }));
     let kind = Some(Kind::Tcp(TcpOpen { stream_id, how }));
     let (send, recv) = service.open(Priority::Bulk).await?;
     let (mut reader, mut writer) = streams::framed(recv, send);
     let open = StreamOpen { kind, ..StreamOpen::default() };
-    writer.send_message(FrameKind::Open, &open).await.map_err(|_| refused())?;
+    writer.send_message(FrameKind::Open, &open).await.map_err(|_| refused(port))?;
+
     match reader.next().await {
         Ok(Some(frame)) if frame.is(FrameKind::TcpConnected) => Ok((reader, writer)),
-        _ => Err(refused()),
+        _ => Err(refused(port)),
     }
+}
+
+fn refused(port: u32) -> Refused {
+    let message = format!("the service accepts no connection on port {port}");
+    Refused::new(StreamErrorCode::ConnectionRefused, message)
 }
 
 /// The owner's stream, as the local socket of a pipe.

@@ -46,11 +46,11 @@ impl ImageAccess {
     pub(crate) async fn authorize_read(&self, digest: &str) -> Result<(), Refused> {
         let Some(user) = &self.user else { return Ok(()) };
         let request = AuthorizeImageReadRequest { user: user.clone(), digest: digest.to_owned() };
-        let call = |channel| {
-            let request = request.clone();
-            async move { if_known(grpc::control_plane(channel).authorize_image_read(request).await) }
-        };
-        self.cluster.call_control_plane(call).await.map(drop).map_err(refused)
+        let call = self.cluster.call_control_plane(|channel| {
+let request = request.clone();
+async move { if_known(grpc::control_plane(channel).authorize_image_read(request).await) }
+});
+        call.await.map(drop).map_err(refused)
     }
 
     /// Reports to the control plane that the caller has supplied the image's content. That record takes
@@ -65,11 +65,12 @@ impl ImageAccess {
         let operator = self.user.is_none();
         let request = RecordImageUploadRequest { user, digest: digest.to_owned(), bytes, operator };
         self.cluster.stored.send_replace(());
-        let call = |channel| {
+
+        let call = self.cluster.call_control_plane(|channel| {
             let request = request.clone();
             async move { if_known(grpc::control_plane(channel).record_image_upload(request).await) }
-        };
-        match self.cluster.call_control_plane(call).await {
+        });
+        match call.await {
             Ok(true) => return Ok(()),
             Err(RpcError::Refused { reason }) if !operator => {
                 return Err(Refused::new(StreamErrorCode::Limit, reason));
@@ -77,13 +78,16 @@ impl ImageAccess {
             Err(error) if !operator => return Err(refused(error)),
             Ok(false) | Err(_) => {}
         }
-        // The caller can name the image without a record, so the lease has to last. A new assignment
-        // to this node shows that the image has its name.
+
+        // There is no record, but this caller can name the image without one. Only the lease protects
+        // the image until then, so keep it until the image is newly assigned to this node, which shows
+        // that it has its name.
         let lease = leased.clone();
-        let mut held = self.cluster.held.subscribe();
-        let was_held = held.borrow().contains(&request.digest);
+        let mut assigned = self.cluster.replicated_images.subscribe();
+        let was_assigned = assigned.borrow().contains(&request.digest);
         tokio::spawn(async move {
-            let named = held.wait_for(|held| !was_held && held.contains(&request.digest));
+            let named =
+                assigned.wait_for(|digests| !was_assigned && digests.contains(&request.digest));
             let _ = tokio::time::timeout(super::COLLECT_GRACE, named).await;
             drop(lease);
         });

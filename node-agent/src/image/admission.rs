@@ -44,9 +44,10 @@ impl Admission<'_> {
             facts.name = Some(name.clone());
             self.gather(digest, &mut facts).await?;
         }
+
         let documents = self.documents;
-        let decide = move || check::refusal(&documents, &facts);
-        let refusal = crashes::spawn_blocking(decide).await.map_err(|error| transient(&error))?;
+        let decision = crashes::spawn_blocking(move || check::refusal(&documents, &facts));
+        let refusal = decision.await.map_err(|error| transient(&error))?;
         refusal.map_or(Ok(()), |reason| Err(permanent(reason)))
     }
 
@@ -64,13 +65,15 @@ impl Admission<'_> {
         if !needs_bundles && !self.requires(Requirement::NoOverdue) {
             return Ok(());
         }
+
         facts.trust = self.trust().await?;
         if self.needs_scan(&facts.trust) {
             facts.scan_error = self.scan(digest).await?;
             facts.trust = self.trust().await?;
         }
+
         let index = facts.trust.image.as_ref().and_then(|it| it.attestations.parse().ok());
-        if let Some(index) = index.filter(|_| needs_bundles) {
+        if needs_bundles && let Some(index) = index {
             let loaded = attestations::load(self.peers, &self.images.store, digest, index).await;
             facts.bundles = loaded.map_err(|it| Failure { reason: it.message, transient: true })?;
         }
@@ -80,8 +83,10 @@ impl Admission<'_> {
     async fn image_user(&self, digest: Digest) -> Result<String, Failure> {
         self.peers.fetch(&self.images.store, digest, |text| (self.on_progress)(&text)).await?;
         let images = Arc::clone(self.images);
-        let read = move || images.prepare_oci("", &digest.to_string(), &mut |_| {});
-        let image = crashes::spawn_blocking(read).await.map_err(|error| transient(&error))??;
+        let read = crashes::spawn_blocking(move || {
+            images.prepare_oci("", &digest.to_string(), &mut |_| {})
+        });
+        let image = read.await.map_err(|error| transient(&error))??;
         Ok(image.config.user)
     }
 
@@ -106,13 +111,19 @@ impl Admission<'_> {
             failure.database == database.digest
                 && trust.now_ms < failure.failed_ms.saturating_add(RESCAN_INTERVAL_MS)
         });
-        let lacks_scan = |rules: &ImageRules| {
-            let is_stale = |built_ms| rules.clock.is_stale(built_ms, trust.now_ms);
+        if has_just_failed {
+            return false;
+        }
+
+        // A new scan helps only if the database is fresh and the image's last scan is not.
+        self.documents.iter().any(|(_, rules)| {
             rules.require.contains(&Requirement::NoOverdue)
-                && !is_stale(database.built_ms)
-                && image.scan.as_ref().is_none_or(|scan| is_stale(scan.database_built_ms))
-        };
-        !has_just_failed && self.documents.iter().any(|(_, rules)| lacks_scan(rules))
+                && !rules.clock.is_stale(database.built_ms, trust.now_ms)
+                && image
+                    .scan
+                    .as_ref()
+                    .is_none_or(|scan| rules.clock.is_stale(scan.database_built_ms, trust.now_ms))
+        })
     }
 
     /// Scans the image, unless another sandbox's admission has done so meanwhile. Returns the reason
@@ -120,10 +131,13 @@ impl Admission<'_> {
     async fn scan(&self, digest: Digest) -> Result<Option<String>, Failure> {
         (self.on_progress)("scanning the image for vulnerabilities");
         let _turn = self.images.admission_scans.lock().await;
+
         let trust = self.trust().await?;
-        let Some(database) = trust.database.as_ref().filter(|_| self.needs_scan(&trust)) else {
+        let Some(database) = &trust.database else { return Ok(None) };
+        if !self.needs_scan(&trust) {
             return Ok(None);
-        };
+        }
+
         let scan =
             scans::scan_and_report(self.images, self.peers, digest, database, self.on_progress);
         Ok(scan.await.err().map(|refused| refused.message))

@@ -76,8 +76,7 @@ pub(crate) async fn load(
     index: Digest,
 ) -> Result<Vec<Bundle>, Refused> {
     let listed = fetch(peers, store, image, index).await?;
-    let read = move |store: &Store| Ok(read(store, &listed)?.iter().flat_map(parse).collect());
-    blocking(store, read).await
+    blocking(store, move |store| Ok(read(store, &listed)?.iter().flat_map(parse).collect())).await
 }
 
 /// Adds referrers that came with an image to those that the caller's project has for it.
@@ -124,13 +123,18 @@ async fn update(
     change: &Change,
 ) -> Result<(), Refused> {
     for _ in 0..ATTEMPTS_MAX {
-        let listed = match change.replace {
-            true => change.apply(Vec::new()),
-            false => change.apply(recorded.referrers(access, store, image).await?),
+        let current = if change.replace {
+            Vec::new()
+        } else {
+            recorded.referrers(access, store, image).await?
         };
-        let write =
-            move |store: &Store| referrers::write_index((store, Writer::new(store)?), &listed);
-        let index = blocking(store, write).await?.to_string();
+        let listed = change.apply(current);
+        let write = blocking(store, move |store| {
+            referrers::write_index((store, Writer::new(store)?), &listed)
+        });
+        let index = write.await?.to_string();
+
+        // The control plane accepts the new index only if it still has the one that we have changed.
         if index == recorded.index
             || access.set_attestations(&image.to_string(), &index, &recorded.index).await?
         {
@@ -138,6 +142,7 @@ async fn update(
         }
         recorded = Recorded::of(access, image).await?;
     }
+
     let why = "the image's attestations keep being changed by others: try again";
     Err(Refused::new(StreamErrorCode::Limit, why))
 }
@@ -147,6 +152,7 @@ pub(crate) async fn replicate(peers: &Peers, store: &Store) {
     let mut duties = peers.duties();
     loop {
         let wanted = duties.borrow_and_update().attestations.clone();
+
         let mut again = std::time::Duration::MAX;
         for index in wanted.iter().filter_map(|index| index.parse::<Digest>().ok()) {
             if let Err(failure) = peers.fetch_artifact(store, index, index).await {
@@ -154,6 +160,7 @@ pub(crate) async fn replicate(peers: &Peers, store: &Store) {
                 again = RETRY_INTERVAL;
             }
         }
+
         if let Ok(Err(_)) = timeout(again, duties.changed()).await {
             return;
         }

@@ -26,10 +26,12 @@ async fn subject(
     access: &ImageAccess,
 ) -> Result<(Digest, Vec<Descriptor>), Refused> {
     let digest = attestations::digest(&open.digest)?;
-    match open.attestations {
-        true => Ok((digest, attestations::list(access, store, digest).await?)),
-        false => Ok((digest, Vec::new())),
-    }
+    let referrers = if open.attestations {
+        attestations::list(access, store, digest).await?
+    } else {
+        Vec::new()
+    };
+    Ok((digest, referrers))
 }
 
 /// Serves one export.
@@ -44,8 +46,10 @@ pub(crate) async fn serve(
         Ok(subject) => subject,
         Err(refused) => return streams::refuse(&mut writer, &refused).await,
     };
+
     let name = open.name.clone();
     let is_artifact = open.artifact;
+
     let (mut archive, mut pieces) = archive_writer();
     let (progress, mut updates) = watch::channel(None);
     let exporting = spawn_blocking(move || {
@@ -53,13 +57,15 @@ pub(crate) async fn serve(
             progress.send_replace(Some(step));
         };
         let image = (&digest, &referrers[..]);
-        let bytes = match is_artifact {
-            true => artifact::export(&store, &digest, &mut archive, &mut on_progress)?,
-            false => export_with_referrers(&store, image, &name, &mut archive, &mut on_progress)?,
+        let bytes = if is_artifact {
+            artifact::export(&store, &digest, &mut archive, &mut on_progress)?
+        } else {
+            export_with_referrers(&store, image, &name, &mut archive, &mut on_progress)?
         };
         archive.finish().map_err(ImageError::Output)?;
         Ok::<_, ImageError>(bytes)
     });
+
     let send = async {
         while let Some(piece) = pieces.recv().await {
             writer.send(&Frame::raw(FrameKind::ExportData, piece)).await?;
@@ -79,10 +85,12 @@ pub(crate) async fn serve(
         // The client sends nothing after OPEN, so any read result means that it left.
         _ = reader.next() => Err(std::io::ErrorKind::ConnectionAborted.into()),
     };
+
     if let Err(error) = sent {
         tracing::info!(%digest, %error, "image export cancelled: the client disconnected");
         return;
     }
+
     let refused = match exporting.await {
         Ok(Ok(bytes)) => {
             tracing::info!(%digest, bytes, "image exported");

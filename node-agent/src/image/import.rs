@@ -33,11 +33,11 @@ pub(crate) async fn serve(store: &Store, name: String, access: &ImageAccess, str
     let (data, archive) = mpsc::channel(QUEUE_CAPACITY);
     let (progress, mut updates) = watch::channel(None);
     let import = tokio::task::spawn_blocking(move || {
-        let mut on_progress = |step: Progress| {
+        towline_images::import_with_referrers(&into, ArchiveReader::new(archive), &mut |step| {
             progress.send_replace(Some(step));
-        };
-        towline_images::import_with_referrers(&into, Archive::new(archive), &mut on_progress)
+        })
     });
+
     let feed = async move {
         loop {
             let frame = tokio::select! {
@@ -57,6 +57,7 @@ pub(crate) async fn serve(store: &Store, name: String, access: &ImageAccess, str
             }
         }
     };
+
     let report = async {
         while updates.changed().await.is_ok() {
             let step = updates.borrow_and_update().clone();
@@ -69,9 +70,11 @@ pub(crate) async fn serve(store: &Store, name: String, access: &ImageAccess, str
             tokio::time::sleep(PROGRESS_INTERVAL).await;
         }
     };
+
     // Reporting ends when the importer drops the progress sender.
     let (reader, ()) = tokio::join!(feed, report);
     let result = import.await;
+
     let mut stream = LinkStream { reader, writer };
     match result {
         Ok(Ok((imported, referrers))) => {
@@ -112,6 +115,7 @@ pub(crate) async fn answer(
     if let Err(refused) = access.record_upload(store, &imported.digest, bytes).await {
         return streams::refuse(&mut stream.writer, &refused).await;
     }
+
     match referrers {
         Ok(referrers) if referrers.is_empty() => {}
         Ok(referrers) => {
@@ -123,6 +127,7 @@ pub(crate) async fn answer(
         }
         Err(problem) => imported.attestations_problem = problem,
     }
+
     let frame = Frame::message(FrameKind::Imported, &imported);
     if stream.writer.send(&frame).await.is_err() || stream.writer.finish().await.is_err() {
         streams::cancel(stream);
@@ -130,19 +135,19 @@ pub(crate) async fn answer(
 }
 
 /// A blocking reader over the archive's frames.
-struct Archive {
+struct ArchiveReader {
     frames: mpsc::Receiver<io::Result<Bytes>>,
     now: Bytes,
     ended: bool,
 }
 
-impl Archive {
+impl ArchiveReader {
     fn new(frames: mpsc::Receiver<io::Result<Bytes>>) -> Self {
         Self { frames, now: Bytes::new(), ended: false }
     }
 }
 
-impl Read for Archive {
+impl Read for ArchiveReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         while self.now.is_empty() && !self.ended {
             match self.frames.blocking_recv() {

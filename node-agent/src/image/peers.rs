@@ -50,7 +50,7 @@ pub struct Peers {
     members: Mutex<Option<Members>>,
     pub(crate) duties: watch::Sender<towline_proto::v1::ImageDuties>,
     /// The images that this node must replicate.
-    pub(crate) held: watch::Sender<Vec<String>>,
+    pub(crate) replicated_images: watch::Sender<Vec<String>>,
     /// Their names, once the control plane has sent any.
     pub(crate) names: watch::Sender<Option<Vec<towline_proto::v1::ImageName>>>,
     /// Changes when the node may have stored another image.
@@ -72,9 +72,10 @@ struct Wanted {
 
 impl Wanted {
     fn is_in(self, store: &Store) -> bool {
-        match self.is_artifact {
-            true => artifact::has(store, &self.digest),
-            false => store.has_image(&self.digest),
+        if self.is_artifact {
+            artifact::has(store, &self.digest)
+        } else {
+            store.has_image(&self.digest)
         }
     }
 }
@@ -133,37 +134,45 @@ impl Peers {
         if wanted.is_in(store) {
             return Ok(());
         }
+
         let digest = wanted.digest;
-        let (what, advice) = match wanted.is_artifact {
-            true => ("artifact", "`tow node ls` shows whether a node is down"),
-            false => ("image", "run `tow image pull` or `tow image import` again"),
+        let (what, advice) = if wanted.is_artifact {
+            ("artifact", "`tow node ls` shows whether a node is down")
+        } else {
+            ("image", "run `tow image pull` or `tow image import` again")
         };
+
+        // Only one task fetches an image. The others find it in the store when they get the lock.
         let fetch_lock = self.fetch_lock(digest);
         let _guard = fetch_lock.lock().await;
-        let transient = |reason: String| Failure { reason, transient: true };
         let membership = self.membership().await.ok_or_else(|| {
-            transient(format!(
+            let reason = format!(
                 "the {what} {digest} is not on this node, and this node has no certificate"
-            ))
+            );
+            Failure { reason, transient: true }
         })?;
+
+        // Try one node after the other. The control plane leaves out those that have failed.
         let mut not_nodes = Vec::new();
-        let mut last = String::new();
+        let mut last_error = String::new();
         while !wanted.is_in(store) {
             let ticket = self.ticket(&wanted.near, &[], &not_nodes).await.map_err(|error| {
-                let why = if last.is_empty() { String::new() } else { format!(" ({last})") };
+                let why = if last_error.is_empty() { String::new() } else { format!(" ({last_error})") };
                 let reason = format!(
                     "the {what} {digest} is not on this node, and no other node provides it: {error}{why}; \
                      {advice}"
                 );
                 Failure { reason, transient: error.may_retry() }
             })?;
+
             let fetched = from_node(store, &membership, wanted, &ticket, &on_progress).await;
             let Err(error) = fetched else { continue };
-            last = format!("{}: {}", ticket.link_endpoint, chain(&error));
-            tracing::info!(%digest, reason = last, "could not fetch the image from another node");
+            last_error = format!("{}: {}", ticket.link_endpoint, chain(&error));
+            tracing::info!(%digest, reason = last_error, "could not fetch the image from another node");
             not_nodes.push(ticket.node_id);
             if not_nodes.len() >= PEERS_MAX {
-                return Err(transient(format!("no node provides the {what} {digest}: {last}")));
+                let reason = format!("no node provides the {what} {digest}: {last_error}");
+                return Err(Failure { reason, transient: true });
             }
         }
         Ok(())
@@ -187,6 +196,7 @@ impl Peers {
             wanted.retain(|digest| !store.has_image(digest));
             // An image that no node provides must not delay the others.
             wanted.sort_by_key(|digest| failed.contains(digest));
+
             let mut missing = 0;
             for digest in wanted {
                 if let Err(failure) = self.fetch(store, digest, |_| {}).await {
@@ -199,6 +209,7 @@ impl Peers {
                     break;
                 }
             }
+
             let again = if missing > 0 { RETRY_INTERVAL } else { Duration::MAX };
             if let Ok(Err(_)) = timeout(again, updates.changed()).await {
                 return;
@@ -243,9 +254,11 @@ impl Peers {
             membership.ok_or_else(|| invalid("this node has no certificate".into()))?;
         let members = self.members.lock().clone();
         let mut members = members.ok_or_else(|| invalid("no member is known".into()))?;
+
         let trust = Trust::Ca(membership.ca.clone());
         let tls = client_config(Some(&membership.store), trust, Role::Member, &[ALPN_H2]);
         let tls = tls.map_err(|error| invalid(error.to_string()))?;
+
         let answer = call_leader(&mut members, &tls, RetryPolicy::default(), call).await;
         // The next call starts at the member that answered.
         *self.members.lock() = Some(members);
@@ -265,11 +278,11 @@ impl Peers {
             not_nodes: not_nodes.to_vec(),
             ..Default::default()
         };
-        let call = |channel| {
+        self.call_control_plane(|channel| {
             let request = request.clone();
             async move { grpc::control_plane(channel).issue_ticket(request).await }
-        };
-        self.call_control_plane(call).await
+        })
+        .await
     }
 }
 
@@ -280,16 +293,20 @@ async fn open_export(
 ) -> Result<(LinkConnection, LinkStream), FetchError> {
     let wanted = Some(&*ticket.node_name).filter(|name| !name.is_empty());
     let connection = link.connect(&ticket.link_endpoint, wanted).await?;
-    let broke = |error: std::io::Error| FetchError::Stream(error.to_string());
+
     let open =
         ImageExportOpen { digest: digest.to_string(), artifact: is_artifact, ..Default::default() };
     let kind = Some(Kind::ImageExport(open));
-    let mut stream = connection.open(Priority::of(kind.as_ref())).await.map_err(broke)?;
+    let mut stream = connection.open(Priority::of(kind.as_ref())).await.map_err(broken_stream)?;
     let traceparent = trace::traceparent();
     let open =
         StreamOpen { ticket: ticket.ticket.clone(), kind, traceparent, ..Default::default() };
-    stream.writer.send_message(FrameKind::Open, &open).await.map_err(broke)?;
+    stream.writer.send_message(FrameKind::Open, &open).await.map_err(broken_stream)?;
     Ok((connection, stream))
+}
+
+fn broken_stream(error: std::io::Error) -> FetchError {
+    FetchError::Stream(error.to_string())
 }
 
 async fn from_node(
@@ -302,19 +319,22 @@ async fn from_node(
     let Wanted { digest, is_artifact, .. } = wanted;
     let link = LinkClient::new(&membership.store, &membership.ca)?;
     let (_connection, stream) = open_export(&link, wanted, ticket).await?;
+
+    // A blocking thread imports the archive while this task receives it.
     let (pieces, archive) = archive_reader();
     let into = store.clone();
     let progress = watch::Sender::new(None);
     let mut steps = progress.subscribe();
     let importing = tokio::task::spawn_blocking(move || {
-        let mut on_progress = |step: Progress| {
-            progress.send_replace(Some(step));
-        };
-        match is_artifact {
-            true => artifact::import(&into, &digest, archive).map(|()| digest),
-            false => import(&into, archive, &mut on_progress).map(|imported| imported.digest),
+        if is_artifact {
+            return artifact::import(&into, &digest, archive).map(|()| digest);
         }
+        let imported = import(&into, archive, &mut |step: Progress| {
+            progress.send_replace(Some(step));
+        });
+        imported.map(|imported| imported.digest)
     });
+
     let receiving = receive(stream, pieces);
     tokio::pin!(receiving);
     let received = loop {
@@ -327,12 +347,15 @@ async fn from_node(
             }
         }
     };
+
     let imported = importing.await.map_err(|error| FetchError::Stream(error.to_string()))?;
     link.close().await;
     // A transfer error explains more than the importer's error about a truncated archive.
     received?;
+
+    // The other node is not trusted to have sent the image that was requested.
     match imported? {
-        got if got == digest => Ok(()),
+        actual if actual == digest => Ok(()),
         other => Err(FetchError::WrongDigest(other)),
     }
 }
@@ -350,6 +373,7 @@ async fn receive(
             Err(_) => return Err(FetchError::Stream("it stopped sending".into())),
         };
         let Some(frame) = frame else { return Err(FetchError::Stream("it ended early".into())) };
+
         if frame.is(FrameKind::ExportData) {
             let is_last = frame.body.is_empty();
             // The importer stopped reading and will return its own error.

@@ -21,7 +21,7 @@ const SECRET_NAMES: [&str; 6] = ["password", "passwd", "token", "secret", "key",
 
 /// The facts about a sandbox at the time of a save.
 #[derive(Debug)]
-pub(crate) struct Origin {
+pub(crate) struct SandboxFacts {
     pub(crate) sandbox: String,
     pub(crate) base: Digest,
     pub(crate) base_name: String,
@@ -38,7 +38,12 @@ pub(crate) fn saved_ms(predicate: &Value) -> u64 {
 }
 
 /// Returns the predicate of an image's provenance.
-pub(crate) fn predicate(origin: &Origin, open: &SaveOpen, saved: &Saved, now: Timestamp) -> Value {
+pub(crate) fn predicate(
+    origin: &SandboxFacts,
+    open: &SaveOpen,
+    saved: &Saved,
+    now: Timestamp,
+) -> Value {
     let mut starts = Vec::new();
     let mut commands = Vec::new();
     let mut copies = Vec::new();
@@ -60,15 +65,16 @@ pub(crate) fn predicate(origin: &Origin, open: &SaveOpen, saved: &Saved, now: Ti
                 }));
             }
             Entry::Exited { id, code, signal } => {
-                let exit = |number| json!({ "command": number, "code": code, "signal": signal });
-                exits.extend(numbers.get(id).map(exit));
+                if let Some(number) = numbers.get(id) {
+                    exits.push(json!({ "command": number, "code": code, "signal": signal }));
+                }
             }
             Entry::Copied(path) => copies.push(path),
             Entry::Reached(host) => drop(hosts.insert(host)),
             Entry::Full(_) | Entry::Lost => {}
         }
     }
-    let lossy = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+
     let overrides = open.allowed_secrets.iter();
     let overrides: Vec<_> =
         overrides.map(|it| json!({ "path": lossy(&it.path), "reason": it.reason })).collect();
@@ -76,9 +82,10 @@ pub(crate) fn predicate(origin: &Origin, open: &SaveOpen, saved: &Saved, now: Ti
     let findings: Vec<_> = findings
         .map(|it| json!({ "place": lossy(&it.place), "line": it.line, "rule": it.rule }))
         .collect();
+
     let git = open.git.as_ref().filter(|git| is_commit(&git.commit));
     let gaps = gaps(&origin.history);
-    let seen = json!({
+    let seen_by_node = json!({
         "starts": starts,
         "policy": origin.access.as_ref().map(policy),
         "commands": commands,
@@ -88,6 +95,7 @@ pub(crate) fn predicate(origin: &Origin, open: &SaveOpen, saved: &Saved, now: Ti
         "complete": gaps.is_empty(),
         "gaps": gaps,
     });
+
     let mut metadata = json!({ "invocationId": origin.sandbox, "finishedOn": now.to_string() });
     if let Some(created) = created {
         metadata["startedOn"] = created.into();
@@ -102,7 +110,7 @@ pub(crate) fn predicate(origin: &Origin, open: &SaveOpen, saved: &Saved, now: Ti
                 "allowedSecrets": overrides,
             },
             "internalParameters": {
-                "seenByNode": seen,
+                "seenByNode": seen_by_node,
                 "reportedByGuest": { "exits": exits, "oneInstant": saved.one_instant },
                 "reportedByClient": {
                     "git": git.map(|git| json!({ "commit": git.commit, "dirty": git.dirty })),
@@ -120,6 +128,10 @@ pub(crate) fn predicate(origin: &Origin, open: &SaveOpen, saved: &Saved, now: Ti
             "metadata": metadata,
         },
     })
+}
+
+fn lossy(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
 }
 
 fn time(unix_ms: i64) -> Option<String> {
@@ -143,15 +155,18 @@ fn start(start: &Start) -> Value {
 }
 
 fn policy(access: &SandboxAccess) -> Value {
-    let digest = |text: &str| (!text.is_empty()).then(|| Digest::of(text.as_bytes()).to_string());
     json!({
         "name": access.policy,
-        "document": digest(&access.document),
-        "clusterCeiling": digest(&access.cluster_ceiling),
-        "projectCeiling": digest(&access.project_ceiling),
+        "document": document_digest(&access.document),
+        "clusterCeiling": document_digest(&access.cluster_ceiling),
+        "projectCeiling": document_digest(&access.project_ceiling),
         "allow": access.allowances.iter().map(|it| &it.pattern).collect::<Vec<_>>(),
         "secrets": access.secrets.iter().map(|it| &it.name).collect::<Vec<_>>(),
     })
+}
+
+fn document_digest(text: &str) -> Option<String> {
+    if text.is_empty() { None } else { Some(Digest::of(text.as_bytes()).to_string()) }
 }
 
 /// Returns the reasons why a history is incomplete.
@@ -160,6 +175,7 @@ fn gaps(history: &[Entry]) -> BTreeSet<String> {
     if !matches!(history.first(), Some(Entry::Created { .. })) {
         gaps.insert("the sandbox is older than the node's record of it".to_owned());
     }
+
     let mut boot_id = None;
     for entry in history {
         gaps.insert(match entry {
@@ -181,29 +197,41 @@ fn gaps(history: &[Entry]) -> BTreeSet<String> {
 
 /// Replaces the arguments that may hold a secret, because provenance is published with the image.
 fn redacted(argv: &[String]) -> Vec<&str> {
-    let has_secret = |text: &str| !scan_text("argv", text).is_empty();
-    let names_secret = |word: &str| {
-        let name = word.to_ascii_lowercase();
-        SECRET_NAMES.iter().any(|ending| name.ends_with(ending))
-    };
-    let takes_secret = |word: &str| word.starts_with('-') && names_secret(word);
-    // An argument may be a whole script.
-    let passes_secret = |argument: &str| {
-        let words: Vec<_> = argument.split_whitespace().collect();
-        words.iter().any(|word| word.split_once('=').is_some_and(|(name, _)| names_secret(name)))
-            || words.iter().rev().skip(1).any(|word| takes_secret(word))
-    };
     let mut shown: Vec<&str> = Vec::new();
     for (at, argument) in argv.iter().enumerate() {
         let is_value = at > 0 && takes_secret(&argv[at - 1]);
         let hide = is_value || passes_secret(argument) || has_secret(argument);
         shown.push(if hide { REDACTED } else { argument });
     }
+
+    // A secret may only be recognisable across several arguments.
     if has_secret(&shown.join(" ")) {
         shown.truncate(1);
         shown.push(REDACTED);
     }
     shown
+}
+
+fn has_secret(text: &str) -> bool {
+    !scan_text("argv", text).is_empty()
+}
+
+/// Returns whether the name of an option or variable suggests that its value is a secret.
+fn names_secret(word: &str) -> bool {
+    let name = word.to_ascii_lowercase();
+    SECRET_NAMES.iter().any(|ending| name.ends_with(ending))
+}
+
+/// Returns whether a word is an option whose value, the next word, may be a secret.
+fn takes_secret(word: &str) -> bool {
+    word.starts_with('-') && names_secret(word)
+}
+
+/// Returns whether an argument, which may be a whole script, gives a value to such a name.
+fn passes_secret(argument: &str) -> bool {
+    let words: Vec<_> = argument.split_whitespace().collect();
+    words.iter().any(|word| word.split_once('=').is_some_and(|(name, _)| names_secret(name)))
+        || words.iter().rev().skip(1).any(|word| takes_secret(word))
 }
 
 #[cfg(test)]

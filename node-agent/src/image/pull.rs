@@ -66,6 +66,7 @@ impl Pulls {
             Ok(request) => request,
             Err(refused) => return streams::refuse(&mut writer, &refused).await,
         };
+
         let (progress, mut updates) = watch::channel(None);
         let store = &self.puller.store.leased();
         let pull = async move {
@@ -75,6 +76,7 @@ impl Pulls {
             let puller = Puller { store: access.store(store), ..self.puller.clone() };
             puller.pull_with_referrers(request, &progress).await
         };
+
         // Reporting ends when the pull drops the progress sender, so no frame is cut short.
         let work = async { tokio::join!(pull, report(&mut updates, &mut writer)) };
         let result = tokio::select! {
@@ -85,6 +87,7 @@ impl Pulls {
                 return;
             }
         };
+
         let stream = LinkStream { reader, writer };
         match result {
             Ok((imported, referrers)) => {
@@ -140,6 +143,7 @@ pub(crate) fn validate(sent: RegistryCredentials) -> Result<Option<Credentials>,
         let why = format!("registry credentials exceed {} KiB", SECRET_MAX >> 10);
         return Err(Refused::new(StreamErrorCode::Limit, why));
     }
+
     if !identity_token.is_empty() {
         return Ok(Some(Credentials::Identity(identity_token)));
     }
@@ -147,8 +151,10 @@ pub(crate) fn validate(sent: RegistryCredentials) -> Result<Option<Credentials>,
         let why = "a registry user name cannot contain a colon";
         return Err(Refused::new(StreamErrorCode::Invalid, why));
     }
-    let given = !username.is_empty() || !password.is_empty();
-    Ok(given.then_some(Credentials::Basic { username, password }))
+    if username.is_empty() && password.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(Credentials::Basic { username, password }))
 }
 
 /// Returns the stream error code for a registry error.

@@ -6,7 +6,6 @@
 
 use tokio::sync::{Semaphore, watch};
 use towline_images::Progress;
-use towline_images::digest::BadDigest;
 use towline_images::registry::{PushError, PushRequest, Pushed, Pusher, RetryPolicy};
 use towline_link::stream::LinkStream;
 use towline_proto::frame::{Frame, FrameKind};
@@ -50,12 +49,14 @@ impl Pushes {
             Ok(request) => request,
             Err(refused) => return streams::refuse(&mut writer, &refused).await,
         };
+
         let listing = attestations::list(access, &self.pusher.store, request.digest);
         let referrers = match listing.await {
             Ok(referrers) => referrers,
             Err(refused) => return streams::refuse(&mut writer, &refused).await,
         };
         let attestations = u32::try_from(referrers.len()).unwrap_or(u32::MAX);
+
         let (progress, mut updates) = watch::channel(None);
         // Boxed because this future is far larger than those of other streams.
         let push = Box::pin(async move {
@@ -64,6 +65,7 @@ impl Pushes {
             let _permit = self.slots.acquire().await;
             self.pusher.push_with_referrers(request, &referrers, &progress).await
         });
+
         // Reporting ends when the push drops the progress sender, so no frame is cut short.
         let work = async { tokio::join!(push, pull::report(&mut updates, &mut writer)) };
         let result = tokio::select! {
@@ -74,6 +76,7 @@ impl Pushes {
                 return;
             }
         };
+
         match result {
             Ok(pushed) => {
                 tracing::info!(reference, digest = %pushed.digest, "image pushed");
@@ -89,10 +92,9 @@ impl Pushes {
 }
 
 fn validate(open: ImagePushOpen) -> Result<PushRequest, Refused> {
-    let invalid = |error: BadDigest| Refused::new(StreamErrorCode::Invalid, error.to_string());
     let ImagePushOpen { digest, reference, credentials, insecure, mount_from } = open;
     Ok(PushRequest {
-        digest: digest.parse().map_err(invalid)?,
+        digest: attestations::digest(&digest)?,
         reference,
         credentials: credentials.map(pull::validate).transpose()?.flatten(),
         insecure,

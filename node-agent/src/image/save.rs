@@ -29,7 +29,7 @@ use crate::gates::{Pass, Refused};
 use crate::guest::Guest;
 use crate::image::access::ImageAccess;
 use crate::image::attestations;
-use crate::image::provenance::{self, Origin};
+use crate::image::provenance::{self, SandboxFacts};
 use crate::image::pull::image_code;
 use crate::streams;
 
@@ -53,7 +53,7 @@ pub(crate) struct Saves {
 }
 
 /// The sandbox to save.
-pub(crate) struct Source {
+pub(crate) struct SaveSource {
     /// The digest of its base image.
     pub(crate) base: Digest,
     /// The name of its base image.
@@ -75,13 +75,16 @@ impl Saves {
     pub(crate) async fn serve(
         &self,
         open: SaveOpen,
-        source: Source,
+        source: SaveSource,
         access: &ImageAccess,
         stream: LinkStream,
     ) {
         let LinkStream { mut reader, mut writer } = stream;
-        let Source { base, base_name, guest, pass, origin: (project, running) } = source;
+        let SaveSource { base, base_name, guest, pass, origin: (project, running) } = source;
+
+        // The lease protects the new image from garbage collection until the control plane knows it.
         let store = self.store.leased();
+
         let work = async {
             let layer = LayerOpen {
                 whole: open.squash,
@@ -94,22 +97,28 @@ impl Saves {
             let terms = ScanTerms { accepts_findings: open.accept_findings, managed };
             let parts = (request, terms, open.drop_replaced);
             let outcome = Self::save(store.clone(), parts, layer, guest, &mut writer).await?;
+
             // An unchanged sandbox yields its base image, which keeps its own provenance.
-            if let Outcome::Saved(saved) = &outcome
+            if let SaveOutcome::Saved(saved) = &outcome
                 && saved.digest != base.to_string()
             {
                 // The history is read last, so it has every command that the image can reflect.
                 let sandbox = running.sandbox.to_string();
                 let history = running.history().await;
                 let rules = running.access.current().directive();
-                let origin = Origin { sandbox, base, base_name, access: rules, history };
-                // An operator attests in a project of their own, whichever the sandbox has.
+                let origin = SandboxFacts { sandbox, base, base_name, access: rules, history };
+
+                // An operator attests in a project of their own, which need not be the sandbox's.
+                // The provenance is therefore also stored under the empty name.
                 let mut owners = vec![project];
-                owners.extend(access.actor.operator.then(String::new));
+                if access.actor.operator {
+                    owners.push(String::new());
+                }
                 self.record_origin(origin, open, saved.clone(), owners).await?;
             }
             Ok::<_, Refused>(outcome)
         };
+
         let result = tokio::select! {
             result = work => result,
             // The client sends nothing after OPEN, so any read result means that it left.
@@ -122,19 +131,21 @@ impl Saves {
                 Err(Refused::new(StreamErrorCode::NotRunning, why))
             }
         };
+
         let result = match result {
-            Ok(Outcome::Saved(saved)) => {
+            Ok(SaveOutcome::Saved(saved)) => {
                 let recorded = access.record_upload(&store, &saved.digest, saved.bytes).await;
-                recorded.map(|()| Outcome::Saved(saved))
+                recorded.map(|()| SaveOutcome::Saved(saved))
             }
             other => other,
         };
+
         let frame = match result {
-            Ok(Outcome::Saved(saved)) => {
+            Ok(SaveOutcome::Saved(saved)) => {
                 tracing::info!(digest = saved.digest, entries = saved.entries, "sandbox saved");
                 Frame::message(FrameKind::Saved, &saved)
             }
-            Ok(Outcome::Secrets(secrets)) => {
+            Ok(SaveOutcome::Secrets(secrets)) => {
                 tracing::info!(secrets = secrets.findings.len(), "a save was refused");
                 Frame::message(FrameKind::SaveSecrets, &secrets)
             }
@@ -151,7 +162,7 @@ impl Saves {
     /// Stores the image's provenance, which a later request may have signed.
     async fn record_origin(
         &self,
-        origin: Origin,
+        origin: SandboxFacts,
         open: SaveOpen,
         saved: Saved,
         owners: Vec<String>,
@@ -171,29 +182,32 @@ impl Saves {
         layer: LayerOpen,
         (send, recv): (MuxSend, MuxRecv),
         laptop: &mut FrameWriter<LinkSend>,
-    ) -> Result<Outcome, Refused> {
+    ) -> Result<SaveOutcome, Refused> {
         let (mut reader, mut writer) = streams::framed(recv, send);
         let (frames, waiting) = mpsc::channel(QUEUE_CAPACITY);
-        let written = tokio::task::spawn_blocking(move || {
+        let writing = tokio::task::spawn_blocking(move || {
             write(&store, request, &terms, drops_replaced, waiting)
         });
+
         let open = StreamOpen { kind: Some(Kind::Layer(layer)), ..Default::default() };
         let sent = writer.send_message(FrameKind::Open, &open).await;
         let done = match sent {
             Ok(()) => forward(&mut reader, frames, laptop).await,
             Err(error) => Err(ForwardError::Refused(guest_lost(&error.to_string()))),
         };
-        let written = written.await.map_err(|error| {
+
+        // A failure of the guest explains more than the writer's result, so it is reported first.
+        let image = writing.await.map_err(|error| {
             Refused::new(StreamErrorCode::Internal, format!("the image's writer died: {error}"))
         })?;
-        match (done, written) {
+        match (done, image) {
             (Err(ForwardError::Refused(refused)), _) => Err(refused),
             (_, Err(SaveError::Secrets { found, more })) => {
                 let findings = found.iter().map(finding).collect();
-                Ok(Outcome::Secrets(SaveSecrets { findings, more }))
+                Ok(SaveOutcome::Secrets(SaveSecrets { findings, more }))
             }
             (_, Err(error)) => Err(Refused::new(code(&error), chain(&error))),
-            (Ok(done), Ok(Some(image))) => Ok(Outcome::Saved(saved(&image, &done))),
+            (Ok(done), Ok(Some(image))) => Ok(SaveOutcome::Saved(saved(&image, &done))),
             (Ok(_) | Err(ForwardError::WriterStopped), Ok(_)) => {
                 Err(Refused::new(StreamErrorCode::Internal, "the image was not completed"))
             }
@@ -202,7 +216,7 @@ impl Saves {
 }
 
 /// The result for the client.
-enum Outcome {
+enum SaveOutcome {
     Saved(Saved),
     Secrets(SaveSecrets),
 }
@@ -227,7 +241,6 @@ async fn forward(
     frames: mpsc::Sender<Item>,
     laptop: &mut FrameWriter<LinkSend>,
 ) -> Result<LayerDone, ForwardError> {
-    let refused = |code, why: String| ForwardError::Refused(Refused::new(code, why));
     let mut progress = ImageImportProgress { stage: "looking".into(), ..Default::default() };
     let mut last_report = Instant::now();
     loop {
@@ -237,20 +250,23 @@ async fn forward(
             Ok(Err(error)) => return Err(ForwardError::Refused(guest_lost(&error.to_string()))),
             Err(_) => {
                 let why = format!("the guest sent nothing for {} s", IDLE_TIMEOUT.as_secs());
-                return Err(refused(StreamErrorCode::TimedOut, why));
+                return Err(forward_refused(StreamErrorCode::TimedOut, why));
             }
         };
+
         if frame.is(FrameKind::LayerDone) {
             let done = frame.decode::<LayerDone>();
-            let done = done.map_err(|e| refused(StreamErrorCode::Invalid, e.to_string()))?;
+            let done =
+                done.map_err(|e| forward_refused(StreamErrorCode::Invalid, e.to_string()))?;
             frames.send(Item::End).await.map_err(|_| ForwardError::WriterStopped)?;
             return Ok(done);
         }
         if frame.is(FrameKind::Error) {
             let error: StreamError = frame.decode().unwrap_or_default();
             let message = error.message.chars().take(4 * 1024).collect::<String>();
-            return Err(refused(error.code(), message));
+            return Err(forward_refused(error.code(), message));
         }
+
         progress.done = progress.done.saturating_add(frame.body.len() as u64);
         frames.send(Item::Frame(frame)).await.map_err(|_| ForwardError::WriterStopped)?;
         if last_report.elapsed() >= PROGRESS_INTERVAL {
@@ -260,6 +276,14 @@ async fn forward(
             let _ = laptop.send_message(FrameKind::ImportProgress, &progress).await;
         }
     }
+}
+
+fn forward_refused(code: StreamErrorCode, why: String) -> ForwardError {
+    ForwardError::Refused(Refused::new(code, why))
+}
+
+fn invalid(why: &str) -> Refused {
+    Refused::new(StreamErrorCode::Invalid, why)
 }
 
 fn guest_lost(why: &str) -> Refused {
@@ -299,8 +323,8 @@ fn take(save: &mut Save, frame: &Frame) -> Result<(), SaveError> {
         save.data(&frame.body)
     } else if frame.is(FrameKind::LayerHole) {
         let zeros = frame.body[..].try_into();
-        let bad = |_| SaveError::Guest("a hole without a length".into());
-        save.hole(u64::from_le_bytes(zeros.map_err(bad)?))
+        let zeros = zeros.map_err(|_| SaveError::Guest("a hole without a length".into()))?;
+        save.hole(u64::from_le_bytes(zeros))
     } else {
         Err(SaveError::Guest(format!("a frame of kind {} was not expected", frame.kind)))
     }
@@ -308,7 +332,6 @@ fn take(save: &mut Save, frame: &Frame) -> Result<(), SaveError> {
 
 /// Validates a client's request.
 fn request(open: SaveOpen, base: Digest, base_name: String) -> Result<SaveRequest, Refused> {
-    let invalid = |why: &str| Refused::new(StreamErrorCode::Invalid, why);
     let times = match (open.keep_times, open.timestamp_s) {
         (true, None) => Times::Keep,
         (true, Some(_)) => return Err(invalid("times cannot both be kept and clamped")),
@@ -317,16 +340,19 @@ fn request(open: SaveOpen, base: Digest, base_name: String) -> Result<SaveReques
             i64::try_from(seconds).map_err(|_| invalid("the timestamp is out of range"))?,
         ),
     };
+
     let compression = match open.compression() {
         LayerCompression::Unspecified | LayerCompression::Zstd => Compression::Zstd,
         LayerCompression::ZstdFrames => Compression::ZstdFrames,
         LayerCompression::Gzip => Compression::Gzip,
     };
+
     let settings = settings(open.settings.unwrap_or_default())?;
     if open.allowed_secrets.len() > TEXTS_MAX {
         let why = format!("more than {TEXTS_MAX} paths with allowed secrets");
         return Err(Refused::new(StreamErrorCode::Limit, why));
     }
+
     let allowed = open.allowed_secrets.into_iter().map(|AllowedSecret { path, reason }| {
         let path = path
             .strip_prefix(b"/")
@@ -343,7 +369,6 @@ fn request(open: SaveOpen, base: Digest, base_name: String) -> Result<SaveReques
 }
 
 fn settings(sent: ImageSettings) -> Result<Settings, Refused> {
-    let invalid = |why: &str| Refused::new(StreamErrorCode::Invalid, why);
     let ImageSettings { cmd, entrypoint, env, workdir, user, labels, message } = sent;
     let lists = [cmd.as_ref(), entrypoint.as_ref()];
     let arguments = lists.iter().flatten().flat_map(|list| &list.arguments);
@@ -353,6 +378,7 @@ fn settings(sent: ImageSettings) -> Result<Settings, Refused> {
         .chain(workdir.iter().chain(&user))
         .chain([&message])
         .collect();
+
     if texts.len() > TEXTS_MAX || texts.iter().any(|text| text.len() > TEXT_MAX) {
         let why = format!(
             "an image's settings are limited to {TEXTS_MAX} strings of {} KiB each",
@@ -360,29 +386,32 @@ fn settings(sent: ImageSettings) -> Result<Settings, Refused> {
         );
         return Err(Refused::new(StreamErrorCode::Limit, why));
     }
+
     if texts.iter().any(|text| text.contains('\0')) {
         return Err(invalid("an image's settings cannot contain a NUL"));
     }
     if workdir.as_ref().is_some_and(|workdir| !workdir.is_empty() && !workdir.starts_with('/')) {
         return Err(invalid("an image's working directory must be absolute"));
     }
-    let pairs = |list: Vec<String>| -> Result<Vec<(String, String)>, Refused> {
-        list.into_iter()
-            .map(|pair| match pair.split_once('=') {
-                Some((name, value)) if !name.is_empty() => Ok((name.into(), value.into())),
-                _ => Err(invalid("environment variables and labels must have the form NAME=VALUE")),
-            })
-            .collect()
-    };
+
     Ok(Settings {
         cmd: cmd.map(|list| list.arguments),
         entrypoint: entrypoint.map(|list| list.arguments),
-        env: pairs(env)?,
+        env: parse_pairs(env)?,
         workdir,
         user,
-        labels: pairs(labels)?,
+        labels: parse_pairs(labels)?,
         message,
     })
+}
+
+fn parse_pairs(list: Vec<String>) -> Result<Vec<(String, String)>, Refused> {
+    list.into_iter()
+        .map(|pair| match pair.split_once('=') {
+            Some((name, value)) if !name.is_empty() => Ok((name.into(), value.into())),
+            _ => Err(invalid("environment variables and labels must have the form NAME=VALUE")),
+        })
+        .collect()
 }
 
 fn saved(image: &SavedImage, done: &LayerDone) -> Saved {
@@ -401,8 +430,8 @@ fn saved(image: &SavedImage, done: &LayerDone) -> Saved {
     }
 }
 
-fn finding(found: &Finding) -> SecretFinding {
-    SecretFinding { place: found.path.clone(), line: found.line, rule: found.rule.into() }
+fn finding(secret: &Finding) -> SecretFinding {
+    SecretFinding { place: secret.path.clone(), line: secret.line, rule: secret.rule.into() }
 }
 
 fn code(error: &SaveError) -> StreamErrorCode {

@@ -34,7 +34,7 @@ enum Answer {
 }
 
 /// The result of a scan.
-struct Attempt {
+struct ScanAttempt {
     scanned: Result<Report, Refused>,
     /// The control plane has accepted the report.
     is_recorded: bool,
@@ -52,6 +52,7 @@ pub(crate) async fn serve(
     let LinkStream { mut reader, mut writer } = stream;
     let (pieces, upload) = archive_reader();
     let (stage, mut stages) = watch::channel(String::new());
+
     let work = async move {
         let on_stage = |text: &str| drop(stage.send_replace(text.to_owned()));
         match &open.action {
@@ -77,6 +78,7 @@ pub(crate) async fn serve(
             )),
         }
     };
+
     let receive = async {
         while let Ok(Some(frame)) = reader.next().await {
             // If the import has stopped reading, it returns its own error.
@@ -85,6 +87,7 @@ pub(crate) async fn serve(
             }
         }
     };
+
     let show = async {
         while stages.changed().await.is_ok() {
             let stage = stages.borrow_and_update().clone();
@@ -94,11 +97,13 @@ pub(crate) async fn serve(
             }
         }
     };
+
     // Showing ends when the work drops its sender.
     let answer = tokio::select! {
         (answer, ()) = join(Box::pin(work), show) => answer,
         () = receive => return,
     };
+
     let send = async {
         match answer {
             Ok(Answer::Scanned(Report { matches, scanned })) => {
@@ -136,8 +141,9 @@ async fn scan_for(
     let image = parse(digest)?;
     access.authorize_read(digest).await?;
     let database = access.trust(digest).await?.database;
-    let missing = || Refused::new(StreamErrorCode::Invalid, "there is no vulnerability database");
-    let database = database.ok_or_else(missing)?;
+    let database = database.ok_or_else(|| {
+        Refused::new(StreamErrorCode::Invalid, "there is no vulnerability database")
+    })?;
     scan_and_report(images, peers, image, &database, on_stage).await
 }
 
@@ -182,9 +188,10 @@ async fn attempt(
     image: Digest,
     database: &v1::ScanDatabase,
     on_stage: OnStage<'_>,
-) -> Attempt {
+) -> ScanAttempt {
     let scanned = images.scanner.scan(&images.store, image, database, on_stage).await;
     let scanned = scanned.map_err(|error| refusal(&error));
+
     let request = v1::ReportScanRequest {
         digest: image.to_string(),
         database: database.digest.clone(),
@@ -196,7 +203,7 @@ async fn attempt(
     if let Err(error) = &reported {
         tracing::info!(%image, %error, "could not report a scan");
     }
-    Attempt { scanned, is_recorded: reported.is_ok() }
+    ScanAttempt { scanned, is_recorded: reported.is_ok() }
 }
 
 fn parse(digest: &str) -> Result<Digest, Refused> {
@@ -204,14 +211,14 @@ fn parse(digest: &str) -> Result<Digest, Refused> {
     parsed.map_err(|error| Refused::new(StreamErrorCode::Invalid, error.to_string()))
 }
 
-fn finding(found: &v1::ScanMatch) -> v1::ImageFinding {
+fn finding(scan_match: &v1::ScanMatch) -> v1::ImageFinding {
     v1::ImageFinding {
-        id: found.id.clone(),
-        aliases: found.aliases.clone(),
-        severity: found.severity,
-        package: found.package.clone(),
-        version: found.version.clone(),
-        fixed_in: found.fixed_in.clone(),
+        id: scan_match.id.clone(),
+        aliases: scan_match.aliases.clone(),
+        severity: scan_match.severity,
+        package: scan_match.package.clone(),
+        version: scan_match.version.clone(),
+        fixed_in: scan_match.fixed_in.clone(),
         ..Default::default()
     }
 }

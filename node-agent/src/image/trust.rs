@@ -32,11 +32,11 @@ impl Peers {
 
     /// Reports the result of a scan.
     pub async fn report_scan(&self, report: v1::ReportScanRequest) -> Result<(), RpcError> {
-        let call = |channel| {
+        let call = self.call_control_plane(|channel| {
             let report = report.clone();
             async move { grpc::control_plane(channel).report_scan(report).await }
-        };
-        self.call_control_plane(call).await.map(drop)
+        });
+        call.await.map(drop)
     }
 
     /// Returns an image's records and the keys to verify its attestations with.
@@ -44,13 +44,13 @@ impl Peers {
         &self,
         request: v1::GetImageTrustRequest,
     ) -> Result<v1::GetImageTrustResponse, RpcError> {
-        let call = |channel| {
+        self.call_control_plane(|channel| {
             let request = request.clone();
             async move {
                 grpc::control_plane(channel).get_image_trust(request).await.map_err(if_too_old)
             }
-        };
-        self.call_control_plane(call).await
+        })
+        .await
     }
 }
 
@@ -76,7 +76,7 @@ impl ImageAccess {
         digest: &str,
         statement: &[u8],
     ) -> Result<v1::SignStatementResponse, Refused> {
-        let call = |channel| {
+        let call = self.cluster.call_control_plane(|channel| {
             let actor = Some(self.actor.clone());
             let digest = digest.to_owned();
             let mut parts = vec![v1::SignStatementRequest { actor, digest, statement: Vec::new() }];
@@ -90,8 +90,8 @@ impl ImageAccess {
                     .await
                     .map_err(if_too_old)
             }
-        };
-        self.cluster.call_control_plane(call).await.map_err(refused)
+        });
+        call.await.map_err(refused)
     }
 
     /// Replaces an image's attestation index. Returns `false` if the index is no longer `expect`.
@@ -107,15 +107,17 @@ impl ImageAccess {
             attestations: index.to_owned(),
             expect: expect.to_owned(),
         };
-        let call = |channel| {
+        let call = self.cluster.call_control_plane(|channel| {
             let request = request.clone();
             async move {
                 grpc::control_plane(channel).set_attestations(request).await.map_err(if_too_old)
             }
-        };
-        match self.cluster.call_control_plane(call).await {
+        });
+
+        match call.await {
             Ok(_) => Ok(true),
             Err(error @ RpcError::Refused { .. }) => {
+                // The refusal does not say whether the index has changed, so look.
                 let current = self.trust(digest).await?.image.unwrap_or_default().attestations;
                 if current == expect { Err(refused(error)) } else { Ok(false) }
             }

@@ -59,12 +59,10 @@ pub(super) struct Api {
 
 impl Api {
     pub(super) fn of_this_pod() -> Result<Self> {
-        let variable = |name| {
-            std::env::var(name).with_context(|| format!("{name} is not set: run this in a pod"))
-        };
         let host = variable("KUBERNETES_SERVICE_HOST")?;
         let host = if host.contains(':') { format!("[{host}]") } else { host };
         let port = variable("KUBERNETES_SERVICE_PORT")?;
+
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(
             CertificateDer::pem_slice_iter(account("ca.crt")?.as_bytes()).flatten(),
@@ -79,6 +77,7 @@ impl Api {
             .timeout(REQUEST_TIMEOUT)
             .no_proxy()
             .build()?;
+
         let pods =
             format!("https://{host}:{port}/api/v1/namespaces/{}/pods", account("namespace")?);
         Ok(Self { client, pods })
@@ -111,6 +110,10 @@ impl Api {
     pub(super) async fn delete(&self, name: &str) -> Result<()> {
         body(send(self.client.delete(format!("{}/{name}", self.pods))).await?).await.map(drop)
     }
+}
+
+fn variable(name: &str) -> Result<String> {
+    std::env::var(name).with_context(|| format!("{name} is not set: run this in a pod"))
 }
 
 fn account(file: &str) -> Result<String> {

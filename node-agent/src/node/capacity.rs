@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use towline_node_helper::cgroups::{Allowance, Parent};
 use towline_proto::v1::Capacity;
 
-use super::gc::device;
 use super::gc::usage::Walk;
+use super::gc::{device, paths_in};
 use crate::config::Config;
 use crate::host::machine_cpus;
 
@@ -30,9 +30,12 @@ pub fn capacity(config: &Config) -> io::Result<Capacity> {
     let usable_mib = memory_mib()?.min(limit_mib);
     let cpus = usable_cpus(config)?.saturating_mul(CPU_OVERSUBSCRIPTION);
     let percent = if config.embedded { EMBEDDED_MEMORY_PERCENT } else { NODE_MEMORY_PERCENT };
+
+    // The chunk store may grow to its limit, so that space is not offered.
     let disk =
         (disk_mib(&config.data_dir)? + images_mib(config)).saturating_sub(config.chunk_store_mib);
     let factor = if config.embedded { EMBEDDED_DISK_OVERSUBSCRIPTION } else { 1 };
+
     Ok(Capacity {
         cpus: config.cpus.unwrap_or(cpus),
         memory_mib: config.memory_mib.unwrap_or(usable_mib * percent / 100).min(limit_mib),
@@ -60,12 +63,10 @@ fn memory_mib() -> io::Result<u64> {
 fn disk_mib(data_dir: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(data_dir)?;
     let free = stat.f_bavail.saturating_mul(stat.f_frsize) >> 20;
-    let within = |folder| {
-        let entries = std::fs::read_dir(data_dir.join(folder)).into_iter().flatten().flatten();
-        entries.map(|entry| entry.path())
-    };
-    let disks = within("sandboxes").map(|sandbox| sandbox.join(crate::store::UPPER));
-    Ok(free + used_mib(disks.chain(within(crate::tunnel::chunks::FOLDER))))
+
+    let disks = paths_in(&data_dir.join("sandboxes")).map(|dir| dir.join(crate::store::UPPER));
+    let chunks = paths_in(&data_dir.join(crate::tunnel::chunks::FOLDER));
+    Ok(free + used_mib(disks.chain(chunks)))
 }
 
 /// Returns the space that images take on the data directory's file system. Unused ones stay until

@@ -19,11 +19,13 @@ use crate::vm::{
 /// Downloads the guest kernel and builds the initramfs, unless they are cached. Blocks, for minutes
 /// if it has to download.
 pub fn prepare(config: &Config) -> anyhow::Result<QemuConfig> {
-    let progress = |text: &str| tracing::info!("{text}");
-    let kernel = kernel::ensure_from(&config.cache_dir, config.kernel.as_deref(), &progress)
-        .context("getting the guest kernel")?;
+    let kernel = kernel::ensure_from(&config.cache_dir, config.kernel.as_deref(), &|text| {
+        tracing::info!("{text}");
+    })
+    .context("getting the guest kernel")?;
     let initramfs = initramfs::ensure(&config.cache_dir, &kernel, &config.guest_agent)
         .context("building the guest's initramfs")?;
+
     let cache_dir = config.cache_dir.clone();
     let accel = config.accel;
     let starter = starter(config);
@@ -39,8 +41,9 @@ fn starter(config: &Config) -> Starter {
 
 /// Returns the configured drivers, the VM driver first.
 pub(super) async fn load(store: &Store, config: &Config) -> anyhow::Result<Hypervisors> {
-    let wanted = config.clone();
-    let qemu = tokio::task::spawn_blocking(move || prepare(&wanted)).await??;
+    let config_copy = config.clone();
+    let qemu = tokio::task::spawn_blocking(move || prepare(&config_copy)).await??;
+
     let running = running_vmm(store, &starter(config)).context("looking for running VMs")?;
     let mut drivers =
         vec![vm_driver(config, running, qemu).await.context("looking for a hypervisor")?];
@@ -48,6 +51,7 @@ pub(super) async fn load(store: &Store, config: &Config) -> anyhow::Result<Hyper
         let process = Process::below(config.cgroup_parent.as_ref(), &config.guest_agent);
         drivers.push(Arc::new(process.context("`isolation_process = true` is configured")?));
     }
+
     for driver in &drivers {
         let capabilities = driver.capabilities();
         let accel = capabilities.accel.as_str();
@@ -79,6 +83,8 @@ pub(crate) async fn vm_driver(
     if config.landlock_required {
         require_landlock(confine::abi())?;
     }
+
+    // Only the driver of the same VMM can adopt a running VM.
     let choice = match (config.vmm, running) {
         (choice, None)
         | (choice @ VmmChoice::Qemu, Some(Vmm::Qemu))
@@ -89,7 +95,8 @@ pub(crate) async fn vm_driver(
             return Err(HypervisorError::InUse { running: running.as_str() });
         }
     };
-    let wanted = match choice {
+
+    let cloud_hypervisor = match choice {
         VmmChoice::Qemu => None,
         VmmChoice::Auto if config.accel == AccelChoice::Tcg => None,
         VmmChoice::Auto => config.cloud_hypervisor.clone(),
@@ -97,11 +104,13 @@ pub(crate) async fn vm_driver(
             Some(config.cloud_hypervisor.clone().unwrap_or("cloud-hypervisor".into()))
         }
     };
-    if let Some(program) = wanted {
+
+    // An automatic choice falls back to QEMU if Cloud Hypervisor does not work here.
+    if let Some(program) = cloud_hypervisor {
         let QemuConfig { cache_dir, kernel, initramfs, starter, disk_limits, .. } = qemu.clone();
-        let wanted =
+        let driver_config =
             CloudHypervisorConfig { cache_dir, program, kernel, initramfs, starter, disk_limits };
-        match CloudHypervisor::with_nesting(wanted, config.nesting).await {
+        match CloudHypervisor::with_nesting(driver_config, config.nesting).await {
             Ok(driver) => return Ok(Arc::new(driver)),
             Err(error) if choice == VmmChoice::CloudHypervisor => return Err(error),
             Err(error) => tracing::info!(reason = chain(&error), "cloud hypervisor not used"),

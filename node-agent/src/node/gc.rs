@@ -99,15 +99,24 @@ impl Collector {
     /// Measures the file systems, so that the node's first heartbeat already shows any pressure.
     pub(super) fn new(config: &Config, executor: &Arc<EffectExecutor>) -> io::Result<Self> {
         let mut paths = vec![&config.data_dir, &config.cache_dir];
+
         paths.dedup_by_key(|path| device(path));
-        let open = |path: &PathBuf| {
+
+        let mut file_systems = Vec::new();
+        for path in paths {
             let space = measure(path)?;
-            Ok(FileSystem { path: path.clone(), space, settled: space, has_pressure: false })
-        };
+            file_systems.push(FileSystem {
+                path: path.clone(),
+                space,
+                settled: space,
+                has_pressure: false,
+            });
+        }
+
         let mut collector = Self {
             executor: Arc::clone(executor),
             marks: config.gc,
-            file_systems: paths.into_iter().map(open).collect::<io::Result<_>>()?,
+            file_systems,
             demands: executor.store.room().demands(),
             reviewer: Reviewer::new(Arc::clone(&executor.neighbours)),
             uses: Vec::new(),
@@ -126,20 +135,27 @@ impl Collector {
     /// Collects whenever space is short or a writer asks.
     pub(super) async fn run(mut self) -> Infallible {
         loop {
+            // A writer that needs room wakes the collector at once.
             let mut demands = Vec::new();
             tokio::select! {
                 1.. = self.demands.recv_many(&mut demands, DEMANDS_MAX) => {}
                 () = tokio::time::sleep(MEASURE_INTERVAL) => {}
             }
+
             self.follow_tenants().await;
             self.measure();
+
             // Seeds and hot layers are the cheapest data to lose.
             let is_short = !demands.is_empty() || self.marks.is_short(self.file_systems[0].space);
-            self.executor.images.hot.iter().for_each(|hot| hot.set_space_short(is_short));
+            if let Some(hot) = &self.executor.images.hot {
+                hot.set_space_short(is_short);
+            }
             if is_short {
                 self.executor.gates.seeds.clear();
                 self.reclaim_removed_disks(&demands).await;
             }
+
+            // Measuring is cheap, but a pass lists all files, so it runs only when it is needed.
             if demands.is_empty() && !self.is_due() {
                 continue;
             }
@@ -164,10 +180,13 @@ impl Collector {
             Ok(None) => {}
             Ok(Some(orphans)) => {
                 self.reviewer.orphans.extend(orphans);
+
+                // Clearing the time of the last pass makes the next one due at once.
                 self.last_removal = Some(Instant::now());
                 self.last_pass = None;
             }
             Err(error) => {
+                // Marking the list as changed repeats the purge in the next round.
                 tracing::debug!(reason = chain(&error), "the caches of removed tenants remain");
                 self.rights.mark_changed();
             }
@@ -175,7 +194,7 @@ impl Collector {
     }
 
     /// Returns the images that no existing project has created on this node, if one was just removed.
-    /// A second copy does not say whose it is, so any of them may be the removed project's.
+    /// A replica does not record its project, so any of them may belong to the removed one.
     fn possible_copies_of_removed(&self, survey: &Survey) -> BTreeSet<Digest> {
         if !self.is_purging() {
             return BTreeSet::new();
@@ -229,14 +248,18 @@ impl Collector {
 
     fn is_due(&self) -> bool {
         let Some(rested) = self.last_pass.map(|time| time.elapsed()) else { return true };
+
         let marks = &self.marks;
         self.file_systems.iter().any(|FileSystem { space, settled, has_pressure, .. }| {
             let crossed_a_mark = marks.is_short(*space) && !marks.is_short(*settled)
                 || marks.has_pressure(*space, *has_pressure) != *has_pressure;
-            let interval = match space.available.bytes.abs_diff(settled.available.bytes) {
-                _ if *has_pressure || self.is_purging() => PRESSURE_INTERVAL,
-                BUSY_BYTES.. => BUSY_INTERVAL.max(self.listing_time * REST_FACTOR),
-                _ => IDLE_INTERVAL.max(self.listing_time * REST_FACTOR),
+            let change_bytes = space.available.bytes.abs_diff(settled.available.bytes);
+            let interval = if *has_pressure || self.is_purging() {
+                PRESSURE_INTERVAL
+            } else if change_bytes >= BUSY_BYTES {
+                BUSY_INTERVAL.max(self.listing_time * REST_FACTOR)
+            } else {
+                IDLE_INTERVAL.max(self.listing_time * REST_FACTOR)
             };
             crossed_a_mark || rested >= interval
         })
@@ -255,12 +278,15 @@ impl Collector {
             reclaimable = self.collect(&demands).await?;
         }
         self.update_pressure();
+
+        // Dropping a demand tells its writer to try again, so do it before the slow walk below.
         drop(demands);
 
         let began = Instant::now();
         let executor = Arc::clone(&self.executor);
-        let walk = move || usage::by_kind(executor.store.root(), &executor.cache_dir);
-        let uses = spawn_blocking(walk).await?.into_iter().map(|(kind, bytes)| SpaceUse {
+        let walk =
+            spawn_blocking(move || usage::by_kind(executor.store.root(), &executor.cache_dir));
+        let uses = walk.await?.into_iter().map(|(kind, bytes)| SpaceUse {
             kind: kind.into(),
             bytes,
             reclaimable_bytes: reclaimable.get(&kind).map_or(0, |part| bytes.min(*part)),
@@ -281,11 +307,13 @@ impl Collector {
         let grace = if self.is_purging() { Duration::ZERO } else { GARBAGE_GRACE };
         self.reviewer.orphans.retain(|image| self.executor.images.store().has_manifest(image));
         self.reviewer.copies = self.possible_copies_of_removed(&survey);
-        let is_short = |system: &FileSystem| self.marks.is_short(system.space);
-        let mut plans = if !demands.is_empty() || self.file_systems.iter().any(is_short) {
+
+        let is_short = self.file_systems.iter().any(|system| self.marks.is_short(system.space));
+        let mut plans = if !demands.is_empty() || is_short {
             self.plan(&mut survey, demands).await
         } else {
-            // An estimate may rest on an old answer, which is not enough for a deletion.
+            // With enough space, only garbage is deleted. An estimate may rest on an old answer of
+            // the control plane, so if it finds any, we ask again before deleting.
             self.reviewer.estimate(&mut survey, self.executor.images.is_embedded()).await;
             if self.is_purging() || !survey.garbage(grace).is_empty() {
                 survey.pin_images();
@@ -293,16 +321,18 @@ impl Collector {
             }
             vec![BTreeSet::new(); count]
         };
+
+        // Garbage is deleted whether or not space is short. The images are on the last file system.
         plans[count - 1].extend(survey.garbage(grace));
 
         let reclaimable = survey.reclaimable_after(&plans);
         let executor = Arc::clone(&self.executor);
-        let delete = move || {
+        let deletion = spawn_blocking(move || {
             let freed = survey.delete(&executor, &plans);
             tenants::drop_snapshots_without_image(&executor);
             freed
-        };
-        for (kind, bytes) in spawn_blocking(delete).await? {
+        });
+        for (kind, bytes) in deletion.await? {
             tracing::info!(kind = label(kind), bytes, "garbage collected");
             self.published.collected.send_modify(|all| *all.entry(kind).or_default() += bytes);
         }
@@ -323,20 +353,24 @@ impl Collector {
     /// Returns the items to delete on each file system.
     async fn plan(&mut self, survey: &mut Survey, demands: &[Demand]) -> Vec<BTreeSet<usize>> {
         let mut spares = self.reviewer.review(survey).await;
-        if let Some(reason) = survey.obstacle.as_ref().filter(|_| survey.obstacle != self.obstacle)
+        if let Some(reason) = &survey.obstacle
+            && survey.obstacle != self.obstacle
         {
             tracing::warn!(reason, "disk space is short, but images cannot be collected");
         }
         self.obstacle.clone_from(&survey.obstacle);
+
+        // A plan may delete an image only if other nodes show their copies. An image that fails
+        // this check is pinned, and the next plan frees something else instead.
         loop {
-            let plan = |(system, inventory): (&FileSystem, _)| {
+            let mut plans: Vec<BTreeSet<usize>> = Vec::new();
+            for (system, inventory) in self.file_systems.iter().zip(&survey.inventories) {
                 let here =
                     demands.iter().filter(|demand| device(&demand.dir) == device(&system.path));
                 let writes: Vec<u64> = here.map(|demand| demand.bytes).collect();
-                self.marks.plan(system.space, &writes, inventory).into_iter().collect()
-            };
-            let systems = self.file_systems.iter().zip(&survey.inventories);
-            let plans: Vec<BTreeSet<usize>> = systems.map(plan).collect();
+                plans.push(self.marks.plan(system.space, &writes, inventory).into_iter().collect());
+            }
+
             if self.reviewer.confirm(&mut spares, &plans[plans.len() - 1], survey).await {
                 return plans;
             }
@@ -356,6 +390,7 @@ impl Collector {
             }
             system.has_pressure = has_pressure;
         }
+
         let any = self.file_systems.iter().any(|system| system.has_pressure);
         let pressure = &self.executor.store.room().pressure;
         pressure.send_if_modified(|known| std::mem::replace(known, any) != any);
@@ -386,6 +421,6 @@ pub(super) fn label(kind: SpaceKind) -> String {
 }
 
 /// Returns the paths in a directory, or none if it is unreadable.
-fn paths_in(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+pub(super) fn paths_in(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }

@@ -50,6 +50,8 @@ impl Join<'_> {
         let server = Arc::new(bind(config, &executor.store, &membership, &tunnel.revoked())?);
         let endpoint = advertised(config, server.local_addr()?);
         tracing::info!(endpoint, "link listens");
+
+        // A change of the GPUs changes the registration, upon which the uplink registers again.
         let register = watch::Sender::new(registration(config, capacity, endpoint, executor)?);
         let mut inventory = executor.gpus.inventory();
         let report_gpus = async {
@@ -61,18 +63,22 @@ impl Join<'_> {
                 }
             }
         };
+
         let renewal = membership.clone().renew_forever(config.control_plane.clone());
+
+        // Members from the last registration help if all configured ones have been replaced.
         let (first, others) = config.control_plane.split_first().context("no control_plane")?;
         let known = known.map(|known| known.members).unwrap_or_default();
         let members = Members::new(first, others.iter().cloned().chain(known));
         executor.neighbours.joined(membership.clone(), members.clone());
         let drain = DrainClient { membership: membership.clone(), members: members.clone() };
+
         let uplink = Uplink {
             membership,
             members,
             register: register.subscribe(),
             inputs: executor.inputs.clone(),
-            held_images: executor.neighbours.held.clone(),
+            held_images: executor.neighbours.replicated_images.clone(),
             image_names: executor.neighbours.names.clone(),
             session: executor.neighbours.session.clone(),
             health,
@@ -86,6 +92,7 @@ impl Join<'_> {
             rights: Arc::clone(&executor.rights),
             usage: executor.guests.usage.reports(),
         };
+
         tokio::select! {
             () = uplink.run(outgoing) => {}
             () = Arc::clone(tunnel).serve(Arc::clone(&server)) => {}
@@ -106,7 +113,7 @@ async fn replicate_images(executor: &EffectExecutor) {
     let mut pressure = executor.store.room().pressure.subscribe();
     while pressure.wait_for(|has_pressure| !has_pressure).await.is_ok() {
         tokio::select! {
-            () = peers.replicate(executor.images.store(), peers.held.subscribe()) => return,
+            () = peers.replicate(executor.images.store(), peers.replicated_images.subscribe()) => return,
             _ = pressure.changed() => {}
         }
     }
@@ -118,14 +125,16 @@ fn registration(
     endpoint: String,
     executor: &EffectExecutor,
 ) -> std::io::Result<RegisterNode> {
-    let driver =
-        |driver: &Arc<dyn Hypervisor>| driver_info(driver.as_ref(), executor.gpus.isolation());
     Ok(RegisterNode {
         name: config.name.clone(),
         boot_id: host::boot_id(),
         capacity: Some(capacity),
         link_endpoint: endpoint,
-        drivers: executor.hypervisors.iter().map(driver).collect(),
+        drivers: executor
+            .hypervisors
+            .iter()
+            .map(|driver| driver_info(driver.as_ref(), executor.gpus.isolation()))
+            .collect(),
         embedded: config.embedded,
         version: env!("CARGO_PKG_VERSION").into(),
         machine_cpus: super::capacity::usable_cpus(config)?,
@@ -170,22 +179,35 @@ fn bind(
     if wants_any && let Some(port) = store.link_port() {
         address.set_port(port);
     }
-    let own = &membership.store;
-    let ca = &membership.ca;
-    let bind = |address| match config.relay {
-        RelayChoice::Relay => LinkServer::bind_relay(address, own, ca, revoked.subscribe()),
-        RelayChoice::Direct | RelayChoice::Behind(_) => LinkServer::bind(address, own, ca),
-    };
-    let mut server = match bind(address) {
-        Err(_) if wants_any && address.port() != 0 => bind(config.link_listen),
+
+    // Another program may have taken the previous port.
+    let mut server = match bind_at(address, config, membership, revoked) {
+        Err(_) if wants_any && address.port() != 0 => {
+            bind_at(config.link_listen, config, membership, revoked)
+        }
         result => result,
     }?;
+
     if wants_any && let Err(error) = store.set_link_port(server.local_addr()?.port()) {
         tracing::warn!(reason = chain(&error), "could not store the link port");
     }
     if let RelayChoice::Behind(relays) = &config.relay {
-        server.wait_at(relays, own, ca)?;
+        server.wait_at(relays, &membership.store, &membership.ca)?;
     }
+    Ok(server)
+}
+
+fn bind_at(
+    address: SocketAddr,
+    config: &Config,
+    membership: &Membership,
+    revoked: &watch::Sender<Revoked>,
+) -> anyhow::Result<LinkServer> {
+    let Membership { store, ca, .. } = membership;
+    let server = match config.relay {
+        RelayChoice::Relay => LinkServer::bind_relay(address, store, ca, revoked.subscribe())?,
+        RelayChoice::Direct | RelayChoice::Behind(_) => LinkServer::bind(address, store, ca)?,
+    };
     Ok(server)
 }
 

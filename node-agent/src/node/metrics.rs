@@ -53,21 +53,26 @@ pub(crate) async fn serve(address: SocketAddr, source: MetricsSource) -> anyhow:
         .await
         .with_context(|| format!("listening on {address} for metrics (is it in use?)"))?;
     tracing::info!(address = %listener.local_addr()?, "metrics are served");
-    let ask = move || {
-        let source = source.clone();
-        async move { source.condition().await }
-    };
-    metrics::serve(listener, ask, std::future::pending()).await.context("serving metrics")
+    let server = metrics::serve(
+        listener,
+        move || {
+            let source = source.clone();
+            async move { source.condition().await }
+        },
+        std::future::pending(),
+    );
+    server.await.context("serving metrics")
 }
 
 impl MetricsSource {
     async fn condition(&self) -> Result<Report, String> {
-        let stopping = || "the node agent is stopping".to_owned();
+        const STOPPING: &str = "the node agent is stopping";
         let (request, figures) = oneshot::channel();
-        self.core.send(request).await.map_err(|_| stopping())?;
-        let figures = figures.await.map_err(|_| stopping())?;
+        self.core.send(request).await.map_err(|_| STOPPING)?;
+        let figures = figures.await.map_err(|_| STOPPING)?;
         let unwell = (!figures.has_session).then(|| "no session with the control plane".to_owned());
         let mut named = named(&figures, boottime());
+
         let carried = self.tunnel.carried();
         let carried =
             [("received".to_owned(), carried.received), ("sent".to_owned(), carried.sent)];
@@ -77,6 +82,7 @@ impl MetricsSource {
             "direction",
             carried,
         );
+
         named.outcomes(
             "node_vm_start",
             "Time from the start of a VM until its guest is configured",
@@ -88,11 +94,13 @@ impl MetricsSource {
             "Time that the VM of a sleeping sandbox takes to start",
             &self.wakes,
         );
+
         let (healthy, unhealthy): (Vec<bool>, Vec<bool>) =
             self.gpus.borrow().gpus.iter().map(|gpu| gpu.problem.is_empty()).partition(|it| *it);
         let counts = [("healthy", healthy), ("unhealthy", unhealthy)];
         let counts = counts.map(|(state, gpus)| (state.to_owned(), gpus.len() as u64));
         named.gauge_family("node_gpus", "GPUs of the node, by health", "state", counts);
+
         self.usage.add_metrics(&mut named);
         self.checkpoints.add_metrics(&mut named);
         if let Some(exporter) = &self.exporter {
@@ -109,11 +117,13 @@ fn add_health(published: &Published, all: &mut metrics::Metrics) {
     let collected = published.collected.borrow().clone();
     let pressure = has_pressure(&health).into();
     all.gauge("node_disk_pressure", "Whether the node is short of disk space or inodes", pressure);
-    let systems = || health.file_systems.iter();
-    let sizes = systems().map(|system| (system.path.clone(), system.total_bytes));
+
+    let systems = &health.file_systems;
+    let sizes = systems.iter().map(|system| (system.path.clone(), system.total_bytes));
     all.gauge_family("node_filesystem_size_bytes", "Size of a file system", "path", sizes);
-    let free = systems().map(|system| (system.path.clone(), system.available_bytes));
+    let free = systems.iter().map(|system| (system.path.clone(), system.available_bytes));
     all.gauge_family("node_filesystem_available_bytes", "Available disk space", "path", free);
+
     let used = health.uses.iter().map(|used| (label(used.kind()), used.bytes));
     all.gauge_family("node_space_bytes", "Disk space of the node's files", "kind", used);
     let spare = health.uses.iter().map(|used| (label(used.kind()), used.reclaimable_bytes));
@@ -121,6 +131,7 @@ fn add_health(published: &Published, all: &mut metrics::Metrics) {
     let kinds = health.uses.iter().map(|used| used.kind());
     let freed = kinds.map(|kind| (label(kind), collected.get(&kind).copied().unwrap_or(0)));
     all.counter_family("node_collected_bytes", "Space freed by garbage collection", "kind", freed);
+
     // A node that has not enrolled yet has no certificate.
     if health.certificate_expires_ms > 0 {
         all.gauge(
@@ -137,12 +148,14 @@ fn named(figures: &Metrics, now: Duration) -> metrics::Metrics {
     all.gauge("node_session", "Whether the node has a session with the control plane", session);
     let lease = figures.lease.saturating_sub(now).as_secs();
     all.gauge("node_lease_seconds", "Remaining time of the node's lease", lease);
+
     let phases = figures.sandboxes.iter().map(|(phase, count)| {
         (phase.as_str_name().trim_start_matches("PHASE_").to_lowercase(), *count)
     });
     all.gauge_family("node_sandboxes", "Sandboxes on the node, by phase", "phase", phases);
     all.gauge("node_silent_guests", "Running guests that do not respond", figures.unanswered);
     all.gauge("node_hibernated_sandboxes", "Sandboxes whose memory is saved", figures.hibernated);
+
     let offered = figures.offered;
     let promised = figures.promised;
     let free = resources(

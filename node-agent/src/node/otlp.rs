@@ -50,6 +50,7 @@ fn event(origin: &Origin, entry: &FeedEntry) -> Event {
         (name, value)
     });
     let identity = identity.into_iter().map(|(name, value)| (Cow::Borrowed(name), value));
+
     Event {
         name: events::name(entry),
         summary: events::summary(entry),

@@ -49,8 +49,11 @@ pub(super) fn prepare(config: &Config, sandboxes: &Store) -> PathBuf {
     let method = if has_sleepers { Method::Link } else { Method::LinkOrCopy };
 
     let store = config.data_dir.join(FOLDER);
-    let on_step = |step: &str| tracing::info!("{step}");
-    match relocate::move_out_of(&config.cache_dir, &store, &config.data_dir, method, on_step) {
+    let result =
+        relocate::move_out_of(&config.cache_dir, &store, &config.data_dir, method, |step| {
+            tracing::info!("{step}");
+        });
+    match result {
         Ok(()) => store,
         // A node must start even with a full disk.
         Err(error) => {

@@ -39,6 +39,7 @@ pub(super) async fn relay(
         let carry = chunks.carry(from_client, to_client, FrameReader::new(from_peer), to_peer);
         return carry.await;
     }
+
     to_peer.write_all(&rest).await?;
     to_peer.flush().await?;
     splice(from_client, to_client, from_peer, to_peer).await.map(|_| ())

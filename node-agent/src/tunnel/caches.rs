@@ -22,12 +22,12 @@ impl Tunnel {
         let Assignment { project, spec, .. } = self.with_project(sandbox)?;
         let key =
             SeedKey { project, user: user(ticket), folder: spec.folder.as_ref()?.path.clone() };
-        Some(self.gates.seeds.hold(sandbox, key, bytes_max))
+        Some(self.gates.seeds.acquire(sandbox, key, bytes_max))
     }
 
     fn with_project(&self, sandbox: SandboxId) -> Option<Assignment> {
         let assignment = self.sandboxes.sandbox(sandbox).record()?.assignment;
-        (!assignment.project.is_empty()).then_some(assignment)
+        if assignment.project.is_empty() { None } else { Some(assignment) }
     }
 }
 

@@ -84,6 +84,7 @@ impl Chunks {
     ) -> Option<Access> {
         let mut all = self.streams.lock();
         all.retain(|_, slots| slots.strong_count() > 0);
+
         let slots = all.get(&sandbox).and_then(Weak::upgrade);
         let slots = slots.unwrap_or_else(|| Arc::new(Semaphore::new(STREAMS_MAX)));
         all.insert(sandbox, Arc::downgrade(&slots));
@@ -132,16 +133,21 @@ impl Access {
         let mut last_keepalive = Instant::now();
         while let Some(mut batch) = read_batch(&mut from_laptop).await? {
             while !batch.is_empty() {
+                // Frames stay in order, so one that is not for the store goes out before later ones
+                // are handled.
                 if let Some(frame) = batch.pop_front_if(|frame| !is_for_store(frame)) {
                     to_guest.send(&frame).await?;
                     continue;
                 }
+
+                // The store blocks, so the stream's state moves to a blocking thread and back.
                 let outputs;
                 (outputs, self, batch) =
                     spawn_blocking(move || (self.take(&mut batch), self, batch)).await?;
                 for output in outputs {
                     output.send(&mut to_guest, &replies).await?;
                 }
+
                 if last_keepalive.elapsed() >= KEEPALIVE_INTERVAL
                     && replies.try_send(ready()).is_ok()
                 {
@@ -160,14 +166,13 @@ impl Access {
         while bytes < BATCH_BYTES
             && let Some(frame) = batch.pop_front_if(|frame| is_for_store(frame))
         {
-            let output = match frame.is(FrameKind::ChunksOffer) {
-                true => self.assembler.answer(&frame, &mut store).map(Output::Reply).map(Some),
-                false => self
-                    .assembler
-                    .assemble(&frame, &mut store)
-                    .map(|whole| whole.map(Output::ToGuest)),
+            let output = if frame.is(FrameKind::ChunksOffer) {
+                self.assembler.answer(&frame, &mut store).map(Output::Reply).map(Some)
+            } else {
+                self.assembler.assemble(&frame, &mut store).map(|whole| whole.map(Output::ToGuest))
             };
             outputs.extend(output.unwrap_or_else(|error| Some(Output::Refusal(error))));
+
             match outputs.last() {
                 Some(Output::ToGuest(whole)) => bytes += whole.body.len(),
                 Some(Output::Refusal(_)) => break,
@@ -214,6 +219,7 @@ async fn down(
     mut to_laptop: FrameWriter<impl AsyncWrite + Unpin>,
     mut queued: mpsc::Receiver<Frame>,
 ) -> io::Result<()> {
+    // The first frame tells the client that this stream has a chunk store.
     to_laptop.send(&ready()).await?;
     loop {
         // Both branches are cancel-safe.

@@ -10,8 +10,8 @@ use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{CommandsOpen, ExecList, StreamErrorCode};
 use towline_rpc::ticket::CheckedTicket;
 
-use super::Tunnel;
 use super::answers::answer_from_disk;
+use super::{Tunnel, vm_ended};
 use crate::gates::Refused;
 use crate::guest::log::without_secrets;
 
@@ -33,13 +33,12 @@ impl Tunnel {
         ticket: &CheckedTicket,
         open: CommandsOpen,
     ) -> Result<Frame, Refused> {
-        let ended = || Refused::new(StreamErrorCode::NotRunning, "its VM has just ended");
         let pass = self.gates.enter(sandbox, ticket.epoch)?;
-        let guest = self.guests.get(sandbox).ok_or_else(ended)?;
+        let guest = self.guests.get(sandbox).ok_or_else(vm_ended)?;
 
         tokio::select! {
-            answer = guest.request(Kind::Commands(open)) => answer.ok_or_else(ended),
-            () = pass.revoked() => Err(ended()),
+            answer = guest.request(Kind::Commands(open)) => answer.ok_or_else(vm_ended),
+            () = pass.revoked() => Err(vm_ended()),
         }
     }
 }
@@ -50,8 +49,9 @@ fn redact(answer: Frame) -> Result<Frame, Refused> {
         return Ok(answer);
     }
 
-    let invalid = |_| Refused::new(StreamErrorCode::Invalid, "the guest sent an invalid list");
-    let list: ExecList = answer.decode().map_err(invalid)?;
+    let list: ExecList = answer
+        .decode()
+        .map_err(|_| Refused::new(StreamErrorCode::Invalid, "the guest sent an invalid list"))?;
     let execs = list.execs.into_iter().map(without_secrets).collect();
     Ok(Frame::message(FrameKind::ExecList, &ExecList { execs }))
 }

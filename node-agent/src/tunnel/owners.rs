@@ -12,7 +12,7 @@ use towline_rpc::ticket::{CheckedTicket, TicketTarget};
 
 use super::Tunnel;
 use super::stalled::Stalled;
-use crate::access::{Accesses, Current};
+use crate::access::Accesses;
 use crate::gates::Refused;
 use crate::streams;
 
@@ -34,19 +34,22 @@ impl Tunnel {
             (TicketTarget::Sandbox(id), Some(all)) if !ticket.owner.is_empty() => all.of(id),
             _ => return self.dispatch(ticket, open, stream, stalled).await,
         };
+
         let owner = ticket.owner.clone();
         let purpose = purpose::of(open.kind.as_ref());
-        let has_ended = |current: &Current| (!current.admits_owner(&owner, purpose)).then_some(());
-        if has_ended(&access.current()).is_some() {
+        if !access.current().admits_owner(&owner, purpose) {
             // The client then asks for a new ticket, and the control plane explains its refusal.
             let why = "the sandbox's owner, or the owner's project, has changed";
             let refused = Refused::new(StreamErrorCode::Ticket, why);
             return streams::refuse(&mut stream.writer, &refused).await;
         }
+
+        let access_ended = access
+            .until(|current| if current.admits_owner(&owner, purpose) { None } else { Some(()) });
         tokio::select! {
-            biased;
-            () = access.until(has_ended) => tracing::info!(owner, "stream ended with its owner's access"),
-            () = self.dispatch(ticket, open, stream, stalled) => {}
-        }
+                    biased;
+        () = access_ended => tracing::info!(owner, "stream ended with its owner's access"),
+                    () = self.dispatch(ticket, open, stream, stalled) => {}
+                }
     }
 }

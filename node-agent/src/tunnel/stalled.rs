@@ -47,7 +47,7 @@ impl Stalled {
             timer: None,
             waits_since: None,
             waited,
-            taken: 0,
+            written_bytes: 0,
             is_counted: false,
         }
     }
@@ -62,16 +62,17 @@ pub(super) struct StallGuard<W> {
     waits_since: Option<Instant>,
     /// Time blocked and bytes written since the stream last made enough progress.
     waited: Duration,
-    taken: usize,
+    written_bytes: usize,
     is_counted: bool,
 }
 
 impl<W> StallGuard<W> {
     fn record_write(&mut self, bytes: usize) {
         self.waited += self.waits_since.take().map_or(Duration::ZERO, |since| since.elapsed());
-        self.taken += bytes;
-        if self.taken >= self.stalled.progress_min {
-            (self.waited, self.taken) = (Duration::ZERO, 0);
+        self.written_bytes += bytes;
+        if self.written_bytes >= self.stalled.progress_min {
+            self.waited = Duration::ZERO;
+            self.written_bytes = 0;
             self.clear_stall();
         }
     }
@@ -87,6 +88,7 @@ impl<W> StallGuard<W> {
         if self.is_counted {
             return Poll::Pending;
         }
+
         let until = Instant::now() + self.stalled.timeout.saturating_sub(self.waited);
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(until)));
         if self.waits_since.is_none() {
@@ -94,6 +96,8 @@ impl<W> StallGuard<W> {
             timer.as_mut().reset(until);
         }
         ready!(timer.as_mut().poll(cx));
+
+        // The stream has stalled. It may stay so if the connection has few others that do.
         self.is_counted = true;
         if self.stalled.count.fetch_add(1, Ordering::Relaxed) < STALLED_MAX {
             return Poll::Pending;

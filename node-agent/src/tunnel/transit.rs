@@ -77,19 +77,24 @@ impl Transfers {
             let why = format!("the node is transferring {TRANSFERS_MAX} disks already; try later");
             Refused::new(StreamErrorCode::Limit, why)
         })?;
+
+        // Returning for any reason drops `cancel`, which stops the thread.
         let (to_work, incoming) = mpsc::channel(QUEUE_CAPACITY);
         let (outgoing, mut from_work) = mpsc::channel(QUEUE_CAPACITY);
         let cancel = CancelOnDrop(Progress::default());
         let progress = cancel.0.clone();
         let mut peer = Peer { incoming, outgoing, progress, runtime: Handle::current() };
         let working = crashes::spawn_blocking(move || work(&mut peer));
+
         let LinkStream { reader, writer } = stream;
+
         let receive = async {
             while let Ok(Some(frame)) = reader.next().await {
                 // The work may have ended, and its last frames must still be sent.
                 let _ = to_work.send(frame).await;
             }
         };
+
         let send = async {
             loop {
                 let frame = match timeout(KEEP_ALIVE_INTERVAL, from_work.recv()).await {
@@ -101,6 +106,7 @@ impl Transfers {
                 sent.map_err(|_| client_gone())?.map_err(|_| client_gone())?;
             }
         };
+
         tokio::select! {
             () = receive => Err(client_gone()),
             result = send => result,
@@ -160,27 +166,30 @@ impl Tunnel {
         open: &DiskImportOpen,
         mut stream: LinkStream,
     ) {
+        // Take the slot over. The new number ends any earlier stream for this sandbox.
         let slot = self.transfers.import_slot(sandbox);
-        let mut own = 0;
+        let mut own_number = 0;
         slot.newest.send_modify(|newest| {
             *newest += 1;
-            own = *newest;
+            own_number = *newest;
         });
         let mut newest = slot.newest.subscribe();
+
         let dir = self.sandboxes.sandbox(sandbox);
         let open = open.clone();
         let serve = async {
             // The thread outlives a stream that ends, and keeps the slot until it has stopped writing.
-            let held = (Arc::clone(&slot), Arc::clone(&slot.writer).lock_owned().await);
-            let work = move |peer: &mut Peer| {
-                let _held = held;
+            let slot_guard = (Arc::clone(&slot), Arc::clone(&slot.writer).lock_owned().await);
+            let transfer = self.transfers.run(&mut stream, move |peer| {
+                let _slot_guard = slot_guard;
                 import::serve(&dir, &open, peer)
-            };
-            self.transfers.run(&mut stream, work).await
+            });
+            transfer.await
         };
+
         let result = tokio::select! {
             result = serve => result,
-            _ = newest.wait_for(|newest| *newest != own) => Err(taken_over()),
+            _ = newest.wait_for(|newest| *newest != own_number) => Err(taken_over()),
         };
         finish(stream, result).await;
     }

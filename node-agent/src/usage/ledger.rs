@@ -13,7 +13,7 @@ const OTHER_PROJECTS: &str = "(other)";
 
 /// The facts about a sandbox that do not change during a run.
 #[derive(Debug, Clone)]
-pub(super) struct Subject {
+pub(super) struct RunFacts {
     pub(super) name: String,
     pub(super) project: String,
     pub(super) gpus_milli: u64,
@@ -42,7 +42,7 @@ pub(super) struct Totals {
 
 #[derive(Debug)]
 struct Run {
-    subject: Subject,
+    subject: RunFacts,
     /// `None` for an adopted run, whose first sample is only a baseline.
     previous: Option<Sample>,
     row: Option<SandboxUsage>,
@@ -55,7 +55,7 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    pub(super) fn start(&mut self, sandbox: SandboxId, mut subject: Subject, now: Duration) {
+    pub(super) fn start(&mut self, sandbox: SandboxId, mut subject: RunFacts, now: Duration) {
         if self.projects.len() >= PROJECTS_MAX && !self.projects.contains_key(&subject.project) {
             subject.project = OTHER_PROJECTS.into();
         }
@@ -88,13 +88,19 @@ impl Ledger {
         sample.cpu = sample.cpu.max(previous.cpu);
         let elapsed = sample.at.saturating_sub(previous.at);
         let cpu = sample.cpu - previous.cpu;
+
         let totals = self.projects.entry(run.subject.project.clone()).or_default();
         totals.cpu += cpu;
         totals.network_bytes += sample.network_bytes.saturating_sub(previous.network_bytes);
         totals.gpu += Duration::from_micros(millis(elapsed) * run.subject.gpus_milli);
         run.previous = Some(sample);
+
         // The first sample includes the time that the VMM used before the run began.
-        let rate = run.row.as_ref().and((millis(cpu) * 1000).checked_div(millis(elapsed)));
+        let rate = if run.row.is_some() {
+            (millis(cpu) * 1000).checked_div(millis(elapsed))
+        } else {
+            None
+        };
         run.row = Some(SandboxUsage {
             sandbox_id: sandbox.to_vec(),
             unix_ms: millis(sample.unix),
@@ -108,7 +114,7 @@ impl Ledger {
     }
 
     /// Returns the running sandboxes that have been measured.
-    pub(super) fn rows(&self) -> impl Iterator<Item = (&Subject, &SandboxUsage)> {
+    pub(super) fn rows(&self) -> impl Iterator<Item = (&RunFacts, &SandboxUsage)> {
         self.runs.values().filter_map(|run| Some((&run.subject, run.row.as_ref()?)))
     }
 
@@ -129,8 +135,8 @@ mod tests {
         SandboxId::try_from(&[number; 16][..]).unwrap()
     }
 
-    fn subject(project: &str) -> Subject {
-        Subject { name: "web".into(), project: project.into(), gpus_milli: 500 }
+    fn subject(project: &str) -> RunFacts {
+        RunFacts { name: "web".into(), project: project.into(), gpus_milli: 500 }
     }
 
     fn sample(at_s: u64, cpu_s: u64, network_bytes: u64) -> Sample {

@@ -32,11 +32,13 @@ const PROJECT_COUNTERS: [Figure<Totals>; 3] = [
 
 pub(super) fn add(ledger: &Ledger, all: &mut Metrics) {
     add_projects(ledger, all);
+
     let mut rows: Vec<_> = ledger.rows().collect();
     rows.sort_by_key(|(_, row)| Reverse(row.cpu_ms));
     let omitted = rows.len().saturating_sub(SANDBOXES_MAX) as u64;
     all.gauge("node_unlisted_sandboxes", "Running sandboxes without usage series", omitted);
     rows.truncate(SANDBOXES_MAX);
+
     let gauges = GAUGES.map(|figure| (Kind::Gauge, figure));
     let counters = SANDBOX_COUNTERS.map(|figure| (Kind::Counter, figure));
     for (kind, (name, help, value)) in gauges.into_iter().chain(counters) {
@@ -52,17 +54,22 @@ pub(super) fn add(ledger: &Ledger, all: &mut Metrics) {
 }
 
 fn add_projects(ledger: &Ledger, all: &mut Metrics) {
-    let label = |project: &String| vec![("project", project.clone())];
     for (name, help, value) in PROJECT_COUNTERS {
-        let series = ledger.projects().iter().map(|(project, it)| (label(project), value(it)));
+        let series =
+            ledger.projects().iter().map(|(project, it)| (project_label(project), value(it)));
         all.family(&format!("project_{name}"), help, Kind::Counter, series);
     }
+
     for (name, help, value) in GAUGES {
         let mut sums: BTreeMap<_, f64> = ledger.projects().keys().map(|it| (it, 0.0)).collect();
         for (subject, row) in ledger.rows() {
             *sums.entry(&subject.project).or_default() += value(row);
         }
-        let series = sums.into_iter().map(|(project, sum)| (label(project), sum));
+        let series = sums.into_iter().map(|(project, sum)| (project_label(project), sum));
         all.family(&format!("project_{name}"), help, Kind::Gauge, series);
     }
+}
+
+fn project_label(project: &str) -> Vec<(&'static str, String)> {
+    vec![("project", project.to_owned())]
 }

@@ -47,8 +47,9 @@ impl BootFiles {
     /// release 0.1.0, with that release's kernel.
     pub(crate) fn read(path: &Path, current: Self) -> Self {
         let recorded = fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        let released = || Some(Self::new(&kernel::released(&current.vmlinux)?, &current.initramfs));
-        match recorded.or_else(released) {
+        let files = recorded
+            .or_else(|| Some(Self::new(&kernel::released(&current.vmlinux)?, &current.initramfs)));
+        match files {
             Some(files) if files.initramfs.exists() => files,
             // A restored guest does not read its initramfs, so any will do.
             Some(files) => Self { initramfs: current.initramfs, ..files },

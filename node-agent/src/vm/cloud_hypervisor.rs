@@ -24,7 +24,7 @@ use towline_proto::v1::Isolation;
 use super::confine::{self, Files};
 use super::handle::remove_stale;
 use super::launch::{Launch, Lifetime, gpu_overhead_mib, limits};
-use super::probe::{self, Subject};
+use super::probe::{self, ProbeSubject};
 use super::template::{CompatKey, TemplateSource, Templates};
 use super::{
     Accel, BootFiles, Capabilities, DiskLimits, GpuDevices, Hypervisor, HypervisorError,
@@ -97,7 +97,7 @@ pub struct CloudHypervisor {
 
 /// The way a VM starts.
 #[derive(Debug, Clone, Copy)]
-enum Start<'a> {
+enum StartMode<'a> {
     /// A cold boot.
     Boot,
     /// A cold boot with GPUs.
@@ -154,7 +154,7 @@ impl CloudHypervisor {
         nesting: Nesting,
     ) -> Result<Self, HypervisorError> {
         let driver = Self::find_with_nesting(&config, nesting)?;
-        let subject = Subject {
+        let subject = ProbeSubject {
             cache_dir: &config.cache_dir,
             driver: driver.capabilities.driver,
             version: &driver.capabilities.version,
@@ -163,8 +163,10 @@ impl CloudHypervisor {
             starter: &driver.starter,
             timeout: probe::REQUIRED_KVM_TIMEOUT,
         };
-        let boot = async |spec: &VmSpec| driver.start(spec, Start::Probe).await;
-        let verdict = probe::verdict(subject, boot).await;
+        let verdict = probe::verdict(subject, async |spec: &VmSpec| {
+            driver.start(spec, StartMode::Probe).await
+        })
+        .await;
         verdict.map_err(|error| HypervisorError::NoKvm(chain(&error)))?;
         Ok(driver)
     }
@@ -183,6 +185,7 @@ impl CloudHypervisor {
             HypervisorError::Missing { program, problem: error.to_string(), hint: INSTALL }
         })?;
         let (version, major) = version(&program)?;
+
         let landlock = confine::is_available();
         let mut missing = config.starter.missing();
         if !landlock {
@@ -194,6 +197,7 @@ impl CloudHypervisor {
                 "version: {version} is newer than the last tested version (v{VERSION_TESTED})"
             ));
         }
+
         let capabilities = Capabilities {
             driver: "cloud-hypervisor",
             isolation: Isolation::Vm,
@@ -213,6 +217,7 @@ impl CloudHypervisor {
             process_limit: true,
             missing,
         };
+
         let CloudHypervisorConfig { cache_dir, kernel, initramfs, starter, disk_limits, .. } =
             config.clone();
         let mut driver = Self {
@@ -225,11 +230,14 @@ impl CloudHypervisor {
             starter,
             disk_limits,
         };
+
         // A snapshot retains the rate limits with which it was taken.
         let limits = format!("{disk_limits:?}");
         let mut machine = vec!["cloud-hypervisor", config::MACHINE, limits.as_str()];
-        machine.extend((nesting == Nesting::Allowed).then_some("nested"));
-        let fits = CompatKey {
+        if nesting == Nesting::Allowed {
+            machine.push("nested");
+        }
+        let compat_key = CompatKey {
             program: &driver.program,
             version: &driver.capabilities.version,
             kernel: &driver.kernel,
@@ -237,20 +245,23 @@ impl CloudHypervisor {
             machine: &machine,
             series: &driver.capabilities.version,
         };
-        driver.templates = Templates::new(&cache_dir, &fits, driver.capabilities.snapshot);
+        driver.templates = Templates::new(&cache_dir, &compat_key, driver.capabilities.snapshot);
         Ok(driver)
     }
 
     /// Starts a VMM process that has no VM yet.
-    fn spawn(&self, spec: &VmSpec, start: Start<'_>) -> Result<Vm, HypervisorError> {
+    fn spawn(&self, spec: &VmSpec, start: StartMode<'_>) -> Result<Vm, HypervisorError> {
         for name in [LINK_SOCKET, API_SOCKET] {
             remove_stale(&spec.dir.join(name))?;
         }
+
         let args = ["--api-socket", &format!("path={API_SOCKET}"), "--seccomp", "true"];
-        let gpus_mib = if let Start::WithGpus(gpus) = start { gpu_overhead_mib(gpus) } else { 0 };
+        let gpus_mib =
+            if let StartMode::WithGpus(gpus) = start { gpu_overhead_mib(gpus) } else { 0 };
         let mut limits = limits(spec, OVERHEAD_MIB + gpus_mib);
         // Any VM may be saved, so the file size limit must cover its memory.
         limits.file_bytes = limits.file_bytes.max(spec.memory_mib << 20);
+
         self.starter.start(Launch {
             program: &self.program,
             vmm: Vmm::CloudHypervisor,
@@ -260,17 +271,18 @@ impl CloudHypervisor {
             files: self.files(spec, start),
             limits,
             life: match start {
-                Start::Boot | Start::WithGpus(_) | Start::Restore(_) | Start::Copy(_) => {
-                    Lifetime::Detached
-                }
-                Start::Probe => Lifetime::Bound,
-                Start::ToBeSaved => Lifetime::Background,
+                StartMode::Boot
+                | StartMode::WithGpus(_)
+                | StartMode::Restore(_)
+                | StartMode::Copy(_) => Lifetime::Detached,
+                StartMode::Probe => Lifetime::Bound,
+                StartMode::ToBeSaved => Lifetime::Background,
             },
             inherited: None,
         })
     }
 
-    fn files(&self, spec: &VmSpec, start: Start<'_>) -> Files {
+    fn files(&self, spec: &VmSpec, start: StartMode<'_>) -> Files {
         let mut files = Files {
             program: self.program.clone(),
             read: vec![self.kernel.vmlinux.clone(), self.initramfs.clone()],
@@ -280,69 +292,70 @@ impl CloudHypervisor {
         };
         files.read.extend(self.kernel.modules_disk.iter().chain(&spec.layers).cloned());
         match start {
-            Start::Boot | Start::Probe => {}
-            Start::WithGpus(gpus) => files.read.extend(gpus.driver_disk.clone()),
+            StartMode::Boot | StartMode::Probe => {}
+            StartMode::WithGpus(gpus) => files.read.extend(gpus.driver_disk.clone()),
             // The snapshot is written next to the VM's directory.
-            Start::ToBeSaved => files.own.extend(spec.dir.parent().map(PathBuf::from)),
-            Start::Restore(saved) | Start::Copy(saved) => files.read.push(saved.to_owned()),
+            StartMode::ToBeSaved => files.own.extend(spec.dir.parent().map(PathBuf::from)),
+            StartMode::Restore(saved) | StartMode::Copy(saved) => files.read.push(saved.to_owned()),
         }
         files
     }
 
-    async fn start(&self, spec: &VmSpec, start: Start<'_>) -> Result<Vm, HypervisorError> {
+    async fn start(&self, spec: &VmSpec, start: StartMode<'_>) -> Result<Vm, HypervisorError> {
         spec.check()?;
         let dir = fs::canonicalize(&spec.dir).map_err(HypervisorError::io("find", &spec.dir))?;
         let spec = VmSpec { dir, ..spec.absolute()? };
+
         let vm = self.spawn(&spec, start)?;
-        let ended = |exit: VmExit| {
-            let ended = io::Error::other(exit.to_string());
-            HypervisorError::io("start the VM in", &spec.dir)(ended)
-        };
         let result = tokio::select! {
-            biased;
-            result = self.initialize(&spec, start) => result,
-            exit = vm.wait_exit() => Err(ended(exit)),
-        };
+                    biased;
+                    result = self.initialize(&spec, start) => result,
+        exit = vm.wait_exit() => Err(early_exit(&spec.dir, &exit)),
+                };
         let Err(error) = result else { return Ok(vm) };
+
         // A dying VMM closes its socket shortly before its exit is visible, and its log has the
         // reason.
         if let Ok(exit) = timeout(EXIT_TIMEOUT, vm.wait_exit()).await {
-            return Err(ended(exit));
+            return Err(early_exit(&spec.dir, &exit));
         }
+
+        // The VMM lives, but has rejected a request, so its VM may not match the spec.
         let _ = vm.kill();
         vm.wait_exit().await;
         Err(error)
     }
 
     /// Sends a new VMM the requests that create or restore its VM.
-    async fn initialize(&self, spec: &VmSpec, start: Start<'_>) -> Result<(), HypervisorError> {
+    async fn initialize(&self, spec: &VmSpec, start: StartMode<'_>) -> Result<(), HypervisorError> {
         let api = Api(&spec.dir);
         let info = api.ping().await?;
         tracing::debug!(version = info.version, build = info.build_version, "vmm responds");
+
         match start {
-            Start::Boot | Start::Probe | Start::ToBeSaved => {
+            StartMode::Boot | StartMode::Probe | StartMode::ToBeSaved => {
                 let config = config::of(self, spec)?;
                 api.order("vm.create", Some(&config), CREATE_TIMEOUT).await?;
                 return api.order::<()>("vm.boot", None, BOOT_TIMEOUT).await;
             }
-            Start::WithGpus(gpus) => {
+            StartMode::WithGpus(gpus) => {
                 let config = config::of(self, spec)?.with_gpus(gpus)?;
                 api.order("vm.create", Some(&config), CREATE_TIMEOUT).await?;
                 return api.order::<()>("vm.boot", None, GPU_BOOT_TIMEOUT).await;
             }
-            Start::Restore(saved) => {
-                let source = snapshot::Source::new(saved)?;
+            StartMode::Restore(saved) => {
+                let source = snapshot::RestoreRequest::new(saved)?;
                 api.order("vm.restore", Some(&source), RESTORE_TIMEOUT).await?;
                 // Plug in all disks before resuming, so that the guest sees them at once.
                 for disk in config::disks(self, spec)? {
                     api.order("vm.add-disk", Some(&disk), HOTPLUG_TIMEOUT).await?;
                 }
             }
-            Start::Copy(saved) => {
+            StartMode::Copy(saved) => {
                 let disks = config::disks(self, spec)?;
                 let own = snapshot::clone_dir(saved, &spec.dir, &disks)
                     .map_err(HypervisorError::io("read the snapshot in", saved))?;
-                let source = snapshot::Source::new(own.path())?;
+                let source = snapshot::RestoreRequest::new(own.path())?;
                 api.order("vm.restore", Some(&source), COPY_RESTORE_TIMEOUT).await?;
             }
         }
@@ -356,7 +369,7 @@ impl Hypervisor for CloudHypervisor {
     }
 
     fn boot<'a>(&'a self, spec: &'a VmSpec) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
-        Box::pin(self.start(spec, Start::Boot))
+        Box::pin(self.start(spec, StartMode::Boot))
     }
 
     fn boot_with_gpus<'a>(
@@ -364,7 +377,7 @@ impl Hypervisor for CloudHypervisor {
         spec: &'a VmSpec,
         gpus: &'a GpuDevices,
     ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
-        Box::pin(self.start(spec, Start::WithGpus(gpus)))
+        Box::pin(self.start(spec, StartMode::WithGpus(gpus)))
     }
 
     fn restore<'a>(
@@ -372,10 +385,10 @@ impl Hypervisor for CloudHypervisor {
         spec: &'a VmSpec,
     ) -> BoxFuture<'a, Result<Option<Vm>, HypervisorError>> {
         Box::pin(async move {
-            let Some((path, _kept)) = self.templates.open(spec) else {
+            let Some((path, _in_use)) = self.templates.open(spec) else {
                 return Ok(None);
             };
-            self.start(spec, Start::Restore(&path)).await.map(Some)
+            self.start(spec, StartMode::Restore(&path)).await.map(Some)
         })
     }
 
@@ -427,7 +440,7 @@ impl Hypervisor for CloudHypervisor {
         spec: &'a VmSpec,
         saved: &'a Path,
     ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
-        Box::pin(Self::start(self, spec, Start::Copy(saved)))
+        Box::pin(Self::start(self, spec, StartMode::Copy(saved)))
     }
 
     fn kernel_release(&self) -> Option<&str> {
@@ -465,7 +478,7 @@ impl TemplateSource for CloudHypervisor {
         &'a self,
         spec: &'a VmSpec,
     ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
-        Box::pin(Self::start(self, spec, Start::ToBeSaved))
+        Box::pin(Self::start(self, spec, StartMode::ToBeSaved))
     }
 
     fn save_template<'a>(&'a self, vm: &'a Vm, to: &'a Path) -> BoxFuture<'a, io::Result<()>> {
@@ -477,8 +490,13 @@ impl TemplateSource for CloudHypervisor {
         spec: &'a VmSpec,
         saved: &'a Path,
     ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
-        Box::pin(Self::start(self, spec, Start::Restore(saved)))
+        Box::pin(Self::start(self, spec, StartMode::Restore(saved)))
     }
+}
+
+/// Returns the error for a VMM that has exited before its VM ran.
+fn early_exit(dir: &Path, exit: &VmExit) -> HypervisorError {
+    HypervisorError::io("start the VM in", dir)(io::Error::other(exit.to_string()))
 }
 
 /// Returns the executable's version. Fails if it is not supported.
@@ -497,13 +515,16 @@ fn version(program: &Path) -> Result<(String, u32), HypervisorError> {
                 hint: INSTALL,
             }
         })?;
+
     let text = String::from_utf8_lossy(&output.stdout);
-    let wrong = |problem| HypervisorError::Version { program: name.clone(), problem };
-    let (version, major) = parse_version(&text).ok_or_else(|| {
-        wrong(format!("it does not identify itself as Cloud Hypervisor ({})", output.status))
-    })?;
+    let Some((version, major)) = parse_version(&text) else {
+        let problem =
+            format!("it does not identify itself as Cloud Hypervisor ({})", output.status);
+        return Err(HypervisorError::Version { program: name, problem });
+    };
     if major < VERSION_MIN {
-        return Err(wrong(format!("it is {version}; v{VERSION_MIN} or newer is needed")));
+        let problem = format!("it is {version}; v{VERSION_MIN} or newer is needed");
+        return Err(HypervisorError::Version { program: name, problem });
     }
     Ok((version, major))
 }

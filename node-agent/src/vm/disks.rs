@@ -66,12 +66,9 @@ pub fn create(cache_dir: &Path, path: &Path, size_mib: u64) -> Result<(), DiskEr
 /// Makes a disk as [`create`] left it, in the same file, which a VMM has open.
 pub(crate) fn reset(cache_dir: &Path, path: &Path, size_mib: u64) -> Result<(), DiskError> {
     let empty = template(cache_dir, size_mib)?;
-    let write = || {
-        let disk = File::create(path)?;
-        copy_sparse(&empty, &disk)?;
-        disk.sync_all()
-    };
-    write().map_err(failed("write", path))
+    let disk = File::create(path).map_err(failed("write", path))?;
+    copy_sparse(&empty, &disk).map_err(failed("write", path))?;
+    disk.sync_all().map_err(failed("write", path))
 }
 
 /// Returns the size of the Docker disk within a sandbox's disk, if it has one. The default is half.
@@ -95,15 +92,13 @@ fn unnamed_mib(spec: &SandboxSpec) -> u64 {
 /// Creates a disk for an initial upload, which writes its file system, unless the file exists. The
 /// upload flushes it, so after a power failure the file may be too short.
 pub(crate) fn create_unfinished(path: &Path, size_mib: u64) -> Result<(), DiskError> {
-    if path.metadata().is_ok_and(|found| found.len() >= DISK_MIN_MIB << 20) {
+    if path.metadata().is_ok_and(|meta| meta.len() >= DISK_MIN_MIB << 20) {
         return Ok(());
     }
+
     let mut file = temporary_beside(path)?;
-    let mut write = || {
-        io::Write::write_all(&mut file, super::ext4::UNFINISHED)?;
-        file.as_file().set_len(size_mib << 20)
-    };
-    write().map_err(failed("write", path))?;
+    io::Write::write_all(&mut file, super::ext4::UNFINISHED).map_err(failed("write", path))?;
+    file.as_file().set_len(size_mib << 20).map_err(failed("write", path))?;
     file.persist(path).map_err(|error| failed("write", path)(error.error))?;
     Ok(())
 }
@@ -118,9 +113,12 @@ pub fn format_empty(path: &Path, size_mib: u64, now_ns: i64, uuid: [u8; 16]) -> 
 /// further file systems in the same file, so a fork copies all of them at one instant.
 pub fn create_for(cache_dir: &Path, path: &Path, spec: &SandboxSpec) -> Result<(), DiskError> {
     let size_mib = spec.shape.unwrap_or_default().disk_mib;
+
+    // A disk with only one file system is a plain copy of the template.
     if own_mib(spec) == size_mib || path.exists() {
         return create(cache_dir, path, size_mib);
     }
+
     let file = temporary_beside(path)?;
     file.as_file().set_len(size_mib << 20).map_err(failed("write", path))?;
     for range in spec.part_ranges() {
@@ -189,12 +187,13 @@ pub fn replace(from: &Path, path: &Path) -> Result<(), DiskError> {
 
 /// Returns whether the file system of `folder` supports reflinks.
 pub(crate) fn has_reflinks(folder: &Path) -> bool {
-    let clone = || -> io::Result<()> {
-        let mut from = tempfile::tempfile_in(folder)?;
-        io::Write::write_all(&mut from, &[7; 4096])?;
-        Ok(ioctl_ficlone(tempfile::tempfile_in(folder)?, &from)?)
-    };
-    clone().is_ok()
+    clone_test_file(folder).is_ok()
+}
+
+fn clone_test_file(folder: &Path) -> io::Result<()> {
+    let mut from = tempfile::tempfile_in(folder)?;
+    io::Write::write_all(&mut from, &[7; 4096])?;
+    Ok(ioctl_ficlone(tempfile::tempfile_in(folder)?, &from)?)
 }
 
 /// Copies `from` to a temporary file in the directory of `path`.
@@ -215,6 +214,7 @@ pub fn template(cache_dir: &Path, size_mib: u64) -> Result<PathBuf, DiskError> {
     if size_mib < DISK_MIN_MIB {
         return Err(DiskError::TooSmall(size_mib));
     }
+
     let dir = cache_dir.join("disks");
     let path = dir.join(format!("ext4-{size_mib}-{LAYOUT}.img"));
     if let Ok(file) = File::open(&path) {
@@ -222,6 +222,7 @@ pub fn template(cache_dir: &Path, size_mib: u64) -> Result<PathBuf, DiskError> {
         let _ = file.set_modified(std::time::SystemTime::now());
         return Ok(path);
     }
+
     fs::create_dir_all(&dir).map_err(failed("create", &dir))?;
     let file = tempfile::Builder::new()
         .prefix(".template-")
@@ -250,6 +251,7 @@ fn format(path: &Path, size_mib: u64) -> Result<(), DiskError> {
     if output.status.success() {
         return Ok(());
     }
+
     let text = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     if text.contains("No space left") {
         return Err(DiskError::NoSpace { path: path.to_owned() });

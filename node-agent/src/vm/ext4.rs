@@ -84,15 +84,19 @@ impl FileSystem {
         uuid: [u8; 16],
     ) -> io::Result<Self> {
         let geometry = Geometry::new(size_mib).ok_or(io::ErrorKind::InvalidInput)?;
+
         let file = File::options().write(true).open(disk)?;
         flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         file.write_all_at(UNFINISHED, 0)?;
-        let directory = |mode| Attributes { mode, uid: 0, gid: 0, mtime_ns: now_ns };
+
+        let root_attributes = Attributes { mode: 0o755, uid: 0, gid: 0, mtime_ns: now_ns };
         let mut inodes = vec![None; FIRST_INODE as usize - 1];
-        inodes[ROOT as usize - 1] = Some(Inode::new(FileType::Directory, directory(0o755)));
+        inodes[ROOT as usize - 1] = Some(Inode::new(FileType::Directory, root_attributes));
+
         let mut blocks = Blocks::new(file, geometry.first_data_block());
         let journal = journal::create(&mut blocks, size_mib, now_ns, uuid)?;
         inodes[journal::JOURNAL as usize - 1] = Some(journal);
+
         let root = Directory { parent: ROOT, children: BTreeMap::new() };
         let mut new = Self {
             blocks,
@@ -104,7 +108,7 @@ impl FileSystem {
             directories: BTreeMap::from([(ROOT, root)]),
             owed_bytes: 0,
         };
-        new.add_directory(ROOT, b"lost+found", directory(0o700));
+        new.add_directory(ROOT, b"lost+found", Attributes { mode: 0o700, ..root_attributes });
         Ok(new)
     }
 
@@ -219,6 +223,7 @@ impl FileSystem {
             self.store(&mut inode, &bytes)?;
             self.inodes[number as usize - 1] = Some(inode);
         }
+
         self.blocks.flush()?;
         groups::write(&self)?;
         self.blocks.file.sync_data()?;

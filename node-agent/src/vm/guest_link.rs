@@ -113,14 +113,14 @@ pub struct GuestLink {
     pub control: Control,
     /// The guest's hello.
     pub hello: GuestHello,
-    _driver: Driver,
+    _driver: SessionTask,
 }
 
 /// The session's task, aborted on drop.
 #[derive(Debug)]
-struct Driver(JoinHandle<()>);
+struct SessionTask(JoinHandle<()>);
 
-impl Drop for Driver {
+impl Drop for SessionTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -241,6 +241,7 @@ impl GuestLink {
         markers: &[Marker],
         deadline: &Deadline,
     ) -> Result<Self, GuestLinkError> {
+        // A link that can stall recovers only on a new connection, so give up on each one early.
         let first = if vm.link_can_stall() { INITIAL_HELLO_TIMEOUT } else { deadline.bound };
         let mut timeouts = Backoff::new(first, Duration::MAX);
         loop {
@@ -266,10 +267,11 @@ impl GuestLink {
     async fn greet(socket: UnixStream, markers: &[Marker]) -> Result<Self, GuestLinkError> {
         let nonce = towline_system::random()?;
         let (handle, mut incoming, driver) = MuxDriver::host(socket, markers, nonce);
-        let driver = Driver(tokio::spawn(crashes::scope(crashes::current(), async move {
+        let driver = SessionTask(tokio::spawn(crashes::scope(crashes::current(), async move {
             // Every holder of a session handle receives the error from the session.
             let _ = driver.await;
         })));
+
         let (send, events, hello) = loop {
             let Some((send, recv)) = incoming.next().await else {
                 return Err(handle.ended().await.into());
@@ -289,17 +291,18 @@ impl GuestLink {
 async fn read_hello(
     events: &mut FrameReader<MuxRecv>,
 ) -> Result<Option<GuestHello>, GuestLinkError> {
-    let protocol = |problem: &str| GuestLinkError::Protocol(problem.to_owned());
-    let frame = events.next().await?.ok_or_else(|| protocol("its first stream is empty"))?;
+    let frame = events.next().await?.ok_or_else(|| violation("its first stream is empty"))?;
     if !frame.is(FrameKind::Open) {
-        return Err(protocol("its first stream does not begin with OPEN"));
+        return Err(violation("its first stream does not begin with OPEN"));
     }
-    let open: StreamOpen = frame.decode().map_err(|error| protocol(&error.to_string()))?;
+
+    let open: StreamOpen = frame.decode().map_err(|error| violation(&error.to_string()))?;
     let mut hello = match open.kind {
         Some(Kind::Control(hello)) => hello,
         Some(Kind::Egress(_) | Kind::Lookup(_)) => return Ok(None),
-        _ => return Err(protocol("its first stream is not the control stream")),
+        _ => return Err(violation("its first stream is not the control stream")),
     };
+
     if hello.protocol != GUEST_PROTOCOL {
         return Err(GuestLinkError::Version(hello.protocol));
     }
@@ -307,6 +310,10 @@ async fn read_hello(
         *text = sanitize(text);
     }
     Ok(Some(hello))
+}
+
+fn violation(problem: &str) -> GuestLinkError {
+    GuestLinkError::Protocol(problem.to_owned())
 }
 
 /// Truncates a guest's text and strips control characters, so that it is safe to log.

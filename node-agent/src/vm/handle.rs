@@ -98,7 +98,7 @@ pub struct Vm {
     identity: VmIdentity,
     dir: PathBuf,
     pidfd: AsyncFd<OwnedFd>,
-    kind: Kind,
+    kind: ProcessKind,
     /// Set if the helper started the process; only the helper can then signal it.
     helper_process: Option<HelperProcess>,
     status: Mutex<String>,
@@ -182,7 +182,7 @@ impl HelperProcess {
 
 /// The kind of process behind a handle.
 #[derive(Debug)]
-enum Kind {
+enum ProcessKind {
     /// A VMM, which accepts commands and writes a log file.
     Vmm(Vmm),
     /// PID 1 of a process sandbox; when it exits, the kernel kills all others. Its log is lost with
@@ -196,7 +196,7 @@ const SANDBOX: &str = "the sandbox's first process";
 impl Vm {
     /// Returns whether this is a process sandbox, whose workload runs in processes of the host.
     pub(crate) fn is_process_sandbox(&self) -> bool {
-        matches!(self.kind, Kind::Sandbox { .. })
+        matches!(self.kind, ProcessKind::Sandbox { .. })
     }
 
     /// Returns the identity of the VM's process.
@@ -216,7 +216,7 @@ impl Vm {
 
     /// Returns whether the guest's output can stall until the link is reconnected.
     pub fn link_can_stall(&self) -> bool {
-        matches!(self.kind, Kind::Vmm(Vmm::Qemu))
+        matches!(self.kind, ProcessKind::Vmm(Vmm::Qemu))
     }
 
     /// Connects to the guest link of a possibly paused VM before it is resumed. QEMU 7.2 does not
@@ -235,7 +235,7 @@ impl Vm {
             return Ok(ahead);
         }
         let mut stream = connect(&self.dir, LINK_SOCKET).await?;
-        if matches!(self.kind, Kind::Vmm(Vmm::CloudHypervisor)) {
+        if matches!(self.kind, ProcessKind::Vmm(Vmm::CloudHypervisor)) {
             stream.write_all(format!("CONNECT {VSOCK_PORT}\n").as_bytes()).await?;
             read_connected(&mut stream).await?;
         }
@@ -246,6 +246,8 @@ impl Vm {
     pub async fn wait_exit(&self) -> VmExit {
         // An error can only mean that the runtime is shutting down.
         let _ = self.pidfd.readable().await.map(|mut guard| guard.retain_ready());
+
+        // Only a process's parent learns its exit status. That is the helper, or else this process.
         let reported = match &self.helper_process {
             Some(helper_process) => helper_process.ended().await,
             None => None,
@@ -255,11 +257,12 @@ impl Vm {
             *status = ended;
         }
         let status = status.clone();
+
         match &self.kind {
-            Kind::Vmm(vmm) => {
+            ProcessKind::Vmm(vmm) => {
                 VmExit { what: vmm.name(), status, log: log_end(&self.dir.join(LOG_FILE)) }
             }
-            Kind::Sandbox { log, cgroup } => {
+            ProcessKind::Sandbox { log, cgroup } => {
                 // Remove the cgroup only once: a later run of the sandbox reuses its name. This is
                 // fast because PID 1 is the last process of its namespace to exit.
                 let cgroup = cgroup.lock().take();
@@ -294,7 +297,7 @@ impl Vm {
             Ok(()) | Err(rustix::io::Errno::SRCH) => {}
             Err(error) => return Err(error.into()),
         }
-        if let Kind::Sandbox { cgroup, .. } = &self.kind
+        if let ProcessKind::Sandbox { cgroup, .. } = &self.kind
             && let Some(cgroup) = &*cgroup.lock()
         {
             process::kill(cgroup);
@@ -314,11 +317,14 @@ impl Vm {
     pub async fn quit(&self, bound: Duration) -> io::Result<VmExit> {
         let asked = timeout(bound, async {
             // A process sandbox has nothing to flush: its writes are already in the host's kernel.
-            if matches!(self.kind, Kind::Sandbox { .. }) || self.request_quit().await.is_err() {
+            if matches!(self.kind, ProcessKind::Sandbox { .. })
+                || self.request_quit().await.is_err()
+            {
                 return None;
             }
             Some(self.wait_exit().await)
         });
+
         if let Ok(Some(exit)) = asked.await {
             return Ok(exit);
         }
@@ -327,7 +333,7 @@ impl Vm {
     }
 
     async fn request_quit(&self) -> io::Result<()> {
-        if matches!(self.kind, Kind::Vmm(Vmm::CloudHypervisor)) {
+        if matches!(self.kind, ProcessKind::Vmm(Vmm::CloudHypervisor)) {
             // On SIGTERM, Cloud Hypervisor shuts its VM down cleanly and exits.
             if let Some(helper_process) = &self.helper_process {
                 return self.end_by(helper_process, false);
@@ -345,23 +351,23 @@ impl Vm {
     /// Pauses the VM, keeping its memory. A paused VM stays paused.
     pub async fn pause(&self) -> io::Result<()> {
         match &self.kind {
-            Kind::Vmm(Vmm::Qemu) => {
+            ProcessKind::Vmm(Vmm::Qemu) => {
                 let mut qmp = Qmp::connect(&self.dir).await?;
                 qmp.execute("stop", json!({})).await.map(drop)
             }
-            Kind::Vmm(Vmm::CloudHypervisor) => cloud_hypervisor::pause(&self.dir).await,
-            Kind::Sandbox { .. } => self.freeze(true).await,
+            ProcessKind::Vmm(Vmm::CloudHypervisor) => cloud_hypervisor::pause(&self.dir).await,
+            ProcessKind::Sandbox { .. } => self.freeze(true).await,
         }
     }
 
     /// Like [`Self::pause`], but does not wait for a process that is blocked in the host's kernel.
     pub(crate) async fn halt(&self) -> io::Result<()> {
-        let Kind::Sandbox { cgroup, .. } = &self.kind else { return self.pause().await };
+        let ProcessKind::Sandbox { cgroup, .. } = &self.kind else { return self.pause().await };
         cgroup.lock().as_ref().map_or(Ok(()), Cgroup::start_freezing)
     }
 
     pub(crate) fn is_qemu(&self) -> bool {
-        matches!(self.kind, Kind::Vmm(Vmm::Qemu))
+        matches!(self.kind, ProcessKind::Vmm(Vmm::Qemu))
     }
 
     /// Returns whether the host's kernel has made a process sandbox's disk read-only. Blocks.
@@ -392,15 +398,15 @@ impl Vm {
     /// Resumes the VM. Returns whether it was paused.
     pub async fn resume(&self) -> io::Result<bool> {
         match &self.kind {
-            Kind::Vmm(Vmm::Qemu) => super::qemu::resume(&self.dir).await,
-            Kind::Vmm(Vmm::CloudHypervisor) => cloud_hypervisor::resume(&self.dir).await,
+            ProcessKind::Vmm(Vmm::Qemu) => super::qemu::resume(&self.dir).await,
+            ProcessKind::Vmm(Vmm::CloudHypervisor) => cloud_hypervisor::resume(&self.dir).await,
             // A process sandbox uses the host's clock, which kept running.
-            Kind::Sandbox { .. } => self.freeze(false).await.map(|()| false),
+            ProcessKind::Sandbox { .. } => self.freeze(false).await.map(|()| false),
         }
     }
 
     async fn freeze(&self, frozen: bool) -> io::Result<()> {
-        let Kind::Sandbox { cgroup, .. } = &self.kind else { return Ok(()) };
+        let ProcessKind::Sandbox { cgroup, .. } = &self.kind else { return Ok(()) };
         let cgroup = cgroup.lock().clone();
         let Some(cgroup) = cgroup else { return Err(io::Error::other("it has ended")) };
         tokio::task::spawn_blocking(move || cgroup.freeze(frozen)).await?
@@ -409,7 +415,7 @@ impl Vm {
     /// Wraps a newly spawned process and records its identity in its directory.
     pub fn started(mut child: Child, dir: &Path, vmm: Vmm) -> Result<Self, HypervisorError> {
         let pid = i32::try_from(child.id()).unwrap_or(-1);
-        let Some(vm) = attach(pid, dir, Kind::Vmm(vmm)) else {
+        let Some(vm) = attach(pid, dir, ProcessKind::Vmm(vmm)) else {
             // The process has already exited and is a zombie.
             let status = child.wait().map(|status| status.to_string()).unwrap_or_default();
             let log = log_end(&dir.join(LOG_FILE));
@@ -435,7 +441,7 @@ impl Vm {
         }
         let executable = program.to_owned();
         let identity = VmIdentity { boot_id: boot_id(), pid, start_time: started, executable };
-        let mut vm = of(identity, dir, pidfd, Kind::Vmm(vmm))?;
+        let mut vm = of(identity, dir, pidfd, ProcessKind::Vmm(vmm))?;
         vm.helper_process = Some(helper_process);
         Some(vm)
     }
@@ -448,7 +454,7 @@ impl Vm {
         cgroup: Cgroup,
     ) -> Result<Self, HypervisorError> {
         let log_copy = log.try_clone();
-        attach(pid, dir, Kind::Sandbox { log: Some(log), cgroup: Mutex::new(Some(cgroup)) })
+        attach(pid, dir, ProcessKind::Sandbox { log: Some(log), cgroup: Mutex::new(Some(cgroup)) })
             .ok_or_else(|| {
                 if let Some(pid) = Pid::from_raw(pid) {
                     let _ =
@@ -462,7 +468,7 @@ impl Vm {
 
     /// Wraps the PID 1 of a sandbox whose directory has been deleted.
     pub(super) fn stray(pid: i32, dir: &Path, cgroup: Cgroup) -> Option<Self> {
-        attach(pid, dir, Kind::Sandbox { log: None, cgroup: Mutex::new(Some(cgroup)) })
+        attach(pid, dir, ProcessKind::Sandbox { log: None, cgroup: Mutex::new(Some(cgroup)) })
     }
 
     /// Records the process's identity in its directory.
@@ -476,8 +482,8 @@ impl Vm {
     pub(super) fn find_sandbox(dir: &Path, cgroup: Cgroup) -> Option<Self> {
         let recorded = read_identity(dir).filter(is_sandbox)?;
         let cgroup = Mutex::new(Some(cgroup));
-        let vm = attach(recorded.pid, dir, Kind::Sandbox { log: None, cgroup })?;
-        (vm.identity == recorded).then_some(vm)
+        let vm = attach(recorded.pid, dir, ProcessKind::Sandbox { log: None, cgroup })?;
+        if vm.identity == recorded { Some(vm) } else { None }
     }
 
     /// Returns the VMM of the VM recorded in this directory, if it is still running. A driver
@@ -507,15 +513,18 @@ impl Vm {
             && recorded.boot_id == boot_id()
             && recorded.executable == program
             && runs_in(recorded.pid, dir)
-            && let Some(vm) = attach(recorded.pid, dir, Kind::Vmm(vmm))
+            && let Some(vm) = attach(recorded.pid, dir, ProcessKind::Vmm(vmm))
             && vm.identity == recorded
         {
             return Some(vm);
         }
-        let attach = |pid| attach(pid, dir, Kind::Vmm(vmm));
-        let found = running_in(dir, program).into_iter().find_map(attach)?;
-        let _ = found.record();
-        Some(found)
+
+        // There is no valid record. Record the process that was found, for the next node agent.
+        let vm = running_in(dir, program)
+            .into_iter()
+            .find_map(|pid| attach(pid, dir, ProcessKind::Vmm(vmm)))?;
+        let _ = vm.record();
+        Some(vm)
     }
 }
 
@@ -530,8 +539,11 @@ pub(super) fn remove_stale(path: &Path) -> Result<(), HypervisorError> {
 
 /// Returns this program's VMs whose directory under `folder` has been deleted.
 pub(super) fn strays(folder: &Path, program: &Path, vmm: Vmm) -> Vec<Vm> {
-    let found = running_in_removed(folder, program);
-    found.into_iter().filter_map(|(pid, dir)| attach(pid, &dir, Kind::Vmm(vmm))).collect()
+    let processes = running_in_removed(folder, program);
+    processes
+        .into_iter()
+        .filter_map(|(pid, dir)| attach(pid, &dir, ProcessKind::Vmm(vmm)))
+        .collect()
 }
 
 impl Drop for Vm {
@@ -574,7 +586,7 @@ async fn read_connected(stream: &mut UnixStream) -> io::Result<()> {
     Err(io::Error::other("the VMM does not answer CONNECT with OK"))
 }
 
-fn attach(pid: i32, dir: &Path, kind: Kind) -> Option<Vm> {
+fn attach(pid: i32, dir: &Path, kind: ProcessKind) -> Option<Vm> {
     let before = start_time(pid)?;
     let pidfd = pidfd_open(Pid::from_raw(pid)?, PidfdFlags::NONBLOCK).ok()?;
     let executable = executable(pid)?;
@@ -585,7 +597,7 @@ fn attach(pid: i32, dir: &Path, kind: Kind) -> Option<Vm> {
     of(VmIdentity { boot_id: boot_id(), pid, start_time: before, executable }, dir, pidfd, kind)
 }
 
-fn of(identity: VmIdentity, dir: &Path, pidfd: OwnedFd, kind: Kind) -> Option<Vm> {
+fn of(identity: VmIdentity, dir: &Path, pidfd: OwnedFd, kind: ProcessKind) -> Option<Vm> {
     Some(Vm {
         identity,
         dir: dir.to_owned(),
@@ -627,8 +639,8 @@ pub(super) fn read_untrusted_up_to(path: &Path, bytes_max: u64) -> io::Result<Ve
 /// Returns the executable recorded in `dir` for a process that the helper started.
 pub(super) fn recorded_program(dir: &Path, running: &Running) -> Option<PathBuf> {
     let recorded = read_identity(dir)?;
-    let is = (recorded.pid, recorded.start_time) == (running.pid, running.start_time);
-    is.then_some(recorded.executable)
+    let is_same = (recorded.pid, recorded.start_time) == (running.pid, running.start_time);
+    is_same.then_some(recorded.executable)
 }
 
 /// Records a process. It ends with the host, so the file is not flushed.
@@ -640,21 +652,22 @@ fn write_identity(dir: &Path, identity: &VmIdentity) -> io::Result<()> {
 }
 
 fn log_end(path: &Path) -> String {
-    let read = || -> io::Result<String> {
-        // The VMM may have replaced the log with a symlink or a pipe.
-        let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
-        let mut file = File::options().read(true).custom_flags(flags).open(path)?;
-        let metadata = file.metadata()?;
-        if !metadata.is_file() {
-            return Ok(String::new());
-        }
-        let len = metadata.len();
-        file.seek(SeekFrom::Start(len.saturating_sub(LOG_SHOWN)))?;
-        let mut bytes = Vec::new();
-        file.take(LOG_SHOWN).read_to_end(&mut bytes)?;
-        Ok(String::from_utf8_lossy(&bytes).trim().to_owned())
-    };
-    read().unwrap_or_default()
+    read_log_end(path).unwrap_or_default()
+}
+
+fn read_log_end(path: &Path) -> io::Result<String> {
+    // The VMM may have replaced the log with a symlink or a pipe.
+    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
+    let mut file = File::options().read(true).custom_flags(flags).open(path)?;
+    let metadata = file.metadata()?;
+    if !metadata.is_file() {
+        return Ok(String::new());
+    }
+
+    file.seek(SeekFrom::Start(metadata.len().saturating_sub(LOG_SHOWN)))?;
+    let mut bytes = Vec::new();
+    file.take(LOG_SHOWN).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).trim().to_owned())
 }
 
 /// Returns the end of a memfd log, whose unwritten part is NULs.

@@ -61,6 +61,7 @@ pub fn ensure(
     if path.exists() {
         return Ok(path);
     }
+
     fs::create_dir_all(&dir).map_err(failed("create", &dir))?;
     let archive = build(kernel, &agent)?;
     let mut file =
@@ -72,31 +73,34 @@ pub fn ensure(
 }
 
 fn read_agent(path: &Path) -> Result<Vec<u8>, InitramfsError> {
-    let unusable = |problem: String| InitramfsError::Agent { path: path.to_owned(), problem };
-    let bytes = fs::read(path).map_err(|error| unusable(error.to_string()))?;
+    let bytes = fs::read(path).map_err(|error| unusable(path, error.to_string()))?;
     if !bytes.starts_with(b"\x7fELF") {
-        return Err(unusable("it is not an ELF program".into()));
+        return Err(unusable(path, "it is not an ELF program".into()));
     }
-    if has_interpreter(&bytes) {
-        return Err(unusable("it is not linked statically".into()));
+    if interpreter_header(&bytes).is_some() {
+        return Err(unusable(path, "it is not linked statically".into()));
     }
     Ok(bytes)
 }
 
-/// Returns whether the program needs a dynamic loader, which the guest does not have.
-fn has_interpreter(elf: &[u8]) -> bool {
-    let field = |at: usize, len: usize| -> Option<u64> {
-        let bytes = elf.get(at..at.checked_add(len)?)?;
-        Some(bytes.iter().rev().fold(0, |number, &byte| number << 8 | u64::from(byte)))
-    };
-    let header = || {
-        let table = usize::try_from(field(0x20, 8)?).ok()?;
-        let size = usize::try_from(field(0x36, 2)?).ok()?;
-        let count = usize::try_from(field(0x38, 2)?).ok()?;
-        const PT_INTERP: u64 = 3;
-        (0..count).find(|number| field(table.saturating_add(number * size), 4) == Some(PT_INTERP))
-    };
-    header().is_some()
+fn unusable(agent: &Path, problem: String) -> InitramfsError {
+    InitramfsError::Agent { path: agent.to_owned(), problem }
+}
+
+/// Returns the number of the program header that names a dynamic loader. The guest has none.
+fn interpreter_header(elf: &[u8]) -> Option<usize> {
+    const PT_INTERP: u64 = 3;
+
+    let table = usize::try_from(field(elf, 0x20, 8)?).ok()?;
+    let size = usize::try_from(field(elf, 0x36, 2)?).ok()?;
+    let count = usize::try_from(field(elf, 0x38, 2)?).ok()?;
+    (0..count).find(|number| field(elf, table.saturating_add(number * size), 4) == Some(PT_INTERP))
+}
+
+/// Reads a little-endian number of `len` bytes.
+fn field(elf: &[u8], at: usize, len: usize) -> Option<u64> {
+    let bytes = elf.get(at..at.checked_add(len)?)?;
+    Some(bytes.iter().rev().fold(0, |number, &byte| number << 8 | u64::from(byte)))
 }
 
 fn build(kernel: &Kernel, agent: &[u8]) -> Result<Vec<u8>, InitramfsError> {
@@ -108,6 +112,7 @@ fn build(kernel: &Kernel, agent: &[u8]) -> Result<Vec<u8>, InitramfsError> {
     archive.add("dev/console", 0o020_600, (5, 1), &[]);
     archive.add("dev/null", 0o020_666, (1, 3), &[]);
     archive.add("init", 0o100_755, (0, 0), agent);
+
     for name in &kernel.module_order {
         let path = kernel.modules.join(name);
         let bytes = fs::read(&path).map_err(failed("read", &path))?;
@@ -145,6 +150,7 @@ impl Archive {
             u32::try_from(name.len() + 1).expect("names are short"),
             0,
         ];
+
         self.bytes.extend_from_slice(b"070701");
         for field in fields {
             self.bytes.extend_from_slice(format!("{field:08x}").as_bytes());

@@ -35,10 +35,10 @@ pub use error::KernelError;
 pub use pack::pack;
 
 use cache::{Cache, Writer};
-use contents::Source;
+use contents::KernelSource;
 use error::failed;
 use host::Host;
-use modules::Selection;
+use modules::ModuleSelection;
 
 /// A guest kernel that is ready to be booted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,8 +60,7 @@ pub struct Kernel {
 impl Kernel {
     /// Returns whether the guest agent loads this module, as opposed to it being built in.
     pub fn has_module(&self, name: &str) -> bool {
-        let name_of = |file: &String| file.trim_end_matches(".ko").replace('-', "_");
-        self.module_order.iter().any(|file| name_of(file) == name)
+        self.module_order.iter().any(|file| file.trim_end_matches(".ko").replace('-', "_") == name)
     }
 }
 
@@ -134,19 +133,27 @@ struct Finder {
 impl Finder {
     fn new(cache_dir: &Path, configured: Option<&Path>) -> Result<Self, KernelError> {
         check_architecture(std::env::consts::ARCH).map_err(KernelError::Architecture)?;
-        let installed = || host::installed_archive(&std::env::current_exe().ok()?);
-        let pinned = configured.map(Path::to_owned).or_else(installed);
+        let pinned = match configured {
+            Some(path) => Some(path.to_owned()),
+            None => {
+                std::env::current_exe().ok().and_then(|program| host::installed_archive(&program))
+            }
+        };
         Ok(Self { cache: Cache::new(cache_dir), pinned, host: Host::detect() })
     }
 
     fn ensure(&self, progress: &dyn Fn(&str)) -> Result<Kernel, KernelError> {
         if let Some(path) = &self.pinned {
-            let source = Source::open(path)?;
+            let source = KernelSource::open(path)?;
             return match self.cache.entry(source.digest()) {
                 Some(kernel) => Ok(kernel),
-                None => self.cache.lock(progress)?.add(source, Selection::ForGuests, progress),
+                None => {
+                    self.cache.lock(progress)?.add(source, ModuleSelection::ForGuests, progress)
+                }
             };
         }
+
+        // Look again with the lock: another process may have downloaded a kernel while we waited.
         if let Some(kernel) = self.cache.current() {
             return Ok(kernel);
         }
@@ -154,11 +161,13 @@ impl Finder {
         if let Some(kernel) = self.cache.current() {
             return Ok(kernel);
         }
+
         let deb = if self.host.has_debian_apt {
             Some(package::download(writer.work(), progress))
         } else {
             self.host.download.as_ref().map(|package| package.download(writer.work(), progress))
         };
+
         let kernel = match deb.map(|deb| add_download(&writer, &deb?, progress)) {
             Some(Ok(kernel)) => kernel,
             Some(Err(error)) => {
@@ -177,6 +186,7 @@ impl Finder {
             progress(&format!("the kernel is `{}`: replace it to update", path.display()));
             return self.ensure(progress);
         }
+
         let writer = self.cache.lock(progress)?;
         // No fallback: a mirror's outage must not change the kind of kernel.
         let kernel = if self.host.has_debian_apt {
@@ -191,7 +201,7 @@ impl Finder {
 
     fn status(&self) -> Result<Status, KernelError> {
         let source = match (&self.pinned, self.cache.current()) {
-            (Some(path), _) => Source::open(path)?,
+            (Some(path), _) => KernelSource::open(path)?,
             (None, Some(kernel)) => {
                 return Ok(Status::Cached { origin: cache::origin(&kernel), kernel });
             }
@@ -205,10 +215,12 @@ impl Finder {
                 None => self.host.kernel()?,
             },
         };
+
         let origin = source.path().display().to_string();
         if let Some(kernel) = self.cache.entry(source.digest()) {
             return Ok(Status::Cached { kernel, origin });
         }
+
         let work = temporary_dir()?;
         let contents = source.unpack(work.path())?;
         let snapshots = contents.boot_modules.iter().any(|name| name == "virtio_blk");
@@ -220,7 +232,7 @@ impl Finder {
         writer: &Writer<'_>,
         progress: &dyn Fn(&str),
     ) -> Result<Kernel, KernelError> {
-        writer.add(self.host.kernel()?, Selection::ForGuests, progress)
+        writer.add(self.host.kernel()?, ModuleSelection::ForGuests, progress)
     }
 }
 
@@ -230,7 +242,7 @@ fn add_download(
     deb: &Path,
     progress: &dyn Fn(&str),
 ) -> Result<Kernel, KernelError> {
-    writer.add(Source::open(deb)?, Selection::All, progress)
+    writer.add(KernelSource::open(deb)?, ModuleSelection::All, progress)
 }
 
 fn temporary_dir() -> Result<tempfile::TempDir, KernelError> {

@@ -150,17 +150,18 @@ impl Starter {
             let name = Name::of(dir);
             let running = blocking(|| helper.list())?;
             if let Some(running) = running.into_iter().find(|running| running.name == name) {
-                let found = Vm::helper_process(
+                let vm = Vm::helper_process(
                     HelperProcess::new(helper, &running, None),
                     dir,
                     program,
                     vmm,
                 );
                 // The previous node agent may have died before it recorded the identity.
-                let _ = found.as_ref().map(Vm::record);
-                return Ok(found);
+                let _ = vm.as_ref().map(Vm::record);
+                return Ok(vm);
             }
         }
+
         Ok(Vm::find(dir, program, vmm))
     }
 
@@ -172,9 +173,12 @@ impl Starter {
             for running in blocking(|| helper.list())? {
                 let Some(dir) = dirs.get(&running.name) else { continue };
                 // An older helper does not report the program.
-                let program =
-                    Some(PathBuf::from(&running.program)).filter(|it| *it != Path::new(""));
-                if let Some(program) = program.or_else(|| handle::recorded_program(dir, &running)) {
+                let program = if running.program.is_empty() {
+                    handle::recorded_program(dir, &running)
+                } else {
+                    Some(PathBuf::from(&running.program))
+                };
+                if let Some(program) = program {
                     return Ok(Some(Vmm::of_program(&program)));
                 }
             }
@@ -213,6 +217,7 @@ fn start_own(launch: Launch<'_>, log: File) -> Result<Vm, HypervisorError> {
         .stdin(Stdio::null())
         .stdout(log)
         .stderr(log_too);
+
     let rules = confine::is_available().then(|| confine::prepare(&launch.files));
     let rules = rules.transpose().map_err(io("confine the VM in", launch.dir))?;
     confine::apply(&mut command, rules, launch.limits);
@@ -224,6 +229,7 @@ fn start_own(launch: Launch<'_>, log: File) -> Result<Vm, HypervisorError> {
     if let Some(fd) = launch.inherited {
         confine::inherit(&mut command, fd);
     }
+
     let child = command.spawn().map_err(|source| HypervisorError::Spawn {
         program: launch.program.display().to_string(),
         dir: launch.dir.to_owned(),
@@ -240,6 +246,7 @@ fn start_with_helper(
     let io = HypervisorError::io;
     let (files, fds) = open_files(&launch.files)?;
     let (status, status_writer) = io::pipe().map_err(io("start the VM in", launch.dir))?;
+
     let name = Name::of(launch.dir);
     let memory_bytes = launch.limits.data_bytes;
     let spawn = Spawn {
@@ -259,6 +266,9 @@ fn start_with_helper(
         bound: launch.life != Lifetime::Detached,
         inherit: launch.inherited.as_ref().map(AsRawFd::as_raw_fd),
     };
+
+    // The helper identifies the descriptors by their order: the files, the log, the pipe for the
+    // exit status, and the inherited one.
     let mut all: Vec<_> = fds.iter().map(AsFd::as_fd).collect();
     all.extend([log.as_fd(), status_writer.as_fd()]);
     all.extend(launch.inherited.as_ref().map(AsFd::as_fd));
@@ -272,13 +282,14 @@ fn start_with_helper(
             return Err(error.into());
         }
     };
+
     // Leave the helper with the only write end.
     drop(status_writer);
     let helper_process = HelperProcess::new(helper, &running, Some(status));
-    let ended = || HypervisorError::io("watch the process of the VM in", launch.dir);
     let vm = Vm::helper_process(helper_process, launch.dir, launch.program, launch.vmm);
     let vm = vm.ok_or_else(|| {
-        ended()(io::Error::other(handle::early_exit_reason(launch.dir, launch.vmm)))
+        let reason = handle::early_exit_reason(launch.dir, launch.vmm);
+        io("watch the process of the VM in", launch.dir)(io::Error::other(reason))
     })?;
     vm.record()?;
     Ok(vm)
@@ -286,21 +297,19 @@ fn start_with_helper(
 
 /// Opens the files to pass to a VMM. The helper opens nothing by path.
 fn open_files(files: &Files) -> Result<(Vec<Mount>, Vec<OwnedFd>), HypervisorError> {
-    let of = |paths: &[PathBuf], access: Access| {
-        paths.iter().map(|path| (path.clone(), access)).collect::<Vec<_>>()
-    };
-    let mut all = of(&files.own, Access::Own);
-    all.extend(of(&files.write, Access::Write));
-    all.extend(of(&files.read, Access::Read));
-    let mut given = Vec::new();
+    let by_access =
+        [(&files.own, Access::Own), (&files.write, Access::Write), (&files.read, Access::Read)];
+
+    let mut mounts = Vec::new();
     let mut fds = Vec::new();
-    for (path, access) in all {
-        let mut options = File::options();
-        let opened = options.read(true).custom_flags(libc::O_PATH).open(&path);
-        fds.push(opened.map_err(HypervisorError::io("open", &path))?.into());
-        given.push(Mount { path: utf8(&path)?, access });
+    for (paths, access) in by_access {
+        for path in paths {
+            let file = File::options().read(true).custom_flags(libc::O_PATH).open(path);
+            fds.push(file.map_err(HypervisorError::io("open", path))?.into());
+            mounts.push(Mount { path: utf8(path)?, access });
+        }
     }
-    Ok((given, fds))
+    Ok((mounts, fds))
 }
 
 #[cfg(test)]

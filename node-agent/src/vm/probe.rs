@@ -28,7 +28,7 @@ const PROBE_MEMORY_MIB: u64 = 256;
 const VERDICTS_MAX: usize = 8;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Verdict {
+struct CachedVerdict {
     kernel: String,
     initramfs: String,
     vmm: String,
@@ -62,7 +62,7 @@ pub(super) enum KvmError {
 
 /// The combination that a probe tests.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Subject<'a> {
+pub(super) struct ProbeSubject<'a> {
     pub(super) cache_dir: &'a Path,
     pub(super) driver: &'a str,
     pub(super) version: &'a str,
@@ -74,12 +74,12 @@ pub(super) struct Subject<'a> {
 
 /// Checks that KVM works. `boot` must start a VM under KVM that dies with this process.
 pub(super) async fn verdict(
-    subject: Subject<'_>,
+    subject: ProbeSubject<'_>,
     boot: impl AsyncFnOnce(&VmSpec) -> Result<Vm, HypervisorError>,
 ) -> Result<(), KvmError> {
     opens(subject.starter)?;
     let path = subject.cache_dir.join(format!("kvm-verdict-{}.json", subject.driver));
-    let new = Verdict {
+    let new = CachedVerdict {
         kernel: subject.kernel.digest.clone(),
         initramfs: subject.initramfs.file_name().unwrap_or_default().to_string_lossy().into_owned(),
         vmm: subject.version.to_owned(),
@@ -130,10 +130,12 @@ async fn probe(
         dir: dir.path().to_owned(),
         console: false,
     };
+
     let vm = boot(&spec).await.map_err(KvmError::Boot)?;
     let answered = timeout(bound, GuestLink::wait_for_boot(&vm)).await;
     let _ = vm.kill();
     let exit = vm.wait_exit().await;
+
     match answered {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => Err(KvmError::Exited(exit)),
@@ -141,17 +143,17 @@ async fn probe(
     }
 }
 
-fn same(known: &Verdict, new: &Verdict) -> bool {
+fn same(known: &CachedVerdict, new: &CachedVerdict) -> bool {
     (&known.kernel, &known.initramfs, &known.vmm, &known.boot_id, known.timeout_s)
         == (&new.kernel, &new.initramfs, &new.vmm, &new.boot_id, new.timeout_s)
 }
 
-fn read(path: &Path) -> Vec<Verdict> {
-    let kept = fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-    kept.unwrap_or_default()
+fn read(path: &Path) -> Vec<CachedVerdict> {
+    let verdicts = fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+    verdicts.unwrap_or_default()
 }
 
-fn remember(path: &Path, new: Verdict) -> std::io::Result<()> {
+fn remember(path: &Path, new: CachedVerdict) -> std::io::Result<()> {
     let dir = path.parent().unwrap_or(Path::new("."));
     fs::create_dir_all(dir)?;
     let mut verdicts = read(path);
@@ -168,8 +170,8 @@ fn remember(path: &Path, new: Verdict) -> std::io::Result<()> {
 mod tests {
     use super::*;
 
-    fn about(initramfs: &str) -> Verdict {
-        Verdict {
+    fn about(initramfs: &str) -> CachedVerdict {
+        CachedVerdict {
             kernel: "kernel".into(),
             initramfs: initramfs.into(),
             vmm: "7.2".into(),
@@ -186,7 +188,7 @@ mod tests {
         assert!(read(&path).is_empty());
         remember(&path, about("one")).unwrap();
         remember(&path, about("other")).unwrap();
-        let refused = Verdict { refused: Some("no answer".into()), ..about("one") };
+        let refused = CachedVerdict { refused: Some("no answer".into()), ..about("one") };
         remember(&path, refused).unwrap();
         let kept = read(&path);
         assert_eq!(kept.len(), 2);

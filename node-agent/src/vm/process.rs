@@ -73,9 +73,11 @@ impl Process {
         if !rustix::process::geteuid().is_root() {
             return Err(HypervisorError::NoPrivileges);
         }
+
         let content = fs::read(guest_agent).map_err(io("read", guest_agent))?;
         let program = spawn::sealed(c"towline-guest-agent", &content, true)
             .map_err(io("copy to memory", guest_agent))?;
+
         let cgroups = Tree::find_below(parent, CGROUPS).map_err(|error| match error.kind() {
             io::ErrorKind::Unsupported => {
                 HypervisorError::Spec(format!("the `process` driver needs cgroups: {error}"))
@@ -84,6 +86,7 @@ impl Process {
         });
         let cgroups = Arc::new(cgroups?);
         cgroups.sweep();
+
         let capabilities = Capabilities {
             driver: "process",
             version: env!("CARGO_PKG_VERSION").into(),
@@ -116,21 +119,24 @@ impl Process {
         let Some(upper) = &spec.upper else {
             return Err(HypervisorError::Spec("a process sandbox needs a writable disk".into()));
         };
+
         let first_id = first_id(&dir);
-        let path = |path: &PathBuf| -> Result<Vec<u8>, HypervisorError> {
-            let path = fs::canonicalize(path).map_err(io("find", path))?;
-            Ok(path.into_os_string().into_encoded_bytes())
-        };
         let setup = ProcessSetup {
             place: dir.as_os_str().as_bytes().to_vec(),
-            layers: spec.layers.iter().map(path).collect::<Result<_, _>>()?,
-            upper: path(upper)?,
+            layers: spec
+                .layers
+                .iter()
+                .map(|path| canonical_bytes(path))
+                .collect::<Result<_, _>>()?,
+            upper: canonical_bytes(upper)?,
             first_id: Some(first_id),
             filter: self.filter.clone(),
             devices: gpus.map(|gpus| gpus.nodes.clone()).unwrap_or_default(),
             driver_files: gpus.map(|gpus| gpus.files.clone()).unwrap_or_default(),
             repair_disk,
         };
+
+        // The cgroup is named after the directory, so an earlier run may have left it behind.
         let cgroup = self.cgroups.of(&dir);
         let limits = Limits {
             memory_bytes: spec.memory_mib << 20,
@@ -139,6 +145,7 @@ impl Process {
         };
         remove(&cgroup).map_err(io("clean the cgroup of", &dir))?;
         cgroup.make(&limits, first_id).map_err(io("create the cgroup of", &dir))?;
+
         let restricted = gpus.map_or(Ok(()), |gpus| cgroup.allow_only(&device_rules(gpus)));
         let restricted = restricted.map_err(io("restrict the devices of", &dir));
         let started = restricted.and_then(|()| self.start(&setup, &dir, &cgroup));
@@ -161,7 +168,7 @@ impl Process {
         let setup = setup.map_err(io("prepare", dir))?;
         let log = spawn::bounded(c"towline-log", LOG_MAX).map_err(io("prepare", dir))?;
         let null = File::open("/dev/null").map_err(io("open", Path::new("/dev/null")))?;
-        let (gate, opens) = io::pipe().map_err(io("prepare", dir))?;
+        let (gate, gate_writer) = io::pipe().map_err(io("prepare", dir))?;
         let stdio = Stdio {
             null: null.as_fd(),
             log: log.as_fd(),
@@ -169,23 +176,21 @@ impl Process {
             link: link.as_fd(),
             gate: gate.as_fd(),
         };
+
         let name = CString::new(PROCESS_NAME).expect("a name without NUL");
         let place = CString::new(dir.as_os_str().as_bytes()).expect("a path without NUL");
         let namespaces = libc::CLONE_NEWNS | libc::CLONE_NEWPID;
-        let failed = |source| HypervisorError::Spawn {
-            program: PROCESS_NAME.into(),
-            dir: dir.to_owned(),
-            source,
-        };
         let spawned = spawn::spawn(self.program.as_fd(), [&name, &place], &stdio, namespaces);
-        let mut spawned = spawned.map_err(failed)?;
+        let mut spawned = spawned.map_err(|source| spawn_failed(dir, source))?;
         let runs = spawned.runs();
         let vm = Vm::sandbox(spawned.pid, dir, log, cgroup.clone())?;
-        runs.map_err(failed)?;
+        runs.map_err(|source| spawn_failed(dir, source))?;
+
+        // The process waits at the gate, so it starts nothing outside its cgroup or unrecorded.
         cgroup.enter(spawned.pid).map_err(io("fill the cgroup of", dir))?;
         vm.record()?;
         // If the node agent dies before this write, the closed pipe makes the sandbox exit.
-        (&opens).write_all(b"g").map_err(io("release the first process in", dir))?;
+        (&gate_writer).write_all(b"g").map_err(io("release the first process in", dir))?;
         Ok(vm)
     }
 }
@@ -229,12 +234,14 @@ impl Hypervisor for Process {
 
     fn strays(&self, folder: &Path) -> Vec<Vm> {
         let folder = fs::canonicalize(folder).unwrap_or_else(|_| folder.to_owned());
-        let found = of_program(Path::new(PROGRAM)).filter_map(|pid| {
-            let place = Self::place_of(pid)?;
-            let is_stray = place.starts_with(&folder) && !place.exists();
-            is_stray.then(|| Vm::stray(pid, &place, self.cgroups.of(&place)))?
-        });
-        found.collect()
+        let mut strays = Vec::new();
+        for pid in of_program(Path::new(PROGRAM)) {
+            let Some(place) = Self::place_of(pid) else { continue };
+            if place.starts_with(&folder) && !place.exists() {
+                strays.extend(Vm::stray(pid, &place, self.cgroups.of(&place)));
+            }
+        }
+        strays
     }
 }
 
@@ -244,9 +251,19 @@ impl Process {
     fn place_of(pid: i32) -> Option<PathBuf> {
         let arguments = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
         let mut arguments = arguments.split(|&byte| byte == 0);
-        let is_first = arguments.next()? == PROCESS_NAME.as_bytes();
-        is_first.then_some(PathBuf::from(OsStr::from_bytes(arguments.next()?)))
+        if arguments.next()? != PROCESS_NAME.as_bytes() {
+            return None;
+        }
+        Some(PathBuf::from(OsStr::from_bytes(arguments.next()?)))
     }
+}
+
+fn canonical_bytes(path: &Path) -> Result<Vec<u8>, HypervisorError> {
+    Ok(super::canonical(path)?.into_os_string().into_encoded_bytes())
+}
+
+fn spawn_failed(dir: &Path, source: io::Error) -> HypervisorError {
+    HypervisorError::Spawn { program: PROCESS_NAME.into(), dir: dir.to_owned(), source }
 }
 
 /// Returns the devices that a sandbox with these GPUs may open.

@@ -55,11 +55,12 @@ pub(super) fn of_program(program: &Path) -> impl Iterator<Item = i32> + use<> {
 /// Returns the process's resident plus swapped memory.
 pub(super) fn touched_bytes(pid: i32) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let kib = |name: &str| {
-        let value = status.lines().find_map(|line| line.strip_prefix(name))?;
-        value.split_whitespace().next()?.parse::<u64>().ok()
-    };
-    Some((kib("VmRSS:")? + kib("VmSwap:")?) << 10)
+    Some((kib_of(&status, "VmRSS:")? + kib_of(&status, "VmSwap:")?) << 10)
+}
+
+fn kib_of(status: &str, name: &str) -> Option<u64> {
+    let value = status.lines().find_map(|line| line.strip_prefix(name))?;
+    value.split_whitespace().next()?.parse().ok()
 }
 
 #[cfg(test)]

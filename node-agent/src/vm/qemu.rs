@@ -25,7 +25,7 @@ use towline_proto::v1::Isolation;
 use super::confine::{self, Files};
 use super::handle::{QMP_SOCKET, remove_stale};
 use super::launch::{Launch, Lifetime, gpu_overhead_mib, limits, per_page_overhead_mib};
-use super::probe::{self, KvmError, Subject};
+use super::probe::{self, KvmError, ProbeSubject};
 use super::procfs::touched_bytes;
 use super::template::{CompatKey, TemplateSource, Templates};
 use super::{
@@ -90,7 +90,7 @@ pub struct Qemu {
 
 /// The way a VM starts.
 #[derive(Debug)]
-enum Start {
+enum StartMode {
     /// A cold boot.
     Boot,
     /// A cold boot with GPUs.
@@ -124,6 +124,7 @@ impl Qemu {
         if !landlock {
             missing.push("landlock: this kernel cannot confine QEMU to its own files".to_owned());
         }
+
         let mut qemu = Self {
             installed: Arc::new(Installed::new(&program, series)),
             program,
@@ -152,6 +153,8 @@ impl Qemu {
             starter: config.starter,
             disk_limits: config.disk_limits,
         };
+
+        // The probe needs a driver to boot its guest, so the driver begins with emulation.
         let verdict = match config.accel {
             AccelChoice::Tcg => Err(KvmError::Disabled),
             AccelChoice::Auto => qemu.try_kvm(&config.cache_dir, probe::OPTIONAL_KVM_TIMEOUT).await,
@@ -164,11 +167,12 @@ impl Qemu {
             }
             Err(reason) => qemu.capabilities.accel_reason = chain(&reason),
         }
+
         // A kernel with the block driver built in probes its disks before it can be saved as a
         // template. Forks and hibernation save the guest with its disks.
         qemu.capabilities.snapshot = qemu.kernel.has_module("virtio_blk");
         let accel = qemu.capabilities.accel;
-        let fits = CompatKey {
+        let compat_key = CompatKey {
             program: &qemu.program,
             version: &qemu.capabilities.version,
             kernel: &qemu.kernel,
@@ -176,7 +180,7 @@ impl Qemu {
             machine: &["qemu", command::MACHINE, accel.as_str(), command::cpu(accel, nesting)],
             series: &series.to_string(),
         };
-        qemu.templates = Templates::new(&config.cache_dir, &fits, qemu.capabilities.snapshot);
+        qemu.templates = Templates::new(&config.cache_dir, &compat_key, qemu.capabilities.snapshot);
         Ok(qemu)
     }
 
@@ -185,7 +189,7 @@ impl Qemu {
         cache_dir: &Path,
         timeout: std::time::Duration,
     ) -> Result<(), KvmError> {
-        let subject = Subject {
+        let subject = ProbeSubject {
             cache_dir,
             driver: self.capabilities.driver,
             version: &self.capabilities.version,
@@ -194,12 +198,14 @@ impl Qemu {
             starter: &self.starter,
             timeout,
         };
-        let boot = async |spec: &VmSpec| self.spawn(spec, Accel::Kvm, Start::Probe);
-        probe::verdict(subject, boot).await
+        probe::verdict(subject, async |spec: &VmSpec| {
+            self.spawn(spec, Accel::Kvm, StartMode::Probe)
+        })
+        .await
     }
 
     /// Starts the process of a VM.
-    fn spawn(&self, spec: &VmSpec, accel: Accel, start: Start) -> Result<Vm, HypervisorError> {
+    fn spawn(&self, spec: &VmSpec, accel: Accel, start: StartMode) -> Result<Vm, HypervisorError> {
         spec.check()?;
         let io = HypervisorError::io;
         let dir = fs::canonicalize(&spec.dir).map_err(io("find", &spec.dir))?;
@@ -207,34 +213,41 @@ impl Qemu {
         for name in [LINK_SOCKET, QMP_SOCKET] {
             remove_stale(&spec.dir.join(name))?;
         }
+
         let args = command::arguments(self, &spec, accel, &start)?;
-        let gpus_mib = if let Start::WithGpus(gpus) = &start { gpu_overhead_mib(gpus) } else { 0 };
+        let gpus_mib =
+            if let StartMode::WithGpus(gpus) = &start { gpu_overhead_mib(gpus) } else { 0 };
         let mut limits =
             limits(&spec, u64::from(command::TRANSLATIONS_MIB) + OVERHEAD_MIB + gpus_mib);
         limits.file_bytes = match start {
-            Start::ToBeSaved => migrate::SIZE_MAX,
-            Start::WithGpus(_) => limits.file_bytes,
+            StartMode::ToBeSaved => migrate::SIZE_MAX,
+            StartMode::WithGpus(_) => limits.file_bytes,
             // Any VM may be saved for a fork.
-            Start::Boot | Start::Probe | Start::Restore(..) => {
+            StartMode::Boot | StartMode::Probe | StartMode::Restore(..) => {
                 let overhead_mib = migrate::DEVICES_MIB + per_page_overhead_mib(&spec);
                 limits.file_bytes.max((spec.memory_mib + overhead_mib) << 20)
             }
         };
+
         let mut files = self.files(&spec, accel);
         let (life, inherited) = match start {
-            Start::WithGpus(gpus) => {
+            StartMode::WithGpus(gpus) => {
                 files.read.extend(gpus.driver_disk);
                 (Lifetime::Detached, None)
             }
-            Start::Boot => (Lifetime::Detached, None),
-            Start::Probe => (Lifetime::Bound, None),
-            Start::ToBeSaved => (Lifetime::Background, None),
-            Start::Restore(saved, memory) => {
-                if self.maps_read_only() { &mut files.read } else { &mut files.write }
-                    .extend(memory);
+            StartMode::Boot => (Lifetime::Detached, None),
+            StartMode::Probe => (Lifetime::Bound, None),
+            StartMode::ToBeSaved => (Lifetime::Background, None),
+            StartMode::Restore(saved, memory) => {
+                if self.maps_read_only() {
+                    files.read.extend(memory);
+                } else {
+                    files.write.extend(memory);
+                }
                 (Lifetime::Detached, Some(saved))
             }
         };
+
         self.starter.start(Launch {
             program: &self.program,
             vmm: Vmm::Qemu,
@@ -285,7 +298,7 @@ impl Hypervisor for Qemu {
     }
 
     fn boot<'a>(&'a self, spec: &'a VmSpec) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
-        Box::pin(async move { self.spawn(spec, self.capabilities.accel, Start::Boot) })
+        Box::pin(async move { self.spawn(spec, self.capabilities.accel, StartMode::Boot) })
     }
 
     fn boot_with_gpus<'a>(
@@ -293,7 +306,7 @@ impl Hypervisor for Qemu {
         spec: &'a VmSpec,
         gpus: &'a GpuDevices,
     ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
-        let start = Start::WithGpus(gpus.clone());
+        let start = StartMode::WithGpus(gpus.clone());
         Box::pin(async move { self.spawn(spec, self.capabilities.accel, start) })
     }
 
@@ -305,7 +318,7 @@ impl Hypervisor for Qemu {
             let Some((_, saved)) = self.templates.open(spec) else {
                 return Ok(None);
             };
-            let start = Start::Restore(saved.into(), None);
+            let start = StartMode::Restore(saved.into(), None);
             self.spawn(spec, self.capabilities.accel, start).map(Some)
         })
     }
@@ -326,11 +339,13 @@ impl Hypervisor for Qemu {
         // Each page has an 8-byte header, and a zero page has nothing else.
         let memory = memory_mib << 20;
         let headers = memory_mib << 11;
-        // A clone that maps its memory has pages that it has never touched.
+
+        // A clone that maps its memory has pages that it has never touched, and saves them too.
         let pid = vm.identity().pid;
         let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         let is_mapped = memchr::memmem::find(&line, command::FILE_BACKEND.as_bytes()).is_some();
-        (touched_bytes(pid).filter(|_| !is_mapped).unwrap_or(memory) + headers).min(memory)
+        let used = if is_mapped { memory } else { touched_bytes(pid).unwrap_or(memory) };
+        (used + headers).min(memory)
     }
 
     fn share<'a>(&'a self, saved: &'a Path) -> BoxFuture<'a, io::Result<()>> {
@@ -399,13 +414,13 @@ impl Hypervisor for Qemu {
     }
 
     fn adopt(&self, dir: &Path) -> Result<Option<Vm>, HypervisorError> {
+        if let Some(vm) = self.starter.find(dir, &self.program, Vmm::Qemu)? {
+            return Ok(Some(vm));
+        }
+
         // An update may have installed QEMU at another path, as Nix and Homebrew do.
-        let of_earlier_install = || {
-            let is_qemu =
-                |vm: &Vm| vm.identity().executable.file_name() == self.program.file_name();
-            Vm::recorded(dir).filter(is_qemu)
-        };
-        Ok(self.starter.find(dir, &self.program, Vmm::Qemu)?.or_else(of_earlier_install))
+        let name = self.program.file_name();
+        Ok(Vm::recorded(dir).filter(|vm| vm.identity().executable.file_name() == name))
     }
 
     fn strays(&self, folder: &Path) -> Vec<Vm> {
@@ -418,20 +433,20 @@ impl TemplateSource for Qemu {
         &'a self,
         spec: &'a VmSpec,
     ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
-        Box::pin(async move { self.spawn(spec, self.capabilities.accel, Start::ToBeSaved) })
+        Box::pin(async move { self.spawn(spec, self.capabilities.accel, StartMode::ToBeSaved) })
     }
 
     fn save_template<'a>(&'a self, vm: &'a Vm, to: &'a Path) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
             let file = save(vm, to).await?;
             let to = to.to_owned();
-            let finish = move || {
+            tokio::task::spawn_blocking(move || {
                 snapshot::drop_zero_pages(&to).or_else(|error| {
                     tracing::warn!(%error, "the template keeps its zero pages");
                     file.sync_all()
                 })
-            };
-            tokio::task::spawn_blocking(finish).await?
+            })
+            .await?
         })
     }
 
@@ -443,7 +458,7 @@ impl TemplateSource for Qemu {
         Box::pin(async move {
             let (state, memory) =
                 snapshot::open(saved).map_err(HypervisorError::io("open", saved))?;
-            self.spawn(spec, self.capabilities.accel, Start::Restore(state.into(), memory))
+            self.spawn(spec, self.capabilities.accel, StartMode::Restore(state.into(), memory))
         })
     }
 }

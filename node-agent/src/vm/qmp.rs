@@ -74,6 +74,8 @@ impl Qmp {
             // A command is far smaller than the socket's buffer.
             return Err(io::ErrorKind::WriteZero.into());
         }
+
+        // Events may arrive before the response.
         for _ in 0..SKIPPED_MAX {
             let mut line = self.line().await?;
             if let Some(error) = line.get("error") {
@@ -90,14 +92,15 @@ impl Qmp {
     async fn line(&mut self) -> io::Result<Value> {
         let mut line = Vec::new();
         loop {
-            let got = self.0.fill_buf().await?;
-            if got.is_empty() {
+            let buffer = self.0.fill_buf().await?;
+            if buffer.is_empty() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            let end = got.iter().position(|&byte| byte == b'\n');
-            let len = end.map_or(got.len(), |end| end + 1);
-            line.extend_from_slice(&got[..len]);
+            let end = buffer.iter().position(|&byte| byte == b'\n');
+            let len = end.map_or(buffer.len(), |end| end + 1);
+            line.extend_from_slice(&buffer[..len]);
             self.0.consume(len);
+
             if line.len() > LINE_MAX {
                 return Err(io::Error::other("a line of QEMU's control socket is too long"));
             }

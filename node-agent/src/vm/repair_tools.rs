@@ -25,6 +25,7 @@ pub(crate) fn build(dir: &Path) -> io::Result<PathBuf> {
             }
         }
     }
+
     let layer = dir.join("tools.squashfs");
     squash("packing e2fsck for a guest", &root, &layer).map_err(io::Error::other)?;
     Ok(layer)

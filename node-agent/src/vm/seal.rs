@@ -69,17 +69,20 @@ impl Key {
 
     /// Verifies a seal. The error names the part that has changed.
     pub fn check(&self, seal: &Seal, folder: &Path, names: &[&str], with: &[u8]) -> io::Result<()> {
-        let changed =
-            |what: &str| Err(io::Error::other(format!("{what} was modified after it was saved")));
         if hmac::verify(&self.0, &signed(&seal.files, with), &seal.mac).is_err() {
-            return changed("its seal");
+            return Err(modified("its seal"));
         }
+
         let now = stat_all(folder, names)?;
         if let Some((file, _)) = now.iter().zip(&seal.files).find(|(now, then)| now != then) {
-            return changed(&format!("`{}`", file.name));
+            return Err(modified(&format!("`{}`", file.name)));
         }
-        if now.len() == seal.files.len() { Ok(()) } else { changed("its list of files") }
+        if now.len() == seal.files.len() { Ok(()) } else { Err(modified("its list of files")) }
     }
+}
+
+fn modified(what: &str) -> io::Error {
+    io::Error::other(format!("{what} was modified after it was saved"))
 }
 
 /// Creates a key file, unless another process creates it first.
@@ -90,7 +93,7 @@ fn make(path: &Path) -> io::Result<()> {
     file.as_file().sync_all()?;
     match file.persist_noclobber(path) {
         Err(other) if other.error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        made => made.map(drop).map_err(|error| error.error),
+        result => result.map(drop).map_err(|error| error.error),
     }
 }
 
@@ -104,28 +107,29 @@ fn signed(files: &[FileStat], with: &[u8]) -> Vec<u8> {
 }
 
 fn stat_all(folder: &Path, names: &[&str]) -> io::Result<Vec<FileStat>> {
-    let mut found = Vec::new();
+    let mut stats = Vec::new();
     for name in names {
-        stat_into(folder, (*name).to_owned(), DEPTH_MAX, &mut found)?;
+        stat_into(folder, (*name).to_owned(), DEPTH_MAX, &mut stats)?;
     }
-    found.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(found)
+    stats.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(stats)
 }
 
-fn stat_into(folder: &Path, name: String, depth: u32, found: &mut Vec<FileStat>) -> io::Result<()> {
+fn stat_into(folder: &Path, name: String, depth: u32, stats: &mut Vec<FileStat>) -> io::Result<()> {
     let path = folder.join(&name);
     let meta = fs::symlink_metadata(&path)?;
     if meta.is_dir() && depth > 0 {
         for entry in fs::read_dir(&path)? {
             let below = format!("{name}/{}", entry?.file_name().to_string_lossy());
-            stat_into(folder, below, depth - 1, found)?;
+            stat_into(folder, below, depth - 1, stats)?;
         }
         return Ok(());
     }
+
     if !meta.is_file() {
         return Err(io::Error::other(format!("`{name}` is not a file")));
     }
-    found.push(FileStat {
+    stats.push(FileStat {
         name,
         inode: meta.ino(),
         bytes: meta.len(),

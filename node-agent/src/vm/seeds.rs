@@ -44,7 +44,8 @@ pub(crate) struct Seeds(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    holders: BTreeMap<SandboxId, SeedKey>,
+    /// The folder of each sandbox that keeps a seed alive.
+    users: BTreeMap<SandboxId, SeedKey>,
     /// The newest comes first.
     seeds: VecDeque<(SeedKey, Arc<Seed>)>,
 }
@@ -60,16 +61,16 @@ pub(crate) struct SeedSlot {
 
 impl Seeds {
     /// Returns the slot of a sandbox's folder, whose seed is then kept until the sandbox is released.
-    pub(crate) fn hold(&self, sandbox: SandboxId, key: SeedKey, bytes_max: u64) -> SeedSlot {
-        self.0.lock().holders.insert(sandbox, key.clone());
+    pub(crate) fn acquire(&self, sandbox: SandboxId, key: SeedKey, bytes_max: u64) -> SeedSlot {
+        self.0.lock().users.insert(sandbox, key.clone());
         SeedSlot { all: self.clone(), key, bytes_max }
     }
 
-    /// Drops the seed that only this sandbox holds.
+    /// Drops the seed that only this sandbox uses.
     pub(crate) fn release(&self, sandbox: SandboxId) {
-        let State { holders, seeds } = &mut *self.0.lock();
-        if let Some(released) = holders.remove(&sandbox)
-            && !holders.values().any(|held| *held == released)
+        let State { users, seeds } = &mut *self.0.lock();
+        if let Some(released) = users.remove(&sandbox)
+            && !users.values().any(|key| *key == released)
         {
             seeds.retain(|(key, _)| *key != released);
         }
@@ -94,9 +95,9 @@ impl SeedSlot {
 
     /// Replaces the seed, and drops those beyond the limit: the oldest of the project that has most.
     pub(crate) fn put(&self, seed: Seed) {
-        let State { holders, seeds } = &mut *self.all.0.lock();
+        let State { users, seeds } = &mut *self.all.0.lock();
         // The sandbox may have been removed during its upload.
-        if !holders.values().any(|held| *held == self.key) {
+        if !users.values().any(|key| *key == self.key) {
             return;
         }
         seeds.retain(|(key, _)| *key != self.key);
@@ -124,9 +125,9 @@ fn cost(bytes: u64, files: usize) -> u64 {
 mod tests {
     use super::*;
 
-    fn hold(all: &Seeds, sandbox: u8, user: &str) -> SeedSlot {
+    fn acquire(all: &Seeds, sandbox: u8, user: &str) -> SeedSlot {
         let key = SeedKey { project: "web".into(), user: user.into(), folder: b"/app".to_vec() };
-        all.hold(SandboxId::from_bytes([sandbox; 16]), key, 100)
+        all.acquire(SandboxId::from_bytes([sandbox; 16]), key, 100)
     }
 
     fn seed(bytes: u64) -> Seed {
@@ -137,9 +138,9 @@ mod tests {
     #[test]
     fn a_seed_is_private_and_ends_with_its_last_sandbox() {
         let all = Seeds::default();
-        hold(&all, 1, "one").put(seed(1));
-        let second = hold(&all, 2, "one");
-        assert!(hold(&all, 3, "other").get().is_none());
+        acquire(&all, 1, "one").put(seed(1));
+        let second = acquire(&all, 2, "one");
+        assert!(acquire(&all, 3, "other").get().is_none());
         all.release(SandboxId::from_bytes([1; 16]));
         assert!(second.get().is_some());
         all.release(SandboxId::from_bytes([2; 16]));
@@ -151,7 +152,7 @@ mod tests {
     #[test]
     fn the_oldest_seed_makes_room() {
         let all = Seeds::default();
-        let slots = [hold(&all, 1, "a"), hold(&all, 2, "b"), hold(&all, 3, "c")];
+        let slots = [acquire(&all, 1, "a"), acquire(&all, 2, "b"), acquire(&all, 3, "c")];
         for slot in &slots {
             slot.put(seed(40));
         }

@@ -45,11 +45,11 @@ pub(crate) async fn run(hypervisor: &dyn Hypervisor, mut wanted: mpsc::Receiver<
     let mut next = default_shape();
     loop {
         if let Some(shape) = next {
-            let tried: &mut u32 = tries.entry(shape).or_default();
-            if *tried < TRIES_MAX {
+            let failures: &mut u32 = tries.entry(shape).or_default();
+            if *failures < TRIES_MAX {
                 sleep(BUILD_DELAY).await;
                 if let Err(error) = hypervisor.make_template(shape).await {
-                    *tried += 1;
+                    *failures += 1;
                     let shape = shape.to_string();
                     let reason = chain(&error);
                     tracing::warn!(
@@ -60,6 +60,7 @@ pub(crate) async fn run(hypervisor: &dyn Hypervisor, mut wanted: mpsc::Receiver<
                 }
             }
         }
+
         next = match wanted.recv().await {
             Some(shape) => Some(shape),
             None => return,

@@ -47,9 +47,10 @@ impl Server {
                 let acceptor = acceptor.clone();
                 let received = Arc::clone(&received);
                 tokio::spawn(async move {
-                    match is_tls {
-                        true => Self::answer(acceptor.accept(stream).await?, &received).await,
-                        false => Self::answer(stream, &received).await,
+                    if is_tls {
+                        Self::answer(acceptor.accept(stream).await?, &received).await
+                    } else {
+                        Self::answer(stream, &received).await
                     }
                 });
             }

@@ -207,7 +207,7 @@ async fn holds_are_bounded_and_expire_as_denials() {
     assert!(answer(&fixture).await.contains("already held"));
 
     let (mut fixture, names) = sandbox(policy("ask = ['a.example']"), 1);
-    Arc::get_mut(&mut fixture.egress).unwrap().hold_timeout = Duration::ZERO;
+    Arc::get_mut(&mut fixture.egress).unwrap().approval_timeout = Duration::ZERO;
     assert!(answer(&fixture).await.contains("not approved within"));
     assert_eq!(names.lookups(), 0);
 }

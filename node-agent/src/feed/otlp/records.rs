@@ -82,10 +82,7 @@ fn read_json(signal: Signal, request: &Value, mut add: impl FnMut(AgentEvent)) {
     for group in list(&request[groups]) {
         let service = service(json_pairs(&group["resource"]));
         for item in list(&group[scopes]).iter().flat_map(|scope| list(&scope[items])) {
-            // JSON may have a 64-bit number as a string.
-            let time = |key: &str| json_scalar(&item[key]).parse::<u64>().unwrap_or(0);
-            let nanos = time("endTimeUnixNano").saturating_sub(time("startTimeUnixNano"));
-            let nanos = Some(nanos).filter(|_| signal == Signal::Traces);
+            let nanos = if signal == Signal::Traces { Some(json_duration_ns(item)) } else { None };
             let name = json_scalar(&item[name]);
             let body = json_text(&item["body"]);
             add(event(&service, &name, &body, json_pairs(item), nanos));
@@ -93,13 +90,20 @@ fn read_json(signal: Signal, request: &Value, mut add: impl FnMut(AgentEvent)) {
     }
 }
 
+fn json_duration_ns(span: &Value) -> u64 {
+    // JSON may have a 64-bit number as a string.
+    let start: u64 = json_scalar(&span["startTimeUnixNano"]).parse().unwrap_or(0);
+    let end: u64 = json_scalar(&span["endTimeUnixNano"]).parse().unwrap_or(0);
+    end.saturating_sub(start)
+}
+
 fn list(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
 fn json_pairs(owner: &Value) -> Pairs {
-    let pair = |it: &Value| (json_scalar(&it["key"]), json_text(&it["value"]));
-    list(&owner["attributes"]).iter().map(pair).collect()
+    let attributes = list(&owner["attributes"]).iter();
+    attributes.map(|it| (json_scalar(&it["key"]), json_text(&it["value"]))).collect()
 }
 
 /// Returns the text of an `AnyValue`, which is an object with one key.
@@ -143,27 +147,31 @@ fn service(resource: Pairs) -> String {
 }
 
 fn event(service: &str, name: &str, body: &str, pairs: Pairs, nanos: Option<u64>) -> AgentEvent {
-    let pair = |(key, value): (String, String)| {
-        let key = key[..key.floor_char_boundary(NAME_MAX)].to_owned();
-        // The filter recognises some secrets by their name, and would take `input_tokens` for one.
-        if value.len() <= NAME_MAX && value.parse::<f64>().is_ok() {
-            return Some((key, value));
-        }
-        let both = clean(&format!("{key}={value}"), key.len() + TEXT_MAX);
-        let value = both.strip_prefix(&key)?.strip_prefix('=')?.to_owned();
-        Some((key, value))
-    };
     let mut event = AgentEvent {
         service: service.to_owned(),
         name: clean(name, NAME_MAX),
         body: clean(body, TEXT_MAX),
-        attributes: pairs.into_iter().take(ATTRIBUTES_MAX).filter_map(pair).collect(),
+        attributes: pairs.into_iter().take(ATTRIBUTES_MAX).filter_map(clean_attribute).collect(),
         duration_ms: nanos.map(|nanos| nanos / 1_000_000),
     };
     if event.name.is_empty() {
         event.name = event.attributes.remove("event.name").unwrap_or_default();
     }
     event
+}
+
+/// Returns an attribute within the limits and without secrets, or `None` if its name had one.
+fn clean_attribute((key, value): (String, String)) -> Option<(String, String)> {
+    let key = key[..key.floor_char_boundary(NAME_MAX)].to_owned();
+
+    // The filter recognises some secrets by their name, so it gets the name too. Numbers bypass it,
+    // because it would take `input_tokens` for a secret.
+    if value.len() <= NAME_MAX && value.parse::<f64>().is_ok() {
+        return Some((key, value));
+    }
+    let both = clean(&format!("{key}={value}"), key.len() + TEXT_MAX);
+    let value = both.strip_prefix(&key)?.strip_prefix('=')?.to_owned();
+    Some((key, value))
 }
 
 /// Returns the start of a text, without secrets.

@@ -20,8 +20,12 @@ pub(super) const SLACK: usize = 3;
 const FILE_MAX: usize = SLACK * LOG_MAX;
 
 pub(super) fn parse(frame: &Frame) -> Option<LogPart> {
-    let part: LogPart = frame.is(FrameKind::LogPart).then(|| frame.decode().ok())??;
-    ExecId::try_from(&part.exec_id[..]).is_ok().then_some(part)
+    if !frame.is(FrameKind::LogPart) {
+        return None;
+    }
+    let part: LogPart = frame.decode().ok()?;
+    ExecId::try_from(&part.exec_id[..]).ok()?;
+    Some(part)
 }
 
 /// Returns the stored log, which has no `exec_id` if there is none.
@@ -65,13 +69,19 @@ impl LogFile {
     pub(super) fn store(&mut self, part: &LogPart) -> io::Result<()> {
         let previous = self.end.replace((part.exec_id.clone(), part.end()));
         let continues = previous.is_some_and(|(id, end)| id == part.exec_id && end == part.offset);
+
         let bytes = encode(part);
         let len = self.len.take().map(|len| len + bytes.len());
-        if let Some(len) = len.filter(|len| continues && *len <= FILE_MAX) {
+        if continues
+            && let Some(len) = len
+            && len <= FILE_MAX
+        {
             OpenOptions::new().append(true).open(&self.path)?.write_all(&bytes)?;
             self.len = Some(len);
             return Ok(());
         }
+
+        // Rewrite the file, either to compact it or because this part begins another log.
         let mut log = if continues { load(&self.path) } else { CommandLog::default() };
         log.apply(part);
         self.rewrite(&log)
@@ -96,8 +106,8 @@ impl LogFile {
 
     /// Returns the file's length, or 0 if it is missing.
     pub(super) fn size(&self) -> usize {
-        let measure = || usize::try_from(fs::metadata(&self.path).ok()?.len()).ok();
-        self.len.or_else(measure).unwrap_or(0)
+        let len = self.len.or_else(|| usize::try_from(fs::metadata(&self.path).ok()?.len()).ok());
+        len.unwrap_or(0)
     }
 }
 

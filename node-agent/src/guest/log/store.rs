@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use prost::Message as _;
 use towline_images::secrets::redact_arguments;
-use towline_proto::command_log::{CommandLog, Share, next_to_shorten};
+use towline_proto::command_log::{Share, next_to_shorten};
 use towline_proto::ids::ExecId;
 use towline_proto::limits::{COMMANDS_KEPT_MAX, LOGS_MOVED_MAX, LOGS_TOTAL_MAX};
 use towline_proto::v1::{CommandUpdate, CommandUpdates, ExecInfo, ExecList, LogPart};
@@ -32,17 +32,17 @@ pub(super) struct LogStore {
     /// The command that the link at `newest` leads to.
     linked: Option<ExecId>,
     /// In the order of their latest start or exit.
-    entries: Vec<Entry>,
+    entries: Vec<StoredCommand>,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct StoredCommand {
     id: ExecId,
     info: ExecInfo,
     file: LogFile,
 }
 
-impl Entry {
+impl StoredCommand {
     fn is_past(&self, linked: Option<ExecId>) -> bool {
         self.info.ended_unix_ms != 0 && Some(self.id) != linked
     }
@@ -72,21 +72,24 @@ pub(crate) fn read_command(newest: &Path, exec_id: &[u8], offset: u64) -> Option
 pub(crate) fn export(newest: &Path) -> Vec<CommandUpdate> {
     let store = LogStore::read(newest.to_owned());
     let mut logs: Vec<_> = store.entries.iter().map(|entry| file::load(&entry.file.path)).collect();
-    let share = |(entry, log): (&Entry, &CommandLog)| Share {
-        size: log.size(),
-        is_past: entry.is_past(store.linked),
-    };
-    let mut shares: Vec<Share> = store.entries.iter().zip(&logs).map(share).collect();
+
+    let mut shares: Vec<Share> = store
+        .entries
+        .iter()
+        .zip(&logs)
+        .map(|(entry, log)| Share { size: log.size(), is_past: entry.is_past(store.linked) })
+        .collect();
     while let Some((index, size)) = next_to_shorten(shares.iter().copied(), LOGS_MOVED_MAX) {
         logs[index].shorten(size);
         shares[index].size = size;
     }
-    let update = |(entry, log): (&Entry, &CommandLog)| CommandUpdate {
+
+    let updates = store.entries.iter().zip(&logs).map(|(entry, log)| CommandUpdate {
         info: Some(entry.info.clone()),
         part: Some(LogPart { exec_id: entry.info.exec_id.clone(), ..log.after(b"", 0) }),
         newest: store.linked == Some(entry.id),
-    };
-    store.entries.iter().zip(&logs).map(update).collect()
+    });
+    updates.collect()
 }
 
 /// Stores the result of [`export`], unless this node has logs of the sandbox, which are newer.
@@ -112,13 +115,21 @@ fn read_index(newest: &Path) -> Vec<ExecInfo> {
     ExecList::decode(&bytes[..]).unwrap_or_default().execs
 }
 
+fn log_failure(result: io::Result<()>) {
+    if let Err(error) = result {
+        tracing::debug!(%error, "could not store a command's output");
+    }
+}
+
 impl LogStore {
     fn read(newest: PathBuf) -> Self {
-        let entry = |info: ExecInfo| {
-            let id = ExecId::try_from(&info.exec_id[..]).ok()?;
-            Some(Entry { id, info, file: LogFile::new(log_path(&newest, id)) })
-        };
-        let entries: Vec<Entry> = read_index(&newest).into_iter().filter_map(entry).collect();
+        let mut entries = Vec::new();
+        for info in read_index(&newest) {
+            if let Ok(id) = ExecId::try_from(&info.exec_id[..]) {
+                entries.push(StoredCommand { id, info, file: LogFile::new(log_path(&newest, id)) });
+            }
+        }
+
         let target = fs::read_link(&newest).ok();
         let linked = target.and_then(|target| target.file_name()?.to_str()?.parse().ok());
         Self { newest, linked, entries }
@@ -127,8 +138,8 @@ impl LogStore {
     /// Reads the index, and removes the files that a crash has left outside it.
     pub(super) fn open(newest: PathBuf) -> Self {
         let store = Self::read(newest);
-        for found in fs::read_dir(directory(&store.newest)).into_iter().flatten().flatten() {
-            let path = found.path();
+        for file in fs::read_dir(directory(&store.newest)).into_iter().flatten().flatten() {
+            let path = file.path();
             if !path.ends_with(INDEX) && !store.entries.iter().any(|entry| entry.file.path == path)
             {
                 let _ = fs::remove_file(path);
@@ -140,25 +151,27 @@ impl LogStore {
     /// Stores an answer of the guest.
     pub(super) fn apply(&mut self, answer: CommandUpdates) {
         let before = self.index();
-        let kept: BTreeSet<&[u8]> = answer.kept.iter().map(Vec::as_slice).collect();
-        for Entry { info, .. } in &mut self.entries {
-            if info.ended_unix_ms == 0 && !kept.contains(&info.exec_id[..]) {
+
+        // A command that was running and that the guest no longer knows ended with an earlier boot.
+        let guest_ids: BTreeSet<&[u8]> = answer.kept.iter().map(Vec::as_slice).collect();
+        for StoredCommand { info, .. } in &mut self.entries {
+            if info.ended_unix_ms == 0 && !guest_ids.contains(&info.exec_id[..]) {
                 info.ended_unix_ms = info.started_unix_ms.max(1);
                 info.pid = 0;
             }
         }
-        let report = |stored: io::Result<()>| {
-            if let Err(error) = stored {
-                tracing::debug!(%error, "could not store a command's output");
-            }
-        };
+
         for update in answer.updates {
-            report(self.store(update));
+            log_failure(self.store(update));
         }
         self.enforce_limits();
+
         let index = self.index();
         if index != before {
-            report(file::replace(&directory(&self.newest).join(INDEX), &index.encode_to_vec()));
+            log_failure(file::replace(
+                &directory(&self.newest).join(INDEX),
+                &index.encode_to_vec(),
+            ));
         }
     }
 
@@ -167,13 +180,17 @@ impl LogStore {
     }
 
     fn store(&mut self, update: CommandUpdate) -> io::Result<()> {
-        let invalid = || io::Error::from(io::ErrorKind::InvalidData);
-        let info = update.info.filter(|info| info.encoded_len() <= INFO_MAX).ok_or_else(invalid)?;
+        const INVALID: io::ErrorKind = io::ErrorKind::InvalidData;
+
+        let info = update.info.filter(|info| info.encoded_len() <= INFO_MAX).ok_or(INVALID)?;
         let info = without_secrets(info);
-        let part = update.part.filter(|part| part.exec_id == info.exec_id).ok_or_else(invalid)?;
-        let id = ExecId::try_from(&info.exec_id[..]).map_err(|_| invalid())?;
+        let part = update.part.filter(|part| part.exec_id == info.exec_id).ok_or(INVALID)?;
+        let id = ExecId::try_from(&info.exec_id[..]).map_err(|_| INVALID)?;
+
         // Not recursively: the sandbox's directory may just have been removed.
         let _ = fs::DirBuilder::new().mode(0o700).create(directory(&self.newest));
+
+        // A command that has started or exited moves to the end of the index.
         let index = match self.entries.iter().position(|entry| entry.id == id) {
             Some(index) if self.entries[index].info == info => index,
             known => {
@@ -181,11 +198,13 @@ impl LogStore {
                     Some(index) => self.entries.remove(index).file,
                     None => LogFile::new(log_path(&self.newest, id)),
                 };
-                self.entries.push(Entry { id, info, file });
+                self.entries.push(StoredCommand { id, info, file });
                 self.entries.len() - 1
             }
         };
         self.entries[index].file.store(&part)?;
+
+        // Replace the link in one step, so that a reader always finds a log.
         if update.newest && self.linked != Some(id) {
             let link = directory(&self.newest).join("link");
             let _ = fs::remove_file(&link);
@@ -198,15 +217,20 @@ impl LogStore {
 
     fn enforce_limits(&mut self) {
         let linked = self.linked;
+        // Forget the oldest command that has ended, or else the oldest that is not the newest main one.
         while self.entries.len() > COMMANDS_KEPT_MAX {
             let past = self.entries.iter().position(|entry| entry.is_past(linked));
-            let running = || self.entries.iter().position(|entry| Some(entry.id) != linked);
-            let forgotten = self.entries.remove(past.or_else(running).unwrap_or(0));
+            let oldest =
+                past.or_else(|| self.entries.iter().position(|entry| Some(entry.id) != linked));
+            let forgotten = self.entries.remove(oldest.unwrap_or(0));
             let _ = fs::remove_file(forgotten.file.path);
         }
-        let share =
-            |entry: &Entry| Share { size: entry.file.size(), is_past: entry.is_past(linked) };
-        let mut shares: Vec<Share> = self.entries.iter().map(share).collect();
+
+        let mut shares: Vec<Share> = self
+            .entries
+            .iter()
+            .map(|entry| Share { size: entry.file.size(), is_past: entry.is_past(linked) })
+            .collect();
         while let Some((index, size)) =
             next_to_shorten(shares.iter().copied(), SLACK * LOGS_TOTAL_MAX)
         {

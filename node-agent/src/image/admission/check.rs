@@ -40,8 +40,12 @@ pub(super) fn refusal(documents: &[(String, ImageRules)], facts: &Facts) -> Opti
             }
         }
     }
+    if parts.is_empty() {
+        return None;
+    }
+
     let name = quoted(facts.name.as_deref().unwrap_or("local"));
-    (!parts.is_empty()).then(|| format!("the image `{name}` is not admitted: {}", parts.join("; ")))
+    Some(format!("the image `{name}` is not admitted: {}", parts.join("; ")))
 }
 
 fn meets(requirement: Requirement, rules: &ImageRules, facts: &Facts) -> Result<(), String> {
@@ -78,20 +82,24 @@ fn runs_as_non_root(user: &str) -> Result<(), String> {
 }
 
 fn trusted_keys(signers: &[Signer], keys: &[v1::SigningKey]) -> Vec<TrustedKey> {
-    let is_trusted = |key: &&v1::SigningKey| {
-        signers.contains(if key.project.is_empty() { &Signer::Shared } else { &Signer::Project })
-    };
-    let of_cluster = keys.iter().filter(is_trusted).filter_map(|key| {
-        let retired = key.retired_ms != 0;
-        Some(TrustedKey { key: PublicKey::from_der(&key.public_der).ok()?, retired })
-    });
-    let listed = signers.iter().filter_map(|signer| match signer {
-        Signer::Key(pem) => {
-            Some(TrustedKey { key: PublicKey::from_pem(pem).ok()?, retired: false })
+    let mut trusted = Vec::new();
+    for key in keys {
+        let signer = if key.project.is_empty() { Signer::Shared } else { Signer::Project };
+        if signers.contains(&signer)
+            && let Ok(public) = PublicKey::from_der(&key.public_der)
+        {
+            trusted.push(TrustedKey { key: public, retired: key.retired_ms != 0 });
         }
-        Signer::Project | Signer::Shared => None,
-    });
-    of_cluster.chain(listed).collect()
+    }
+
+    for signer in signers {
+        if let Signer::Key(pem) = signer
+            && let Ok(key) = PublicKey::from_pem(pem)
+        {
+            trusted.push(TrustedKey { key, retired: false });
+        }
+    }
+    trusted
 }
 
 fn is_attested(
@@ -110,6 +118,8 @@ fn is_attested(
             verdict => verdicts.push(verdict),
         }
     }
+
+    // None is valid. Report the problem that is closest to a valid attestation.
     let invalid = verdicts.iter().find_map(|verdict| match verdict {
         Verdict::Invalid(why) => Some(why),
         _ => None,
@@ -146,6 +156,7 @@ fn has_nothing_overdue(clock: &PatchClock, facts: &Facts) -> Result<(), String> 
             describe_finding(worst)
         ));
     }
+
     if let Some(severity) = scan.and_then(|scan| clock.severity_in_doubt(scan)) {
         let severity = severity.as_str_name().rsplit('_').next().unwrap_or_default().to_lowercase();
         return Err(format!(
@@ -153,9 +164,12 @@ fn has_nothing_overdue(clock: &PatchClock, facts: &Facts) -> Result<(), String> 
              ignored, so the others may be overdue (move it to a patched base with `tow image rebase`)"
         ));
     }
+
     if scan.is_some_and(|scan| !clock.is_stale(scan.database_built_ms, *now_ms)) {
         return Ok(());
     }
+
+    // Without a recent scan, the absence of findings proves nothing. Explain why there is none.
     let import = "an operator can run `tow image db import`";
     let failure = image.as_ref().and_then(|image| image.failure.as_ref());
     let error = facts.scan_error.as_ref().or(failure.map(|failure| &failure.reason));

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use towline_attest::{Bundle, PublicKey, STATEMENT_MAX, Statement, Verdict, check, predicate};
 use towline_images::artifact::Writer;
 use towline_images::{Digest, referrers};
-use towline_proto::v1::{AttestImage, Attested, ClientResult, ClientResultKind, StreamErrorCode};
+use towline_proto::v1::{AttestImage, Attested, ClientResultKind, StreamErrorCode};
 
 use super::verify::trusted;
 use super::{Change, Recorded, blocking, parse, read, update};
@@ -32,7 +32,7 @@ pub(super) struct Attest<'a> {
 }
 
 /// A signed statement.
-struct New {
+struct SignedStatement {
     predicate_type: String,
     key_id: String,
     bundle: Vec<u8>,
@@ -52,15 +52,17 @@ impl Attest<'_> {
     ) -> Result<Attested, Refused> {
         let mut predicates = self.results(&request)?;
         let digest = self.image.to_string();
-        let statement = |kind: &str, value: &Value| {
-            (kind.to_owned(), Statement::encode(&request.name, &digest, kind, value))
-        };
-        (self.on_stage)("signing");
+
         // The first signature tells in which project the image is attested.
-        let (signature, project) = self.sign(statement(predicate::SIGNATURE, &json!({}))).await?;
+        (self.on_stage)("signing");
+        let first = statement(&request.name, &digest, predicate::SIGNATURE, &json!({}));
+        let (signature, project) = self.sign(first).await?;
+
         if request.provenance {
             predicates.push((predicate::PROVENANCE, self.provenance(&project).await?));
         }
+
+        // A node without Syft attests the rest, and tells the client what is missing.
         let mut omitted = Vec::new();
         if request.sbom {
             let scanner = self.images.scanner();
@@ -77,10 +79,16 @@ impl Attest<'_> {
                 }
             }
         }
+
         (self.on_stage)("signing");
-        let mut statements: Vec<_> =
-            predicates.into_iter().map(|(kind, value)| statement(kind, &value)).collect();
+        let mut statements: Vec<_> = predicates
+            .into_iter()
+            .map(|(kind, value)| statement(&request.name, &digest, kind, &value))
+            .collect();
         recorded.keys.retain(|other| other.project == project.name);
+
+        // Statements that only a retired key has signed are signed again, unless they are new
+        // anyway.
         if request.resign {
             for (kind, statement) in self.retired(&recorded).await? {
                 if kind != predicate::SIGNATURE && statements.iter().all(|new| new.0 != kind) {
@@ -88,10 +96,12 @@ impl Attest<'_> {
                 }
             }
         }
+
         let mut signed = vec![signature];
         for statement in statements {
             signed.push(self.sign(statement).await?.0);
         }
+
         let attested = Attested {
             key_id: signed[0].key_id.clone(),
             predicate_types: signed.iter().map(|new| new.predicate_type.clone()).collect(),
@@ -103,17 +113,19 @@ impl Attest<'_> {
 
     /// Validates the request, and labels the client's results as such.
     fn results(&self, request: &AttestImage) -> Result<Vec<(&'static str, Value)>, Refused> {
-        let invalid = |why: &str| Refused::new(StreamErrorCode::Invalid, why);
         if request.name.len() > NAME_MAX {
             return Err(invalid("the image's name is too long"));
         }
+
         let results = &request.results;
         if results.len() > RESULTS_MAX || results.iter().any(|it| it.json.len() > RESULT_MAX) {
             let kib = RESULT_MAX >> 10;
             let why = format!("an attestation is limited to {RESULTS_MAX} results of {kib} KiB");
             return Err(Refused::new(StreamErrorCode::Limit, why));
         }
-        let label = |result: &ClientResult| {
+
+        let mut labelled = Vec::new();
+        for result in results {
             let kind = match result.kind() {
                 ClientResultKind::Hardening => predicate::HARDENING,
                 ClientResultKind::Rebase => predicate::REBASE,
@@ -121,12 +133,10 @@ impl Attest<'_> {
             };
             let value = serde_json::from_str(&result.json).ok().filter(Value::is_object);
             let value = value.ok_or_else(|| invalid("a result must be a JSON object"))?;
-            Ok((
-                kind,
-                json!({ "reportedBy": "client", "user": self.access.actor.name, "result": value }),
-            ))
-        };
-        results.iter().map(label).collect()
+            let user = &self.access.actor.name;
+            labelled.push((kind, json!({ "reportedBy": "client", "user": user, "result": value })));
+        }
+        Ok(labelled)
     }
 
     /// Returns the provenance that this node recorded when the project saved the image.
@@ -134,14 +144,17 @@ impl Attest<'_> {
         let image = self.image;
         let mut owners = vec![project.name.clone()];
         // An operator may have saved another project's sandbox.
-        owners.extend(self.access.actor.operator.then(String::new));
+        if self.access.actor.operator {
+            owners.push(String::new());
+        }
         let stored = blocking(self.images.store(), move |store| {
             Ok(owners.iter().find_map(|owner| store.origin(&image, owner)))
         });
         let stored = stored.await?.and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        // An older one belongs to a deleted project of the same name.
-        let is_own = |stored: &Value| provenance::saved_ms(stored) >= project.created_ms;
-        stored.filter(is_own).ok_or_else(|| {
+
+        // Provenance from before the project's creation belongs to a deleted project of the same name.
+        let own = stored.filter(|stored| provenance::saved_ms(stored) >= project.created_ms);
+        own.ok_or_else(|| {
             Refused::new(StreamErrorCode::NotFound, "this node did not save the image")
         })
     }
@@ -156,17 +169,21 @@ impl Attest<'_> {
             let bundles: Vec<Bundle> = read(store, &listed)?.iter().flat_map(parse).collect();
             let verdicts: Vec<_> =
                 bundles.iter().map(|it| (it, check(it, &image, &keys))).collect();
-            let is_current = |kind: &str| {
-                let mut valid = verdicts.iter().filter(|it| matches!(it.1, Verdict::Valid(_)));
-                valid.any(|(bundle, _)| bundle.predicate_type() == kind)
-            };
-            let retired = verdicts.iter().rev().filter(|(bundle, verdict)| {
-                matches!(verdict, Verdict::Retired(_)) && !is_current(bundle.predicate_type())
-            });
-            let statement = |(bundle, _): &(&Bundle, Verdict)| {
-                Some((bundle.predicate_type().to_owned(), bundle.statement()?.to_vec()))
-            };
-            Ok(retired.filter_map(statement).collect())
+
+            // A type that a current key has signed needs no new signature.
+            let valid = verdicts.iter().filter(|(_, verdict)| matches!(verdict, Verdict::Valid(_)));
+            let current_types: Vec<_> = valid.map(|(bundle, _)| bundle.predicate_type()).collect();
+
+            let mut statements = Vec::new();
+            for (bundle, verdict) in verdicts.iter().rev() {
+                if matches!(verdict, Verdict::Retired(_))
+                    && !current_types.contains(&bundle.predicate_type())
+                    && let Some(statement) = bundle.statement()
+                {
+                    statements.push((bundle.predicate_type().to_owned(), statement.to_vec()));
+                }
+            }
+            Ok(statements)
         })
         .await
     }
@@ -174,13 +191,14 @@ impl Attest<'_> {
     async fn sign(
         &self,
         (predicate_type, statement): (String, Vec<u8>),
-    ) -> Result<(New, Project), Refused> {
+    ) -> Result<(SignedStatement, Project), Refused> {
         if statement.len() > STATEMENT_MAX {
             let name = predicate::name(&predicate_type);
             let mib = STATEMENT_MAX >> 20;
             let why = format!("the {name} exceeds the limit of {mib} MiB");
             return Err(Refused::new(StreamErrorCode::Limit, why));
         }
+
         let signed = self.access.sign(&self.image.to_string(), &statement).await?;
         let key = signed.key.unwrap_or_default();
         let public = PublicKey::from_der(&key.public_der).map_err(|error| {
@@ -188,27 +206,28 @@ impl Attest<'_> {
         })?;
         let bundle = Bundle::encode(&statement, &signed.signature, &public);
         let project = Project { name: key.project, created_ms: signed.project_created_ms };
-        Ok((New { predicate_type, key_id: public.id(), bundle }, project))
+        Ok((SignedStatement { predicate_type, key_id: public.id(), bundle }, project))
     }
 
     /// Stores the bundles in place of those of the same types that the recorded keys have signed.
     async fn attach(
         &self,
-        signed: Vec<New>,
+        signed: Vec<SignedStatement>,
         recorded: Recorded,
         replace: bool,
     ) -> Result<(), Refused> {
         let ids: Vec<_> = trusted(&recorded.keys).iter().map(|trusted| trusted.key.id()).collect();
-        let of_type = |new: &New| -> Vec<_> {
-            ids.iter().map(|id| (new.predicate_type.clone(), id.clone())).collect()
-        };
-        let superseded = signed.iter().flat_map(of_type).collect();
+        let mut superseded = Vec::new();
+        for new in &signed {
+            superseded.extend(ids.iter().map(|id| (new.predicate_type.clone(), id.clone())));
+        }
+
         let store = self.images.store();
         let image = self.image;
         let stored = blocking(store, move |store| {
             let mut writer = Writer::new(store)?;
             let mut added = Vec::new();
-            for New { predicate_type, key_id, bundle } in &signed {
+            for SignedStatement { predicate_type, key_id, bundle } in &signed {
                 let label = (predicate_type.as_str(), key_id.as_str());
                 added.push(referrers::add_bundle((store, &mut writer), &image, label, bundle)?);
             }
@@ -218,4 +237,13 @@ impl Attest<'_> {
         let (added, _writer) = stored.await?;
         update(self.access, store, (image, recorded), &Change { added, superseded, replace }).await
     }
+}
+
+/// Returns the predicate type and the encoded statement about an image.
+fn statement(name: &str, digest: &str, kind: &str, predicate: &Value) -> (String, Vec<u8>) {
+    (kind.to_owned(), Statement::encode(name, digest, kind, predicate))
+}
+
+fn invalid(why: &str) -> Refused {
+    Refused::new(StreamErrorCode::Invalid, why)
 }

@@ -56,8 +56,10 @@ impl Attestations {
                 (Some(Action::Verify(request)), Some(remote)) => {
                     let keys = verify::given(&request.keys)?;
                     let (image, signed) = pulls.inspect(remote, &progress).await?;
-                    let judge = move |_: &_| Ok(verify::all(image, &signed, &keys));
-                    let verified = blocking(self.images.store(), judge).await?;
+                    let verified = blocking(self.images.store(), move |_| {
+                        Ok(verify::all(image, &signed, &keys))
+                    })
+                    .await?;
                     Ok(vec![Frame::message(FrameKind::Verified, &verified)])
                 }
                 (Some(action), None) => {
@@ -70,6 +72,7 @@ impl Attestations {
                 }
             }
         });
+
         // Reporting ends when the work drops the progress sender, so no frame is cut short.
         let work = async { tokio::join!(answer, pull::report(&mut updates, &mut writer)) };
         let frames = tokio::select! {
@@ -77,6 +80,7 @@ impl Attestations {
             // The client sends nothing after OPEN, so any read result means that it left.
             _ = reader.next() => return,
         };
+
         match frames {
             Ok(frames) => {
                 for frame in &frames {
@@ -108,11 +112,12 @@ impl Attestations {
             let why = ImageError::Unknown(image).to_string();
             return Err(Refused::new(StreamErrorCode::NotFound, why));
         }
+
         match action {
             Action::Attest(request) => {
-                let on_stage = |stage: &str| set_stage(progress, stage);
                 let images = &self.images;
-                let attest = Attest { images, access, image, on_stage: &on_stage };
+                let attest =
+                    Attest { images, access, image, on_stage: &|stage| set_stage(progress, stage) };
                 let attested = attest.run(request, recorded).await?;
                 tracing::info!(%image, user = access.actor.name, key = attested.key_id, "image attested");
                 Ok(vec![Frame::message(FrameKind::Attested, &attested)])
@@ -123,11 +128,10 @@ impl Attestations {
                 let listed = recorded.referrers(access, store, image).await?;
                 let progress = progress.clone();
                 let verified = blocking(store, move |store| {
-                    let mut report = |step: Progress| {
-                        progress.send_replace(Some(Progress { stage: "reading".into(), ..step }));
-                    };
                     // An export checks every blob against its digest.
-                    export(store, &image, "", io::sink(), &mut report)?;
+                    export(store, &image, "", io::sink(), &mut |step: Progress| {
+                        progress.send_replace(Some(Progress { stage: "reading".into(), ..step }));
+                    })?;
                     Ok(verify::all(image, &read(store, &listed)?, &keys))
                 });
                 Ok(vec![Frame::message(FrameKind::Verified, &verified.await?)])
@@ -142,6 +146,8 @@ impl Attestations {
                 let (checked, json) = best.await?.unzip();
                 let attestations = checked.into_iter().collect();
                 let verified = ImageVerified { digest: image.to_string(), attestations };
+
+                // The predicate follows in pieces, of which an empty one is the last.
                 let json = json.unwrap_or_default();
                 let pieces = json.as_bytes().chunks(PIECE).map(Bytes::copy_from_slice);
                 let pieces = pieces.chain([Bytes::new()]);

@@ -15,11 +15,11 @@ const KEYS_MAX: usize = 32;
 
 /// Converts the control plane's keys.
 pub(super) fn trusted(keys: &[SigningKey]) -> Vec<TrustedKey> {
-    let convert = |key: &SigningKey| {
+    let trusted = keys.iter().filter_map(|key| {
         let public = PublicKey::from_der(&key.public_der).ok()?;
         Some(TrustedKey { key: public, retired: key.retired_ms != 0 })
-    };
-    keys.iter().filter_map(convert).collect()
+    });
+    trusted.collect()
 }
 
 /// Parses a client's keys. One that the project has retired counts as current: the client chose it.
@@ -27,11 +27,12 @@ pub(super) fn given(keys: &[Vec<u8>]) -> Result<Vec<TrustedKey>, Refused> {
     if keys.len() > KEYS_MAX {
         return Err(Refused::new(StreamErrorCode::Limit, format!("more than {KEYS_MAX} keys")));
     }
-    let convert = |der: &Vec<u8>| match PublicKey::from_der(der) {
+
+    let parsed = keys.iter().map(|der| match PublicKey::from_der(der) {
         Ok(key) => Ok(TrustedKey { key, retired: false }),
         Err(error) => Err(Refused::new(StreamErrorCode::Invalid, error.to_string())),
-    };
-    keys.iter().map(convert).collect()
+    });
+    parsed.collect()
 }
 
 /// Returns a verdict for each attestation.
@@ -48,11 +49,10 @@ pub(super) fn best(
     keys: &[TrustedKey],
     wanted: &str,
 ) -> Option<(CheckedAttestation, Bundle)> {
-    let is_wanted = |it: &Result<Bundle, _>| {
-        it.as_ref().is_ok_and(|bundle| predicate::is(bundle.predicate_type(), wanted))
-    };
-    let judged = signed.iter().map(parse).filter(is_wanted);
-    let judged = judged.filter_map(|it| Some((judge(&it, &image.to_string(), keys), it.ok()?)));
+    let bundles = signed.iter().map(parse).filter(|parsed| {
+        parsed.as_ref().is_ok_and(|bundle| predicate::is(bundle.predicate_type(), wanted))
+    });
+    let judged = bundles.filter_map(|it| Some((judge(&it, &image.to_string(), keys), it.ok()?)));
     judged.max_by_key(|(checked, _)| match checked.verdict() {
         AttestationVerdict::Valid => 3,
         AttestationVerdict::RetiredKey => 2,

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 use towline_images::Digest;
 use towline_proto::v1;
 
-use super::{Attempt, attempt, prepare};
+use super::{ScanAttempt, attempt, prepare};
 use crate::image::Images;
 use crate::image::peers::Peers;
 
@@ -49,8 +49,12 @@ pub(crate) async fn rescan_forever(images: &Images, peers: &Peers) -> Infallible
     let mut updates = peers.duties();
     let mut schedule = Schedule::default();
     let mut last_problem = String::new();
+
     loop {
         let v1::ImageDuties { database, scan, .. } = updates.borrow_and_update().clone();
+
+        // An image that is assigned but cannot be scanned yet must be looked at again, even if the
+        // duties do not change.
         let mut is_pending = !scan.is_empty();
         if let Some(database) = &database {
             let wanted = scan.iter().filter_map(|digest| digest.parse::<Digest>().ok());
@@ -67,10 +71,12 @@ pub(crate) async fn rescan_forever(images: &Images, peers: &Peers) -> Infallible
                     if refused.message != last_problem {
                         tracing::warn!(reason = refused.message, "this node cannot scan images");
                     }
-                    (last_problem, is_pending) = (refused.message, true);
+                    last_problem = refused.message;
+                    is_pending = true;
                 }
             }
         }
+
         let wait = if is_pending { POLL_INTERVAL } else { Duration::MAX };
         if let Ok(Err(_)) = timeout(wait, updates.changed()).await {
             return std::future::pending().await;
@@ -86,11 +92,11 @@ async fn rescan(
     database: &v1::ScanDatabase,
 ) -> Duration {
     match attempt(images, peers, image, database, &|_| {}).await {
-        Attempt { scanned: Ok(report), .. } => {
+        ScanAttempt { scanned: Ok(report), .. } => {
             tracing::info!(%image, findings = report.matches.len(), "image scanned");
             RETRY_INTERVAL
         }
-        Attempt { scanned: Err(refused), is_recorded } => {
+        ScanAttempt { scanned: Err(refused), is_recorded } => {
             tracing::warn!(%image, reason = refused.message, "could not scan the image");
             if is_recorded { FAILURE_INTERVAL } else { RETRY_INTERVAL }
         }

@@ -127,8 +127,8 @@ fn unused(
 
 /// Lists a folder's finished entries. A folder behind a symlink may be another node's, and has none.
 fn list(dir: &Path, extension: Option<&'static str>) -> impl Iterator<Item = PathBuf> + use<> {
-    let paths = (!dir.is_symlink()).then(|| paths_in(dir)).into_iter().flatten();
-    paths.filter(move |path| {
+    let paths = if dir.is_symlink() { None } else { Some(paths_in(dir)) };
+    paths.into_iter().flatten().filter(move |path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         path.extension() == extension.map(AsRef::as_ref)
             && !is_temporary(&name)
@@ -140,16 +140,28 @@ fn list(dir: &Path, extension: Option<&'static str>) -> impl Iterator<Item = Pat
 /// and fork snapshots. Returns `None` if they are not all known.
 fn boot_files_in_use(executor: &EffectExecutor) -> Option<BTreeSet<PathBuf>> {
     let current = executor.hypervisors.get(Isolation::Vm)?.boot_files()?;
-    let read = |record: PathBuf| BootFiles::read(&record, current.clone()).cache_entries();
-    let of_sandboxes = || {
-        let ids = executor.store.sandboxes().ok()?.into_iter();
-        Some(ids.flat_map(|id| read(executor.store.sandbox(id).boot_files())))
-    };
-    // A kernel passes from a source to its snapshot and on to a clone, so they are read in that order.
-    let mut paths: BTreeSet<PathBuf> = of_sandboxes()?.collect();
-    paths.extend(executor.forks.boot_files().flat_map(read));
-    paths.extend(of_sandboxes()?);
+
+    // A kernel passes from a source to its snapshot and on to a clone. Reading them in that order,
+    // and therefore the sandboxes twice, finds a kernel that is being passed on at this moment.
+    let mut paths = boot_files_of_sandboxes(executor, &current)?;
+    for record in executor.forks.boot_files() {
+        paths.extend(BootFiles::read(&record, current.clone()).cache_entries());
+    }
+    paths.extend(boot_files_of_sandboxes(executor, &current)?);
+
     paths.extend(current.cache_entries());
     paths.extend(kernel::current_entry(&executor.cache_dir));
     Some(paths.iter().filter_map(|path| path.canonicalize().ok()).collect())
+}
+
+fn boot_files_of_sandboxes(
+    executor: &EffectExecutor,
+    current: &BootFiles,
+) -> Option<BTreeSet<PathBuf>> {
+    let mut paths = BTreeSet::new();
+    for id in executor.store.sandboxes().ok()? {
+        let record = executor.store.sandbox(id).boot_files();
+        paths.extend(BootFiles::read(&record, current.clone()).cache_entries());
+    }
+    Some(paths)
 }

@@ -53,7 +53,8 @@ pub(super) struct Reviewer {
 struct Review {
     time: Instant,
     asked: Vec<String>,
-    held: Vec<String>,
+    /// The images that this node had to replicate when it asked.
+    replicated: Vec<String>,
     answer: ReviewImagesResponse,
 }
 
@@ -78,9 +79,9 @@ impl Reviewer {
     /// Classifies the survey's images by a new answer of the control plane.
     pub(super) async fn review(&mut self, survey: &mut Survey) -> Spares {
         let asked = digests(survey);
-        let held = self.peers.held.borrow().clone();
+        let replicated = self.peers.replicated_images.borrow().clone();
         self.last = match self.ask(&asked, false).await {
-            Ok(answer) => Some(Review { time: Instant::now(), asked, held, answer }),
+            Ok(answer) => Some(Review { time: Instant::now(), asked, replicated, answer }),
             Err(error) => {
                 survey.obstacle = Some(format!("the control plane has not reviewed them: {error}"));
                 None
@@ -92,7 +93,8 @@ impl Reviewer {
     /// Classifies them for a report, by an answer that may be too old for a deletion.
     pub(super) async fn estimate(&mut self, survey: &mut Survey, is_embedded: bool) {
         let is_recent = self.last.as_ref().is_some_and(|last| {
-            let is_same = last.asked == digests(survey) && last.held == *self.peers.held.borrow();
+            let is_same = last.asked == digests(survey)
+                && last.replicated == *self.peers.replicated_images.borrow();
             last.time.elapsed() < if is_same { UNCHANGED_INTERVAL } else { CHANGED_INTERVAL }
         });
         // An embedded node is no holder, so it does not notice the removal of a name.
@@ -118,11 +120,10 @@ impl Reviewer {
         let mut all = ReviewImagesResponse::default();
         for digests in digests.chunks(DIGESTS_MAX) {
             anyhow::ensure!(self.peers.session.borrow().is_some(), "this node has no session");
-            let call = |channel| {
+            let answer = Box::pin(self.peers.call_control_plane(|channel| {
                 let request = ReviewImagesRequest { digests: digests.to_vec(), lacks_room };
                 async move { grpc::control_plane(channel).review_images(request).await }
-            };
-            let answer = Box::pin(self.peers.call_control_plane(call));
+            }));
             let answer = timeout(ANSWER_TIMEOUT, answer).await??;
             all.unused.extend(answer.unused);
             all.spare.extend(answer.spare);
@@ -136,16 +137,22 @@ impl Reviewer {
         let mut spares = Spares { unconfirmed: BTreeMap::new(), deadline };
         let Some(Review { answer, .. }) = &self.last else { return spares };
         let Some(session) = self.peers.session.borrow().clone() else { return spares };
+
         let unused: BTreeSet<&String> = answer.unused.iter().collect();
-        let held = answer.spare.iter().filter(|image| !image.holders.is_empty());
-        let held: BTreeMap<_, _> = held.map(|image| (&image.digest, &image.holders)).collect();
+        let replicated = answer.spare.iter().filter(|image| !image.holders.is_empty());
+        let holders_of: BTreeMap<_, _> =
+            replicated.map(|image| (&image.digest, &image.holders)).collect();
+
+        // An image with copies elsewhere is a cache entry here, once those are confirmed. An unused
+        // image is garbage, unless the control plane may merely not know of its use.
         let now = SystemTime::now();
+
         let mut classes = Vec::new();
         for (index, entry) in survey.idle_images() {
             let digest = entry.digest.to_string();
             let is_copy = self.copies.contains(&entry.digest);
             let forgotten = if is_copy { &[][..] } else { &session.forgotten[..] };
-            if let Some(holders) = held.get(&digest) {
+            if let Some(holders) = holders_of.get(&digest) {
                 spares.unconfirmed.insert(index, (entry.digest, holders.to_vec()));
                 classes.push((index, Class::Cache));
             } else if unused.contains(&digest)
@@ -155,6 +162,7 @@ impl Reviewer {
                 classes.push((index, Class::Garbage));
             }
         }
+
         for (index, class) in classes {
             survey.classify(index, class);
         }
@@ -171,6 +179,7 @@ impl Reviewer {
     ) -> bool {
         let planned = plan.iter().filter_map(|index| spares.unconfirmed.remove_entry(index));
         let planned: Vec<_> = planned.take(PROBES_MAX).collect();
+
         let probes = planned.iter().map(|(_, (digest, holders))| {
             let copies =
                 holders.iter().map(|holder| Box::pin(self.peers.has_copy(holder, *digest)));
@@ -182,6 +191,8 @@ impl Reviewer {
                 survey.classify(*index, Class::Pinned);
             }
         }
+
+        // When time runs out, the images that nobody has confirmed stay.
         if Instant::now() >= spares.deadline {
             for index in std::mem::take(&mut spares.unconfirmed).into_keys() {
                 survey.classify(index, Class::Pinned);
@@ -208,14 +219,17 @@ fn may_be_unknown(
         _ if entry.added < started => RESTART_GRACE,
         _ => Duration::ZERO,
     };
-    let time = |unix_ms| UNIX_EPOCH + Duration::from_millis(unix_ms);
-    let is_lost_in = |window: &Forgotten| {
-        let until = time(window.until_ms);
-        // An image can be named for some time after its upload.
-        let overlaps = entry.added + COLLECT_GRACE >= time(window.from_ms) && entry.added <= until;
-        overlaps && now < until + FORGOTTEN_RETENTION
-    };
-    now < entry.added + grace || forgotten.iter().any(is_lost_in)
+    now < entry.added + grace || forgotten.iter().any(|window| may_be_lost_in(window, entry, now))
+}
+
+/// Returns whether a recent data loss window of the control plane may have contained an image's name.
+fn may_be_lost_in(window: &Forgotten, entry: &Entry, now: SystemTime) -> bool {
+    let from = UNIX_EPOCH + Duration::from_millis(window.from_ms);
+    let until = UNIX_EPOCH + Duration::from_millis(window.until_ms);
+
+    // An image can be named for some time after its upload.
+    let overlaps = entry.added + COLLECT_GRACE >= from && entry.added <= until;
+    overlaps && now < until + FORGOTTEN_RETENTION
 }
 
 #[cfg(test)]

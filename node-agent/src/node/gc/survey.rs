@@ -32,7 +32,10 @@ impl Survey {
         let inventories = vec![Inventory::default(); file_systems];
         let mut survey =
             Self { inventories, obstacle: None, eviction: None, cached: BTreeMap::new() };
+
         let data_dir = executor.store.root();
+
+        // This node cannot know what another one needs, so a shared cache is left alone.
         if let Some(other) = sharing::other_node(data_dir, &executor.cache_dir) {
             survey.obstacle = Some(format!(
                 "the node in `{}` uses the same cache: give each node its own `cache_dir`",
@@ -49,23 +52,28 @@ impl Survey {
     fn add_images(&mut self, executor: &EffectExecutor) -> anyhow::Result<()> {
         let store = executor.images.store();
         let eviction = Eviction::begin(store)?;
+
         // A sandbox whose record is written after this listing protects its image by looking it up.
         for id in executor.store.sandboxes()? {
             let Some(record) = executor.store.sandbox(id).record() else { continue };
             let digests = [record.image_digest, record.assignment.image_digest];
             digests.iter().flat_map(|text| text.parse()).for_each(|digest| store.protect(&digest));
         }
+
         // A user's embedded clusters share a cache, and those of older releases do not register.
         if executor.images.is_embedded() {
             let registered = sharing::registered_at(executor.store.root(), &executor.cache_dir)?;
             let inherited = eviction.entries().iter().filter(|entry| entry.added < registered);
             inherited.for_each(|entry| store.protect(&entry.digest));
         }
-        let of_ready_guests = executor.ready.layers();
-        of_ready_guests
-            .iter()
-            .filter_map(|path| digest_of(path))
-            .for_each(|key| store.protect(&key));
+
+        for path in executor.ready.layers() {
+            if let Some(key) = digest_of(&path) {
+                store.protect(&key);
+            }
+        }
+
+        // Deleting a protected part frees nothing, so it has no size in the inventory.
         let inventory = self.of_cache();
         let indexes: BTreeMap<&Digest, usize> = eviction.parts().keys().zip(0..).collect();
         inventory.parts.extend(eviction.parts().iter().map(|(key, part)| {
@@ -106,8 +114,11 @@ impl Survey {
     /// Returns the images that nothing refers to, and that have not been used for some time.
     pub(super) fn garbage(&self, idle_at_least: Duration) -> BTreeSet<usize> {
         let items = self.inventories.last().into_iter().flat_map(|inventory| &inventory.items);
-        let is_garbage = |item: &Item| item.class == Class::Garbage && item.idle >= idle_at_least;
-        items.enumerate().filter(|(_, item)| is_garbage(item)).map(|(index, _)| index).collect()
+        items
+            .enumerate()
+            .filter(|(_, item)| item.class == Class::Garbage && item.idle >= idle_at_least)
+            .map(|(index, _)| index)
+            .collect()
     }
 
     /// Pins all images again, before a newer answer classifies them.
@@ -118,7 +129,7 @@ impl Survey {
         }
     }
 
-    /// Sets the class of one of those.
+    /// Sets the class of an image, by its index from [`Self::idle_images`].
     pub(super) fn classify(&mut self, index: usize, class: Class) {
         self.of_cache().items[index].class = class;
     }
@@ -133,10 +144,12 @@ impl Survey {
         let mut bytes: BTreeMap<SpaceKind, u64> = kinds.map(|kind| (kind, 0)).collect();
         for (kind, sum) in &mut bytes {
             for (system, inventory) in self.inventories.iter().enumerate() {
-                let is_of_kind = |index| self.kind(system, index) == *kind;
-                let is_planned = |index| plans[system].contains(&index) && is_of_kind(index);
-                *sum += inventory.reclaimable(is_of_kind).bytes;
-                *sum -= inventory.reclaimable(is_planned).bytes;
+                let all = inventory.reclaimable(|index| self.kind(system, index) == *kind);
+                let planned = inventory.reclaimable(|index| {
+                    plans[system].contains(&index) && self.kind(system, index) == *kind
+                });
+                *sum += all.bytes;
+                *sum -= planned.bytes;
             }
         }
         bytes
@@ -154,6 +167,8 @@ impl Survey {
         let (chunks, in_cache): (Vec<_>, Vec<_>) =
             planned.map(|(_, cached)| cached).partition(|cached| cached.kind == SpaceKind::Chunks);
         freed.insert(SpaceKind::Chunks, chunks.into_iter().map(Cached::delete).sum());
+
+        // Chunks are in the data directory, which is this node's alone. The cache may be shared.
         let plan = &plans[plans.len() - 1];
         let delete_in_cache = || {
             for cached in in_cache {
@@ -167,6 +182,7 @@ impl Survey {
         if !plan.is_empty() && executor.images.if_sole_user(delete_in_cache).is_none() {
             tracing::warn!("another node agent uses this cache, so nothing in it is collected");
         }
+
         freed.retain(|_, bytes| *bytes > 0);
         freed
     }

@@ -77,7 +77,7 @@ pub(super) fn purge(
 
     // The list is stored last, so that a purge that failed or was interrupted is repeated.
     store::write(data_dir, FILE, &current.encode_to_vec()).map_err(io::Error::other)?;
-    Ok((!removals.is_empty()).then_some(orphans))
+    Ok(if removals.is_empty() { None } else { Some(orphans) })
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "the signature of `Owner::Tenant`")]

@@ -53,18 +53,18 @@ struct Index {
     locations: HashMap<Name, Location>,
     segments: BTreeMap<u32, Segment>,
     /// The segment to which each owner appends.
-    appending: HashMap<Owner, u32>,
+    appending: HashMap<SegmentOwner, u32>,
     next_number: u32,
 }
 
 /// The hashed names of a project and a user. `N.owner` has one after the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct Owner {
+struct SegmentOwner {
     project: Name,
     user: Name,
 }
 
-impl Owner {
+impl SegmentOwner {
     fn read(path: &Path) -> Option<Self> {
         let bytes = fs::read(path).ok()?;
         let (&[project, user], []) = bytes.as_chunks::<NAME_LEN>() else { return None };
@@ -89,7 +89,7 @@ struct Segment {
     bytes: u64,
     chunks: u64,
     /// A segment of an earlier release has no owner, and may have anybody's chunks.
-    owner: Option<Owner>,
+    owner: Option<SegmentOwner>,
 }
 
 impl Segment {
@@ -102,19 +102,22 @@ impl Segments {
     /// Loads the index from disk. Unreadable files count as empty.
     pub(super) fn open(folder: PathBuf, bytes_max: u64) -> Self {
         let files = fs::read_dir(&folder).into_iter().flatten().flatten();
-        let number = |file: fs::DirEntry| file.path().file_stem()?.to_str()?.parse().ok();
-        let numbers: BTreeSet<u32> = files.filter_map(number).collect();
+        let numbers: BTreeSet<u32> =
+            files.filter_map(|file| file.path().file_stem()?.to_str()?.parse().ok()).collect();
+
         let all = Self { folder, bytes_max, index: Mutex::default() };
         let mut index = all.lock();
         for segment in numbers {
             let records = fs::read(all.path(segment, INDEX)).unwrap_or_default();
+
+            // A crash can leave a partial record at the end, which is ignored.
             let (records, _torn) = records.as_chunks::<RECORD_LEN>();
             for &[name @ .., a, b, c, d] in records {
                 let offset = u32::from_le_bytes([a, b, c, d]);
                 index.locations.insert(name, Location { segment, offset });
             }
             let bytes = all.path(segment, DATA).metadata().map_or(0, |data| data.len());
-            let owner = Owner::read(&all.path(segment, OWNER));
+            let owner = SegmentOwner::read(&all.path(segment, OWNER));
             index.segments.insert(segment, Segment { bytes, chunks: records.len() as u64, owner });
             index.next_number = segment.saturating_add(1);
         }
@@ -137,7 +140,7 @@ impl Segments {
     }
 
     /// Appends encrypted chunks. `names` gives the offset of each in `data`.
-    fn append(&self, owner: Owner, names: &[(Name, u64)], data: &[u8]) -> io::Result<()> {
+    fn append(&self, owner: SegmentOwner, names: &[(Name, u64)], data: &[u8]) -> io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
         let _space = space::reserve(&self.folder, data.len() as u64)??;
 
@@ -171,7 +174,7 @@ impl Segments {
     fn write(
         &self,
         segment: u32,
-        owner: Owner,
+        owner: SegmentOwner,
         offset: u64,
         data: &[u8],
         records: &[u8],
@@ -250,7 +253,7 @@ impl Segments {
 
 impl Index {
     /// Returns the segment to which an owner appends, and begins one if they have none.
-    fn segment_of(&mut self, owner: Owner) -> (u32, Segment) {
+    fn segment_of(&mut self, owner: SegmentOwner) -> (u32, Segment) {
         let number = *self.appending.entry(owner).or_insert(self.next_number);
         self.next_number = self.next_number.max(number.saturating_add(1));
         (number, self.segments.get(&number).copied().unwrap_or_default())
@@ -261,7 +264,7 @@ impl Index {
 #[derive(Debug)]
 pub(super) struct Scope {
     segments: Arc<Segments>,
-    owner: Owner,
+    owner: SegmentOwner,
     key: [u8; 32],
 }
 
@@ -279,7 +282,7 @@ impl Scope {
         user: &str,
         unique_name: &str,
     ) -> Self {
-        let owner = Owner { project: hashed(project), user: hashed(user) };
+        let owner = SegmentOwner { project: hashed(project), user: hashed(user) };
         let context = format!("{}:{project}{unique_name}", project.len());
         let key = blake3::derive_key("towline chunk store 1", context.as_bytes());
         Self { segments, owner, key }
@@ -341,6 +344,7 @@ impl ChunkStore for Reader<'_> {
             data.extend_from_slice(tag.as_ref());
             names.push((name, at as u64));
         }
+
         if !names.is_empty()
             && let Err(error) = self.scope.segments.append(self.scope.owner, &names, &data)
         {

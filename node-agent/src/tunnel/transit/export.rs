@@ -15,20 +15,20 @@ use crate::gates::Refused;
 /// An export whose objects are all in the node's store.
 pub(super) struct Export {
     store: Store,
-    content: Content,
-    base: Option<Content>,
+    content: CheckpointDisk,
+    base: Option<CheckpointDisk>,
     offset: u64,
 }
 
 /// The disk of a checkpoint.
-struct Content {
+struct CheckpointDisk {
     part: Part,
     key: Key,
     /// Keeps the objects from collection.
     _opened: Opened,
 }
 
-impl Content {
+impl CheckpointDisk {
     async fn open(
         checkpoints: &Checkpoints,
         sandbox: SandboxId,
@@ -44,10 +44,12 @@ impl Content {
                 not_found()
             }
         })?;
+
         if opened.checkpoint.sandbox_id != sandbox.to_vec() {
             tracing::info!(%sandbox, "export refused: it names another sandbox's checkpoint");
             return Err(not_found());
         }
+
         let [part] = &opened.checkpoint.parts[..] else {
             return Err(invalid("a checkpoint with named disks cannot be exported"));
         };
@@ -70,10 +72,11 @@ impl Export {
         if !open.offset.is_multiple_of(BLOCK_BYTES) {
             return Err(invalid(format!("an export resumes at a multiple of {BLOCK_BYTES} bytes")));
         }
-        let content = Content::open(checkpoints, sandbox, &open.checkpoint_id).await?;
+
+        let content = CheckpointDisk::open(checkpoints, sandbox, &open.checkpoint_id).await?;
         let base = match &open.base_id[..] {
             [] => None,
-            id => Some(Content::open(checkpoints, sandbox, id).await?),
+            id => Some(CheckpointDisk::open(checkpoints, sandbox, id).await?),
         };
         if base.as_ref().is_some_and(|base| base.part.lineage != content.part.lineage) {
             return Err(not_found());
@@ -83,12 +86,14 @@ impl Export {
 
     /// Sends the extents and the end. Blocks.
     pub(super) fn send(&self, peer: &Peer) -> Result<(), Refused> {
-        let Content { part, key, .. } = &self.content;
+        let CheckpointDisk { part, key, .. } = &self.content;
         let base = self.base.as_ref().map(|base| base.part.manifest);
         let size = self.store.contents(key, *part).map_err(store_failed)?.size;
         for extent in self.store.changes(key, *part, base, self.offset).map_err(store_failed)? {
             peer.send(FrameKind::DiskExtent, &extent.map_err(store_failed)?)?;
         }
+
+        // The digest covers the whole disk, also if only differences were sent.
         let mut hasher = ContentHasher::default();
         self.store.hash_part(key, *part, 0, &mut hasher, &peer.progress).map_err(store_failed)?;
         let end = DiskEnd { size, digest: hasher.finish().0.to_vec(), attachments: Vec::new() };

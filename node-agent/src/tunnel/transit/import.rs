@@ -41,16 +41,20 @@ pub(super) fn serve(
     if !assignment.storage.arriving {
         return Err(invalid("the sandbox is not arriving from another cluster"));
     }
+
+    // Tell the client how much is already here, so that it can resume.
     let size = assignment.spec.shape.unwrap_or_default().disk_mib << 20;
     let mut import = Import::load(dir, size, assignment.epoch);
     let round = import.open(open)?;
     peer.send(FrameKind::DiskPosition, &import.position)?;
     let Some(file) = round else { return Ok(()) };
+
     let end = import.receive(&file, peer);
     // Keep what has arrived, also if the stream broke.
     let saved = import.save(&file);
     let end = end?;
     saved?;
+
     import.verify(&file, &end, &peer.progress)?;
     peer.send(FrameKind::DiskPosition, &import.position)
 }
@@ -67,15 +71,20 @@ pub(super) struct Import<'dir> {
 impl<'dir> Import<'dir> {
     /// Reads the state. If any of it is unreadable, the import starts again.
     pub(super) fn load(dir: &'dir SandboxDir, size: u64, epoch: u64) -> Self {
-        let stored = || {
-            fs::metadata(dir.file(DISK)).ok().filter(|disk| disk.len() == size)?;
-            DiskPosition::decode(&fs::read(dir.file(POSITION)).ok()?[..]).ok()
-        };
-        let position = match dir.upper().exists() {
-            true => DiskPosition { offset: size, ..DiskPosition::default() },
-            false => stored().unwrap_or_default(),
+        let position = if dir.upper().exists() {
+            DiskPosition { offset: size, ..DiskPosition::default() }
+        } else {
+            Self::stored_position(dir, size).unwrap_or_default()
         };
         Self { dir, size, epoch, position, unsaved_bytes: 0 }
+    }
+
+    /// Reads the recorded position. It is valid only together with a disk file of the right size.
+    fn stored_position(dir: &SandboxDir, size: u64) -> Option<DiskPosition> {
+        if fs::metadata(dir.file(DISK)).ok()?.len() != size {
+            return None;
+        }
+        DiskPosition::decode(&fs::read(dir.file(POSITION)).ok()?[..]).ok()
     }
 
     /// Begins or resumes a round and returns its file, unless the request needs no extents.
@@ -85,21 +94,28 @@ impl<'dir> Import<'dir> {
             return Ok(None);
         }
         CheckpointId::try_from(&checkpoint_id[..]).map_err(invalid)?;
+
+        // Differences apply only to the content that they were computed against. If the file has
+        // any other, a second client has written to it. A round without a base is always possible.
         let has_base = *base_id == self.position.complete_id;
         let is_resumed = has_base && *checkpoint_id == self.position.partial_id;
         let is_clean = has_base && self.position.partial_id.is_empty();
         if !is_resumed && !is_clean && !base_id.is_empty() {
             return Err(taken_over());
         }
+
+        // A round from a checkpoint to itself is the request to install the disk.
         if checkpoint_id == base_id {
             return self.install().map(|()| None);
         }
+
         let mut options = File::options();
         options.read(true).write(true).create(true).mode(0o600);
         let file = options.open(self.dir.file(DISK)).map_err(failed)?;
         if is_resumed {
             return Ok(Some(file));
         }
+
         if base_id.is_empty() {
             self.discard(&file)?;
         }
@@ -126,13 +142,16 @@ impl<'dir> Import<'dir> {
         if extent.length == 0 {
             return Ok(());
         }
-        let end = extent.offset.checked_add(extent.length).filter(|end| *end <= self.size);
-        let end = end.filter(|_| extent.offset >= self.position.offset).ok_or_else(|| {
+
+        let end = extent.offset.checked_add(extent.length);
+        let end = end.filter(|end| extent.offset >= self.position.offset && *end <= self.size);
+        let end = end.ok_or_else(|| {
             invalid(format!(
                 "an extent must lie between {} and {}",
                 self.position.offset, self.size
             ))
         })?;
+
         apply_extent(file, extent).map_err(store_failed)?;
         self.position.offset = end;
         self.unsaved_bytes += extent.length;
@@ -151,6 +170,7 @@ impl<'dir> Import<'dir> {
                 format!("the disk has {} bytes, and the sandbox's has {}", end.size, self.size);
             return Err(invalid(why));
         }
+
         let mut hasher = ContentHasher::default();
         hasher.add_file(file, 0..self.size, progress).map_err(store_failed)?;
         if end.digest != hasher.finish().0 {
@@ -159,6 +179,7 @@ impl<'dir> Import<'dir> {
                 "the copy of the disk is damaged and was discarded: repeat the move",
             ));
         }
+
         let complete_id = std::mem::take(&mut self.position.partial_id);
         self.position = DiskPosition { complete_id, ..DiskPosition::default() };
         self.save(file)

@@ -77,6 +77,7 @@ impl Api<'_> {
                 Err(error) => return Err(self.refused(ORDER, error.to_string())),
             }
         };
+
         let call = exchange(stream, Method::GET, ORDER, Bytes::new());
         let answer = self.within(ORDER, CONNECT_TIMEOUT, call).await?;
         serde_json::from_slice(&answer).map_err(|error| self.refused(ORDER, error.to_string()))
@@ -143,6 +144,8 @@ async fn exchange(
         .header("Host", "localhost")
         .header("Content-Type", "application/json")
         .body(Full::new(body))?;
+
+    // The connection must be polled for the response to arrive.
     let answer = async {
         let response = sender.send_request(request).await?;
         let status = response.status();
@@ -158,6 +161,7 @@ async fn exchange(
             answer.await
         }
     }?;
+
     if status.is_success() {
         return Ok(body);
     }

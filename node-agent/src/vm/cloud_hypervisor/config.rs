@@ -61,11 +61,15 @@ impl VmConfig {
                 ..*last
             });
         }
+
         self.memory.shared = false;
         self.balloon = None;
         self.payload.cmdline.extend(gpus.module_options.iter().map(|option| format!(" {option}")));
-        let device = |address| Device { path: format!("/sys/bus/pci/devices/{address}") };
-        Ok(Self { devices: Some(gpus.pci.iter().map(device).collect()), ..self })
+        let devices = gpus
+            .pci
+            .iter()
+            .map(|address| Device { path: format!("/sys/bus/pci/devices/{address}") });
+        Ok(Self { devices: Some(devices.collect()), ..self })
     }
 }
 
@@ -122,14 +126,19 @@ struct TokenBucket {
     refill_time: u64,
 }
 
+impl TokenBucket {
+    fn per_second(size: u64) -> Self {
+        Self { size, refill_time: 1000 }
+    }
+}
+
 impl RateLimitGroup {
     fn of(limits: DiskLimits) -> Option<Self> {
-        let bucket = |size| TokenBucket { size, refill_time: 1000 };
-        let bandwidth = limits.bytes_s();
-        let ops = limits.iops.map(u64::from);
-        bandwidth.or(ops)?;
-        let bandwidth = bandwidth.map(bucket);
-        let ops = ops.map(bucket);
+        let bandwidth = limits.bytes_s().map(TokenBucket::per_second);
+        let ops = limits.iops.map(u64::from).map(TokenBucket::per_second);
+        if bandwidth.is_none() && ops.is_none() {
+            return None;
+        }
         Some(Self { id: DISKS_GROUP, rate_limiter_config: RateLimiter { bandwidth, ops } })
     }
 }
@@ -204,17 +213,19 @@ struct Vsock {
 
 /// Builds the configuration for a spec whose paths are absolute.
 pub(super) fn of(vmm: &CloudHypervisor, spec: &VmSpec) -> Result<VmConfig, HypervisorError> {
-    let off = Console { mode: "Off", file: None };
-    let null = Console { mode: "Null", file: None };
-    let serial = match spec.console {
-        true => Console { mode: "File", file: Some("console.log") },
-        false => null,
+    let serial = if spec.console {
+        Console { mode: "File", file: Some("console.log") }
+    } else {
+        Console { mode: "Null", file: None }
     };
+
     // The command line holds no secrets and is the same for every guest on this host.
-    let cmdline = match spec.console {
-        true => "panic=-1 cryptomgr.notests random.trust_cpu=on console=ttyS0 loglevel=7",
-        false => "panic=-1 cryptomgr.notests random.trust_cpu=on quiet",
+    let cmdline = if spec.console {
+        "panic=-1 cryptomgr.notests random.trust_cpu=on console=ttyS0 loglevel=7"
+    } else {
+        "panic=-1 cryptomgr.notests random.trust_cpu=on quiet"
     };
+
     Ok(VmConfig {
         cpus: Cpus {
             boot_vcpus: spec.cpus,
@@ -232,7 +243,7 @@ pub(super) fn of(vmm: &CloudHypervisor, spec: &VmSpec) -> Result<VmConfig, Hyper
         disks: disks(vmm, spec)?,
         rng: Rng { src: "/dev/urandom", pci_device_id: RNG_SLOT },
         serial,
-        console: off,
+        console: Console { mode: "Off", file: None },
         vsock: Vsock { cid: CID, socket: LINK_SOCKET, pci_device_id: VSOCK_SLOT },
         devices: None,
     })
@@ -243,26 +254,25 @@ pub(super) fn disks(vmm: &CloudHypervisor, spec: &VmSpec) -> Result<Vec<Disk>, H
     let Some(upper) = &spec.upper else { return Ok(Vec::new()) };
     let modules = vmm.kernel.modules_disk.iter().map(|path| ("modules".to_owned(), path, true));
     let layers = spec.layers.iter().enumerate();
-    let rate_limit_group = RateLimitGroup::of(vmm.disk_limits).map(|group| group.id);
     let layers = layers.map(|(number, path)| (format!("layer{number}"), path, true));
-    modules
-        .chain([("upper".to_owned(), upper, false)])
-        .chain(layers)
-        .zip(DISKS_SLOT..)
-        .map(|((name, path, readonly), pci_device_id)| {
-            Ok(Disk {
-                id: name.clone(),
-                pci_device_id,
-                serial: name,
-                path: utf8(path)?,
-                readonly,
-                num_queues: if readonly { 1 } else { spec.cpus.min(DISK_QUEUES_MAX) },
-                // Never auto-detect the format: the guest controls the content.
-                image_type: "Raw",
-                rate_limit_group,
-            })
-        })
-        .collect()
+    let in_slot_order = modules.chain([("upper".to_owned(), upper, false)]).chain(layers);
+
+    let rate_limit_group = RateLimitGroup::of(vmm.disk_limits).map(|group| group.id);
+    let mut disks = Vec::new();
+    for ((name, path, readonly), pci_device_id) in in_slot_order.zip(DISKS_SLOT..) {
+        disks.push(Disk {
+            id: name.clone(),
+            pci_device_id,
+            serial: name,
+            path: utf8(path)?,
+            readonly,
+            num_queues: if readonly { 1 } else { spec.cpus.min(DISK_QUEUES_MAX) },
+            // Never auto-detect the format: the guest controls the content.
+            image_type: "Raw",
+            rate_limit_group,
+        });
+    }
+    Ok(disks)
 }
 
 #[cfg(test)]

@@ -28,6 +28,7 @@ pub(super) fn mapped_state(mut state: Value, file_bytes: u64) -> Option<Value> {
     let mut memory: Value = serde_json::from_str(text.as_str()?).ok()?;
     let ranges = std::mem::replace(memory.pointer_mut("/memory_ranges/data")?, json!([]));
     let ranges: Vec<Range> = serde_json::from_value(ranges).ok()?;
+
     let regions = memory.get_mut("guest_ram_mappings")?.as_array_mut()?;
     let mut offset = 0_u64;
     for (region, range) in regions.iter_mut().zip(&ranges) {
@@ -38,6 +39,7 @@ pub(super) fn mapped_state(mut state: Value, file_bytes: u64) -> Option<Value> {
         *region.get_mut("file_offset")? = offset.into();
         offset = offset.checked_add(range.length)?;
     }
+
     let is_complete = regions.len() == ranges.len() && offset == file_bytes;
     *text = memory.to_string().into();
     is_complete.then_some(state)

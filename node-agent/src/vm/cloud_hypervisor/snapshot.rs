@@ -46,18 +46,18 @@ const STATE_BYTES_MAX: u64 = 8 << 20;
 const PIECE: usize = 64 << 10;
 
 #[derive(Debug, Serialize)]
-struct Destination {
+struct SnapshotRequest {
     destination_url: String,
 }
 
 /// The body of `vm.restore`.
 #[derive(Debug, Serialize)]
-pub(super) struct Source {
+pub(super) struct RestoreRequest {
     source_url: String,
     memory_restore_mode: &'static str,
 }
 
-impl Source {
+impl RestoreRequest {
     /// Creates the request for a snapshot directory. `Copy` skips the holes of the memory file;
     /// `OnDemand` would fill every page in the background, so the guest would soon hold all of its
     /// memory.
@@ -72,6 +72,7 @@ pub(super) async fn save(vm: &Vm, to: &Path) -> io::Result<()> {
     api.order::<()>("vm.pause", None, PAUSE_TIMEOUT).await.map_err(io::Error::other)?;
     write(vm, to).await?;
     compact(to).await?;
+
     let to = to.to_owned();
     let settled = tokio::task::spawn_blocking(move || {
         for entry in fs::read_dir(&to)? {
@@ -85,7 +86,7 @@ pub(super) async fn save(vm: &Vm, to: &Path) -> io::Result<()> {
 /// Writes a paused guest to a new directory.
 pub(super) async fn write(vm: &Vm, to: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(to)?;
-    let destination = Destination { destination_url: url(to).map_err(io::Error::other)? };
+    let destination = SnapshotRequest { destination_url: url(to).map_err(io::Error::other)? };
     let poll = Poll::new(RESTORING_TIMEOUT, RESTORING_RETRY_INTERVAL);
     loop {
         match Api(vm.dir()).order("vm.snapshot", Some(&destination), SNAPSHOT_TIMEOUT).await {
@@ -108,6 +109,7 @@ pub(super) fn share(saved: &Path) -> io::Result<()> {
     if file_bytes > SHARED_BYTES_MAX {
         return Ok(());
     }
+
     let state = read_untrusted_up_to(&saved.join(STATE), STATE_BYTES_MAX)?;
     let state = shared_memory::mapped_state(serde_json::from_slice(&state)?, file_bytes)
         .ok_or_else(|| io::Error::other("the snapshot's memory has an unknown layout"))?;
@@ -119,6 +121,7 @@ pub(super) fn share(saved: &Path) -> io::Result<()> {
 /// Creates the directory from which a clone is restored: the snapshot, configured with the clone's
 /// own disks and memory. It is needed only until the VM runs.
 pub(super) fn clone_dir(saved: &Path, dir: &Path, disks: &[Disk]) -> io::Result<TempDir> {
+    // Only the configuration differs between clones, so all other files are links.
     let own = tempfile::Builder::new().prefix(".new-").tempdir_in(dir)?;
     let saved = fs::canonicalize(saved)?;
     for entry in fs::read_dir(&saved)? {
@@ -127,8 +130,12 @@ pub(super) fn clone_dir(saved: &Path, dir: &Path, disks: &[Disk]) -> io::Result<
             symlink(saved.join(&name), own.path().join(&name))?;
         }
     }
+
     let mut config: Value = serde_json::from_slice(&read_untrusted(&saved.join(CONFIG))?)?;
     with_disks(&mut config, disks)?;
+
+    // A shared snapshot has a second state, with which the clone maps the memory file instead of
+    // copying it.
     let is_shared = saved.join(MAPPED_STATE).exists();
     if is_shared {
         fs::rename(own.path().join(MAPPED_STATE), own.path().join(STATE))?;
@@ -142,16 +149,17 @@ pub(super) fn clone_dir(saved: &Path, dir: &Path, disks: &[Disk]) -> io::Result<
 
 /// Replaces the disk paths in a saved configuration, which must have exactly these disks.
 fn with_disks(config: &mut Value, disks: &[Disk]) -> io::Result<()> {
-    let wrong = |what: String| Err(io::Error::other(format!("its configuration {what}")));
     let Some(saved) = config.get_mut("disks").and_then(Value::as_array_mut) else {
-        return wrong("has no disks".into());
+        return Err(io::Error::other("its configuration has no disks"));
     };
     if saved.len() != disks.len() {
-        return wrong(format!("has {} disks, not {}", saved.len(), disks.len()));
+        let problem = format!("its configuration has {} disks, not {}", saved.len(), disks.len());
+        return Err(io::Error::other(problem));
     }
+
     for disk in disks {
         let Some(one) = saved.iter_mut().find(|one| one["id"] == disk.id()) else {
-            return wrong(format!("has no disk `{}`", disk.id()));
+            return Err(io::Error::other(format!("its configuration has no disk `{}`", disk.id())));
         };
         one["path"] = disk.path().into();
     }
@@ -166,17 +174,7 @@ fn url(folder: &Path) -> Result<String, HypervisorError> {
 fn punch_holes(path: &Path) -> io::Result<()> {
     let file =
         OpenOptions::new().read(true).write(true).custom_flags(libc::O_NOFOLLOW).open(path)?;
-    let punch = |from: u64, to: u64| {
-        if from == to {
-            return Ok(());
-        }
-        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        match rustix::fs::fallocate(&file, flags, from, to - from) {
-            // On a file system without holes the file stays fully allocated.
-            Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
-            Err(error) => Err(io::Error::from(error)),
-        }
-    };
+
     let mut piece = vec![0; PIECE];
     let zeros = vec![0_u8; PIECE];
     let mut at = 0;
@@ -186,15 +184,29 @@ fn punch_holes(path: &Path) -> io::Result<()> {
         while at < data.end {
             let part = usize::try_from(data.end - at).unwrap_or(PIECE).min(PIECE);
             file.read_exact_at(&mut piece[..part], at)?;
+
+            // Data ends the current run of zeros.
             if piece[..part] != zeros[..part] {
-                punch(zeros_from, at)?;
+                punch_hole(&file, zeros_from, at)?;
                 zeros_from = at + part as u64;
             }
             at += part as u64;
         }
-        punch(zeros_from, at)?;
+        punch_hole(&file, zeros_from, at)?;
     }
     Ok(())
+}
+
+fn punch_hole(file: &File, from: u64, to: u64) -> io::Result<()> {
+    if from == to {
+        return Ok(());
+    }
+    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    match rustix::fs::fallocate(file, flags, from, to - from) {
+        // On a file system without holes the file stays fully allocated.
+        Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
+        Err(error) => Err(io::Error::from(error)),
+    }
 }
 
 #[cfg(test)]

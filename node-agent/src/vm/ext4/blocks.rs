@@ -36,6 +36,7 @@ impl Blocks {
         if self.run.is_some() {
             self.flush()?;
         }
+
         let first = self.next;
         self.next += number::<u32>(bytes.len().div_ceil(BLOCK));
         self.buffer.extend_from_slice(bytes);
@@ -72,6 +73,7 @@ impl Blocks {
         let run = self.run.take();
         let len = run.as_ref().map_or(self.buffer.len(), |(_, run)| run.len() * BLOCK);
         let Some(len) = NonZeroU64::new(len as u64) else { return Ok(()) };
+
         let offset = u64::from(self.next) * BLOCK_BYTES - len.get();
         match run {
             Some((disk, run)) => {

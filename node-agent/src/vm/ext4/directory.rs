@@ -14,7 +14,7 @@ const NODE_HEADER: usize = 8;
 const INDEX_ENTRY: usize = 8;
 
 /// A name, with its inode and type.
-type Record<'a> = (&'a [u8], u32, FileType);
+type DirectoryEntry<'a> = (&'a [u8], u32, FileType);
 
 /// Returns the bytes that a name takes in a block.
 pub(super) fn record_len(name: &[u8]) -> usize {
@@ -23,51 +23,58 @@ pub(super) fn record_len(name: &[u8]) -> usize {
 
 /// Returns the content of a directory, and whether it is a hash tree.
 pub(super) fn encode(inode: u32, directory: &Directory, seed: &[u8; 16]) -> (Vec<u8>, bool) {
-    let dots: [Record<'_>; 2] =
+    let dots: [DirectoryEntry<'_>; 2] =
         [(b".", inode, FileType::Directory), (b"..", directory.parent, FileType::Directory)];
     let children = directory.children.iter().map(|(name, (inode, kind))| (&**name, *inode, *kind));
     let all = dots.into_iter().chain(children.clone());
     if all.clone().map(|(name, ..)| record_len(name)).sum::<usize>() <= BLOCK {
         return (block(all), false);
     }
+
     let mut hashed: Vec<_> = children.map(|record| (hash(record.0, seed), record)).collect();
     hashed.sort_unstable_by_key(|(hash, _)| *hash);
 
+    // The first block is the root. The leaves follow, each filled with names in hash order.
     let mut bytes = block(dots);
     let mut level = Vec::new();
     let mut rest = &hashed[..];
     let mut last_hash = None;
     while let Some(&(first_hash, _)) = rest.first() {
         let mut used = 0;
-        let fits = |(_, (name, ..)): &&(u32, Record<'_>)| {
+        let fitting = rest.iter().take_while(|(_, (name, ..))| {
             used += record_len(name);
             used <= BLOCK
-        };
+        });
         let leaf;
-        (leaf, rest) = rest.split_at(rest.iter().take_while(fits).count());
+        (leaf, rest) = rest.split_at(fitting.count());
+
         // The lowest bit says that names with this hash are in the previous leaf too.
         let continues = last_hash == Some(first_hash);
         level.push((first_hash | u32::from(continues), number(bytes.len() / BLOCK)));
         last_hash = leaf.last().map(|(hash, _)| *hash);
         bytes.extend(block(leaf.iter().map(|(_, record)| *record)));
     }
+
+    // If the root cannot point to all leaves, it points to inner nodes that do.
     let has_inner_nodes = level.len() > capacity(ROOT_HEADER);
     if has_inner_nodes {
-        let mut inner = |entries: &[(u32, u32)]| {
+        let mut inner_nodes = Vec::new();
+        for entries in level.chunks(capacity(NODE_HEADER)) {
             let mut node = block([(&b""[..], 0, FileType::Unknown)]);
             put_index(&mut node, NODE_HEADER, entries);
+            inner_nodes.push((entries[0].0, number(bytes.len() / BLOCK)));
             bytes.extend(node);
-            (entries[0].0, number(bytes.len() / BLOCK - 1))
-        };
-        level = level.chunks(capacity(NODE_HEADER)).map(&mut inner).collect();
+        }
+        level = inner_nodes;
     }
+
     put(&mut bytes, 28, [HASH_VERSION, 8, u8::from(has_inner_nodes), 0]);
     put_index(&mut bytes[..BLOCK], ROOT_HEADER, &level);
     (bytes, true)
 }
 
 /// Encodes records that fit into a block. The last one extends to its end.
-fn block<'a>(records: impl IntoIterator<Item = Record<'a>>) -> Vec<u8> {
+fn block<'a>(records: impl IntoIterator<Item = DirectoryEntry<'a>>) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(BLOCK);
     let mut last = 0;
     for (name, inode, kind) in records {
@@ -114,13 +121,9 @@ fn hash(name: &[u8], seed: &[u8; 16]) -> u32 {
         for (word, bytes) in key.iter_mut().zip(rest.chunks(4)) {
             *word = bytes.iter().fold(padding, |word, byte| word << 8 | u32::from(*byte));
         }
+
         let [mut left, mut right] = state;
         let mut sum = 0_u32;
-        let mix = |half: u32, sum: u32, key: &[u32]| {
-            (half << 4).wrapping_add(key[0])
-                ^ half.wrapping_add(sum)
-                ^ (half >> 5).wrapping_add(key[1])
-        };
         for _ in 0..16 {
             sum = sum.wrapping_add(0x9e37_79b9);
             left = left.wrapping_add(mix(right, sum, &key[..2]));
@@ -128,6 +131,12 @@ fn hash(name: &[u8], seed: &[u8; 16]) -> u32 {
         }
         state = [state[0].wrapping_add(left), state[1].wrapping_add(right)];
     }
+
     // The highest value marks the end of a directory.
     (state[0] & !1).min(0xffff_fffc)
+}
+
+/// Returns what one half of TEA's state adds to the other in a round.
+fn mix(half: u32, sum: u32, key: &[u32]) -> u32 {
+    (half << 4).wrapping_add(key[0]) ^ half.wrapping_add(sum) ^ (half >> 5).wrapping_add(key[1])
 }

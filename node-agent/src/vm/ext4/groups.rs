@@ -41,8 +41,11 @@ pub(super) struct Geometry {
 impl Geometry {
     /// Returns `None` for a disk that is too small, or needs block numbers of 64 bits.
     pub(super) fn new(size_mib: u64) -> Option<Self> {
-        let blocks = u32::try_from(size_mib.checked_mul((1 << 20) / BLOCK_BYTES)?).ok();
-        let blocks = blocks.filter(|_| size_mib >= DISK_MIN_MIB)?;
+        if size_mib < DISK_MIN_MIB {
+            return None;
+        }
+
+        let blocks = u32::try_from(size_mib.checked_mul((1 << 20) / BLOCK_BYTES)?).ok()?;
         let groups = blocks.div_ceil(GROUP_BLOCKS);
         let inodes = if size_mib < SMALL_MIB { blocks } else { blocks / 4 };
         let group_inodes = inodes.div_ceil(groups).next_multiple_of(INODES_PER_BLOCK);
@@ -81,6 +84,7 @@ pub(super) fn write(all: &FileSystem) -> io::Result<()> {
         put(&mut descriptor, 0, geometry.block_bitmap(group).to_le_bytes());
         put(&mut descriptor, 4, geometry.inode_bitmap(group).to_le_bytes());
         put(&mut descriptor, 8, geometry.inode_table(group).to_le_bytes());
+
         let inodes = inodes.next().unwrap_or_default();
         let (free_blocks, block_flags) = write_block_bitmap(all, group)?;
         let free = write_inodes(all, group, inodes)?;
@@ -91,20 +95,23 @@ pub(super) fn write(all: &FileSystem) -> io::Result<()> {
             put(&mut descriptor, offset, number::<u16>(count).to_le_bytes());
         }
         put(&mut descriptor, 18, flags.to_le_bytes());
+
         let checksum = crc16(&[&all.uuid[..], &group.to_le_bytes(), &descriptor[..30]].concat());
         put(&mut descriptor, 30, checksum.to_le_bytes());
         descriptors.extend(descriptor);
         free_inodes += number::<u32>(free);
     }
+
     write_blocks(all, 1, descriptors)?;
     all.blocks.file.write_all_at(&superblock(all, free_inodes), SUPERBLOCK_OFFSET)
 }
 
 /// Returns the number of free blocks of a group, and its flags.
 fn write_block_bitmap(all: &FileSystem, group: u32) -> io::Result<(usize, u16)> {
-    let within = |end: u32| end.saturating_sub(group * GROUP_BLOCKS).min(GROUP_BLOCKS) as usize;
-    let used = within(all.blocks.next);
-    let size = within(all.geometry.blocks);
+    let start = group * GROUP_BLOCKS;
+    let used = all.blocks.next.saturating_sub(start).min(GROUP_BLOCKS) as usize;
+    let size = all.geometry.blocks.saturating_sub(start).min(GROUP_BLOCKS) as usize;
+
     // The last group always needs a bitmap, which marks the end of the disk.
     if used == 0 && group + 1 < all.geometry.groups {
         return Ok((size, BLOCKS_UNINITIALISED));
@@ -121,9 +128,12 @@ fn write_inodes(all: &FileSystem, group: u32, inodes: &[Option<Inode>]) -> io::R
     }
     let mut table = vec![0; inodes.len() * INODE];
     for (slot, inode) in table.chunks_mut(INODE).zip(inodes) {
-        inode.iter().for_each(|inode| inode.encode(all.now_ns, slot));
+        if let Some(inode) = inode {
+            inode.encode(all.now_ns, slot);
+        }
     }
     write_blocks(all, all.geometry.inode_table(group), table)?;
+
     let reserved = if group == 0 { FIRST_INODE as usize - 1 } else { 0 };
     let free = (reserved..size).filter(|index| inodes.get(*index).is_none_or(Option::is_none));
     write_blocks(all, all.geometry.inode_bitmap(group), bitmap(free.clone()))?;
@@ -172,6 +182,7 @@ fn superblock(all: &FileSystem, free_inodes: u32) -> [u8; 1024] {
     ] {
         put(&mut bytes, offset, value.to_le_bytes());
     }
+
     for (offset, value) in [
         (54, u16::MAX), // No limit of mounts between checks.
         (56, 0xef53),   // The magic number.
@@ -183,6 +194,7 @@ fn superblock(all: &FileSystem, free_inodes: u32) -> [u8; 1024] {
     ] {
         put(&mut bytes, offset, value.to_le_bytes());
     }
+
     put(&mut bytes, 104, all.uuid);
     put(&mut bytes, 120, *b"towline");
     put(&mut bytes, 236, all.uuid);
@@ -191,6 +203,12 @@ fn superblock(all: &FileSystem, free_inodes: u32) -> [u8; 1024] {
 
 /// CRC-16/MODBUS.
 fn crc16(bytes: &[u8]) -> u16 {
-    let step = |crc: u16, _| crc >> 1 ^ if crc & 1 == 1 { 0xa001 } else { 0 };
-    bytes.iter().fold(u16::MAX, |crc, byte| (0..8).fold(crc ^ u16::from(*byte), step))
+    let mut crc = u16::MAX;
+    for byte in bytes {
+        crc ^= u16::from(*byte);
+        for _ in 0..8 {
+            crc = if crc & 1 == 1 { crc >> 1 ^ 0xa001 } else { crc >> 1 };
+        }
+    }
+    crc
 }

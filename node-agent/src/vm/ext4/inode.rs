@@ -52,6 +52,16 @@ struct Extent {
     len: u16,
 }
 
+impl Extent {
+    /// Returns whether this block directly follows the extent, both in the file and on the disk, and
+    /// the extent may still grow.
+    fn can_append(self, logical: u32, physical: u32) -> bool {
+        let len = u32::from(self.len);
+        (self.logical + len, self.physical + len) == (logical, physical)
+            && self.len < EXTENT_BLOCKS_MAX
+    }
+}
+
 impl Content {
     /// Returns the number of extents, each of which takes memory.
     pub(crate) fn extents(&self) -> usize {
@@ -76,14 +86,9 @@ impl Content {
 
     pub(super) fn add(&mut self, first: u32, blocks: Range<u32>) {
         for (physical, logical) in blocks.zip(first..) {
-            let follows = |last: &&mut Extent| {
-                let len = u32::from(last.len);
-                (last.logical + len, last.physical + len) == (logical, physical)
-                    && last.len < EXTENT_BLOCKS_MAX
-            };
-            match self.0.last_mut().filter(follows) {
-                Some(last) => last.len += 1,
-                None => self.0.push(Extent { logical, physical, len: 1 }),
+            match self.0.last_mut() {
+                Some(last) if last.can_append(logical, physical) => last.len += 1,
+                _ => self.0.push(Extent { logical, physical, len: 1 }),
             }
         }
     }
@@ -129,11 +134,13 @@ impl Inode {
         size: u64,
         blocks: &mut Blocks,
     ) -> io::Result<()> {
-        (self.size, self.flags) = (size, self.flags | HAS_EXTENTS);
+        self.size = size;
+        self.flags |= HAS_EXTENTS;
         self.blocks = extents.iter().map(|extent| u32::from(extent.len)).sum();
+
         // An entry is three words. In a leaf they end with the block, and above it with zero.
-        let leaf = |it: &Extent| [it.logical, it.len.into(), it.physical];
-        let mut level: Vec<[u32; 3]> = extents.iter().map(leaf).collect();
+        let mut level: Vec<[u32; 3]> =
+            extents.iter().map(|it| [it.logical, it.len.into(), it.physical]).collect();
         let mut depth: u16 = 0;
         while level.len() > capacity(INLINE) {
             let mut above = Vec::new();
@@ -142,7 +149,8 @@ impl Inode {
                 above.push([entries[0][0], block, 0]);
                 self.blocks += 1;
             }
-            (level, depth) = (above, depth + 1);
+            level = above;
+            depth += 1;
         }
         self.inline.copy_from_slice(&node(&level, depth, INLINE));
         Ok(())
@@ -152,6 +160,7 @@ impl Inode {
     pub(super) fn encode(&self, now_ns: i64, slot: &mut [u8]) {
         let Attributes { mode, uid, gid, mtime_ns } = self.attributes;
         let sectors = u64::from(self.blocks) * (BLOCK_BYTES / 512);
+
         // Fields whose low and high parts are apart: the value, then offset and size of each part.
         for (value, (low, low_len), (high, high_len)) in [
             (u64::from(self.kind.as_raw_mode() | mode), (0, 2), (0, 0)),
@@ -164,10 +173,12 @@ impl Inode {
             slot[low..][..low_len].copy_from_slice(&bytes[..low_len]);
             slot[high..][..high_len].copy_from_slice(&bytes[low_len..][..high_len]);
         }
+
         put(slot, 26, self.links.to_le_bytes());
         put(slot, 32, self.flags.to_le_bytes());
         put(slot, 40, self.inline);
         put(slot, 128, EXTRA_SIZE.to_le_bytes());
+
         // The access, change, modification and birth times.
         for (time, at, extra_at) in
             [(now_ns, 8, 140), (now_ns, 12, 132), (mtime_ns, 16, 136), (now_ns, 144, 148)]

@@ -23,6 +23,7 @@ pub(super) fn create(
 ) -> io::Result<Inode> {
     let size = journal_mib(size_mib) << 20;
     let len = u32::try_from(size / BLOCK_BYTES).map_err(io::Error::other)?;
+
     // A random first transaction keeps the disk's earlier content from being replayed.
     let sequence = u32::from_le_bytes([uuid[0], uuid[1], uuid[2], 1]);
     let mut superblock = [0; BLOCK];
@@ -38,9 +39,11 @@ pub(super) fn create(
         put(&mut superblock, offset, value.to_be_bytes());
     }
     put(&mut superblock, 48, uuid);
+
     let first = blocks.append(&superblock)?.start;
     blocks.flush()?;
     blocks.next = first + len;
+
     let mut content = Content::default();
     content.add(0, first..blocks.next);
     let attributes = Attributes { mode: 0o600, uid: 0, gid: 0, mtime_ns: now_ns };

@@ -56,6 +56,7 @@ fn ar_member(mut file: BufReader<File>, name: &str) -> io::Result<io::Take<BufRe
     if magic != AR_MAGIC {
         return Err(io::Error::other("it is not a Debian package"));
     }
+
     loop {
         let mut header = [0; 60];
         file.read_exact(&mut header)?;
@@ -80,6 +81,7 @@ fn unpack_tar(input: impl BufRead, into: &Path, keep: Keep) -> io::Result<()> {
             let limits = format!("{ENTRIES_MAX} files or {} GiB", UNPACKED_MAX >> 30);
             return Err(io::Error::other(format!("it holds more than {limits}")));
         }
+
         if keep == Keep::Everything {
             // The crate writes nothing outside the destination, also not through a link.
             entry.unpack_in(into)?;
@@ -88,6 +90,8 @@ fn unpack_tar(input: impl BufRead, into: &Path, keep: Keep) -> io::Result<()> {
         if !entry.header().entry_type().is_file() {
             continue;
         }
+
+        // Only regular files are written, so no link can redirect a path that passes this check.
         let name = entry.path()?.into_owned();
         if !name.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir)) {
             return Err(io::Error::other(format!("the path {name:?} leads outside it")));
@@ -98,6 +102,7 @@ fn unpack_tar(input: impl BufRead, into: &Path, keep: Keep) -> io::Result<()> {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
+
     // The checksum of the compression is verified only at the end of its stream.
     io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
 }

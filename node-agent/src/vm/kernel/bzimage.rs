@@ -23,10 +23,10 @@ pub(super) fn vmlinux(image: Vec<u8>) -> Result<Vec<u8>, Defect> {
     if image.starts_with(elf::MAGIC) {
         return Ok(image);
     }
+
     let payload = payload(&image).ok_or(Defect::NoBootHeader)?;
     // The payload ends with the decompressed size, which only gzip counts as part of its stream.
     let stream = &payload[..payload.len().saturating_sub(4)];
-    let decompress = |stream: &[u8]| compression::read_all(compression::reader(stream)?);
     let vmlinux = match (Format::of(payload), stream.strip_prefix(&LZ4_LEGACY)) {
         (Some(Format::Gzip), _) => decompress(payload),
         (Some(_), _) => decompress(stream),
@@ -36,6 +36,10 @@ pub(super) fn vmlinux(image: Vec<u8>) -> Result<Vec<u8>, Defect> {
         }
     };
     vmlinux.map_err(Defect::Decompress)
+}
+
+fn decompress(stream: &[u8]) -> io::Result<Vec<u8>> {
+    compression::read_all(compression::reader(stream)?)
 }
 
 fn lz4_legacy(mut blocks: &[u8]) -> io::Result<Vec<u8>> {

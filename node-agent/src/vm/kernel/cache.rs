@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock};
 use tempfile::TempDir;
 
-use super::contents::{Contents, Source};
+use super::contents::{Contents, KernelSource};
 use super::error::failed;
-use super::modules::Selection;
+use super::modules::ModuleSelection;
 use super::{Kernel, KernelError, modules_disk};
 
 /// Suffix of an entry's name; bump it when the stored files change incompatibly.
@@ -96,34 +96,39 @@ impl Writer<'_> {
     /// Adds a kernel, unless the cache has it.
     pub(super) fn add(
         &self,
-        source: Source,
-        selection: Selection,
+        source: KernelSource,
+        selection: ModuleSelection,
         progress: &dyn Fn(&str),
     ) -> Result<Kernel, KernelError> {
         let digest = source.digest().to_owned();
         if let Some(kernel) = self.cache.entry(&digest) {
             return Ok(kernel);
         }
+
         let origin = source.path().strip_prefix(self.work()).unwrap_or(source.path());
         let origin = origin.display().to_string();
         progress(&format!("unpacking the guest kernel from {origin}"));
         let work = work_dir(self.work())?;
         let contents = source.unpack(&work.path().join("unpacked"))?;
-        let done = work.path().join("done");
+
+        // Build the entry beside the cache, and rename it into place only when it is complete.
+        let entry_dir = work.path().join("done");
         let staged = work.path().join("staged");
-        write_boot_files(&contents, &done)?;
-        write_synced(&done.join(ORIGIN), origin.as_bytes())?;
+        write_boot_files(&contents, &entry_dir)?;
+        write_synced(&entry_dir.join(ORIGIN), origin.as_bytes())?;
         contents.stage_modules(selection, &staged)?;
-        if let Err(error) = modules_disk::make(&staged, &contents.release, &done.join(MODULES_DISK))
+        if let Err(error) =
+            modules_disk::make(&staged, &contents.release, &entry_dir.join(MODULES_DISK))
         {
             progress(&format!("guests will have no /lib/modules: {error}"));
         }
+
         let place = self.cache.dir(&digest);
         // An entry that was not accepted above is damaged, so replace it.
         if place.exists() {
             fs::remove_dir_all(&place).map_err(failed("remove", &place))?;
         }
-        fs::rename(&done, &place).map_err(failed("rename a directory to", &place))?;
+        fs::rename(&entry_dir, &place).map_err(failed("rename a directory to", &place))?;
         self.cache.open(&digest).map_err(failed("read", &place))
     }
 
@@ -181,10 +186,7 @@ fn work_dir(parent: &Path) -> Result<TempDir, KernelError> {
 }
 
 fn write_synced(path: &Path, bytes: &[u8]) -> Result<(), KernelError> {
-    let write = || {
-        let mut file = File::create(path)?;
-        file.write_all(bytes)?;
-        file.sync_all()
-    };
-    write().map_err(failed("write", path))
+    let mut file = File::create(path).map_err(failed("write", path))?;
+    file.write_all(bytes).map_err(failed("write", path))?;
+    file.sync_all().map_err(failed("write", path))
 }

@@ -94,6 +94,7 @@ impl<R: BufRead> Read for LzmaReader<R> {
             };
             self.input.consume(bytes_consumed);
             self.ended = status == Status::StreamEnd;
+
             if bytes_produced > 0 {
                 return Ok(bytes_produced);
             }

@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use super::error::{Defect, failed};
-use super::modules::{BUILTIN, Modules, Selection};
+use super::modules::{BUILTIN, ModuleSelection, Modules};
 use super::parts::Parts;
 use super::{KernelError, archive, bzimage, compression, digest, elf, file_digest};
 
@@ -23,7 +23,7 @@ const OPTIONS: [&str; 5] = [
 
 /// A kernel outside the cache.
 #[derive(Debug)]
-pub(super) struct Source {
+pub(super) struct KernelSource {
     path: PathBuf,
     digest: String,
     /// `None` for an archive or a package, which is unpacked only if the cache lacks it.
@@ -31,7 +31,7 @@ pub(super) struct Source {
     parts: Parts,
 }
 
-impl Source {
+impl KernelSource {
     /// Opens an archive, a Debian package, a kernel image or a root directory.
     pub(super) fn open(path: &Path) -> Result<Self, KernelError> {
         let meta = fs::metadata(path).map_err(failed("read", path))?;
@@ -41,14 +41,17 @@ impl Source {
         if !meta.is_file() {
             return Err(Defect::NotAFile.of(path));
         }
+
         let start = File::open(path).map(|file| file.take(bzimage::HEADER_LEN));
         if bzimage::is_image(&start.and_then(compression::read_all).map_err(failed("read", path))?)
         {
             return Contents::read(path, None).map(Self::from).map_err(|defect| defect.of(path));
         }
+
+        // The digest of a package covers the packages among which its kernel is split.
         let parts = Parts::beside(path);
         let mut whole = file_digest(path).map_err(failed("read", path))?;
-        for part in &parts.found {
+        for part in &parts.files {
             whole += &file_digest(part).map_err(failed("read", part))?;
             whole = digest(whole.as_bytes());
         }
@@ -61,7 +64,7 @@ impl Source {
 
     /// Returns the archive, or the package and its parts.
     pub(super) fn files(&self) -> impl Iterator<Item = &PathBuf> {
-        [&self.path].into_iter().chain(&self.parts.found)
+        [&self.path].into_iter().chain(&self.parts.files)
     }
 
     /// Returns the key of the kernel's cache entry.
@@ -74,18 +77,20 @@ impl Source {
         if let Some(contents) = self.contents {
             return Ok(contents);
         }
+
         for file in self.files() {
             archive::unpack(file, work).map_err(|error| Defect::Unpack(error).of(file))?;
         }
         let missing = self.parts.missing;
         let contents = Contents::in_root(work).map_err(|defect| {
-            if missing.is_empty() { defect } else { Defect::MissingParts(missing) }.of(&self.path)
+            let defect = if missing.is_empty() { defect } else { Defect::MissingParts(missing) };
+            defect.of(&self.path)
         })?;
         Ok(Contents { path: self.path, ..contents })
     }
 }
 
-impl From<Contents> for Source {
+impl From<Contents> for KernelSource {
     fn from(contents: Contents) -> Self {
         let files = digest(&contents.vmlinux) + contents.modules.listing().as_str();
         let path = contents.path.clone();
@@ -130,6 +135,7 @@ impl Contents {
         if !elf::has_pvh_entry(&vmlinux) {
             return Err(Defect::MissingOption("CONFIG_PVH"));
         }
+
         let tree = match tree {
             Some(tree) if tree.ends_with(&release) => tree,
             Some(tree) => {
@@ -138,6 +144,8 @@ impl Contents {
             }
             None => tree_near(image, &release).ok_or_else(|| Defect::NoModules(release.clone()))?,
         };
+
+        // Without a configuration, the kernel is assumed to have the options.
         let config = [image.with_file_name(format!("config-{release}")), tree.join("config")]
             .iter()
             .find_map(|path| File::open(path).and_then(compression::read_all).ok())
@@ -145,6 +153,7 @@ impl Contents {
         if let Some(option) = config.as_deref().and_then(missing_option) {
             return Err(Defect::MissingOption(option));
         }
+
         let modules = Modules::open(&tree)?;
         let boot_modules = modules.boot_order()?;
         Ok(Self { path: image.to_owned(), release, vmlinux, config, modules, boot_modules })
@@ -153,7 +162,7 @@ impl Contents {
     /// Writes the selected modules to `lib/modules/<release>` under `root`.
     pub(super) fn stage_modules(
         &self,
-        selection: Selection,
+        selection: ModuleSelection,
         root: &Path,
     ) -> Result<(), KernelError> {
         self.modules.stage(selection, &root.join("lib/modules").join(&self.release))
@@ -166,17 +175,19 @@ fn installed(root: &Path) -> Vec<(PathBuf, PathBuf)> {
     let mut trees: Vec<PathBuf> = trees.flatten().flatten().map(|entry| entry.path()).collect();
     trees.sort_by_cached_key(|tree| version_key(tree));
     trees.dedup_by(|a, b| a.file_name() == b.file_name());
-    let with_image = |tree: PathBuf| {
-        let release = tree.file_name()?.to_str()?;
-        let images = [
-            tree.join("vmlinuz"),
-            root.join(format!("boot/vmlinuz-{release}")),
-            root.join(format!("usr/lib/linux/vmlinuz-{release}")),
-            root.join(format!("boot/vmlinux-{release}")),
-        ];
-        Some((images.into_iter().find(|image| image.is_file())?, tree))
-    };
-    trees.into_iter().rev().filter_map(with_image).collect()
+    trees.into_iter().rev().filter_map(|tree| Some((image_of(root, &tree)?, tree))).collect()
+}
+
+/// Returns the kernel image that belongs to a module tree. Distributions differ in where they put it.
+fn image_of(root: &Path, tree: &Path) -> Option<PathBuf> {
+    let release = tree.file_name()?.to_str()?;
+    let images = [
+        tree.join("vmlinuz"),
+        root.join(format!("boot/vmlinuz-{release}")),
+        root.join(format!("usr/lib/linux/vmlinuz-{release}")),
+        root.join(format!("boot/vmlinux-{release}")),
+    ];
+    images.into_iter().find(|image| image.is_file())
 }
 
 /// Returns the module tree of an image that is in that tree, or in `boot` of the same root.
@@ -187,8 +198,9 @@ fn tree_near(image: &Path, release: &str) -> Option<PathBuf> {
 }
 
 fn missing_option(config: &str) -> Option<&'static str> {
-    let is_set = |option: &str| config.lines().any(|line| line.strip_prefix(option) == Some("=y"));
-    OPTIONS.into_iter().find(|option| !is_set(option))
+    OPTIONS
+        .into_iter()
+        .find(|option| !config.lines().any(|line| line.strip_prefix(option) == Some("=y")))
 }
 
 /// Returns a key that sorts files by the numbers in their names, so that 6.12 follows 6.9.

@@ -36,13 +36,19 @@ pub(super) fn release(vmlinux: &[u8]) -> Option<&str> {
 
 /// Returns whether a kernel has a PVH entry point, through which both VMMs start it.
 pub(super) fn has_pvh_entry(elf: &[u8]) -> bool {
-    let segment = |number: usize| {
-        let at = read(elf, 0x20, 8)?.checked_add(number * read(elf, 0x36, 2)?)?;
-        read(elf, at, 4).filter(|&kind| kind == PT_NOTE)?;
-        elf.get(read(elf, at + 0x08, 8)?..)?.get(..read(elf, at + 0x20, 8)?)
-    };
     let count = read(elf, 0x38, 2).unwrap_or(0).min(SEGMENTS_MAX);
-    (0..count).filter_map(segment).any(|notes| find_pvh_note(notes).is_some())
+    (0..count)
+        .filter_map(|number| note_segment(elf, number))
+        .any(|notes| find_pvh_note(notes).is_some())
+}
+
+/// Returns the content of a segment, if it holds notes.
+fn note_segment(elf: &[u8], number: usize) -> Option<&[u8]> {
+    let at = read(elf, 0x20, 8)?.checked_add(number * read(elf, 0x36, 2)?)?;
+    if read(elf, at, 4)? != PT_NOTE {
+        return None;
+    }
+    elf.get(read(elf, at + 0x08, 8)?..)?.get(..read(elf, at + 0x20, 8)?)
 }
 
 fn find_pvh_note(mut notes: &[u8]) -> Option<()> {
@@ -87,24 +93,30 @@ pub(crate) fn section<'a>(elf: &'a [u8], wanted: &str) -> Option<&'a [u8]> {
     if !elf.starts_with(MAGIC_64) {
         return None;
     }
+
     let table = read(elf, 0x28, 8)?;
     let size = read(elf, 0x3a, 2)?;
     let count = read(elf, 0x3c, 2)?;
-    let names = read(elf, 0x3e, 2)?;
-    let section = |number: usize| table.checked_add(number.checked_mul(size)?);
-    let content = |at: usize| {
-        let start = read(elf, at.checked_add(0x18)?, 8)?;
-        elf.get(start..start.checked_add(read(elf, at.checked_add(0x20)?, 8)?)?)
-    };
-    let names = content(section(names)?)?;
+
+    // One of the sections holds the names of all of them.
+    let names_number = read(elf, 0x3e, 2)?;
+    let names = section_content(elf, table.checked_add(names_number.checked_mul(size)?)?)?;
+
     for number in 0..count {
-        let at = section(number)?;
+        let at = table.checked_add(number.checked_mul(size)?)?;
         let name = names.get(read(elf, at, 4)?..)?;
         if name.strip_prefix(wanted.as_bytes()).is_some_and(|rest| rest.starts_with(b"\0")) {
-            return content(at);
+            return section_content(elf, at);
         }
     }
     None
+}
+
+/// Returns the content of the section whose header is at this offset.
+fn section_content(elf: &[u8], header: usize) -> Option<&[u8]> {
+    let start = read(elf, header.checked_add(0x18)?, 8)?;
+    let len = read(elf, header.checked_add(0x20)?, 8)?;
+    elf.get(start..start.checked_add(len)?)
 }
 
 fn read(bytes: &[u8], at: usize, len: usize) -> Option<usize> {

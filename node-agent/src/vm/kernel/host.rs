@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use towline_images::distribution::{Distribution, Package};
 
 use super::KernelError;
-use super::contents::{Contents, Source, version_key};
+use super::contents::{Contents, KernelSource, version_key};
 use super::error::Defect;
 use super::mirror::PinnedPackage;
 
@@ -43,9 +43,9 @@ impl Host {
     }
 
     /// Returns the newest of the host's own kernels that guests can boot.
-    pub(super) fn kernel(&self) -> Result<Source, KernelError> {
-        let found = Contents::in_root(&self.root);
-        found.map(Source::from).map_err(|defect| unavailable(&defect, self.distribution))
+    pub(super) fn kernel(&self) -> Result<KernelSource, KernelError> {
+        let contents = Contents::in_root(&self.root);
+        contents.map(KernelSource::from).map_err(|defect| unavailable(&defect, self.distribution))
     }
 }
 
@@ -71,13 +71,14 @@ pub(super) fn unavailable(defect: &Defect, distribution: Distribution) -> Kernel
 /// Returns the kernel archive that is installed with an executable. Of several in one directory,
 /// the one with the highest version in its name is used.
 pub(super) fn installed_archive(executable: &Path) -> Option<PathBuf> {
-    let is_archive = |path: &PathBuf| {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        name.starts_with("towline-kernel") && name.ends_with(".tar.zst")
-    };
     ARCHIVE_DIRS.iter().find_map(|dir| {
         let dir = fs::canonicalize(executable.parent()?.join(dir)).ok()?;
         let files = fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path());
-        files.filter(is_archive).max_by_key(|path| version_key(path))
+        files.filter(|path| is_archive(path)).max_by_key(|path| version_key(path))
     })
+}
+
+fn is_archive(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name.starts_with("towline-kernel") && name.ends_with(".tar.zst")
 }

@@ -66,6 +66,7 @@ impl PinnedPackage {
                 Err(error) => problems.push(format!("{error:#}")),
             }
         }
+
         let problem = format!(
             "it could not be downloaded ({}); set HTTPS_PROXY, or name a Debian mirror in \
              {MIRROR_VARIABLE}",
@@ -86,13 +87,15 @@ impl PinnedPackage {
                 let download = download_pinned(url, self.size, self.digest.parse()?, on_progress);
                 anyhow::Ok(runtime.block_on(download)?)
             });
-            let mut shown = None;
+
+            let mut last_mib = None;
             for mib in reports {
-                if shown.replace(mib) != Some(mib) {
+                if last_mib.replace(mib) != Some(mib) {
                     let total = self.size >> 20;
                     progress(&format!("downloading the guest kernel: {mib} of {total} MiB"));
                 }
             }
+
             downloading.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     }

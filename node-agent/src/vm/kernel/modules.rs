@@ -83,10 +83,22 @@ const DEPTH_MAX: usize = 16;
 
 /// The modules that guests find in `/lib/modules`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Selection {
+pub(super) enum ModuleSelection {
     All,
     /// All except drivers for hardware, which are most of a general-purpose kernel.
     ForGuests,
+}
+
+impl ModuleSelection {
+    /// Returns whether a module is selected. `file` is its path below `kernel/` in the module tree.
+    fn includes(self, name: &str, file: &Path) -> bool {
+        if self == Self::All || WANTED.contains(&name) {
+            return true;
+        }
+        let file = plain(file);
+        VIRTUAL.iter().any(|part| file.starts_with(part))
+            || !HARDWARE.iter().any(|part| file.starts_with(part))
+    }
 }
 
 /// A kernel's module tree, `lib/modules/<release>`.
@@ -113,11 +125,11 @@ impl Modules {
 
     /// Returns each module's path and size, one per line.
     pub(super) fn listing(&self) -> String {
-        let line = |file: &PathBuf| {
+        let lines = self.files.values().map(|file| {
             let size = fs::metadata(self.tree.join("kernel").join(file)).map(|meta| meta.len());
             format!("{} {}", file.display(), size.unwrap_or(0))
-        };
-        self.files.values().map(line).collect::<Vec<_>>().join("\n")
+        });
+        lines.collect::<Vec<_>>().join("\n")
     }
 
     /// Returns the decompressed content of a module.
@@ -145,6 +157,7 @@ impl Modules {
         if depth > DEPTH_MAX {
             return Err(Defect::DependencyCycle(name.into()));
         }
+
         let needed = elf::dependencies(&self.read(name)?);
         for needed in needed.ok_or_else(|| Defect::NoModinfo(name.into()))? {
             self.add(&needed, depth + 1, order)?;
@@ -154,25 +167,22 @@ impl Modules {
     }
 
     /// Writes a tree with the selected modules and their dependencies, decompressed.
-    pub(super) fn stage(&self, selection: Selection, into: &Path) -> Result<(), KernelError> {
-        let is_selected = |name: &str, file: &Path| {
-            let is_in = |parts: &[&str]| parts.iter().any(|part| plain(file).starts_with(part));
-            selection == Selection::All
-                || WANTED.contains(&name)
-                || is_in(&VIRTUAL)
-                || !is_in(&HARDWARE)
-        };
-        let selected = self.files.iter().filter(|(name, file)| is_selected(name, file));
+    pub(super) fn stage(&self, selection: ModuleSelection, into: &Path) -> Result<(), KernelError> {
+        // Begin with the selected modules. Each adds its dependencies, even if they are not
+        // selected.
+        let selected = self.files.iter().filter(|(name, file)| selection.includes(name, file));
         let mut pending: Vec<String> = selected.map(|(name, _)| name.clone()).collect();
-        let mut seen: BTreeSet<String> = pending.iter().cloned().collect();
+        let mut queued_names: BTreeSet<String> = pending.iter().cloned().collect();
+
         while let Some(name) = pending.pop() {
             // A distribution may put a dependency in a package that is not installed.
             let Some(file) = self.files.get(&name) else { continue };
             let bytes = self.read(&name).map_err(|defect| defect.of(&self.tree))?;
             let needed = elf::dependencies(&bytes).unwrap_or_default();
-            pending.extend(needed.into_iter().filter(|name| seen.insert(name.clone())));
+            pending.extend(needed.into_iter().filter(|name| queued_names.insert(name.clone())));
             write(&into.join("kernel").join(plain(file)), &bytes)?;
         }
+
         for list in LISTS {
             if let Ok(bytes) = File::open(self.tree.join(list)).and_then(compression::read_all) {
                 write(&into.join(list), &bytes)?;
@@ -196,7 +206,9 @@ fn find(root: &Path, dir: &Path, files: &mut BTreeMap<String, PathBuf>) {
         let path = dir.join(entry.file_name());
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             find(root, &path, files);
-        } else if let Some(name) = module_name(&path).filter(|_| entry.path().is_file()) {
+        } else if let Some(name) = module_name(&path)
+            && entry.path().is_file()
+        {
             files.insert(name, path);
         }
     }

@@ -20,6 +20,7 @@ pub(super) fn make(root: &Path, release: &str, path: &Path) -> Result<(), Kernel
     // depmod looks in lib/modules or in usr/lib/modules, depending on how it was built.
     let usr = root.join("usr");
     std::os::unix::fs::symlink(".", &usr).map_err(failed("create", &usr))?;
+
     let mut depmod = tool("depmod");
     depmod.arg("-b").arg(root).arg(release);
     run("listing the guest kernel's modules (package kmod)", depmod, TOOL_TIMEOUT)?;
@@ -32,12 +33,12 @@ pub(crate) fn squash(doing: &'static str, dir: &Path, path: &Path) -> Result<(),
     squash.arg(dir).arg(path);
     squash.args(["-noappend", "-quiet", "-no-progress", "-no-xattrs"]);
     squash.args(["-all-root", "-comp", "lz4", "-mkfs-time", "0"]);
-    let made = run(doing, squash, TOOL_TIMEOUT);
-    if made.is_err() {
+    let result = run(doing, squash, TOOL_TIMEOUT);
+    if result.is_err() {
         // Do not leave a partial disk behind.
         let _ = fs::remove_file(path);
     }
-    made.map(drop)
+    result.map(drop)
 }
 
 /// Returns a command for a tool that Debian may install outside an ordinary user's PATH.

@@ -8,9 +8,9 @@ use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use super::contents::Source;
+use super::contents::KernelSource;
 use super::error::failed;
-use super::modules::{Selection, write};
+use super::modules::{ModuleSelection, write};
 use super::parts::{field, name_and_version};
 use super::{KernelError, archive, file_digest, package, temporary_dir};
 
@@ -27,32 +27,38 @@ pub fn pack(
     progress: &dyn Fn(&str),
 ) -> Result<String, KernelError> {
     let dir = output.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
+    // Create the file first, so that an unwritable place is noticed before the download.
     let file = tempfile::NamedTempFile::new_in(dir).map_err(failed("create a file in", dir))?;
+
     let work = temporary_dir()?;
     let deb = match deb {
         Some(deb) => deb.to_owned(),
         None => package::download(work.path(), progress)?,
     };
+
     progress("packing the guest kernel");
     let root = work.path().join("root");
     let release = stage(&deb, work.path(), &root)?;
-    let finish = || {
-        let mut encoder = zstd::Encoder::new(file.as_file(), ZSTD_LEVEL)?;
-        encoder.include_checksum(true)?;
-        encoder.long_distance_matching(true)?;
-        let mut builder = tar::Builder::new(encoder);
-        append(&mut builder, &root, Path::new(""))?;
-        builder.into_inner()?.finish()?.sync_all()?;
-        file.as_file().set_permissions(Permissions::from_mode(0o644))
-    };
-    finish().map_err(failed("write", output))?;
+    write_archive(&root, file.as_file()).map_err(failed("write", output))?;
     file.persist(output).map_err(|error| failed("write", output)(error.error))?;
     Ok(release)
 }
 
+/// Writes the files under `root` to a compressed archive that everybody may read.
+fn write_archive(root: &Path, file: &File) -> io::Result<()> {
+    let mut encoder = zstd::Encoder::new(file, ZSTD_LEVEL)?;
+    encoder.include_checksum(true)?;
+    encoder.long_distance_matching(true)?;
+
+    let mut builder = tar::Builder::new(encoder);
+    append(&mut builder, root, Path::new(""))?;
+    builder.into_inner()?.finish()?.sync_all()?;
+    file.set_permissions(Permissions::from_mode(0o644))
+}
+
 /// Writes the archive's files under `root`, and returns the kernel's release.
 fn stage(deb: &Path, work: &Path, root: &Path) -> Result<String, KernelError> {
-    let source = Source::open(deb)?;
+    let source = KernelSource::open(deb)?;
     let mut packages = Vec::new();
     for file in source.files() {
         let control = archive::control(file).map_err(failed("read the control file of", file))?;
@@ -62,22 +68,25 @@ fn stage(deb: &Path, work: &Path, root: &Path) -> Result<String, KernelError> {
         let problem = "its control file has no `Package` or `Version`".into();
         KernelError::Package { package: deb.display().to_string(), problem }
     })?;
+
     let unpacked = work.join("unpacked");
     let contents = source.unpack(&unpacked)?;
     let release = &contents.release;
     write(&root.join("SOURCE"), notice.as_bytes())?;
+
     // Of a split kernel's packages, only one has the file.
-    let copyright_of = |name: &&str| unpacked.join("usr/share/doc").join(name).join("copyright");
-    let copyright = names.iter().map(copyright_of).find(|path| path.exists());
-    let copyright = copyright.unwrap_or_else(|| copyright_of(&names[0]));
+    let docs = unpacked.join("usr/share/doc");
+    let copyrights: Vec<_> = names.iter().map(|name| docs.join(name).join("copyright")).collect();
+    let copyright = copyrights.iter().find(|path| path.exists()).unwrap_or(&copyrights[0]);
     for (from, to) in [(copyright.as_path(), "copyright"), (Path::new(GPL), "COPYING")] {
         write(&root.join(to), &fs::read(from).map_err(failed("read", from))?)?;
     }
+
     write(&root.join(format!("boot/vmlinux-{release}")), &contents.vmlinux)?;
     if let Some(config) = &contents.config {
         write(&root.join(format!("boot/config-{release}")), config.as_bytes())?;
     }
-    contents.stage_modules(Selection::ForGuests, root)?;
+    contents.stage_modules(ModuleSelection::ForGuests, root)?;
     Ok(contents.release)
 }
 
@@ -93,11 +102,13 @@ pub(super) fn source_notice(packages: &[(String, String)]) -> Option<(Vec<&str>,
         binaries.push(format!("Binary package: {name} {version}\nSHA-256:        {digest}"));
     }
     let binaries = binaries.join("\n");
-    let first = |key: &str| packages.iter().find_map(|(control, _)| field(control, key));
+
     // The source package of a signed kernel holds only signatures, and `Built-Using` has the rest.
-    let source = first("Built-Using").or_else(|| first("Source")).or_else(|| first("Package"))?;
+    let source =
+        ["Built-Using", "Source", "Package"].iter().find_map(|key| first_field(packages, key))?;
     let (source, source_version) = name_and_version(source.split(',').next()?);
-    let source_version = source_version.or_else(|| first("Version"))?;
+    let source_version = source_version.or_else(|| first_field(packages, "Version"))?;
+
     let notice = format!(
         "This archive holds the Linux kernel and some of its modules, decompressed but otherwise\n\
          unchanged, from a Debian package. They are licensed under the GNU General Public License,\n\
@@ -110,6 +121,11 @@ pub(super) fn source_notice(packages: &[(String, String)]) -> Option<(Vec<&str>,
          Debian's snapshot archive keeps the versions that its mirrors have replaced.\n"
     );
     Some((names, notice))
+}
+
+/// Returns a field from the first control file that has it.
+fn first_field<'a>(packages: &'a [(String, String)], key: &str) -> Option<&'a str> {
+    packages.iter().find_map(|(control, _)| field(control, key))
 }
 
 /// Appends the files of a directory in name order, without their owners and times.

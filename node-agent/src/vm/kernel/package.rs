@@ -46,18 +46,25 @@ pub(super) fn download_newest(
 /// Downloads the packages with a kernel's headers and build scripts into `work`.
 pub(crate) fn download_headers(work: &Path, release: &str) -> Result<(), KernelError> {
     let headers = format!("linux-headers-{release}");
-    let download = |options: &[String]| {
-        let mut needed = dependencies("looking for the guest kernel's headers", &headers, options)?;
-        needed.retain(|name| name.contains("-headers-") || name.starts_with("linux-kbuild-"));
-        let mut get = apt("apt-get", options);
-        get.args(["download", &headers]).args(needed).current_dir(work);
-        run("downloading the guest kernel's headers", get, DOWNLOAD_TIMEOUT).map(drop)
-    };
-    download(&[]).or_else(|_| {
+    download_headers_with(work, &headers, &[]).or_else(|_| {
         let options = private_lists(work)?;
         let updated = update_lists(&options);
-        download(&options).map_err(|error| updated.err().unwrap_or(error))
+        download_headers_with(work, &headers, &options)
+            .map_err(|error| updated.err().unwrap_or(error))
     })
+}
+
+fn download_headers_with(
+    work: &Path,
+    headers: &str,
+    options: &[String],
+) -> Result<(), KernelError> {
+    let mut needed = dependencies("looking for the guest kernel's headers", headers, options)?;
+    needed.retain(|name| name.contains("-headers-") || name.starts_with("linux-kbuild-"));
+
+    let mut get = apt("apt-get", options);
+    get.args(["download", headers]).args(needed).current_dir(work);
+    run("downloading the guest kernel's headers", get, DOWNLOAD_TIMEOUT).map(drop)
 }
 
 fn update_lists(options: &[String]) -> Result<String, KernelError> {
@@ -98,9 +105,11 @@ pub(super) fn download_with(work: &Path, options: &[String]) -> Result<PathBuf, 
     let package = resolve(options)?;
     let mut parts = dependencies("looking for the guest kernel's parts", &package, options)?;
     parts.retain(|name| is_part(name));
+
     let mut get = apt("apt-get", options);
     get.args(["download", &package]).args(parts).current_dir(work);
     run("downloading the guest kernel", get, DOWNLOAD_TIMEOUT)?;
+
     let files = fs::read_dir(work).map_err(failed("read", work))?.flatten();
     let prefix = format!("{package}_");
     let debs = files.filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix));
@@ -137,15 +146,16 @@ pub(crate) fn run(
     mut command: Command,
     bound: Duration,
 ) -> Result<String, KernelError> {
-    let line = format!("{command:?}");
-    let line = line.replace('"', "");
-    let error = |problem: String| KernelError::Tool { doing, command: line.clone(), problem };
+    // Unlike a pipe, a file never fills up while we wait for the tool.
     let temp = std::env::temp_dir();
     let mut output = tempfile::tempfile().map_err(failed("create a file in", &temp))?;
-    let shared = || output.try_clone().map_err(failed("open a file in", &temp));
-    command.stdin(Stdio::null()).stdout(shared()?).stderr(shared()?);
-    let mut child =
-        command.spawn().map_err(|cause| error(format!("could not be started: {cause}")))?;
+    let stdout = output.try_clone().map_err(failed("open a file in", &temp))?;
+    let stderr = output.try_clone().map_err(failed("open a file in", &temp))?;
+    command.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
+    let spawned = command.spawn();
+    let mut child = spawned
+        .map_err(|cause| tool_error(doing, &command, format!("could not be started: {cause}")))?;
+
     let poll = Poll::new(bound, POLL_INTERVAL);
     let status = loop {
         match child.try_wait() {
@@ -153,20 +163,34 @@ pub(crate) fn run(
             Ok(None) if !poll.pause() => {
                 let _ = child.kill();
                 let _ = child.wait();
-                return Err(error(format!("timed out after {} s", bound.as_secs())));
+                let problem = format!("timed out after {} s", bound.as_secs());
+                return Err(tool_error(doing, &command, problem));
             }
             Ok(None) => {}
-            Err(cause) => return Err(error(format!("could not be waited for: {cause}"))),
+            Err(cause) => {
+                return Err(tool_error(
+                    doing,
+                    &command,
+                    format!("could not be waited for: {cause}"),
+                ));
+            }
         }
     };
+
     let mut text = Vec::new();
     let read = output.rewind().and_then(|()| output.read_to_end(&mut text));
     read.map_err(failed("read a file in", &temp))?;
     let text = String::from_utf8_lossy(&text).into_owned();
+
     if !status.success() {
         let from = text.len().saturating_sub(OUTPUT_SHOWN);
         let from = (from..=text.len()).find(|&at| text.is_char_boundary(at)).unwrap_or(0);
-        return Err(error(format!("failed ({status}): {}", text[from..].trim())));
+        let problem = format!("failed ({status}): {}", text[from..].trim());
+        return Err(tool_error(doing, &command, problem));
     }
     Ok(text)
+}
+
+fn tool_error(doing: &'static str, command: &Command, problem: String) -> KernelError {
+    KernelError::Tool { doing, command: format!("{command:?}").replace('"', ""), problem }
 }

@@ -13,7 +13,7 @@ const PREFIXES: [&str; 3] = ["linux-base-", "linux-binary-", "linux-modules-"];
 #[derive(Debug, Default)]
 pub(super) struct Parts {
     /// The files of those that are in the package's directory.
-    pub(super) found: Vec<PathBuf>,
+    pub(super) files: Vec<PathBuf>,
     /// The others, as arguments for `apt-get download`.
     pub(super) missing: Vec<String>,
 }
@@ -31,10 +31,11 @@ impl Parts {
             if !is_part(name) {
                 continue;
             }
+
             let file = format!("{name}_{}_{architecture}.deb", version.replace(':', "%3a"));
             let path = deb.with_file_name(&file);
             if !file.contains('/') && path.is_file() {
-                parts.found.push(path);
+                parts.files.push(path);
             } else {
                 parts.missing.push(format!("{name}={version}"));
             }

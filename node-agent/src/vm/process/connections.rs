@@ -21,10 +21,13 @@ pub(super) fn abort(processes: &[i32]) -> io::Result<()> {
     if connections.is_empty() {
         return Ok(());
     }
+
+    // Use a detached mount of `fusectl`, so that it does not matter whether the host has one.
     let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(context.as_fd())?;
     let none = MountAttrFlags::empty();
     let control = fsmount(context.as_fd(), FsMountFlags::FSMOUNT_CLOEXEC, none)?;
+
     for connection in connections {
         let flags = OFlags::WRONLY | OFlags::CLOEXEC;
         match openat(&control, format!("{connection}/abort"), flags, Mode::empty()) {

@@ -55,17 +55,18 @@ const X32: i64 = 0x4000_0000;
 
 /// Returns the filter as a BPF program.
 pub(super) fn program() -> Result<Vec<u8>, HypervisorError> {
-    let failed = |error: &dyn std::fmt::Display| {
-        HypervisorError::Spec(format!("the system call filter could not be built: {error}"))
-    };
     let calls = REFUSED.iter().flat_map(|&call| [call, call | X32]);
     let rules: BTreeMap<_, _> = calls.map(|call| (call, Vec::new())).collect();
+
     let refuse = SeccompAction::Errno(libc::EPERM.cast_unsigned());
-    let arch = std::env::consts::ARCH.try_into().map_err(|error| failed(&error))?;
-    let filter = SeccompFilter::new(rules, SeccompAction::Allow, refuse, arch);
-    let filter = filter.map_err(|error| failed(&error))?;
-    let program: BpfProgram = filter.try_into().map_err(|error| failed(&error))?;
+    let arch = std::env::consts::ARCH.try_into().map_err(failed)?;
+    let filter = SeccompFilter::new(rules, SeccompAction::Allow, refuse, arch).map_err(failed)?;
+    let program: BpfProgram = filter.try_into().map_err(failed)?;
     Ok(program.iter().flat_map(bytes).collect())
+}
+
+fn failed(error: impl std::fmt::Display) -> HypervisorError {
+    HypervisorError::Spec(format!("the system call filter could not be built: {error}"))
 }
 
 /// Encodes a `struct sock_filter`.

@@ -34,19 +34,17 @@ pub(in crate::vm) fn trim_mounts(pid: i32) -> io::Result<()> {
     let mounts = fs::read(format!("/proc/{pid}/mountinfo"))?;
     let mounts = String::from_utf8_lossy(&mounts);
     let root = File::open(format!("/proc/{pid}/root"))?;
-    let open = |path: &str| {
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
-        rustix::fs::openat2(&root, path, flags, Mode::empty(), resolve).ok().map(File::from)
-    };
+
     for number in loop_devices(&mounts) {
         let device = fs::metadata(format!("/dev/loop{number}"))?.rdev();
         let source = format!(" - ext4 /dev/loop{number} ");
         let lines = mounts.lines().filter(|line| line.contains(&source));
-        let mut directories = lines.filter_map(|line| open(line.split(' ').nth(4)?));
-        // Another mount may cover the path.
-        let is_on_disk = |found: &File| found.metadata().is_ok_and(|meta| meta.dev() == device);
-        let Some(directory) = directories.find(is_on_disk) else { continue };
+        let mut directories = lines.filter_map(|line| open_beneath(&root, line.split(' ').nth(4)?));
+        // Another mount may cover the path, so check the device of what was opened.
+        let directory =
+            directories.find(|dir| dir.metadata().is_ok_and(|meta| meta.dev() == device));
+        let Some(directory) = directory else { continue };
+
         let mut whole_range = [0, u64::MAX, 0];
         // SAFETY: the kernel reads and writes the three 64-bit words of `struct fstrim_range`.
         if unsafe { libc::ioctl(directory.as_raw_fd(), FITRIM, whole_range.as_mut_ptr()) } != 0 {
@@ -56,23 +54,33 @@ pub(in crate::vm) fn trim_mounts(pid: i32) -> io::Result<()> {
     Ok(())
 }
 
+/// Opens a directory below a sandbox's root. The sandbox controls the path, so no symlink is followed.
+fn open_beneath(root: &File, path: &str) -> Option<File> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
+    rustix::fs::openat2(root, path, flags, Mode::empty(), resolve).ok().map(File::from)
+}
+
 /// Returns whether one of the disks that the process has mounted has become read-only.
 pub(in crate::vm) fn has_read_only_disk(pid: i32) -> bool {
     let mounts = fs::read(format!("/proc/{pid}/mountinfo")).unwrap_or_default();
-    let is_read_only = |line: &str| {
-        let (_, options) = line.split_once(" - ext4 /dev/loop")?.1.split_once(' ')?;
-        Some(options.split(',').any(|option| matches!(option, "ro" | "emergency_ro")))
-    };
-    String::from_utf8_lossy(&mounts).lines().filter_map(is_read_only).any(|is_so| is_so)
+    String::from_utf8_lossy(&mounts).lines().any(is_read_only_disk)
+}
+
+/// Returns whether a line of `mountinfo` is that of a read-only ext4 file system on a loop device.
+fn is_read_only_disk(line: &str) -> bool {
+    let Some((_, rest)) = line.split_once(" - ext4 /dev/loop") else { return false };
+    let Some((_, options)) = rest.split_once(' ') else { return false };
+    options.split(',').any(|option| matches!(option, "ro" | "emergency_ro"))
 }
 
 /// Returns the numbers of the loop devices with ext4. A sandbox cannot mount that type itself.
 fn loop_devices(mountinfo: &str) -> BTreeSet<u32> {
-    let number = |line: &str| {
+    let numbers = mountinfo.lines().filter_map(|line| {
         let (_, rest) = line.split_once(" - ")?;
         rest.strip_prefix("ext4 /dev/loop")?.split(' ').next()?.parse().ok()
-    };
-    mountinfo.lines().filter_map(number).collect()
+    });
+    numbers.collect()
 }
 
 #[cfg(test)]

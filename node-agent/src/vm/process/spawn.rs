@@ -41,25 +41,29 @@ pub(super) fn spawn(
     stdio: &Stdio<'_>,
     namespaces: i32,
 ) -> io::Result<Spawned> {
+    // The child moves its descriptors to the numbers 0 to 5. Duplicating everything to higher numbers
+    // first keeps it from overwriting one that it still needs.
     let (failure, failure_writer) = pipe_with(PipeFlags::CLOEXEC)?;
-    let high = |fd: BorrowedFd<'_>| fcntl_dupfd_cloexec(fd, HIGH);
-    let failure_writer = high(failure_writer.as_fd())?;
-    let program = high(program)?;
-    let given = [stdio.null, stdio.null, stdio.log, stdio.setup, stdio.link, stdio.gate];
-    let given = given.map(high).into_iter().collect::<Result<Vec<OwnedFd>, _>>()?;
+    let failure_writer = fcntl_dupfd_cloexec(failure_writer.as_fd(), HIGH)?;
+    let program = fcntl_dupfd_cloexec(program, HIGH)?;
+    let fds = [stdio.null, stdio.null, stdio.log, stdio.setup, stdio.link, stdio.gate];
+    let fds = fds.map(|fd| fcntl_dupfd_cloexec(fd, HIGH));
+    let fds = fds.into_iter().collect::<Result<Vec<OwnedFd>, _>>()?;
+
     let argv = [argv[0].as_ptr(), argv[1].as_ptr(), ptr::null()];
     let env: [*const libc::c_char; 1] = [ptr::null()];
     // `struct clone_args` up to tls: flags, pidfd, child_tid, parent_tid, exit_signal, ….
     let mut args = [0u64; 8];
     args[0] = u64::from(namespaces.cast_unsigned());
     args[4] = u64::from(libc::SIGCHLD.cast_unsigned());
+
     // SAFETY: without CLONE_VM this is fork(2); the child only makes system calls on data prepared
     // before. All pointers are valid, the arrays end with NULL.
     let pid = unsafe { libc::syscall(libc::SYS_clone3, args.as_mut_ptr(), size_of_val(&args)) };
     if pid == 0 {
         // SAFETY: as above.
         unsafe {
-            if arrange(&given) {
+            if arrange(&fds) {
                 let argv = argv.as_ptr();
                 let env = env.as_ptr();
                 let empty = c"".as_ptr();
@@ -71,6 +75,7 @@ pub(super) fn spawn(
             libc::_exit(127);
         }
     }
+
     if pid < 0 {
         return Err(io::Error::last_os_error());
     }
@@ -95,9 +100,9 @@ impl Spawned {
 ///
 /// # Safety
 /// Call this only in the child.
-unsafe fn arrange(given: &[OwnedFd]) -> bool {
+unsafe fn arrange(fds: &[OwnedFd]) -> bool {
     const CLOEXEC_RANGE: u32 = 4;
-    // SAFETY: plain system calls on local values. Every descriptor in `given` is above its target
+    // SAFETY: plain system calls on local values. Every descriptor in `fds` is above its target
     // number.
     unsafe {
         libc::setsid();
@@ -107,18 +112,20 @@ unsafe fn arrange(given: &[OwnedFd]) -> bool {
         // This fails for an ordinary user, who keeps the current limit.
         let files = libc::rlimit { rlim_cur: FILES_MAX, rlim_max: FILES_MAX };
         libc::setrlimit(libc::RLIMIT_NOFILE, &raw const files);
+
         for signal in 1..=64 {
             libc::signal(signal, libc::SIG_DFL);
         }
         let mut set: libc::sigset_t = std::mem::zeroed();
         libc::sigemptyset(&raw mut set);
         libc::sigprocmask(libc::SIG_SETMASK, &raw const set, ptr::null_mut());
-        for (target, fd) in (0..).zip(given) {
+
+        for (target, fd) in (0..).zip(fds) {
             if libc::dup2(fd.as_raw_fd(), target) < 0 {
                 return false;
             }
         }
-        let first = given.len();
+        let first = fds.len();
         libc::syscall(libc::SYS_close_range, first, u32::MAX, CLOEXEC_RANGE) == 0
     }
 }

@@ -11,7 +11,7 @@ use towline_proto::mux::PORT_NAME;
 
 use super::migrate::RESTORE_FD_SET;
 use super::stream::MEMORY_BLOCK;
-use super::{Qemu, Start};
+use super::{Qemu, StartMode};
 use crate::vm::handle::QMP_SOCKET;
 use crate::vm::{
     Accel, DISK_QUEUES_MAX, DiskLimits, HypervisorError, LAYER_DISKS_MAX, LINK_SOCKET, Nesting,
@@ -55,7 +55,7 @@ pub(super) fn arguments(
     qemu: &Qemu,
     spec: &VmSpec,
     accel: Accel,
-    start: &Start,
+    start: &StartMode,
 ) -> Result<Vec<String>, HypervisorError> {
     let mut args = Args::default();
     args.add(&["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"]);
@@ -64,10 +64,12 @@ pub(super) fn arguments(
         "-sandbox",
         "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny",
     ]);
+
+    // A clone of a shared snapshot maps its memory from the snapshot's file, copy-on-write.
     let serial = if spec.console { "on" } else { "off" };
-    let pcie = if matches!(start, Start::WithGpus(_)) { ",pcie=on" } else { "" };
+    let pcie = if matches!(start, StartMode::WithGpus(_)) { ",pcie=on" } else { "" };
     let mut machine = format!("microvm,pit=off,pic=off,rtc=on,isa-serial={serial}{pcie}");
-    if let Start::Restore(_, Some(memory)) = start {
+    if let StartMode::Restore(_, Some(memory)) = start {
         let file = utf8(memory)?.replace(',', ",,");
         let size_mib = spec.memory_mib;
         let access = if qemu.maps_read_only() { ",readonly=on,rom=off" } else { "" };
@@ -77,6 +79,7 @@ pub(super) fn arguments(
         machine += &format!(",memory-backend={MEMORY_BLOCK}");
     }
     args.pair("-M", machine);
+
     match accel {
         Accel::Kvm => args.add(&["-accel", "kvm"]),
         Accel::Tcg | Accel::None => {
@@ -86,21 +89,25 @@ pub(super) fn arguments(
     args.add(&["-cpu", cpu(accel, qemu.nesting)]);
     args.pair("-smp", spec.cpus.to_string());
     args.pair("-m", format!("{}M", spec.memory_mib));
+
     args.pair("-kernel", utf8(&qemu.kernel.vmlinux)?);
+
     let mut line = kernel_command_line(qemu.tsc_khz, spec, accel);
     match start {
-        Start::WithGpus(gpus) => {
+        StartMode::WithGpus(gpus) => {
             line += &args.boot_beside_vfio(&qemu.initramfs, spec.memory_mib)?;
             line.extend(gpus.module_options.iter().map(|option| format!(" {option}")));
         }
         _ => args.pair("-initrd", utf8(&qemu.initramfs)?),
     }
     args.pair("-append", line);
+
     args.pair("-qmp", format!("unix:{QMP_SOCKET},server=on,wait=off"));
     args.add(&["-device", "virtio-serial-device,max_ports=2"]);
     args.pair("-chardev", format!("socket,id=link,path={LINK_SOCKET},server=on,wait=off"));
     args.pair("-device", format!("virtserialport,chardev=link,name={PORT_NAME}"));
     args.add(&["-object", "rng-builtin,id=rng", "-device", "virtio-rng-device,rng=rng"]);
+
     // The guest probes its disks in this order until it has all that it needs.
     let throttled = throttled(qemu.disk_limits);
     let [writable_device, device] = disk_devices(accel, spec.cpus);
@@ -111,7 +118,8 @@ pub(super) fn arguments(
     args.disk("upper", spec.upper.as_deref(), &upper_options, &writable_device)?;
     let read_only = format!("readonly=on{throttled}");
     args.disk("modules", qemu.kernel.modules_disk.as_deref(), &read_only, &device)?;
-    if let Start::WithGpus(gpus) = start {
+
+    if let StartMode::WithGpus(gpus) = start {
         args.disk("gpu", gpus.driver_disk.as_deref(), &read_only, &device)?;
         // Each card has its own root port, because NVIDIA's B200 does not start on the root bus.
         for (number, address) in gpus.pci.iter().enumerate() {
@@ -120,24 +128,28 @@ pub(super) fn arguments(
             args.pair("-device", format!("vfio-pci,host={address},bus={port},rombar=0"));
         }
     }
+
+    // Every layer slot gets a device, so that all VMs have the layout of their template.
     for number in 0..LAYER_DISKS_MAX {
         let layer = spec.layers.get(number).map(PathBuf::as_path);
         args.disk(&format!("layer{number}"), layer, &read_only, &device)?;
     }
+
     // The balloon comes last, so a snapshot without one finds its devices at the same addresses. A GPU
     // pins all memory.
-    if qemu.can_discard_memory(accel) && !matches!(start, Start::WithGpus(_)) {
+    if qemu.can_discard_memory(accel) && !matches!(start, StartMode::WithGpus(_)) {
         args.add(&["-device", "virtio-balloon-device,free-page-reporting=on"]);
     }
+
     match start {
-        Start::Boot | Start::WithGpus(_) | Start::Probe => {}
+        StartMode::Boot | StartMode::WithGpus(_) | StartMode::Probe => {}
         // A template is saved while paused, but must run as soon as it is restored.
-        Start::ToBeSaved => args.add(&["-global", "migration.store-global-state=off"]),
-        Start::Restore(saved, _) if qemu.installed.series().has_file_migration() => {
+        StartMode::ToBeSaved => args.add(&["-global", "migration.store-global-state=off"]),
+        StartMode::Restore(saved, _) if qemu.installed.series().has_file_migration() => {
             args.pair("-add-fd", format!("fd={},set={RESTORE_FD_SET}", saved.as_raw_fd()));
             args.pair("-incoming", format!("file:/dev/fdset/{RESTORE_FD_SET}"));
         }
-        Start::Restore(saved, _) => args.pair("-incoming", format!("fd:{}", saved.as_raw_fd())),
+        StartMode::Restore(saved, _) => args.pair("-incoming", format!("fd:{}", saved.as_raw_fd())),
     }
     if spec.console {
         args.add(&["-chardev", "file,id=console,path=console.log", "-serial", "chardev:console"]);
@@ -176,6 +188,7 @@ fn kernel_command_line(tsc_khz: Option<u64>, spec: &VmSpec, accel: Accel) -> Str
     } else {
         line += " quiet";
     }
+
     match accel {
         Accel::Kvm => {}
         Accel::Tcg | Accel::None => {

@@ -29,18 +29,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Resumes a guest that was saved while paused, as soon as its snapshot is loaded.
 pub(super) async fn resume_restored(vm: &Vm) -> io::Result<()> {
     let work = async {
+        // QEMU has just been started, and may not listen yet.
         let mut qmp = loop {
             match Qmp::connect(vm.dir()).await {
                 Ok(qmp) => break qmp,
                 Err(_) => sleep(POLL_INTERVAL).await,
             }
         };
+
         while qmp.execute("query-status", json!({})).await?["status"] == "inmigrate" {
             sleep(POLL_INTERVAL).await;
         }
         close_fd_set(&mut qmp, RESTORE_FD_SET).await;
         qmp.execute("cont", json!({})).await.map(drop)
     };
+
     tokio::select! {
         biased;
         done = timeout(RESTORE_TIMEOUT, work) => done.unwrap_or_else(|_| {
@@ -66,6 +69,7 @@ pub(in crate::vm) async fn resume(dir: &Path) -> io::Result<bool> {
         }
         sleep(POLL_INTERVAL).await;
     };
+
     close_fd_set(&mut qmp, SAVE_FD_SET).await;
     qmp.execute("cont", json!({})).await?;
     Ok(before["running"] != true)
@@ -78,9 +82,11 @@ pub(super) async fn migrate(vm: &Vm, file: &File) -> io::Result<()> {
     qmp.execute("migrate-set-capabilities", json!({ "capabilities": events })).await?;
     // The default bandwidth limit is meant for networks.
     qmp.execute("migrate-set-parameters", json!({ "max-bandwidth": 1_u64 << 40 })).await?;
+
     qmp.execute("stop", json!({})).await?;
     let uri = pass_file(&mut qmp, file).await?;
     qmp.execute("migrate", json!({ "uri": uri })).await?;
+
     loop {
         let status = qmp.event("MIGRATION").await?;
         match status["status"].as_str().unwrap_or_default() {
@@ -93,6 +99,7 @@ pub(super) async fn migrate(vm: &Vm, file: &File) -> io::Result<()> {
             _ => {}
         }
     }
+
     // QEMU reports completion shortly before it can be resumed.
     while qmp.execute("query-status", json!({})).await?["status"] == "finish-migrate" {
         sleep(POLL_INTERVAL).await;
@@ -105,11 +112,13 @@ async fn pass_file(qmp: &mut Qmp, file: &File) -> io::Result<String> {
     const NAME: &str = "template";
     // The running QEMU may be older than the installed one.
     let version = qmp.execute("query-version", json!({})).await?;
-    let number = |name: &str| version["qemu"][name].as_u64().unwrap_or(0);
-    if !Series(number("major"), number("minor")).has_file_migration() {
+    let major = version["qemu"]["major"].as_u64().unwrap_or(0);
+    let minor = version["qemu"]["minor"].as_u64().unwrap_or(0);
+    if !Series(major, minor).has_file_migration() {
         qmp.send_fd(NAME, file.as_fd()).await?;
         return Ok(format!("fd:{NAME}"));
     }
+
     // The set may still hold the file of an earlier save.
     close_fd_set(qmp, SAVE_FD_SET).await;
     qmp.add_fd(SAVE_FD_SET, file.as_fd()).await?;

@@ -37,10 +37,12 @@ pub(super) fn drop_zero_pages(saved: &Path) -> io::Result<()> {
 pub(super) fn separate_memory(saved: &Path) -> io::Result<()> {
     let _space = towline_system::space::reserve(saved, fs::metadata(saved)?.len())??;
     let new = tempfile::tempdir_in(parent(saved))?;
-    let create =
-        |name| File::options().write(true).create_new(true).mode(0o600).open(new.path().join(name));
-    let state = create(STATE)?;
-    let memory = create(MEMORY)?;
+    let mut options = File::options();
+    options.write(true).create_new(true).mode(0o600);
+    let state = options.open(new.path().join(STATE))?;
+    let memory = options.open(new.path().join(MEMORY))?;
+
+    // Move each page to its offset in the memory file. The zero pages remain holes.
     let mut pages = writer(&memory);
     let mut position = 0;
     let size = stream::filter(reader(saved)?, writer(&state), SHARED_BYTES_MAX, |offset, page| {
@@ -52,6 +54,8 @@ pub(super) fn separate_memory(saved: &Path) -> io::Result<()> {
     })?;
     pages.flush()?;
     memory.set_len(size)?;
+
+    // A rename cannot replace a file with a directory, but it can exchange the two.
     renameat_with(CWD, new.path(), CWD, saved, RenameFlags::EXCHANGE)?;
     // The old form is useless but harmless.
     let _ = fs::remove_file(new.keep());

@@ -52,6 +52,8 @@ pub(super) fn filter(
     if stream.memory > memory_max {
         return Err(io::Error::other(format!("the memory exceeds {} GiB", memory_max >> 30)));
     }
+
+    // The memory comes in one or more sections, each with a footer that repeats its id.
     let mut kind = SECTION_START;
     loop {
         stream.pages(&mut keep)?;
@@ -66,6 +68,8 @@ pub(super) fn filter(
         }
         expect(matches!(kind, SECTION_PART | SECTION_END) && stream.copy()? == section, "section")?;
     }
+
+    // The state of the devices follows.
     io::copy(&mut stream.from, &mut stream.to)?;
     stream.to.flush()?;
     Ok(stream.memory)
@@ -86,12 +90,12 @@ impl<R: BufRead, W: Write> Filter<R, W> {
     fn block_sizes(&mut self) -> io::Result<()> {
         let record = u64::from_be_bytes(self.copy()?);
         expect(record & FLAGS == TOTAL_SIZE, "list of RAM blocks")?;
-        let mut left = record & !FLAGS;
-        while left > 0 {
+        let mut remaining_bytes = record & !FLAGS;
+        while remaining_bytes > 0 {
             let name = self.copy_name()?;
             let size = u64::from_be_bytes(self.copy()?);
-            expect(size <= left, "size of a RAM block")?;
-            left -= size;
+            expect(size <= remaining_bytes, "size of a RAM block")?;
+            remaining_bytes -= size;
             if name == MEMORY_BLOCK.as_bytes() {
                 self.memory = size;
             }
@@ -110,11 +114,13 @@ impl<R: BufRead, W: Write> Filter<R, W> {
                 return self.to.write_all(&record.to_be_bytes());
             }
             expect(matches!(kind, ZERO_PAGE | DATA_PAGE), "RAM record")?;
+
             if record & SAME_BLOCK == 0 {
                 self.block = self.read_name()?;
             }
             let page = &mut buffer[..if kind == DATA_PAGE { PAGE } else { 1 }];
             self.from.read_exact(page)?;
+
             if self.block == MEMORY_BLOCK.as_bytes() {
                 // A page that was sent twice could have become zero.
                 expect((self.next..self.memory).contains(&offset), "order of pages")?;
@@ -124,6 +130,8 @@ impl<R: BufRead, W: Write> Filter<R, W> {
                     continue;
                 }
             }
+
+            // The record that named the block may have been dropped, so each one names it again.
             self.to.write_all(&(offset | kind).to_be_bytes())?;
             write_name(&mut self.to, &self.block)?;
             self.to.write_all(page)?;
@@ -157,9 +165,11 @@ fn write_name(to: &mut impl Write, name: &[u8]) -> io::Result<()> {
     to.write_all(name)
 }
 
-fn expect(holds: bool, part: &str) -> io::Result<()> {
-    let error = || io::Error::other(format!("unexpected {part} in QEMU's migration stream"));
-    holds.then_some(()).ok_or_else(error)
+fn expect(condition: bool, part: &str) -> io::Result<()> {
+    if !condition {
+        return Err(io::Error::other(format!("unexpected {part} in QEMU's migration stream")));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -72,21 +72,23 @@ fn file_version(program: &Path) -> FileVersion {
 
 /// Runs the program to learn its version.
 pub(super) fn ask(program: &Path) -> Result<String, HypervisorError> {
-    let missing = |problem: String| HypervisorError::Missing {
-        program: program.display().to_string(),
-        problem,
-        hint: INSTALL,
-    };
     let output = Command::new(program)
         .arg("--version")
         .stdin(Stdio::null())
         .output()
-        .map_err(|error| missing(error.to_string()))?;
+        .map_err(|error| missing(program, error.to_string()))?;
+
     let text = String::from_utf8_lossy(&output.stdout);
     match text.lines().next().and_then(|line| line.strip_prefix("QEMU emulator version ")) {
         Some(version) => Ok(version.to_owned()),
-        None => Err(missing(format!("it does not report its version ({})", output.status))),
+        None => {
+            Err(missing(program, format!("it does not report its version ({})", output.status)))
+        }
     }
+}
+
+fn missing(program: &Path, problem: String) -> HypervisorError {
+    HypervisorError::Missing { program: program.display().to_string(), problem, hint: INSTALL }
 }
 
 #[cfg(test)]
