@@ -61,7 +61,8 @@ pub(crate) struct Client {
     rng: Rng,
     pub(crate) operation: u64,
     pub(crate) attempt: u64,
-    pub(crate) left: u64,
+    /// The number of operations that it has yet to start.
+    pub(crate) remaining: u64,
     /// Whether the nodes are remote, so that sandboxes need a named image.
     on_other_machines: bool,
     /// The kinds from which it draws its operations.
@@ -116,7 +117,7 @@ impl Client {
             rng: Rng::new(setup.seed ^ ((number as u64 + 1) << 40)),
             operation: 0,
             attempt: 0,
-            left: setup.operations,
+            remaining: setup.operations,
             on_other_machines: setup.is_remote,
             mix: setup.client_mix.clone(),
             current: None,
@@ -124,7 +125,11 @@ impl Client {
             has_secret: false,
             acknowledged: BTreeMap::new(),
             maybe: Vec::new(),
-            run_sets: setup.client_mix.contains(&ClientOperation::RunSet).then(RunSets::default),
+            run_sets: if setup.client_mix.contains(&ClientOperation::RunSet) {
+                Some(RunSets::default())
+            } else {
+                None
+            },
         }
     }
 
@@ -136,13 +141,13 @@ impl Client {
     }
 
     pub(crate) fn is_done(&self) -> bool {
-        self.left == 0 && self.current.is_none()
+        self.remaining == 0 && self.current.is_none()
     }
 
     /// Returns the request for the next attempt, if any operation remains.
     pub(crate) fn next(&mut self) -> Option<Request> {
         if self.current.is_none() {
-            self.left = self.left.checked_sub(1)?;
+            self.remaining = self.remaining.checked_sub(1)?;
             self.operation += 1;
             self.current = Some(self.generate());
         }
@@ -153,6 +158,8 @@ impl Client {
     fn generate(&mut self) -> Operation {
         let mut key = self.name.clone().into_bytes();
         key.extend(self.operation.to_be_bytes());
+
+        // Remote nodes need a named image, so the first operation names it.
         if self.on_other_machines && self.operation == 1 {
             let digest = image_digest();
             let image = v1::Image { name: IMAGE.to_owned(), digest, ..Default::default() };
@@ -273,32 +280,36 @@ impl Client {
 
     fn generate_creation(&mut self, key: Vec<u8>, is_gang: bool) -> Operation {
         let mark = format!("{}-{}", self.name, self.operation);
-        let source = match self.on_other_machines {
-            true => Source::Oci(IMAGE.to_owned()),
-            false => {
-                Source::Local(v1::LocalImage { home: b"/home/x".to_vec(), ..Default::default() })
-            }
+        let source = if self.on_other_machines {
+            Source::Oci(IMAGE.to_owned())
+        } else {
+            Source::Local(v1::LocalImage { home: b"/home/x".to_vec(), ..Default::default() })
         };
-        let replaced = self.on_other_machines && self.rng.percent(70);
-        let on_node_loss = if replaced { OnNodeLoss::Replace } else { OnNodeLoss::Unspecified };
+        let is_replaced = self.on_other_machines && self.rng.percent(70);
+        let on_node_loss = if is_replaced { OnNodeLoss::Replace } else { OnNodeLoss::Unspecified };
         let shape = v1::Shape {
             cpus: 1,
             memory_mib: 256 * self.rng.range(1, 6),
             disk_mib: 256,
             processes_max: 0,
         };
-        let named = self.rng.percent(50);
+
+        let is_named = self.rng.percent(50);
         let priority = if self.rng.percent(30) { Priority::Low } else { Priority::Unspecified };
-        let gpus = self.rng.percent(30).then(|| match self.rng.percent(50) {
-            true => v1::GpuRequest { count: 1, ..Default::default() },
-            false => v1::GpuRequest { share_milli: 400, ..Default::default() },
-        });
+        let gpus = if !self.rng.percent(30) {
+            None
+        } else if self.rng.percent(50) {
+            Some(v1::GpuRequest { count: 1, ..Default::default() })
+        } else {
+            Some(v1::GpuRequest { share_milli: 400, ..Default::default() })
+        };
+
         let spec = v1::SandboxSpec {
             priority: priority.into(),
             policy: if self.has_policy { POLICY.to_owned() } else { String::new() },
-            secrets: self.has_secret.then(|| SECRET.to_owned()).into_iter().collect(),
+            secrets: if self.has_secret { vec![SECRET.to_owned()] } else { Vec::new() },
             gpus,
-            name: if named { mark.clone() } else { String::new() },
+            name: if is_named { mark.clone() } else { String::new() },
             image: Some(v1::ImageRef { source: Some(source) }),
             on_node_loss: on_node_loss.into(),
             shape: Some(shape),
@@ -306,17 +317,19 @@ impl Client {
             timeout_s: if self.rng.percent(25) { self.rng.range(1, 20) } else { 0 },
             ..Default::default()
         };
+
         if is_gang {
-            let each = |number: u64| {
-                let name = if named { format!("{mark}-{number}") } else { String::new() };
+            let mut specs = Vec::new();
+            for number in 1..=self.rng.range(2, 4) {
+                let name = if is_named { format!("{mark}-{number}") } else { String::new() };
                 let env = vec![format!("MARK={mark}-{number}").into_bytes()];
-                v1::SandboxSpec { name, env, ..spec.clone() }
-            };
-            let specs = (1..=self.rng.range(2, 4)).map(each).collect();
+                specs.push(v1::SandboxSpec { name, env, ..spec.clone() });
+            }
             let request =
                 Request::CreateGang(v1::CreateGangRequest { idempotency_key: key, specs });
             return Operation { request, mark, unsure: false };
         }
+
         let request = Request::CreateSandbox(v1::CreateSandboxRequest {
             idempotency_key: key,
             spec: Some(spec),
@@ -334,17 +347,16 @@ impl Client {
     /// Handles a response. Returns `false` if the request must be retried.
     pub(crate) fn answered(&mut self, answer: &Result<Answer, Refusal>) -> Result<bool, String> {
         let Some(operation) = self.current.clone() else { return Ok(true) };
-        let is_final = |refusal: &Refusal| {
-            use RefusalKind::{NotLeader, Unavailable, Unknown};
-            !matches!(refusal.kind, NotLeader { .. } | Unavailable | Unknown)
-        };
-        if let Some(sets) = self.run_sets.as_mut().filter(|_| operation.mark == RUN_SET)
+
+        if operation.mark == RUN_SET
+            && let Some(sets) = &mut self.run_sets
             && answer.as_ref().err().is_none_or(is_final)
         {
             sets.answered(&operation.request, answer)?;
             self.current = None;
             return Ok(true);
         }
+
         match answer {
             Ok(Answer::Sandbox(sandbox)) => {
                 let mark = mark_of(sandbox);
@@ -356,6 +368,7 @@ impl Client {
                     self.current = None;
                     return Ok(true);
                 }
+
                 let unsure = match &operation.request {
                     // Neither of these resolves an uncertain desired state.
                     Request::SetExpiry(_) | Request::SetAllowance(_) => {
@@ -367,9 +380,9 @@ impl Client {
                 self.acknowledged.insert(mark, known);
             }
             Ok(Answer::Several(copies)) => {
-                let made: Vec<String> = copies.iter().map(mark_of).collect();
-                if made != operation.marks() {
-                    return Err(format!("requested {:?}, got {made:?}", operation.marks()));
+                let marks: Vec<String> = copies.iter().map(mark_of).collect();
+                if marks != operation.marks() {
+                    return Err(format!("requested {:?}, got {marks:?}", operation.marks()));
                 }
                 for sandbox in copies {
                     let id = sandbox.id.clone();
@@ -394,6 +407,7 @@ impl Client {
                 _ => self.refused(&operation, refusal)?,
             },
         }
+
         self.current = None;
         Ok(true)
     }
@@ -404,9 +418,10 @@ impl Client {
         let Some(known) = self.acknowledged.get(mark).filter(|known| !known.unsure) else {
             return Ok(());
         };
-        let right = sandbox.desired() == known.desired
+
+        let is_current = sandbox.desired() == known.desired
             || was_stopped_by_control_plane(sandbox, known.desired);
-        if right {
+        if is_current {
             Ok(())
         } else {
             Err(format!(
@@ -421,13 +436,13 @@ impl Client {
         match (&operation.request, self.acknowledged.get_mut(&operation.mark)) {
             (Request::SetDesired(set), Some(known)) => {
                 // Only this client's own removal can make the sandbox disappear.
-                let gone = refusal.kind == RefusalKind::NotFound;
-                let removing = set.desired() == Desired::Deleted && operation.unsure;
-                if gone && !removing && !known.unsure {
+                let is_gone = refusal.kind == RefusalKind::NotFound;
+                let may_have_removed = set.desired() == Desired::Deleted && operation.unsure;
+                if is_gone && !may_have_removed && !known.unsure {
                     return Err(format!("{} was acknowledged and is lost", operation.mark));
                 }
                 known.unsure |= operation.unsure;
-                if gone {
+                if is_gone {
                     known.desired = Desired::Deleted;
                 }
             }
@@ -435,17 +450,17 @@ impl Client {
                 Request::SetExpiry(_) | Request::ResizeSandbox(_) | Request::SetAllowance(_),
                 Some(known),
             ) => {
-                let gone = refusal.kind == RefusalKind::NotFound;
-                if gone && !known.unsure {
+                let is_gone = refusal.kind == RefusalKind::NotFound;
+                if is_gone && !known.unsure {
                     return Err(format!("{} was acknowledged and is lost", operation.mark));
                 }
-                if gone {
+                if is_gone {
                     known.desired = Desired::Deleted;
                 }
             }
             (Request::GetSandbox(_), Some(known)) => {
-                let gone = refusal.kind == RefusalKind::NotFound;
-                if gone && known.desired != Desired::Deleted && !known.unsure {
+                let is_gone = refusal.kind == RefusalKind::NotFound;
+                if is_gone && known.desired != Desired::Deleted && !known.unsure {
                     return Err(format!("{} was acknowledged and is lost", operation.mark));
                 }
             }
@@ -454,6 +469,12 @@ impl Client {
         }
         Ok(())
     }
+}
+
+/// Returns whether a refusal ends an operation. After any other, the client tries again.
+fn is_final(refusal: &Refusal) -> bool {
+    use RefusalKind::{NotLeader, Unavailable, Unknown};
+    !matches!(refusal.kind, NotLeader { .. } | Unavailable | Unknown)
 }
 
 fn image_digest() -> String {
@@ -471,7 +492,8 @@ pub(crate) fn mark_of(sandbox: &v1::Sandbox) -> String {
 }
 
 /// Returns whether the control plane stopped a sandbox that was acknowledged as running, because of
-/// a timeout, a drain, a lost node or preemption, or because it moved after it had ended. These never do more than stop it.
+/// a timeout, a drain, a lost node or preemption, or because it moved after it had ended. These
+/// never do more than stop it.
 pub(crate) fn was_stopped_by_control_plane(sandbox: &v1::Sandbox, acknowledged: Desired) -> bool {
     acknowledged.is_up()
         && sandbox.desired() == Desired::Stopped

@@ -108,12 +108,14 @@ impl Day {
         let mut restart_at = 0;
         while self.now < DAY_MS {
             self.now += ROUND_MS;
+
             // Crashes come while jobs are active, when they matter.
             if self.now >= crash_at && self.jobs.iter().any(|job| job.is_active(self.now)) {
                 self.crash_leader();
                 restart_at = self.now + MINUTE_MS;
                 crash_at = self.now + self.rng.range(5 * MINUTE_MS, 2 * HOUR_MS);
             }
+
             for member in 0..self.members.len() {
                 if self.members[member].core.is_none() && self.now >= restart_at {
                     self.members[member].start(self.seed, MEMBERS, Bug::None)?;
@@ -122,10 +124,12 @@ impl Day {
             }
             self.tick_machines();
             self.deliver()?;
+
             has_pool = has_pool || self.create_pool()?;
             self.tick_jobs()?;
             self.tick_cloud()?;
         }
+
         if let Some(job) = self.jobs.iter().find(|job| !job.is_done()) {
             return Err(format!("a job has not ended: {job:?}"));
         }
@@ -150,6 +154,7 @@ impl Day {
         let Some(leader) = self.leader() else { return };
         self.members[leader].crash();
         self.report.crashes += 1;
+
         let open = self.sessions.iter().filter(|(_, (_, member))| *member == leader);
         for session in open.map(|(session, _)| *session).collect::<Vec<_>>() {
             self.close(session);
@@ -183,12 +188,17 @@ impl Day {
         request: Request,
     ) -> Result<Option<Result<Answer, Refusal>>, String> {
         let Some(leader) = self.leader() else { return Ok(None) };
+
         self.last_id += 1;
         let id = RequestId(self.last_id);
         self.tell_member(leader, Input::Request(id, Caller { role, name: "ada".into() }, request));
         self.deliver()?;
-        let answer = self.answer.take().filter(|(to, _)| *to == id && !self.rng.percent(10));
-        Ok(answer.map(|(_, answer)| answer))
+
+        // One response in ten is lost, so that requests are repeated.
+        match self.answer.take() {
+            Some((to, answer)) if to == id && !self.rng.percent(10) => Ok(Some(answer)),
+            _ => Ok(None),
+        }
     }
 
     /// Ticks each node agent, and sends its heartbeat or opens its session.
@@ -267,7 +277,9 @@ impl Day {
                 }
                 Effect::Answer(id, answer) => self.answer = Some((id, answer)),
                 Effect::Directives(SessionId(session), directives) => {
-                    directives.into_iter().try_for_each(|it| self.direct(session, it))?;
+                    for directive in directives {
+                        self.direct(session, directive)?;
+                    }
                 }
                 Effect::EndSession(SessionId(session), _) => self.close(session),
                 Effect::Halt(why) => return Err(format!("a member halts: {why}")),
@@ -279,9 +291,14 @@ impl Day {
                 }
             }
         }
-        let changed =
-            self.members[member].core.as_ref().filter(|it| Some(it.applied_index()) != applied);
-        changed.map_or(Ok(()), |core| invariants::check(core.state()).map_err(|it| it.to_string()))
+
+        // The state changes only when an entry is applied, so it needs no check otherwise.
+        match &self.members[member].core {
+            Some(core) if Some(core.applied_index()) != applied => {
+                invariants::check(core.state()).map_err(|it| it.to_string())
+            }
+            _ => Ok(()),
+        }
     }
 
     fn direct(&mut self, session: u64, directive: v1::NodeDirective) -> Result<(), String> {
@@ -309,6 +326,7 @@ impl Day {
             }
             _ => return Ok(()),
         };
+
         self.tell_node(machine, input);
         Ok(())
     }

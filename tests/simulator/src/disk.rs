@@ -28,6 +28,8 @@ impl SimDisk {
         let mut files = self.0.borrow_mut();
         for (name, offset, bytes) in std::mem::take(&mut files.pending) {
             let Some(file) = files.durable.get_mut(&name) else { continue };
+
+            // The write is persisted whole (0), torn at sector boundaries (1), or lost (2).
             let fate = rng.range(0, 2);
             let mut at = 0;
             while at < bytes.len() {
@@ -57,6 +59,7 @@ impl Disk for SimDisk {
             name: name.to_owned(),
             reason: "no such file".to_owned(),
         })?;
+
         for (_, offset, new) in files.pending.iter().filter(|(file, ..)| file == name) {
             write(&mut bytes, *offset, new);
         }
@@ -78,10 +81,11 @@ impl Disk for SimDisk {
 
     fn sync(&mut self, name: &str) -> Result<(), DiskError> {
         let mut files = self.0.borrow_mut();
-        let (now, later) =
+        let (to_sync, of_other_files) =
             std::mem::take(&mut files.pending).into_iter().partition(|(file, ..)| file == name);
-        files.pending = later;
-        for (file, offset, bytes) in Vec::from_iter::<Vec<_>>(now) {
+        files.pending = of_other_files;
+
+        for (file, offset, bytes) in Vec::from_iter::<Vec<_>>(to_sync) {
             if let Some(file) = files.durable.get_mut(&file) {
                 write(file, offset, &bytes);
             }

@@ -89,7 +89,7 @@ impl Queue {
         self.events.values().any(|event| is_wanted(event))
     }
 
-    /// Removes the next event for which a condition holds.
+    /// Removes the next event that satisfies a condition.
     #[cfg(test)]
     pub(crate) fn take(&mut self, is_wanted: impl Fn(&Event) -> bool) -> Option<Event> {
         let key = *self.events.iter().find(|(_, event)| is_wanted(event))?.0;

@@ -94,7 +94,7 @@ impl History {
 #[derive(Debug, Default)]
 struct Names {
     by_id: BTreeMap<String, String>,
-    taken: BTreeSet<String>,
+    used: BTreeSet<String>,
     checkpoints: usize,
 }
 
@@ -120,7 +120,7 @@ impl Names {
             return;
         }
         let mut name = name.to_owned();
-        while !self.taken.insert(name.clone()) {
+        while !self.used.insert(name.clone()) {
             name.push('\'');
         }
         self.by_id.insert(id, name);
@@ -156,30 +156,30 @@ pub(crate) fn counter_text(counter: u64) -> String {
 }
 
 fn describe(state: &State) -> Descriptions {
-    let mut all = Descriptions::new();
+    let mut descriptions = Descriptions::new();
 
     for (id, sandbox) in sandboxes(state) {
         let node = node_text(&sandbox.node_id);
         let placement = format!("on {node} at epoch {}", counter_text(sandbox.epoch));
-        all.insert((Detail::Brief, id.to_string()), placement);
-        all.insert((Detail::Full, format!("state of {id}")), describe_sandbox(sandbox));
+        descriptions.insert((Detail::Brief, id.to_string()), placement);
+        descriptions.insert((Detail::Full, format!("state of {id}")), describe_sandbox(sandbox));
     }
     for checkpoint in state.checkpoints.after(None) {
         let is_manual = checkpoint.kind() == CheckpointKind::Manual;
         let detail = if is_manual { Detail::Brief } else { Detail::Full };
         let name = format!("checkpoint {}", checkpoint_text(&checkpoint.id));
-        all.insert((detail, name), describe_checkpoint(checkpoint));
+        descriptions.insert((detail, name), describe_checkpoint(checkpoint));
     }
     for disk in state.disks.iter() {
         let writer = sandbox_text(&disk.writer_id);
         let text = format!("writer {writer}, content {}", checkpoint_text(&disk.checkpoint_id));
-        all.insert((Detail::Full, format!("disk {}", disk.name)), text);
+        descriptions.insert((Detail::Full, format!("disk {}", disk.name)), text);
     }
     for (id, record) in state.nodes.iter() {
         let node = record.node.clone().unwrap_or_default();
         let lost = if node.declared_lost { ", declared lost" } else { "" };
         let text = format!("{:?}{lost}, session {}", node.state(), node.epoch);
-        all.insert((Detail::Full, id.to_string()), text);
+        descriptions.insert((Detail::Full, id.to_string()), text);
     }
 
     if let Some(recovery) = &state.recovery {
@@ -188,16 +188,17 @@ fn describe(state: &State) -> Descriptions {
             (false, false) => "waits for nodes",
             (false, true) => "is complete",
         };
-        all.insert((Detail::Brief, "recovery".to_owned()), stage.to_owned());
+        descriptions.insert((Detail::Brief, "recovery".to_owned()), stage.to_owned());
         let offers = list(&recovery.awaited_offers, node_text);
         let inventories = list(&recovery.awaited_inventories, node_text);
         let text = format!("offers of {offers}, inventories of {inventories}");
-        all.insert((Detail::Full, "awaited".to_owned()), text);
+        descriptions.insert((Detail::Full, "awaited".to_owned()), text);
     }
     for problem in state.recovery_problems(state.now_ms) {
-        all.insert((Detail::Full, format!("{problem:?}")), "shown in `tow status`".to_owned());
+        descriptions
+            .insert((Detail::Full, format!("{problem:?}")), "shown in `tow status`".to_owned());
     }
-    all
+    descriptions
 }
 
 fn describe_sandbox(sandbox: &v1::Sandbox) -> String {

@@ -81,6 +81,7 @@ impl Keeper {
                 if sandbox_numbered(state, number).is_some() {
                     return None;
                 }
+
                 let (mut spec, description) = new_spec(sandbox_name(number), new, state)?;
                 if self.uses_e2b {
                     spec.metadata.insert(E2B_TOKEN_KEY.to_owned(), "key".to_owned());
@@ -98,6 +99,7 @@ impl Keeper {
                 if state.disks.named(PROJECT, name).is_some() {
                     return None;
                 }
+
                 let disk = v1::CreateDiskRequest {
                     idempotency_key,
                     name: name.into(),
@@ -244,6 +246,9 @@ impl Keeper {
         let mut steps = Vec::new();
         for (_, sandbox) in in_transit {
             let Some(transit) = sandbox.transit() else { continue };
+
+            // The source of a move finishes once the destination has committed. It stays if the
+            // destination is gone.
             if transit.state() == TransitState::Leaving {
                 let is_open = sandboxes(&ledger.state).any(|(_, other)| {
                     other.id == transit.sandbox_id && other.desired() != Desired::Deleted
@@ -255,6 +260,8 @@ impl Keeper {
                 }
                 continue;
             }
+
+            // The destination advances, and is sometimes aborted at the same time.
             steps.extend(self.advance(&ledger.state, sandbox, transit));
             if !may_commit || self.rng.percent(4) {
                 steps.push(self.step(sandbox, TransitAction::Void, transit));
@@ -271,6 +278,8 @@ impl Keeper {
         transit: &v1::Transit,
     ) -> Option<TransitStep> {
         let source = sandbox_in(state, arrival_of(destination)?.1)?;
+
+        // First the source is told to leave, which stops it.
         let Some(leaving) = source.transit() else {
             let transit = v1::Transit {
                 cluster_id: "cluster_other".to_owned(),
@@ -280,22 +289,25 @@ impl Keeper {
             };
             return Some(self.step(source, TransitAction::Leave, &transit));
         };
+
         let observed = source.observed.as_ref()?;
         let has_stopped =
             observed.generation == source.generation && observed.phase() == v1::Phase::Stopped;
         if leaving.move_id != transit.move_id || !has_stopped {
             return None;
         }
-        let last = state.checkpoints.after(None).find(|checkpoint| {
+
+        // Then a checkpoint of the stopped source is taken, and arrives at the destination.
+        let final_checkpoint = state.checkpoints.after(None).find(|checkpoint| {
             checkpoint.sandbox_id == source.id
                 && checkpoint.stopped_generation == source.generation
                 && checkpoint.state() != CheckpointState::Failed
         });
-        match last {
+        match final_checkpoint {
             None => Some(TransitStep { copy: None, request: self.checkpoint(source) }),
-            Some(last) if last.state() == CheckpointState::Pending => None,
-            Some(last) => Some(TransitStep {
-                copy: Some((last.clone(), destination.clone())),
+            Some(checkpoint) if checkpoint.state() == CheckpointState::Pending => None,
+            Some(checkpoint) => Some(TransitStep {
+                copy: Some((checkpoint.clone(), destination.clone())),
                 ..self.step(destination, TransitAction::Arrive, transit)
             }),
         }
@@ -360,7 +372,7 @@ fn new_spec(name: String, new: NewSandbox, state: &State) -> Option<(v1::Sandbox
         image: Some(v1::ImageRef { source: Some(v1::image_ref::Source::Oci(IMAGE.to_owned())) }),
         shape: Some(shape),
         on_node_loss: new.on_node_loss.into(),
-        storage: (storage != v1::StorageSpec::default()).then(|| Box::new(storage)),
+        storage: if storage == v1::StorageSpec::default() { None } else { Some(Box::new(storage)) },
         sleep: new.sleep.map(Box::new),
         timeout_s: new.timeout_s,
         gpus: new.has_gpu.then(|| v1::GpuRequest { share_milli: 100, ..Default::default() }),

@@ -113,6 +113,15 @@ fn has_only_clones(sandbox: &v1::Sandbox) -> bool {
     sandbox.spec.iter().flat_map(v1::SandboxSpec::disk_mounts).all(|mount| mount.clone)
 }
 
+fn writes_named_disk(state: &State, id: SandboxId) -> bool {
+    state.disks.iter().any(|disk| disk.writer_id == id.as_bytes())
+}
+
+/// Returns whether a checkpoint survives the destruction of a node.
+fn has_copy_elsewhere(checkpoint: &v1::Checkpoint, node: &[u8]) -> bool {
+    checkpoint.in_bucket || checkpoint.holders.iter().any(|holder| holder != node)
+}
+
 fn exactly(content: &Content) -> Expected {
     content.iter().map(|(range, record)| (range.clone(), Bounds::exactly(*record))).collect()
 }
@@ -123,17 +132,16 @@ fn check_keeps_running(
     old: &v1::SandboxRecord,
     new: &v1::Sandbox,
 ) -> Result<(), String> {
-    let was_only_placed = |old: &v1::Sandbox| {
-        old.desired() == Desired::Running
-            && (old.epoch + 1, old.generation + 1) == (new.epoch, new.generation)
-    };
-    match old.computing
-        && old.sandbox.as_ref().is_some_and(was_only_placed)
-        && new.desired() != Desired::Running
-    {
-        true => Err(format!("{id} was running, and is {:?} at its new epoch", new.desired())),
-        false => Ok(()),
+    let Some(before) = &old.sandbox else { return Ok(()) };
+
+    // If the generation has risen by more than the placement's one, a user may have stopped it.
+    let was_only_placed = old.computing
+        && before.desired() == Desired::Running
+        && (before.epoch + 1, before.generation + 1) == (new.epoch, new.generation);
+    if was_only_placed && new.desired() != Desired::Running {
+        return Err(format!("{id} was running, and is {:?} at its new epoch", new.desired()));
     }
+    Ok(())
 }
 
 impl Ledger {
@@ -147,6 +155,7 @@ impl Ledger {
         if self.has_moved(id, epoch) {
             return Err(format!("{id} writes to the disk that it has moved away from"));
         }
+
         for record in content.values_mut() {
             self.records.push((*record, self.state.now_ms));
             *record = self.records.len();
@@ -180,16 +189,11 @@ impl Ledger {
 
     /// Gives up the named disks whose only copy was on a machine that has been destroyed.
     pub(crate) fn destroy(&mut self, node: Vec<u8>) {
-        let is_copied = |content: &v1::Checkpoint| {
-            content.in_bucket || content.holders.iter().any(|holder| *holder != node)
-        };
         for disk in self.state.disks.iter() {
-            if !self
-                .state
-                .checkpoints
-                .after(None)
-                .any(|content| content.id == disk.checkpoint_id && is_copied(content))
-            {
+            let survives = self.state.checkpoints.after(None).any(|content| {
+                content.id == disk.checkpoint_id && has_copy_elsewhere(content, &node)
+            });
+            if !survives {
                 self.disks.insert(disk.id.clone(), Bounds::ANY);
             }
         }
@@ -219,11 +223,14 @@ impl Ledger {
     pub(crate) fn roll_back(&mut self, state: State, known: &BTreeMap<SandboxId, u64>) -> u64 {
         self.placements
             .retain(|(id, epoch), _| known.get(id).is_some_and(|newest| epoch <= newest));
+
+        // The backup brings back disks that were removed since, whose content is unknown.
         for disk in
             state.disks.iter().filter(|disk| self.state.disks.iter().all(|it| it.id != disk.id))
         {
             self.disks.insert(disk.id.clone(), Bounds::ANY);
         }
+
         // A writer that is between two nodes is not adopted, and never passes its records on. The
         // check of the recovery requires its disks to keep their newest content.
         for disk in self.state.disks.iter() {
@@ -231,6 +238,7 @@ impl Ledger {
                 self.disks.insert(disk.id.clone(), Bounds::ANY);
             }
         }
+
         let now_ms = self.state.now_ms;
         self.state = state;
         // Records are dated by this time, which must not go back.
@@ -285,6 +293,7 @@ impl Ledger {
         Ok(())
     }
 
+    /// Returns whether `record` is in the chain that ends with `newest`.
     fn contains(&self, mut newest: Record, record: Record) -> bool {
         while newest > record {
             newest = self.records[newest - 1].0;
@@ -322,6 +331,7 @@ impl Ledger {
         }
         self.index = index;
         let before = std::mem::take(&mut self.state);
+
         for checkpoint in state.checkpoints.after(None) {
             if checkpoint.state() == CheckpointState::Ready
                 && !self.checkpoints.contains_key(&checkpoint.id)
@@ -329,13 +339,12 @@ impl Ledger {
                 self.commit(checkpoint, &before)?;
             }
         }
+
+        // A writer that is being removed gives up its disks with its last checkpoint. A clone that
+        // appears in the same step may still have been made from the earlier content.
         let shared = self.disks.clone();
-        // A writer that is being removed gives up its disks with its last checkpoint.
-        let writes = |state: &State, id: SandboxId| {
-            state.disks.iter().any(|disk| disk.writer_id == id.as_bytes())
-        };
-        for (id, writer) in
-            sandboxes(&before).filter(|(id, _)| writes(&before, *id) && !writes(state, *id))
+        for (id, writer) in sandboxes(&before)
+            .filter(|(id, _)| writes_named_disk(&before, *id) && !writes_named_disk(state, *id))
         {
             let now = sandbox_in(state, id);
             if now.is_some_and(has_only_clones) {
@@ -344,6 +353,8 @@ impl Ledger {
                 self.release_disks(id, writer);
             }
         }
+
+        // Record why each new placement exists, which decides what its disk must contain.
         let is_recovering = before.recovery.iter().any(|recovery| !recovery.is_complete);
         for (id, sandbox) in sandboxes(state) {
             let previous = sandbox_in(&before, id).map_or(0, |old| old.epoch);
@@ -362,21 +373,26 @@ impl Ledger {
                 }
                 Some(_) => None,
             };
-            if let Some(old) = before.sandboxes.get(id).filter(|_| !is_recovering) {
+
+            if !is_recovering && let Some(old) = before.sandboxes.get(id) {
                 check_keeps_running(id, old, sandbox)?;
             }
             if let Some(origin) = origin {
                 // An adopted checkpoint may be from a later placement than the backup knows.
                 let restored = sandbox.storage.as_ref().and_then(|status| status.restored.as_ref());
-                let source = restored.filter(|_| matches!(origin, Origin::Recovered(_))).and_then(
-                    |restored| before.checkpoints.named(&sandbox.project, &restored.checkpoint),
-                );
+                let source = match (&origin, restored) {
+                    (Origin::Recovered(_), Some(restored)) => {
+                        before.checkpoints.named(&sandbox.project, &restored.checkpoint)
+                    }
+                    _ => None,
+                };
                 let previous = previous.max(source.map_or(0, |source| source.epoch));
                 self.placements
                     .insert((id, sandbox.epoch), Placement { origin, previous, written: None });
             }
             self.follow_arrival(id, sandbox, state)?;
         }
+
         self.state = state.clone();
         self.state.now_ms = state.now_ms.max(before.now_ms);
         Ok(())
@@ -385,13 +401,15 @@ impl Ledger {
     /// Checks and remembers a checkpoint that has become ready.
     fn commit(&mut self, checkpoint: &v1::Checkpoint, before: &State) -> Result<(), String> {
         // One without parts says that the sandbox has no disk of its own yet.
-        let spec = checkpoint.spec.clone().filter(|_| !checkpoint.parts.is_empty());
+        let spec = if checkpoint.parts.is_empty() { None } else { checkpoint.spec.clone() };
         let content = self.assemble(empty(&spec.unwrap_or_default()), &checkpoint.parts);
         self.checkpoints.insert(checkpoint.id.clone(), content.clone());
-        let id = SandboxId::try_from(checkpoint.sandbox_id.as_slice());
-        let Some(id) = id.ok().filter(|_| checkpoint.kind() != CheckpointKind::Disk) else {
+
+        if checkpoint.kind() == CheckpointKind::Disk {
             return Ok(());
-        };
+        }
+        let Ok(id) = SandboxId::try_from(checkpoint.sandbox_id.as_slice()) else { return Ok(()) };
+
         let name = checkpoint_text(&checkpoint.id);
         let epoch = checkpoint.epoch;
         if sandbox_in(before, id).is_some_and(|sandbox| sandbox.epoch > epoch) {
@@ -399,6 +417,7 @@ impl Ledger {
                 "checkpoint {name} of {id} was accepted from the stale epoch {epoch}"
             ));
         }
+
         let expected = self.as_of(self.expected(id, epoch), checkpoint.captured_ms);
         self.compare(&content, &expected)
             .map_err(|what| format!("checkpoint {name} of {id} {what}"))
@@ -423,17 +442,21 @@ impl Ledger {
     }
 
     /// Passes on what a removed sandbox has written to its named disks.
-    fn release_disks(&mut self, id: SandboxId, gone: &v1::Sandbox) {
-        let mut expected = self.expected(id, gone.epoch);
-        expected.retain(|_, _| self.destroyed.as_ref() != Some(&gone.node_id));
-        let mounts = gone.spec.iter().flat_map(v1::SandboxSpec::disk_mounts);
+    fn release_disks(&mut self, id: SandboxId, writer: &v1::Sandbox) {
+        let mut expected = self.expected(id, writer.epoch);
+        if self.destroyed.as_ref() == Some(&writer.node_id) {
+            expected.clear();
+        }
+
+        let mounts = writer.spec.iter().flat_map(v1::SandboxSpec::disk_mounts);
         for mount in mounts.filter(|mount| !mount.clone) {
             let bounds = expected.get(&mount.disk_id).copied();
             self.disks.insert(mount.disk_id.clone(), bounds.unwrap_or(Bounds::ANY));
         }
     }
 
-    /// `shared` has the named disks as they were in `before`.
+    /// Returns the origin of a sandbox that `before` does not have. `shared` has the named disks as
+    /// they were in `before`.
     fn origin_of_new(&self, sandbox: &v1::Sandbox, before: &State, shared: &Expected) -> Origin {
         let spec = sandbox.spec.clone().unwrap_or_default();
         let from = spec
@@ -443,20 +466,28 @@ impl Ledger {
         if let Some(content) = from {
             return Origin::Given(Some(Situation::StartFromCheckpoint), exactly(content));
         }
+
         if arrival_of(sandbox).is_some() {
             return Origin::Arriving;
         }
+
         let fork = sandbox.forked_from.as_ref();
         if let Some(source) =
             fork.and_then(|fork| SandboxId::try_from(fork.sandbox_id.as_slice()).ok())
         {
             let epoch = sandbox_in(before, source).map_or(0, |source| source.epoch);
             let mut expected = self.expected(source, epoch);
-            expected.values_mut().for_each(|bounds| bounds.most = None);
-            // The source may start anew before it is cloned.
-            expected.retain(|_, _| spec.on_node_loss() != OnNodeLoss::Replace);
+            if spec.on_node_loss() == OnNodeLoss::Replace {
+                // The source may start anew before it is cloned.
+                expected.clear();
+            }
+            // The source keeps writing until the fork is taken, so there is no upper bound.
+            for bounds in expected.values_mut() {
+                bounds.most = None;
+            }
             return Origin::Given(None, expected);
         }
+
         let mut situation = None;
         let mut expected = exactly(&empty(&spec));
         for mount in spec.disk_mounts() {
@@ -486,26 +517,29 @@ impl Ledger {
         before: &State,
         state: &State,
     ) -> Option<Origin> {
-        let was = old.storage.clone().unwrap_or_default();
+        let old_storage = old.storage.clone().unwrap_or_default();
         let restored = new.storage.as_ref().and_then(|status| status.restored.as_ref());
-        if let Some(restored) = restored.filter(|restored| was.restored.as_ref() != Some(restored))
+        if let Some(restored) =
+            restored.filter(|restored| old_storage.restored.as_ref() != Some(restored))
         {
             let chosen = before.checkpoints.named(&new.project, &restored.checkpoint);
             let is_requested = chosen.is_some_and(|chosen| self.requested.contains(&chosen.id))
                 && (restored.lost_node.is_empty() || self.destroyed.as_ref() == Some(&old.node_id));
-            return Some(match chosen.filter(|_| is_requested) {
-                Some(chosen) => Origin::Given(
+            return Some(match chosen {
+                Some(chosen) if is_requested => Origin::Given(
                     Some(Situation::StartAfterRestore),
                     exactly(self.checkpoints.get(&chosen.id)?),
                 ),
-                None => Origin::Recovered(was.protected_ms),
+                _ => Origin::Recovered(old_storage.protected_ms),
             });
         }
+
         let mut nodes = state.nodes.iter().filter_map(|(_, record)| record.node.as_ref());
         let responds =
             nodes.any(|node| node.id == old.node_id && node.state() == v1::NodeState::Ready);
         let is_replaced = new.spec.as_ref()?.on_node_loss() == OnNodeLoss::Replace;
-        (!is_replaced || responds && old.relocation().is_some()).then_some(Origin::Moved)
+        let keeps_disk = !is_replaced || responds && old.relocation().is_some();
+        keeps_disk.then_some(Origin::Moved)
     }
 
     /// Checks that at most one end of a move between clusters is usable.
@@ -521,12 +555,14 @@ impl Ledger {
         {
             return Ok(());
         }
+
         let Some(source) = sandbox_in(state, source_id) else { return Ok(()) };
         if source.desired() != Desired::Deleted
             && source.transit().is_none_or(|transit| transit.move_id != *move_id)
         {
             return Err(format!("{id} has arrived, and its source {source_id} is usable too"));
         }
+
         if self.arrived.insert(move_id.clone()) {
             let origin = Origin::Given(
                 Some(Situation::StartAfterTransfer),

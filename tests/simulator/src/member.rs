@@ -29,7 +29,8 @@ pub(crate) struct Member {
     wal: Option<Wal<SimDisk>>,
     /// The completion time of the latest write. Writes complete in order.
     written_at: u64,
-    checked: Option<u64>,
+    /// The applied index that `new_index` last returned.
+    checked_index: Option<u64>,
     /// The time until which the process is paused.
     pub(crate) paused_until: u64,
     /// The member list that the core last published to the driver.
@@ -64,6 +65,10 @@ pub(crate) struct Writing {
     pub(crate) sync: bool,
 }
 
+fn describe(error: towline_control_core::raft::wal::WalError) -> String {
+    error.to_string()
+}
+
 impl Member {
     pub(crate) fn new(id: u64) -> Self {
         Self {
@@ -73,7 +78,7 @@ impl Member {
             disk: SimDisk::default(),
             wal: None,
             written_at: 0,
-            checked: None,
+            checked_index: None,
             paused_until: 0,
             published_members: Vec::new(),
             machine: Machine::default(),
@@ -89,10 +94,12 @@ impl Member {
         let state = snapshot::encode(state);
         let snapshot = SnapshotRecord { index, term, conf_state: Some(group), state };
         let hard_state = Some(HardState { term, vote: 0, commit: index });
+
         let opened = Wal::open_sized(member.disk.clone(), id, SEGMENT_BYTES);
         let record = WalRecord { hard_state, ..Default::default() };
-        let installed = opened.and_then(|(mut wal, _)| wal.install(&snapshot, record));
-        installed.map(|()| member).map_err(|error| error.to_string())
+        let result = opened.and_then(|(mut wal, _)| wal.install(&snapshot, record));
+        result.map_err(|error| error.to_string())?;
+        Ok(member)
     }
 
     /// Starts the member. `members` is the group's initial size.
@@ -105,6 +112,8 @@ impl Member {
         let opened = Wal::open_sized(self.disk.clone(), self.id, SEGMENT_BYTES);
         let (wal, mut recovered) =
             opened.map_err(|error| format!("member {} after a crash: {error}", self.id))?;
+
+        // These planted bugs corrupt what the member has read from its log.
         if bug == Bug::TailDropped {
             recovered.entries.pop();
             let last = recovered.entries.last().map_or(0, |entry| entry.index);
@@ -117,6 +126,7 @@ impl Member {
         {
             snapshot.conf_state = Some(ConfState { voters: voters.clone(), ..Default::default() });
         }
+
         let config = Config {
             member: self.id,
             voters: voters.clone(),
@@ -126,11 +136,13 @@ impl Member {
             seed: [seed ^ self.id, seed ^ (self.life << 32)],
             snapshot_entries: SNAPSHOT_ENTRIES,
         };
+
         let mut core = ControlPlane::new(config, recovered)?;
         // Half of the clusters have an audit log, whose chain is part of the state that must agree.
         if seed % 2 == 1 {
             core.audit_new_cluster();
         }
+
         self.core = Some(core);
         self.wal = Some(wal);
         self.written_at = 0;
@@ -140,7 +152,7 @@ impl Member {
     pub(crate) fn crash(&mut self) {
         self.core = None;
         self.wal = None;
-        self.checked = None;
+        self.checked_index = None;
         self.published_members.clear();
         self.life += 1;
     }
@@ -162,31 +174,32 @@ impl Member {
     /// Performs a write effect and returns its pending completion.
     pub(crate) fn write(&mut self, effect: Effect) -> Result<Option<Writing>, String> {
         let Some(wal) = &mut self.wal else { return Ok(None) };
-        let fail = |error: towline_control_core::raft::wal::WalError| error.to_string();
+
         let writing = match effect {
             Effect::Persist { number, entries, hard_state, sync } => {
                 if sync {
-                    wal.append(&WalRecord { entries, hard_state, restored: 0 }).map_err(fail)?;
+                    wal.append(&WalRecord { entries, hard_state, restored: 0 })
+                        .map_err(describe)?;
                 }
                 Writing { input: Input::Persisted(number), sync }
             }
             Effect::InstallSnapshot { number, snapshot, hard_state, entries } => {
                 let record = WalRecord { entries, hard_state: Some(hard_state), restored: 0 };
-                wal.install(&snapshot, record).map_err(fail)?;
+                wal.install(&snapshot, record).map_err(describe)?;
                 Writing { input: Input::Persisted(number), sync: false }
             }
             Effect::SaveSnapshot(snapshot) => {
-                wal.sync().map_err(fail)?;
+                wal.sync().map_err(describe)?;
                 let index = stream_snapshot(wal.disk_mut(), *snapshot);
                 let index = index.map_err(|error| error.to_string())?;
-                wal.snapshot_written(index).map_err(fail)?;
+                wal.snapshot_written(index).map_err(describe)?;
                 Writing { input: Input::SnapshotSaved(index), sync: false }
             }
             Effect::EncodeSnapshot(snapshot) => {
                 Writing { input: Input::SnapshotEncoded(snapshot.encode()), sync: false }
             }
             Effect::Compact(through) => {
-                wal.compact(through).map_err(fail)?;
+                wal.compact(through).map_err(describe)?;
                 return Ok(None);
             }
             _ => return Ok(None),
@@ -207,6 +220,7 @@ impl Member {
     /// Returns the applied index, if it has changed since the last call.
     pub(crate) fn new_index(&mut self) -> Option<u64> {
         let index = self.core.as_ref()?.applied_index();
-        (self.checked.replace(index) != Some(index)).then_some(index)
+        let previous = self.checked_index.replace(index);
+        if previous == Some(index) { None } else { Some(index) }
     }
 }

@@ -162,16 +162,18 @@ impl Node {
     /// Returns the sandboxes with observable effects: they are running and their streams are
     /// allowed.
     pub(crate) fn acting(&self, now: u64) -> BTreeSet<SandboxId> {
-        let Some(agent) = self.agent.as_ref().filter(|_| now >= self.stalled_until) else {
+        let Some(agent) = &self.agent else { return BTreeSet::new() };
+        if now < self.stalled_until {
             return BTreeSet::new();
-        };
+        }
+
         let has_lease = self.clock(now) < self.lease || !self.lease_checked;
-        let runs = |id: &&SandboxId| {
+        let acting = self.open.iter().copied().filter(|id| {
             self.vms.contains_key(id)
                 && !self.halted.contains(id)
-                && (has_lease || !agent.needs_lease(**id))
-        };
-        self.open.iter().filter(runs).copied().collect()
+                && (has_lease || !agent.needs_lease(*id))
+        });
+        acting.collect()
     }
 
     /// Starts the node agent and returns its first input, the state that its predecessor left.
@@ -179,7 +181,8 @@ impl Node {
         self.agent =
             Some(NodeAgent::new(CAPACITY).with_quiet_starts().with_ping_interval(PING_INTERVAL));
         self.watcher = InvariantChecker::new();
-        let found = self.records.iter().map(|(id, record)| Found::Known {
+
+        let sandboxes = self.records.iter().map(|(id, record)| Found::Known {
             record: Box::new(record.clone()),
             vm: if self.vms.contains_key(id) {
                 FoundVm::Alive
@@ -191,7 +194,7 @@ impl Node {
                 FoundVm::None
             },
         });
-        Input::Recovered(found.collect())
+        Input::Recovered(sandboxes.collect())
     }
 
     /// Crashes the node agent. With `host`, the machine and its VMs crash too.
@@ -203,6 +206,7 @@ impl Node {
         self.lease = Duration::ZERO;
         self.session = None;
         self.life += 1;
+
         if host {
             self.reboots += usize::from(self.has_checkpoints);
             self.vms.clear();
@@ -239,12 +243,15 @@ impl Node {
         if self.agent.is_some() {
             self.assign_identity(&input);
         }
+
         let clock = self.clock(now);
         let Some(agent) = &mut self.agent else { return Ok(Vec::new()) };
         let effects = agent.step(clock, input.clone());
-        let named = |error: String| format!("{}: {error}", self.name);
-        self.watcher.observe(&input, &effects).map_err(named)?;
-        towline_node_core::check(agent).map_err(named)?;
+
+        self.watcher
+            .observe(&input, &effects)
+            .map_err(|error| format!("{}: {error}", self.name))?;
+        towline_node_core::check(agent).map_err(|error| format!("{}: {error}", self.name))?;
         Ok(effects)
     }
 
@@ -252,13 +259,17 @@ impl Node {
         format!("boot-{}", self.reboots)
     }
 
-    pub(crate) fn register(&self) -> v1::RegisterNode {
-        let gpu = |number: u8| v1::Gpu {
+    /// Returns one of the node's GPUs. Only the first can be shared.
+    fn gpu(&self, number: u8) -> v1::Gpu {
+        v1::Gpu {
             id: format!("{}-gpu-{number}", self.name),
             model: "model".to_owned(),
             shared: number == 0,
             ..Default::default()
-        };
+        }
+    }
+
+    pub(crate) fn register(&self) -> v1::RegisterNode {
         let mut features = vec![v1::NodeFeature::Jobs.into()];
         if self.has_checkpoints {
             features.push(v1::NodeFeature::Checkpoints.into());
@@ -273,6 +284,7 @@ impl Node {
         if self.has_sleep {
             features.push(v1::NodeFeature::Sleep.into());
         }
+
         v1::RegisterNode {
             name: self.name.clone(),
             boot_id: self.boot_id(),
@@ -285,7 +297,7 @@ impl Node {
                 gpu: true,
                 ..Default::default()
             }],
-            gpus: (0..2).map(gpu).collect(),
+            gpus: (0..2).map(|number| self.gpu(number)).collect(),
             labels: Vec::new(),
             embedded: self.embedded,
             version: String::new(),
@@ -312,6 +324,7 @@ impl Node {
             }
             Effect::Prepare { run, assignment } => {
                 let sandbox = assignment.sandbox;
+                // The first clone of a fork saves the source's snapshot, which the others share.
                 if let Some(fork) = assignment.pending_fork()
                     && !self.forks.contains(&fork.id)
                 {
@@ -334,6 +347,7 @@ impl Node {
                     }
                     self.unidentified_clones.insert(sandbox);
                 }
+
                 let shape = assignment.spec.shape.unwrap_or_default();
                 self.vms.insert(sandbox, shape.memory_mib);
                 *self.boots.entry(sandbox).or_default() += 1;
@@ -394,7 +408,7 @@ impl Node {
 
     /// Returns the number of a sandbox's VM, if one is alive.
     pub(crate) fn boot(&self, sandbox: SandboxId) -> Option<u64> {
-        self.boots.get(&sandbox).copied().filter(|_| self.vms.contains_key(&sandbox))
+        if self.vms.contains_key(&sandbox) { self.boots.get(&sandbox).copied() } else { None }
     }
 
     /// Terminates a sandbox's VM.
@@ -420,6 +434,7 @@ impl Node {
         if let Some(sandbox) = self.exposed_early.first() {
             return Err(format!("{sandbox} was exposed before it had its new identity"));
         }
+
         let used: u64 = self.vms.values().sum();
         if used > CAPACITY.memory_mib {
             return Err(format!(

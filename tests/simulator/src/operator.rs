@@ -102,6 +102,7 @@ impl Operator {
         if self.drained.len() >= self.nodes.len() / 2 || self.drained.contains(&self.nodes[node]) {
             return None;
         }
+
         let mut names = vec![self.nodes[node].clone()];
         if self.drained.is_empty() && at_once > 1 {
             names.push(self.nodes[(node + 1) % self.nodes.len()].clone());
@@ -168,6 +169,7 @@ impl Operator {
                 _ => return Err(format!("the operator was refused: {refusal}")),
             },
         };
+
         self.current = None;
         Ok(joined)
     }

@@ -13,24 +13,27 @@ pub(crate) struct Watcher {
     pub(crate) revision: u64,
     /// The delivery time of the latest batch. The stream preserves order.
     pub(crate) seen_at: u64,
-    all: BTreeMap<Vec<u8>, v1::Sandbox>,
-    unnamed: BTreeSet<Vec<u8>>,
+    sandboxes: BTreeMap<Vec<u8>, v1::Sandbox>,
+    /// The sandboxes that a full listing has not mentioned yet. Its bookmark removes them.
+    unconfirmed: BTreeSet<Vec<u8>>,
 }
 
 impl Watcher {
     pub(crate) fn see(&mut self, events: Vec<v1::WatchEvent>) {
         for event in events {
             match event.event {
-                Some(Event::Everything(_)) => self.unnamed = self.all.keys().cloned().collect(),
-                Some(Event::Changed(sandbox)) => {
-                    self.unnamed.remove(&sandbox.id);
-                    self.all.insert(sandbox.id.clone(), sandbox);
+                Some(Event::Everything(_)) => {
+                    self.unconfirmed = self.sandboxes.keys().cloned().collect();
                 }
-                Some(Event::Removed(id)) => drop(self.all.remove(&id)),
+                Some(Event::Changed(sandbox)) => {
+                    self.unconfirmed.remove(&sandbox.id);
+                    self.sandboxes.insert(sandbox.id.clone(), sandbox);
+                }
+                Some(Event::Removed(id)) => drop(self.sandboxes.remove(&id)),
                 Some(Event::Bookmark(revision)) => {
                     self.revision = revision;
-                    let gone = std::mem::take(&mut self.unnamed);
-                    self.all.retain(|id, _| !gone.contains(id));
+                    let removed_ids = std::mem::take(&mut self.unconfirmed);
+                    self.sandboxes.retain(|id, _| !removed_ids.contains(id));
                 }
                 None => {}
             }
@@ -42,10 +45,11 @@ impl Watcher {
         let now = state.sandboxes.after(None).map(|(_, record)| state.view(record));
         let now: BTreeMap<Vec<u8>, v1::Sandbox> =
             now.map(|sandbox| (sandbox.id.clone(), sandbox)).collect();
-        let ids: BTreeSet<&Vec<u8>> = self.all.keys().chain(now.keys()).collect();
-        let wrong = ids.into_iter().find(|id| self.all.get(*id) != now.get(*id))?;
-        let seen = self.all.get(wrong).map(|sandbox| sandbox.revision);
-        let actual = now.get(wrong).map(|sandbox| sandbox.revision);
-        Some(format!("the watcher sees a sandbox at revision {seen:?} instead of {actual:?}"))
+        let ids: BTreeSet<&Vec<u8>> = self.sandboxes.keys().chain(now.keys()).collect();
+        let id = ids.into_iter().find(|id| self.sandboxes.get(*id) != now.get(*id))?;
+
+        let revision = self.sandboxes.get(id).map(|sandbox| sandbox.revision);
+        let actual = now.get(id).map(|sandbox| sandbox.revision);
+        Some(format!("the watcher sees a sandbox at revision {revision:?} instead of {actual:?}"))
     }
 }

@@ -86,7 +86,7 @@ struct World {
     /// Blocked links between members, as (from, to).
     cut: BTreeSet<(usize, usize)>,
     /// Pending client requests, as (client, attempt) by request id.
-    asked: BTreeMap<u64, (usize, u64)>,
+    client_requests: BTreeMap<u64, (usize, u64)>,
     /// Pending operator requests, as the attempt by request id.
     operator_requests: BTreeMap<u64, u64>,
     next_request: u64,
@@ -95,7 +95,7 @@ struct World {
     /// The hash of the state after applying each index.
     agreed: BTreeMap<u64, u64>,
     /// The time at which each term first had a leader.
-    led: BTreeMap<u64, u64>,
+    elected_at: BTreeMap<u64, u64>,
     /// The node of each sandbox, by epoch.
     placed: BTreeMap<(Vec<u8>, u64), usize>,
     /// The latest access that each node has received, by sandbox and node.
@@ -167,12 +167,12 @@ impl World {
             sessions: BTreeMap::new(),
             next_session: 0,
             cut: BTreeSet::new(),
-            asked: BTreeMap::new(),
+            client_requests: BTreeMap::new(),
             operator_requests: BTreeMap::new(),
             next_request: 0,
             last_request_ms: 0,
             agreed: BTreeMap::new(),
-            led: BTreeMap::new(),
+            elected_at: BTreeMap::new(),
             placed: BTreeMap::new(),
             access: BTreeMap::new(),
             jobs: BTreeMap::new(),
@@ -246,13 +246,14 @@ impl World {
         if self.now < self.setup.end_ms { self.setup.noise } else { Noise::default() }
     }
 
-    /// Returns a random member, as a caller chooses one who does not know the leader.
+    /// Returns a random member, as a caller that does not know the leader would choose one.
     fn any_member(&mut self) -> usize {
         let present = self.present_members();
         *self.rng.choose(&present)
     }
 
     fn handle(&mut self, event: Event) -> Result<(), String> {
+        // The events of a paused member or a frozen node agent wait until it continues.
         let member = member_of(&event, &self.sessions).and_then(|member| self.members.get(member));
         if let Some(later) = member.map(|member| member.paused_until)
             && later > self.now
@@ -269,6 +270,7 @@ impl World {
             self.queue.at(later, event);
             return Ok(());
         }
+
         match event {
             Event::Tick { member, life } => {
                 if self.members[member].life == life {
@@ -297,7 +299,7 @@ impl World {
             }
             Event::Ask { member, client, attempt, request } => {
                 self.next_request += 1;
-                self.asked.insert(self.next_request, (client, attempt));
+                self.client_requests.insert(self.next_request, (client, attempt));
                 self.ask(member, client, *request)?;
             }
             Event::Reply { client, attempt, answer } => {
@@ -305,8 +307,8 @@ impl World {
                 if client_state.attempt == attempt {
                     let done = client_state.answered(&answer)?;
                     let operation = client_state.operation + u64::from(done);
-                    let most = if done { self.setup.client_pause_ms } else { 200 };
-                    let pause = self.rng.range(1, most);
+                    let longest_pause_ms = if done { self.setup.client_pause_ms } else { 200 };
+                    let pause = self.rng.range(1, longest_pause_ms);
                     self.queue.at(self.now + pause, Event::Attempt { client, operation, attempt });
                 }
             }
@@ -360,8 +362,8 @@ impl World {
             Event::StartMember(member) => self.start_member(member)?,
             Event::StartNode(node) => {
                 let life = self.nodes[node].life;
-                let found = self.nodes[node].start();
-                self.node_input(node, found)?;
+                let startup_input = self.nodes[node].start();
+                self.node_input(node, startup_input)?;
                 self.queue.at(self.now + 5, Event::Connect { node, life });
                 self.queue.at(self.now + 500, Event::Beat { node, life });
             }
@@ -381,6 +383,7 @@ impl World {
         // Restart bugs do not apply to a first start.
         let bug = if state.life == 0 { Bug::None } else { bug };
         state.start(seed, self.setup.members as u64, bug)?;
+
         let life = state.life;
         self.queue.at(self.now + 100, Event::Tick { member, life });
         self.member_input(member, Input::Batch(Vec::new()))
@@ -391,14 +394,17 @@ impl World {
         let informed_index = self.index_to_inform_of(member);
         let effects = self.members[member].step(self.now, input);
         self.note_heartbeats(informed_index, &effects);
+
         self.situations.reach_if(!full.is_empty(), Situation::NodeFull);
         self.check_targets(member, &full, &effects)?;
+
         let core = self.members[member].core.as_ref();
         if let Some(core) = core.filter(|core| core.leads()) {
-            self.led.entry(core.term()).or_insert(self.now);
-            let is_deposed = self.led.range(core.term() + 1..).next().is_some();
+            self.elected_at.entry(core.term()).or_insert(self.now);
+            let is_deposed = self.elected_at.range(core.term() + 1..).next().is_some();
             self.situations.reach_if(is_deposed, Situation::TwoLeaders);
         }
+
         for effect in effects {
             self.member_effect(member, effect)?;
         }
@@ -446,42 +452,16 @@ impl World {
         match effect {
             Effect::Send(messages) => messages.into_iter().for_each(|m| self.send(member, m)),
             Effect::Answer(RequestId(id), answer) => {
-                if let Some(attempt) = self.operator_requests.remove(&id) {
-                    // The driver's response to a join lists all members, so the list must be
-                    // published first. A late response may refer to a member that was already
-                    // removed.
-                    let state = &self.members[member];
-                    if let Ok(Answer::Member(record)) = &answer
-                        && state.is_member(record.id)
-                        && !state.published_members.iter().any(|known| known.id == record.id)
-                    {
-                        return Err(format!(
-                            "`{}` joined before the member list was published",
-                            record.name
-                        ));
-                    }
-                    let at = self.now + self.rng.range(1, 20);
-                    self.queue.at(at, Event::OperatorReply { attempt, answer: Box::new(answer) });
-                } else if let Some((client, attempt)) = self.asked.remove(&id) {
-                    let is_follower_read = answer.is_ok() && self.follows(member);
-                    self.situations.reach_if(is_follower_read, Situation::FollowerRead);
-                    let at = self.now + self.rng.range(1, 20);
-                    if !self.rng.percent(self.noise().lost_messages) {
-                        self.queue
-                            .at(at, Event::Reply { client, attempt, answer: Box::new(answer) });
-                    }
-                } else {
-                    self.sleep.answered(id, &answer);
-                    self.respond(id, answer);
-                }
+                self.deliver_answer(member, id, answer)?;
             }
             Effect::Directives(SessionId(session), mut directives) => {
                 self.fill_access(member, &mut directives);
                 self.check_leases(member, &directives)?;
+
                 let at = self.now + self.rng.range(1, 20);
                 if let Some(open) = self.sessions.get_mut(&session) {
-                    let reached = self.nodes[open.node].cut_until;
-                    open.down_at = open.down_at.max(at).max(reached);
+                    let reachable_at = self.nodes[open.node].cut_until;
+                    open.down_at = open.down_at.max(at).max(reachable_at);
                     open.down.push_back(directives);
                     self.queue.at(open.down_at, Event::ToNode { session });
                 }
@@ -507,16 +487,58 @@ impl World {
         Ok(())
     }
 
+    /// Sends a member's response to the operator, the client or the node that made the request.
+    fn deliver_answer(
+        &mut self,
+        member: usize,
+        id: u64,
+        answer: Result<Answer, Refusal>,
+    ) -> Result<(), String> {
+        if let Some(attempt) = self.operator_requests.remove(&id) {
+            // The driver's response to a join lists all members, so the list must be published first.
+            // A late response may refer to a member that was already removed.
+            let state = &self.members[member];
+            if let Ok(Answer::Member(record)) = &answer
+                && state.is_member(record.id)
+                && !state.published_members.iter().any(|known| known.id == record.id)
+            {
+                return Err(format!(
+                    "`{}` joined before the member list was published",
+                    record.name
+                ));
+            }
+
+            let at = self.now + self.rng.range(1, 20);
+            self.queue.at(at, Event::OperatorReply { attempt, answer: Box::new(answer) });
+        } else if let Some((client, attempt)) = self.client_requests.remove(&id) {
+            let is_follower_read = answer.is_ok() && self.follows(member);
+            self.situations.reach_if(is_follower_read, Situation::FollowerRead);
+
+            let at = self.now + self.rng.range(1, 20);
+            if !self.rng.percent(self.noise().lost_messages) {
+                self.queue.at(at, Event::Reply { client, attempt, answer: Box::new(answer) });
+            }
+        } else {
+            self.sleep.answered(id, &answer);
+            self.respond(id, answer);
+        }
+        Ok(())
+    }
+
     /// Checks that no member grants a lease for a heartbeat sent after a later leader was elected.
     fn check_leases(&self, member: usize, directives: &[v1::NodeDirective]) -> Result<(), String> {
         let term = self.members[member].core.as_ref().map_or(0, ControlPlane::term);
-        let Some((_, since)) = self.led.range(term + 1..).next() else { return Ok(()) };
-        let late = directives.iter().any(|directive| match &directive.directive {
+        let Some((_, deposed_at)) = self.elected_at.range(term + 1..).next() else { return Ok(()) };
+
+        let is_late = directives.iter().any(|directive| match &directive.directive {
             // Nodes' clocks run slow, so the real send time is even later.
-            Some(Directive::Heartbeat(answer)) => answer.sent_boottime_ms > *since,
+            Some(Directive::Heartbeat(answer)) => answer.sent_boottime_ms > *deposed_at,
             _ => false,
         });
-        if late { Err(format!("member {member} was deposed and grants leases")) } else { Ok(()) }
+        if is_late {
+            return Err(format!("member {member} was deposed and grants leases"));
+        }
+        Ok(())
     }
 
     fn write(&mut self, member: usize, effect: Effect) -> Result<(), String> {
@@ -524,9 +546,10 @@ impl World {
         self.situations.reach_if(is_snapshot, Situation::SnapshotInstalled);
 
         let Some(writing) = self.members[member].write(effect)? else { return Ok(()) };
-        let takes = if writing.sync { self.rng.range(1, 25) } else { 0 };
-        let at = self.members[member].written_at(self.now + takes);
+        let duration_ms = if writing.sync { self.rng.range(1, 25) } else { 0 };
+        let at = self.members[member].written_at(self.now + duration_ms);
         let at = self.disk_done_at(member, at, &writing);
+
         let life = self.members[member].life;
         let input = writing.input;
         let sync = writing.sync;
@@ -567,6 +590,7 @@ impl World {
     fn rewatch(&mut self) -> Result<(), String> {
         self.queue.at(self.now + self.rng.range(500, 4000), Event::Rewatch);
         self.watcher.watch += 1;
+
         let member = self.any_member();
         if self.members[member].paused_until > self.now {
             return Ok(());
@@ -584,6 +608,7 @@ impl World {
         if state.attempt != attempt || operation < state.operation {
             return;
         }
+
         if operation == state.operation {
             state.missed();
         }

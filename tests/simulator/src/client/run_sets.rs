@@ -23,10 +23,14 @@ impl RunSets {
         source_id: Vec<u8>,
     ) -> Request {
         let known = self.known.iter().nth(rng.index(self.known.len().max(1)));
-        let Some((name, set)) = known.filter(|_| rng.percent(60)) else {
-            let spec = Some(spec(rng, name, source_id));
-            return Request::CreateRunSet(v1::CreateRunSetRequest { idempotency_key, spec });
+        let (name, set) = match known {
+            Some(known) if rng.percent(60) => known,
+            _ => {
+                let spec = Some(spec(rng, name, source_id));
+                return Request::CreateRunSet(v1::CreateRunSetRequest { idempotency_key, spec });
+            }
         };
+
         let id = set.id.clone();
         let sandboxes = set.attempts.iter().map(|it| &it.sandbox_id).chain([&set.base_id]);
         let sandboxes: Vec<_> = sandboxes.filter(|id| !id.is_empty()).collect();
@@ -84,29 +88,33 @@ fn check_results_are_kept(before: &v1::RunSet, now: &v1::RunSet) -> Result<(), S
     }
 }
 
+/// Returns an item whose job may hang, but only in a set that has a timeout.
+fn item(rng: &mut Rng, timeout_s: u64) -> v1::RunSetItem {
+    let hangs = timeout_s != 0 && rng.percent(30);
+    let env = [
+        format!("TAKES_MS={}", if hangs { 1 << 40 } else { rng.range(10, 20_000) }),
+        format!("COMMAND_EXIT={}", u8::from(rng.percent(20))),
+        format!("CHECK_EXIT={}", u8::from(rng.percent(40))),
+    ];
+
+    let argv = vec![b"command".to_vec()];
+    let env = env.map(String::into_bytes).to_vec();
+    v1::RunSetItem { label: String::new(), argv, env }
+}
+
 /// Returns a set whose items tell the simulated guests how their jobs behave.
 fn spec(rng: &mut Rng, name: String, source_id: Vec<u8>) -> v1::RunSetSpec {
     let timeout_s = if rng.percent(40) { rng.range(5, 30) } else { 0 };
-    let mut item = |_| {
-        let hangs = timeout_s != 0 && rng.percent(30);
-        let env = [
-            format!("TAKES_MS={}", if hangs { 1 << 40 } else { rng.range(10, 20_000) }),
-            format!("COMMAND_EXIT={}", u8::from(rng.percent(20))),
-            format!("CHECK_EXIT={}", u8::from(rng.percent(40))),
-        ];
-        let argv = vec![b"command".to_vec()];
-        let env = env.map(String::into_bytes).to_vec();
-        v1::RunSetItem { label: String::new(), argv, env }
-    };
-    let mut items: Vec<_> = (0..5).map(&mut item).collect();
+    let mut items: Vec<_> = (0..5).map(|_| item(rng, timeout_s)).collect();
     items.truncate(1 + rng.index(items.len()));
+
     let stop_on = if rng.percent(25) { StopOn::FirstPass } else { StopOn::Unspecified };
     v1::RunSetSpec {
         name,
         source_id,
         image_digest: if rng.percent(75) { super::image_digest() } else { String::new() },
         items,
-        check: rng.percent(70).then(|| b"check".to_vec()).into_iter().collect(),
+        check: if rng.percent(70) { vec![b"check".to_vec()] } else { Vec::new() },
         parallel: u32::try_from(rng.index(4)).unwrap_or(0),
         timeout_s,
         stop_on: stop_on.into(),

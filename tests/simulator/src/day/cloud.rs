@@ -18,6 +18,12 @@ pub(super) struct Machine {
     is_terminated: bool,
 }
 
+impl Machine {
+    fn runs_agent(&self, now: u64) -> bool {
+        self.boots_at <= now && self.node.agent.is_some()
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Cloud {
     pub(super) machines: Vec<Machine>,
@@ -38,8 +44,7 @@ impl Cloud {
 
     /// Returns the numbers of the machines whose node agents run.
     pub(super) fn booted(&self, now: u64) -> Vec<usize> {
-        let runs = |it: &Machine| it.boots_at <= now && it.node.agent.is_some();
-        self.alive().filter(|number| runs(&self.machines[*number])).collect()
+        self.alive().filter(|number| self.machines[*number].runs_agent(now)).collect()
     }
 }
 
@@ -51,19 +56,22 @@ impl Day {
                 machine.used_at = self.now;
             }
             if machine.node.agent.is_none() && machine.boots_at <= self.now {
-                let found = machine.node.start();
-                self.tell_node(number, found);
+                let recovered = machine.node.start();
+                self.tell_node(number, recovered);
             }
         }
+
         if let Some((_, desired, remove)) = self.cloud.run.take_if(|(at, ..)| *at <= self.now) {
             self.run_hook(desired, &remove)?;
         }
+
         let Some(pool) = self.leader_core().and_then(|core| core.scaled_pools().pop()) else {
             return Ok(());
         };
         let desired = pool.status.desired_size;
         let remove = pool.status.removable_nodes;
         self.check_decision(desired, &remove)?;
+
         // The hook acts on a decision up to a minute after it was read.
         if self.cloud.run.is_none() {
             self.cloud.run = Some((self.now + self.rng.range(1000, MINUTE_MS), desired, remove));
@@ -75,20 +83,22 @@ impl Day {
         let now = self.now;
         let cloud = &mut self.cloud;
         let alive = cloud.alive().map(|number| &cloud.machines[number]);
-        let (released, kept): (Vec<&Machine>, Vec<&Machine>) =
+        let (released, retained): (Vec<&Machine>, Vec<&Machine>) =
             alive.partition(|it| remove.contains(&it.node.name));
+
         if let Some(early) = released.iter().find(|it| now < it.used_at + IDLE_TIMEOUT_MS) {
             return Err(format!(
                 "{} is released before it was idle for long enough",
                 early.node.name
             ));
         }
-        if desired > MAX_SIZE || (desired as usize) < kept.len() {
+        if desired > MAX_SIZE || (desired as usize) < retained.len() {
             return Err(format!(
                 "the desired size is {desired}, with {} machines to keep",
-                kept.len()
+                retained.len()
             ));
         }
+
         let is_rising = desired > cloud.desired;
         if is_rising && now > cloud.waited_at + DEMAND_MS {
             return Err(format!("the desired size rises to {desired} although no job waits"));
@@ -96,7 +106,8 @@ impl Day {
         if desired != cloud.desired {
             self.report.rises += usize::from(is_rising && !cloud.is_rising);
             self.report.peak_size = self.report.peak_size.max(desired);
-            (cloud.desired, cloud.is_rising) = (desired, is_rising);
+            cloud.desired = desired;
+            cloud.is_rising = is_rising;
         }
         Ok(())
     }
@@ -106,6 +117,7 @@ impl Day {
         if self.rng.percent(20) {
             return Ok(());
         }
+
         for number in self.cloud.alive().collect::<Vec<_>>() {
             let machine = &mut self.cloud.machines[number];
             if !remove.contains(&machine.node.name) {
@@ -114,11 +126,15 @@ impl Day {
             if let Some(lost) = machine.node.has().first() {
                 return Err(format!("{lost} is lost with {}", machine.node.name));
             }
+
             let session = machine.node.session;
             machine.node.crash(true);
             machine.is_terminated = true;
-            session.into_iter().for_each(|session| self.close(session));
+            if let Some(session) = session {
+                self.close(session);
+            }
         }
+
         for _ in self.cloud.alive().count()..desired as usize {
             let node = Node::new(
                 self.cloud.machines.len(),

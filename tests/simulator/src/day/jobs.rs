@@ -63,20 +63,24 @@ impl Day {
             if job.due > self.now {
                 continue;
             }
+
             let next = match job.stage {
                 Stage::Waiting => self.create(number)?,
                 Stage::Running(id) => {
                     let keep_ms = job.keep_ms;
-                    self.steer(number, id, Desired::Stopped)?
-                        .then_some((Stage::Stopped(id), keep_ms))
+                    let is_stopped = self.steer(number, id, Desired::Stopped)?;
+                    is_stopped.then_some((Stage::Stopped(id), keep_ms))
                 }
                 Stage::Stopped(id) => {
-                    self.steer(number, id, Desired::Deleted)?.then_some((Stage::Done, 0))
+                    let is_deleted = self.steer(number, id, Desired::Deleted)?;
+                    is_deleted.then_some((Stage::Done, 0))
                 }
                 Stage::Done => None,
             };
+
             if let Some((stage, after_ms)) = next {
-                (self.jobs[number].stage, self.jobs[number].due) = (stage, self.now + after_ms);
+                self.jobs[number].stage = stage;
+                self.jobs[number].due = self.now + after_ms;
             }
         }
         Ok(())
@@ -87,6 +91,7 @@ impl Day {
         let Job { memory_mib, run_ms, due, .. } = self.jobs[number];
         self.cloud.waited_at = self.now;
         self.report.longest_wait_ms = self.report.longest_wait_ms.max(self.now - due);
+
         let source =
             Some(v1::image_ref::Source::Local(v1::LocalImage { lent: true, ..Default::default() }));
         let spec = v1::SandboxSpec {
@@ -94,14 +99,15 @@ impl Day {
             shape: Some(v1::Shape { cpus: 1, memory_mib, disk_mib: 1024, processes_max: 0 }),
             ..Default::default()
         };
+
         let idempotency_key = format!("create job {number}").into_bytes();
         let request = v1::CreateSandboxRequest { idempotency_key, spec: Some(spec) };
-        let Some(Ok(Answer::Sandbox(created))) =
+        let Some(Ok(Answer::Sandbox(sandbox))) =
             self.call(Role::User, Request::CreateSandbox(request))?
         else {
             return Ok(None);
         };
-        let id = SandboxId::try_from(created.id.as_slice()).map_err(|it| it.to_string())?;
+        let id = SandboxId::try_from(sandbox.id.as_slice()).map_err(|it| it.to_string())?;
         Ok(Some((Stage::Running(id), run_ms)))
     }
 
@@ -115,6 +121,7 @@ impl Day {
         {
             return Err(format!("{id} is {phase:?}"));
         }
+
         let request = v1::SetDesiredRequest {
             idempotency_key: format!("{desired:?} job {number}").into_bytes(),
             id: id.to_vec(),

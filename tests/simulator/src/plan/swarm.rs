@@ -55,6 +55,8 @@ impl Theme {
 /// A kind of operation or fault: a function that makes the random choices of one step.
 type Kind = fn(&mut Swarm) -> Action;
 
+const CHANGE_MEMBERS: Kind = |swarm| Action::Operator(Operate::ChangeMembers(swarm.rng.index(60)));
+
 const CRASH: Kind = |swarm| swarm.member_fault(MemberFault::Crash, 3000);
 
 const MEMBER_FAULTS: &[Kind] = &[
@@ -202,8 +204,7 @@ impl Swarm {
     fn plan_membership(&mut self) {
         self.begin(Setup::local(1), 30_000);
         self.add_clients(2, ClientOperation::COMMON);
-        let change: Kind = |swarm| Action::Operator(Operate::ChangeMembers(swarm.rng.index(60)));
-        self.add_operations(&[change], 1500);
+        self.add_operations(&[CHANGE_MEMBERS], 1500);
 
         let mut faults = self.some_of(MEMBER_FAULTS, 0, 2);
         faults.push(CRASH);
@@ -518,8 +519,8 @@ impl Swarm {
         };
 
         if self.setup.has_sleep {
-            let idle_s = self.rng.percent(80).then_some(2);
-            let at_timeout = self.rng.percent(40).then(|| self.sleep_options());
+            let idle_s = if self.rng.percent(80) { Some(2) } else { None };
+            let at_timeout = if self.rng.percent(40) { Some(self.sleep_options()) } else { None };
             sandbox.sleep = Some(v1::SleepSpec { idle_s, at_timeout });
             sandbox.timeout_s = if self.rng.percent(40) { self.rng.range(3, 20) } else { 0 };
             sandbox.has_gpu = self.rng.percent(15);

@@ -22,24 +22,26 @@ impl World {
             let sandbox = record.sandbox.as_ref()?;
             let spec = sandbox.spec.as_ref()?;
             let node = *self.placed.get(&(sandbox.id.clone(), sandbox.epoch))?;
-            let has = self.access.get(&(sandbox.id.clone(), node))?;
+            let actual = self.access.get(&(sandbox.id.clone(), node))?;
+
             if !record.computing {
-                let mut specs = has.secrets.iter().filter_map(|secret| secret.spec.as_ref());
+                let mut specs = actual.secrets.iter().filter_map(|secret| secret.spec.as_ref());
                 let has_value = specs.any(|spec| !spec.sealed.is_empty());
                 return has_value.then(|| format!("{id} has ended, and its node keeps a secret"));
             }
-            let named = |name: &String| v1::NamedSecret {
+
+            let secrets = spec.secrets.iter().map(|name| v1::NamedSecret {
                 name: name.clone(),
                 spec: Some(v1::SecretSpec::default()),
-            };
+            });
             let mut wanted = v1::SandboxAccess {
                 policy: spec.policy.clone(),
                 allowances: sandbox.allowances.clone(),
-                secrets: spec.secrets.iter().map(named).collect(),
-                ..has.clone()
+                secrets: secrets.collect(),
+                ..actual.clone()
             };
             state.policies.fill(&mut wanted);
-            (*has != wanted).then(|| format!("the node of {id} has {has:?}, not {wanted:?}"))
+            (*actual != wanted).then(|| format!("the node of {id} has {actual:?}, not {wanted:?}"))
         })
     }
 }

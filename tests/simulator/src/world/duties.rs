@@ -55,7 +55,7 @@ struct Job {
     /// The ids of the checkpoints that the task needs, and the responses for the first of them.
     needs: Vec<Vec<u8>>,
     opened: Vec<Opened>,
-    /// Whether it has asked during a recovery, which gives no keys for a sandbox before its adoption.
+    /// Whether the job ran during a recovery, which gives no keys for a sandbox before its adoption.
     may_lack_keys: bool,
 }
 
@@ -77,6 +77,7 @@ impl World {
         let clock = self.nodes[node].clock(self.now);
         let listed =
             if let DutyInput::Listed(duties) = &input { Some(duties.take.clone()) } else { None };
+
         for effect in self.nodes[node].duties.step(clock, input) {
             match effect {
                 DutyEffect::Start { job, duty } => {
@@ -91,13 +92,14 @@ impl World {
                 }
             }
         }
+
         if let Some(orders) = listed {
             self.collect(node, &orders);
         }
     }
 
-    /// Deletes at once what no duty needs. A real node waits for a grace period, which here covers
-    /// only a capture whose report may still be on its way.
+    /// Deletes the manifests that no duty needs, at once. A real node waits for a grace period. Here
+    /// that period covers only a capture whose report may still be on its way.
     fn collect(&mut self, node: usize, orders: &[v1::CheckpointOrder]) {
         let Some(roots) = self.nodes[node].duties.roots() else { return };
         self.nodes[node].store.retain(|digest| {
@@ -122,10 +124,10 @@ impl World {
 
         let mut checkpoints = self.ledger.state.checkpoints.after(None);
         let checkpoint = checkpoints.find(|checkpoint| checkpoint.id == report.checkpoint_id);
-        let node = self.nodes.iter().find(|node| node.name == caller.name);
-        let is_late = checkpoint.zip(node).is_some_and(|(checkpoint, node)| {
-            checkpoint.parts.iter().any(|part| !node.store.contains(&part.manifest))
-        });
+        let Some(checkpoint) = checkpoint else { return };
+        let Some(node) = self.nodes.iter().find(|node| node.name == caller.name) else { return };
+
+        let is_late = checkpoint.parts.iter().any(|part| !node.store.contains(&part.manifest));
         self.situations.reach_if(is_late, Situation::LateFetchAnswer);
     }
 
@@ -152,17 +154,21 @@ impl World {
     fn call(&mut self, node: usize, purpose: Purpose, request: StorageRequest) {
         self.next_request += 1;
         let id = self.next_request;
+
         let any_member = self.any_member();
         let is_slow =
             matches!(purpose, Purpose::Report(_)) && self.rng.percent(self.noise().late_requests);
         let state = &self.nodes[node];
         let session = state.session.and_then(|session| self.sessions.get(&session));
         let member = session.map_or(any_member, |open| open.member);
+
         let caller = Caller { role: Role::Node, name: state.name.clone() };
         let asked = Box::new((caller, Request::Storage(request)));
         let at = state.cut_until.max(self.now + self.rng.range(1, if is_slow { 2500 } else { 20 }));
         self.work.calls.insert(id, Call { node, life: state.life, purpose });
         self.queue.at(at, Event::Call { member, id, asked });
+
+        // The timeout is always queued. The earlier event ends the call, and the later one is ignored.
         let answer = Box::new(Err(Refusal::new(RefusalKind::Unavailable, "the call timed out")));
         self.queue.at(self.now + CALL_TIMEOUT_MS, Event::Called { node, id, answer });
     }
@@ -174,10 +180,11 @@ impl World {
         session: u64,
         batches: Vec<v1::NodeInventory>,
     ) {
-        let Some(first) = batches.first().filter(|_| self.nodes[node].session == Some(session))
-        else {
+        if self.nodes[node].session != Some(session) {
             return;
-        };
+        }
+        let Some(first) = batches.first() else { return };
+
         let outcome = Some(Outcome::Inventory(first.clone()));
         let request =
             v1::ReportCheckpointRequest { checkpoint_id: Vec::new(), outcome, fetch_id: 0 };
@@ -204,6 +211,7 @@ impl World {
         let call =
             self.work.calls.remove(&id).filter(|call| self.nodes[call.node].life == call.life);
         let Some(Call { node, purpose, .. }) = call else { return Ok(()) };
+
         let is_answered = match answer.as_ref().map_err(|refusal| refusal.kind) {
             Ok(_) | Err(RefusalKind::Precondition | RefusalKind::NotFound) => true,
             Err(
@@ -211,8 +219,10 @@ impl World {
             ) => false,
             Err(_) => return Err(format!("a node was refused: {answer:?}")),
         };
+
         match (purpose, answer) {
             (Purpose::Inventory(session, mut batches), answer) => {
+                // A batch that was refused or lost is sent again.
                 batches.drain(..usize::from(answer.is_ok()));
                 self.report_inventory(node, session, batches);
             }
@@ -243,6 +253,7 @@ impl World {
         let job =
             self.work.jobs.remove(&number).filter(|job| self.nodes[job.node].life == job.life);
         let Some(mut job) = job else { return Ok(()) };
+
         job.may_lack_keys |= self.rollbacks.is_owing();
         let node = job.node;
         if let Some(checkpoint_id) = job.needs.get(job.opened.len()).cloned() {
@@ -251,6 +262,7 @@ impl World {
             self.call(node, Purpose::Open(number), request);
             return Ok(());
         }
+
         if self.is_unlucky() {
             return self.fail_job(job, "the store is full");
         }
@@ -291,8 +303,8 @@ impl World {
     /// Returns whether the store has all that a duty needs, although its work has failed.
     fn is_done_anyway(&self, node: usize, duty: &Duty) -> bool {
         let parts = match duty {
-            // A node without an inventory stands for release 0.3.0, which lacks this rule. What it
-            // can lose by that is no fault of this release.
+            // A node without an inventory stands for release 0.3.0, which lacks this rule. Data that
+            // such a node loses as a result is not a fault of this release.
             Duty::Fetch(copy) if !self.setup.has_inventory => Some(copy.parts.as_slice()),
             _ => duty.sufficient_parts(),
         };
@@ -324,22 +336,23 @@ impl World {
 
     /// Copies the missing parts of a checkpoint, and returns whether the node has all of them.
     fn fetch(&mut self, node: usize, opened: &Opened) -> bool {
-        let is_connected = |node: usize| self.nodes[node].cut_until <= self.now;
-        let is_source = |peer: &usize| {
-            let state = &self.nodes[*peer];
-            let responds =
-                state.agent.is_some() && state.stalled_until <= self.now && is_connected(*peer);
-            responds && opened.sources.iter().any(|source| source.name == state.name)
-        };
-        let peers = (0..self.nodes.len()).filter(is_source).map(|peer| &self.nodes[peer].store);
-        let remote: Vec<_> =
-            peers.chain([&self.work.bucket]).filter(|_| is_connected(node)).collect();
+        // A node that is cut off reaches neither its peers nor the bucket.
+        let mut stores = vec![&self.nodes[node].store];
+        if self.nodes[node].cut_until <= self.now {
+            for peer in &self.nodes {
+                let responds = peer.agent.is_some()
+                    && peer.stalled_until <= self.now
+                    && peer.cut_until <= self.now;
+                if responds && opened.sources.iter().any(|source| source.name == peer.name) {
+                    stores.push(&peer.store);
+                }
+            }
+            stores.push(&self.work.bucket);
+        }
+
         let digests = opened.checkpoint.parts.iter().map(|part| &part.manifest);
-        let is_available = |digest: &Vec<u8>| {
-            self.nodes[node].store.contains(digest)
-                || remote.iter().any(|store| store.contains(digest))
-        };
-        let is_complete = digests.clone().all(is_available);
+        let is_complete =
+            digests.clone().all(|digest| stores.iter().any(|store| store.contains(digest)));
         if is_complete {
             self.nodes[node].store.extend(digests.cloned());
         }
@@ -361,13 +374,14 @@ impl World {
         };
         let Some(content) = state.disk_for(assignment).map(|disk| disk.content.clone()) else {
             let has_arrived = assignment.is_imported() && !assignment.storage.arriving;
-            return Ok(match has_arrived && !assignment.ran {
-                true => Outcome::Failed("the disk is missing".to_owned()),
-                false => Outcome::NoDisk(true),
-            });
+            if has_arrived && !assignment.ran {
+                return Ok(Outcome::Failed("the disk is missing".to_owned()));
+            }
+            return Ok(Outcome::NoDisk(true));
         };
+
         let mut taken = v1::CheckpointTaken::default();
-        // In the order of the ranges: the own one, whose id is empty, comes first.
+        // The parts follow the order of the ranges. The sandbox's own has an empty id, so it is first.
         for (disk_id, record) in content {
             let lineage = if disk_id.is_empty() { id.to_vec() } else { disk_id.clone() };
             if opened.checkpoint.state() == v1::CheckpointState::Pending
@@ -375,6 +389,7 @@ impl World {
             {
                 return Err(format!("a node must capture {id} without its keys"));
             }
+
             let manifest =
                 self.ledger.capture(Manifest { record, order: order.checkpoint_id.clone() });
             taken.parts.push(v1::CheckpointPart {
@@ -385,13 +400,14 @@ impl World {
                 added_bytes: 100,
             });
         }
-        let digests = || taken.parts.iter().map(|part| part.manifest.clone());
-        self.nodes[node].store.extend(digests());
+
+        let digests = taken.parts.iter().map(|part| part.manifest.clone());
+        self.nodes[node].store.extend(digests.clone());
         if order.to_bucket && self.setup.has_bucket {
             if self.is_unlucky() || self.nodes[node].cut_until > self.now {
                 "the bucket does not respond".clone_into(&mut taken.bucket_problem);
             } else {
-                self.work.bucket.extend(digests());
+                self.work.bucket.extend(digests);
                 taken.in_bucket = true;
             }
         }

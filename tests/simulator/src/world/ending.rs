@@ -24,14 +24,17 @@ fn could_leave(state: &State, with_disks: impl Fn(SandboxId) -> bool) -> Option<
     let in_flight = BTreeMap::new();
     let demand = Demand::default();
     let view = View { nodes: &state.nodes, in_flight: &in_flight, demand: &demand };
-    let mut candidate = drained.flat_map(|(node, _)| state.sandboxes.on_node(node));
-    candidate.find(|id| {
+
+    let mut candidates = drained.flat_map(|(node, _)| state.sandboxes.on_node(node));
+    candidates.find(|id| {
         let sandbox = state.sandboxes.get(*id).and_then(|record| record.sandbox.clone());
         let Some(sandbox) = sandbox else { return false };
+
         let runs = sandbox.observed.as_ref().is_some_and(|it| it.phase() == Phase::Running);
         let spec = sandbox.spec.as_ref();
         let moves = spec.is_some_and(|spec| spec.on_node_loss() == v1::OnNodeLoss::Replace);
         let want = Requirements::of_placed(spec);
+
         let runs = runs && sandbox.desired() == Desired::Running;
         let has_run = sandbox.observed.as_ref().is_some_and(|observed| !observed.driver.is_empty());
         let rests = sandbox.desired() == Desired::Stopped && has_run;
@@ -60,22 +63,25 @@ impl World {
         self.check_agreement(leader)?;
 
         let state = leader.state();
-        let mut found: BTreeMap<String, &v1::Sandbox> = BTreeMap::new();
+        let mut unclaimed: BTreeMap<String, &v1::Sandbox> = BTreeMap::new();
         for (_, record) in state.sandboxes.after(None) {
             let sandbox = record.sandbox.as_ref().filter(|sandbox| sandbox.run_set.is_empty());
             let Some(sandbox) = sandbox.filter(|it| it.owner != KEEPER && it.owner != HEIR) else {
                 continue;
             };
-            if found.insert(mark_of(sandbox), sandbox).is_some() {
+            if unclaimed.insert(mark_of(sandbox), sandbox).is_some() {
                 return Err(format!("{} was created twice", mark_of(sandbox)));
             }
         }
+
         self.check_run_sets(state)?;
         self.check_storage()?;
+
+        // Each sandbox must be claimed by a client, which was told of it or may have created it.
         for client in &self.clients {
             for (mark, known) in &client.acknowledged {
-                let candidate = found.remove(mark);
-                let right = match (candidate, known.desired) {
+                let candidate = unclaimed.remove(mark);
+                let is_right = match (candidate, known.desired) {
                     _ if known.unsure => true,
                     (None, Desired::Deleted) => true,
                     (Some(sandbox), desired) => {
@@ -85,7 +91,7 @@ impl World {
                     }
                     (None, _) => false,
                 };
-                if !right {
+                if !is_right {
                     let actual = candidate.map_or(Desired::Deleted, v1::Sandbox::desired);
                     return Err(format!(
                         "{mark} was acknowledged as {:?}, but is {actual:?}",
@@ -94,10 +100,11 @@ impl World {
                 }
             }
             for mark in &client.maybe {
-                found.remove(mark);
+                unclaimed.remove(mark);
             }
         }
-        match found.keys().next() {
+
+        match unclaimed.keys().next() {
             Some(mark) => Err(format!("{mark} exists but was never acknowledged")),
             None => Ok(true),
         }
@@ -123,6 +130,7 @@ impl World {
         if !self.operator.is_done() {
             return "the operator waits for an answer".to_owned();
         }
+
         let Some(leader) = self.leader() else { return "there is no leader".to_owned() };
         for member in leader.members() {
             let record = member.record.clone().unwrap_or_default();
@@ -134,6 +142,7 @@ impl World {
                 );
             }
         }
+
         let state = leader.state();
         if let Some(node) = self.nodes.iter().find(|node| !is_registered(node, state)) {
             return format!("{} has not registered", node.name);
@@ -141,14 +150,16 @@ impl World {
         if (0..self.members.len()).any(|member| !self.known_full(member).is_empty()) {
             return "a node that has space again still counts as full".to_owned();
         }
+
         if let Some(set) = state.run_sets.iter().find(|set| !set.state().is_final()) {
             return format!("a run set has not ended: it is {:?}", set.state());
         }
         if let Some((id, _)) = state.sandboxes.moving().next() {
             return format!("{id} is moving to another node");
         }
-        let has_disk = |id| self.setup.has_storage && !self.is_beyond_help(id);
-        if let Some(id) = could_leave(state, has_disk) {
+        if let Some(id) =
+            could_leave(state, |id| self.setup.has_storage && !self.is_beyond_help(id))
+        {
             return format!("{id} is on a node that is drained, and could leave it");
         }
         if self.setup.has_storage
@@ -156,6 +167,8 @@ impl World {
         {
             return work;
         }
+
+        // Each sandbox must have reached its desired state, and the nodes must have no others.
         let mut wanted: BTreeSet<SandboxId> = BTreeSet::new();
         for (id, record) in state.sandboxes.after(None) {
             let view = state.view(record);
@@ -182,10 +195,12 @@ impl World {
             }
             wanted.insert(id);
         }
-        let has: BTreeSet<SandboxId> = self.nodes.iter().flat_map(Node::has).collect();
-        if has != wanted {
-            return format!("nodes have {has:?}, but should have {wanted:?}");
+
+        let on_nodes: BTreeSet<SandboxId> = self.nodes.iter().flat_map(Node::has).collect();
+        if on_nodes != wanted {
+            return format!("nodes have {on_nodes:?}, but should have {wanted:?}");
         }
+
         let outdated = self.outdated_access(state).or_else(|| self.watcher.misses(state));
         outdated.or_else(|| self.unsettled_sleep()).unwrap_or_default()
     }

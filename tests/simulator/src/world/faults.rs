@@ -94,17 +94,24 @@ impl World {
             MemberFault::Isolate => {
                 let others = self.present_members().into_iter();
                 let cut = others.filter(|other| self.cut_both_ways(member, *other, until)).count();
-                (cut > 0).then(|| format!("is cut off from the other members {duration}"))?
+                if cut == 0 {
+                    return None;
+                }
+                format!("is cut off from the other members {duration}")
             }
             MemberFault::Partition(other) => {
                 let other = self.find_member(WhichMember::Number(other))?;
-                let is_cut = self.cut_both_ways(member, other, until);
-                is_cut.then(|| format!("is cut off from m{} {duration}", other + 1))?
+                if !self.cut_both_ways(member, other, until) {
+                    return None;
+                }
+                format!("is cut off from m{} {duration}", other + 1)
             }
             MemberFault::OneWayPartition(other) => {
                 let other = self.find_member(WhichMember::Number(other))?;
-                let is_cut = self.cut_one_way(member, other, until);
-                is_cut.then(|| format!("cannot send to m{} {duration}", other + 1))?
+                if !self.cut_one_way(member, other, until) {
+                    return None;
+                }
+                format!("cannot send to m{} {duration}", other + 1)
             }
             MemberFault::Resign => {
                 self.queue.at(self.now, Event::Failover { member, input: Input::Resign });
@@ -115,13 +122,17 @@ impl World {
                 "is wrongly reported as down".to_owned()
             }
             MemberFault::JumpClock(ahead_ms) => {
-                let has_jumped = self.jump_clock(member, ahead_ms, until);
-                has_jumped.then(|| format!("has a clock {} s ahead {duration}", ahead_ms / 1000))?
+                if !self.jump_clock(member, ahead_ms, until) {
+                    return None;
+                }
+                format!("has a clock {} s ahead {duration}", ahead_ms / 1000)
             }
             MemberFault::StallDisk => {
-                let is_stalled = self.stall_disk(member, until);
-                self.situations.reach_if(is_stalled && leads, Situation::LeaderStalled);
-                is_stalled.then(|| format!("cannot write to its disk {duration}"))?
+                if !self.stall_disk(member, until) {
+                    return None;
+                }
+                self.situations.reach_if(leads, Situation::LeaderStalled);
+                format!("cannot write to its disk {duration}")
             }
             MemberFault::FailSync => {
                 self.members[member].machine.fails = true;
@@ -138,6 +149,7 @@ impl World {
     }
 
     fn cut_both_ways(&mut self, one: usize, other: usize, until: u64) -> bool {
+        // The operator is `|`, so that the second direction is cut whatever the first returns.
         self.cut_one_way(one, other, until) | self.cut_one_way(other, one, until)
     }
 
@@ -210,12 +222,16 @@ impl World {
                 "will have its next registration followed by an old one".to_owned()
             }
             NodeFault::Destroy { is_removed } => {
-                let is_destroyed = self.destroy_machine(node, is_removed, until);
-                is_destroyed.then(|| "is destroyed with its disk".to_owned())?
+                if !self.destroy_machine(node, is_removed, until) {
+                    return None;
+                }
+                "is destroyed with its disk".to_owned()
             }
             NodeFault::Retire => {
-                let is_retiring = self.begin_retirement(node, until);
-                is_retiring.then(|| format!("is switched off {duration}, to be removed"))?
+                if !self.begin_retirement(node, until) {
+                    return None;
+                }
+                format!("is switched off {duration}, to be removed")
             }
         };
 
@@ -232,8 +248,8 @@ impl World {
         })
     }
 
-    pub(super) fn stop_node(&mut self, node: usize, host: bool) {
-        self.nodes[node].crash(host);
+    pub(super) fn stop_node(&mut self, node: usize, is_reboot: bool) {
+        self.nodes[node].crash(is_reboot);
         for session in self.sessions_where(|session| session.node == node) {
             let at = self.now + self.rng.range(1, 50);
             self.queue.at(at, Event::Cut { session });

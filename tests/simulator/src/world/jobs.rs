@@ -47,6 +47,7 @@ impl World {
             self.check_start(job, &new)?;
             self.jobs.insert(job.id.clone(), new);
         }
+
         let life = self.nodes[node].life;
         let id = job.id.clone();
         match self.jobs.get(&id) {
@@ -65,12 +66,13 @@ impl World {
     }
 
     fn check_start(&self, job: &v1::Job, new: &Started) -> Result<(), String> {
-        let earlier = || self.jobs.values().filter(|it| it.attempt == new.attempt);
-        let runs = |it: &Started| self.has_vm(it) && self.now < it.exits_at;
-        if self.jobs.contains_key(&job.id) || earlier().any(runs) {
+        let mut earlier = self.jobs.values().filter(|it| it.attempt == new.attempt);
+        let is_running = earlier.clone().any(|it| self.has_vm(it) && self.now < it.exits_at);
+        if self.jobs.contains_key(&job.id) || is_running {
             return Err(format!("attempt {:?} runs twice", new.attempt));
         }
-        let follows_success = earlier().any(|it| {
+
+        let follows_success = earlier.any(|it| {
             !it.is_check && it.sandbox == new.sandbox && it.code == 0 && it.boot != new.boot
         });
         if new.is_check && !(job.offline && follows_success) {
@@ -89,6 +91,11 @@ impl World {
         job.boot.is_some() && self.nodes[job.node].boot(job.sandbox) == job.boot
     }
 
+    /// Returns the exit code of a job, if a guest has started it.
+    fn exit_code(&self, id: &[u8]) -> Option<i32> {
+        self.jobs.get(id).map(|job| job.code)
+    }
+
     pub(super) fn job_exits(
         &mut self,
         node: usize,
@@ -96,8 +103,11 @@ impl World {
         run: Run,
         id: Vec<u8>,
     ) -> Result<(), String> {
-        let job = self.jobs.get(&id).filter(|job| self.has_vm(job));
-        let Some(job) = job.filter(|_| self.nodes[node].life == life) else { return Ok(()) };
+        if self.nodes[node].life != life {
+            return Ok(());
+        }
+        let Some(job) = self.jobs.get(&id).filter(|job| self.has_vm(job)) else { return Ok(()) };
+
         let exit = Some(v1::ExitStatus { how: Some(How::Code(job.code)), ..Default::default() });
         let sandbox = job.sandbox;
         let status = v1::JobStatus { id, exit, interrupted: false };
@@ -109,6 +119,7 @@ impl World {
         let sets: Vec<_> = state.run_sets.iter().collect();
         let mut clients = self.clients.iter().filter_map(|client| client.run_sets.as_ref());
         clients.try_for_each(|known| known.check(&sets))?;
+
         for set in sets {
             for attempt in &set.attempts {
                 let checked = self.check_attempt(state, set, attempt);
@@ -132,27 +143,28 @@ impl World {
         if starts as u64 > u64::from(attempt.retries) + 1 {
             return Err("an attempt runs twice without a retry");
         }
-        let code = |id: &Vec<u8>| self.jobs.get(id).map(|job| job.code);
+
         let last =
             if attempt.check_id.is_empty() { &attempt.command_id } else { &attempt.check_id };
         let is_right = match attempt.state() {
             AttemptState::Passed => {
-                code(&attempt.command_id) == Some(0)
-                    && code(&attempt.check_id) == set.has_check.then_some(0)
+                self.exit_code(&attempt.command_id) == Some(0)
+                    && self.exit_code(&attempt.check_id) == set.has_check.then_some(0)
             }
-            AttemptState::Failed => code(last) == Some(1),
+            AttemptState::Failed => self.exit_code(last) == Some(1),
             _ => true,
         };
         if !is_right {
             return Err("a result is not that of the attempt's jobs");
         }
+
         let id = SandboxId::try_from(attempt.sandbox_id.as_slice()).ok();
         let sandbox = id.and_then(|id| state.sandboxes.get(id)?.sandbox.as_ref());
         // A user's start clears the job.
-        match sandbox.is_some_and(|it| it.desired() != Desired::Stopped && it.job.is_some()) {
-            true => Err("an ended attempt has left its sandbox running"),
-            false => Ok(()),
+        if sandbox.is_some_and(|it| it.desired() != Desired::Stopped && it.job.is_some()) {
+            return Err("an ended attempt has left its sandbox running");
         }
+        Ok(())
     }
 
     /// Counts the ways in which the attempts of the remaining run sets have ended.
@@ -178,9 +190,13 @@ impl World {
     }
 }
 
+/// Returns the value of one of a job's environment variables, or an empty string.
 fn variable(job: &v1::Job, name: &str) -> String {
-    let value = |entry: &Vec<u8>| {
-        Some(String::from_utf8_lossy(entry).strip_prefix(name)?.strip_prefix('=')?.to_owned())
-    };
-    job.env.iter().find_map(value).unwrap_or_default()
+    for entry in &job.env {
+        let entry = String::from_utf8_lossy(entry);
+        if let Some(value) = entry.strip_prefix(name).and_then(|rest| rest.strip_prefix('=')) {
+            return value.to_owned();
+        }
+    }
+    String::new()
 }

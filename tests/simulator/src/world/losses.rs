@@ -1,6 +1,6 @@
 //! Machines that leave for good: destroyed ones, and those that an operator retires.
 //!
-//! A destroyed machine may take with it only what had no other copy. A retired one may take nothing.
+//! Destroying a machine may lose only data that had no other copy. Retiring one may lose nothing.
 
 use std::collections::BTreeSet;
 
@@ -83,10 +83,10 @@ impl Losses {
 impl World {
     /// Returns a node with the only copy of something that is kept, one without sandboxes if possible.
     pub(super) fn last_holder(&self) -> Option<usize> {
-        let kept =
+        let durable =
             self.ledger.state.checkpoints.after(None).filter(|it| is_kept(it, &self.ledger.state));
         let single =
-            kept.filter(|checkpoint| checkpoint.holders.len() == 1 && !checkpoint.in_bucket);
+            durable.filter(|checkpoint| checkpoint.holders.len() == 1 && !checkpoint.in_bucket);
         let nodes = single.filter_map(|checkpoint| self.node_with_id(&checkpoint.holders[0]));
         nodes.min_by_key(|node| self.nodes[*node].has().len())
     }
@@ -254,13 +254,15 @@ impl World {
         self.history
             .step(self.now, &format!("{name} is removed, and an empty machine takes its name"));
         self.situations.reach_if(!self.nodes[node].store.is_empty(), Situation::HolderRetired);
+
+        // Each checkpoint that must last, and has a copy now, must still have one after the wipe.
         let state = &self.ledger.state;
-        let kept =
+        let durable =
             state.checkpoints.after(None).filter(|it| is_kept(it, state) && self.has_copy(it));
-        let kept: Vec<v1::Checkpoint> = kept.cloned().collect();
+        let durable: Vec<v1::Checkpoint> = durable.cloned().collect();
         self.nodes[node].wipe();
 
-        match kept.iter().find(|checkpoint| !self.has_copy(checkpoint)) {
+        match durable.iter().find(|checkpoint| !self.has_copy(checkpoint)) {
             Some(lost) => Err(format!(
                 "{name} was removed with the last copy of {}",
                 checkpoint_text(&lost.id)

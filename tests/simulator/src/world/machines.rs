@@ -17,13 +17,20 @@ const SLOW_LEADER_MS: u64 = 15_000;
 /// Time after a client's request within which a sync is likely to be that of its entry.
 const REQUEST_WRITE_MS: u64 = 30;
 
+/// Returns whether some member may still see this member's clock as wrong.
+fn has_wrong_clock(member: &Member, now: u64) -> bool {
+    member.machine.wrong_until + CLOCK_SETTLE_MS > now
+}
+
 impl World {
     /// Makes a clock jump, provided that wrong clocks stay a minority, also in the members' view.
     pub(super) fn jump_clock(&mut self, member: usize, ahead_ms: i64, until: u64) -> bool {
         let now = self.now;
-        let is_wrong = |member: &&Member| member.machine.wrong_until + CLOCK_SETTLE_MS > now;
-        let wrong = self.members.iter().filter(is_wrong).count();
-        if (wrong + 1) * 2 >= self.members.len() || is_wrong(&&self.members[member]) {
+        let wrong_clocks =
+            self.members.iter().filter(|member| has_wrong_clock(member, now)).count();
+        if (wrong_clocks + 1) * 2 >= self.members.len()
+            || has_wrong_clock(&self.members[member], now)
+        {
             return false;
         }
 
@@ -87,8 +94,11 @@ impl World {
     /// others is healthy.
     pub(super) fn check_slow_leader(&mut self, member: usize) -> Result<(), String> {
         let state = &self.members[member];
-        let stands = state.machine.stalled_until > self.now;
-        let Some(since) = state.machine.waits_since.filter(|_| stands) else { return Ok(()) };
+        if state.machine.stalled_until <= self.now {
+            return Ok(());
+        }
+        let Some(since) = state.machine.waits_since else { return Ok(()) };
+
         let leads = state.core.as_ref().is_some_and(ControlPlane::leads);
         let all = self.members.len();
         let others = (0..all).filter(|other| *other != member && self.is_healthy(*other)).count();

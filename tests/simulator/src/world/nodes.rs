@@ -23,6 +23,7 @@ impl World {
         if state.life != life || state.session.is_some() {
             return;
         }
+
         let member = self.any_member();
         if self.members[member].core.is_none() || self.nodes[node].cut_until > self.now {
             self.queue.at(self.now + 200, Event::Connect { node, life });
@@ -38,6 +39,7 @@ impl World {
         self.next_session += 1;
         let session = self.next_session;
         let register = self.nodes[node].register();
+
         let at = self.now + self.rng.range(1, 20);
         let open = Session {
             node,
@@ -49,6 +51,7 @@ impl World {
             up: VecDeque::from([Input::OpenSession(SessionId(session), register)]),
             down: VecDeque::new(),
         };
+
         self.sessions.insert(session, open);
         self.queue.at(at, Event::ToMember { session });
         session
@@ -74,6 +77,7 @@ impl World {
         if self.nodes[node].life != life {
             return Ok(());
         }
+
         self.queue.at(self.now + 500, Event::Beat { node, life });
         if let Some(session) = self.nodes[node].session {
             if self.now - self.nodes[node].answered > self.nodes[node].session_timeout {
@@ -89,6 +93,7 @@ impl World {
                 self.send_to_member(session, Input::Heartbeat(SessionId(session), beat));
             }
         }
+
         self.storage_beat(node)?;
         self.idle_beat(node)?;
         self.node_input(node, NodeInput::Tick)
@@ -103,6 +108,7 @@ impl World {
         if self.nodes[node].life != life || self.nodes[node].session != Some(session) {
             return Ok(());
         }
+
         for directive in directives {
             let input = match directive.directive {
                 Some(Directive::Registered(registered)) => {
@@ -112,15 +118,19 @@ impl World {
                     if registered.wants_rights {
                         self.report_rights(node, session);
                     }
+
                     if registered.wants_inventory {
                         let catalog = self.nodes[node].catalog.clone();
                         let mut batches =
                             v1::NodeInventory::batches(catalog, false, INVENTORY_BATCH);
-                        for batch in batches.iter_mut().filter(|_| self.setup.has_rights) {
-                            batch.node_epoch = registered.epoch;
+                        if self.setup.has_rights {
+                            for batch in &mut batches {
+                                batch.node_epoch = registered.epoch;
+                            }
                         }
                         self.report_inventory(node, session, batches);
                     }
+
                     NodeInput::Registered {
                         session,
                         node: registered.node_id.as_slice().try_into().map_err(wrong)?,
@@ -138,6 +148,7 @@ impl World {
                     {
                         return Err("a sandbox reached its node before its access".to_owned());
                     }
+
                     let assignment = Box::new(Assignment::try_from(desired).map_err(wrong)?);
                     NodeInput::Desired { session, assignment }
                 }
@@ -194,8 +205,8 @@ impl World {
     pub(super) fn hang_up(&mut self, node: usize, session: u64) -> Result<(), String> {
         self.nodes[node].session = None;
         let life = self.nodes[node].life;
-        let reached = self.nodes[node].cut_until;
-        self.queue.at(reached.max(self.now + 10), Event::Cut { session });
+        let reachable_at = self.nodes[node].cut_until;
+        self.queue.at(reachable_at.max(self.now + 10), Event::Cut { session });
         self.queue.at(self.now + self.rng.range(20, 400), Event::Connect { node, life });
         self.node_input(node, NodeInput::Disconnected { session })
     }
@@ -206,19 +217,22 @@ impl World {
         if self.members[open.member].life == open.member_life {
             self.member_input(open.member, close)?;
         }
+
         let node = &mut self.nodes[open.node];
         if node.life != open.node_life || node.session != Some(session) {
             return Ok(());
         }
+
         node.session = None;
-        let again = self.now + self.rng.range(20, 400);
-        self.queue.at(again, Event::Connect { node: open.node, life: open.node_life });
+        let reconnect_at = self.now + self.rng.range(20, 400);
+        self.queue.at(reconnect_at, Event::Connect { node: open.node, life: open.node_life });
         self.node_input(open.node, NodeInput::Disconnected { session })
     }
 
     pub(super) fn node_input(&mut self, node: usize, input: NodeInput) -> Result<(), String> {
         // Streams may be served before the node agent handles any input.
         self.check_single(node)?;
+
         let effects = self.nodes[node].step(self.now, input)?;
         for effect in effects {
             self.narrate(node, &effect);
@@ -241,6 +255,7 @@ impl World {
                 self.queue.at(at, Event::Done { node, life, input: Box::new(answer) });
             }
         }
+
         self.nodes[node].check()?;
         self.check_single(node)
     }

@@ -35,7 +35,11 @@ impl World {
         effects: &[Effect],
     ) -> Result<(), String> {
         let full = before & &self.known_full(member);
-        for effect in effects.iter().filter(|_| !full.is_empty()) {
+        if full.is_empty() {
+            return Ok(());
+        }
+
+        for effect in effects {
             let Effect::Persist { entries, .. } = effect else { continue };
             for entry in entries.iter().filter(|entry| entry.kind == 0 && !entry.data.is_empty()) {
                 for command in command::decode(entry.index, &entry.data).map_err(wrong)?.commands {

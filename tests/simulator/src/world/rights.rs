@@ -2,8 +2,8 @@
 //!
 //! A node is *informed* of a state once it has got the answer to a later heartbeat. When a recovered
 //! control plane serves users, each right that it grants must have been requested since, or must have
-//! held at some time after both the backup and what the reporting nodes were informed of. For the
-//! network of a sandbox, only the nodes that had that sandbox count.
+//! been in force at some time after both the backup and the state that the reporting nodes were
+//! informed of. For the network of a sandbox, only the nodes that had that sandbox count.
 
 mod grants;
 mod requests;
@@ -23,7 +23,7 @@ use crate::situations::Situation;
 
 #[derive(Debug, Default)]
 pub(super) struct Rights {
-    /// The grants that held from each log index on. States that served nobody are left out.
+    /// The grants in force from each log index on. States that served nobody are left out.
     history: BTreeMap<u64, Grants>,
     pub(super) latest_index: u64,
     pub(super) has_handover: bool,
@@ -33,7 +33,7 @@ pub(super) struct Rights {
     rollback: Option<Rollback>,
 }
 
-/// What was known when the latest backup was restored, and what has happened since.
+/// The knowledge of the nodes when the latest backup was restored, and the events since.
 #[derive(Debug, Default)]
 struct Rollback {
     backup_index: u64,
@@ -47,7 +47,7 @@ struct Rollback {
     reported: BTreeSet<usize>,
     has_served: bool,
     requested: BTreeSet<Grant>,
-    /// What a request has withdrawn since. A late node's record must not bring that back.
+    /// The grants that a request has withdrawn since. A late node's record must not bring them back.
     withdrawn: BTreeSet<Grant>,
 }
 
@@ -88,8 +88,11 @@ impl World {
 
     /// Returns the index that a member has applied, unless its state serves nobody.
     pub(super) fn index_to_inform_of(&self, member: usize) -> Option<u64> {
-        let core = self.members[member].core.as_ref().filter(|_| self.setup.has_rights)?;
-        (!core.state().has_doubtful_rights()).then(|| core.applied_index())
+        if !self.setup.has_rights {
+            return None;
+        }
+        let core = self.members[member].core.as_ref()?;
+        if core.state().has_doubtful_rights() { None } else { Some(core.applied_index()) }
     }
 
     pub(super) fn note_heartbeats(&mut self, index: Option<u64>, effects: &[Effect]) {
@@ -130,7 +133,11 @@ impl World {
         node: usize,
         offer: &v1::ForgottenSandbox,
     ) -> Option<v1::OfferedAccess> {
-        let desired = offer.desired.as_ref().filter(|_| self.setup.has_rights)?;
+        if !self.setup.has_rights {
+            return None;
+        }
+
+        let desired = offer.desired.as_ref()?;
         let access = self.access.get(&(desired.sandbox_id.clone(), node)).cloned();
         let v1::SandboxAccess { revision, owner, allowances, restriction, .. } =
             access.unwrap_or_default();
@@ -154,6 +161,7 @@ impl World {
         if !self.setup.has_rights || index <= self.rights.latest_index {
             return Ok(());
         }
+
         self.rights.latest_index = index;
         if state.has_doubtful_rights() {
             return self.check_nobody_is_served(state);
@@ -162,16 +170,19 @@ impl World {
         let mut grants = Grants::of(state);
         let previous = self.rights.history.last_key_value().map(|(_, grants)| grants);
         if let Some(rollback) = &mut self.rights.rollback {
-            let is_reported = |node: &&usize| {
-                state.nodes.id_of(&self.nodes[**node].name).is_some_and(|id| !awaits(state, id))
-            };
-            let reported: BTreeSet<usize> =
-                rollback.reporting.iter().filter(is_reported).copied().collect();
+            let mut reported = rollback.reporting.clone();
+            reported.retain(|node| {
+                state.nodes.id_of(&self.nodes[*node].name).is_some_and(|id| !awaits(state, id))
+            });
 
             let has_new_report = reported != rollback.reported;
             self.situations
                 .reach_if(rollback.has_served && has_new_report, Situation::RightsFromLateNode);
-            if let Some(previous) = previous.filter(|_| rollback.has_served && !has_new_report) {
+            // Without a new report, a grant can only have disappeared because a request withdrew it.
+            if rollback.has_served
+                && !has_new_report
+                && let Some(previous) = previous
+            {
                 for grant in
                     previous.all.difference(&grants.all).filter(|it| it.sandbox().is_none())
                 {
@@ -250,7 +261,7 @@ impl World {
             }
         }
         for grant in grants.all.difference(&rollback.requested) {
-            if rollback.withdrawn.contains(grant) || !self.may_hold(grant, &granted, state) {
+            if rollback.withdrawn.contains(grant) || !self.may_be_granted(grant, &granted, state) {
                 return Err(format!("a rollback has widened access: {grant:?}"));
             }
         }
@@ -258,7 +269,8 @@ impl World {
         let mut reached = Vec::new();
         if !rollback.has_served {
             let in_backup = self.rights.granted(rollback.backup_index, rollback.backup_index);
-            for grant in in_backup.all.iter().filter(|it| !self.may_hold(it, &granted, state)) {
+            for grant in in_backup.all.iter().filter(|it| !self.may_be_granted(it, &granted, state))
+            {
                 reached.push(match grant.network_of() {
                     Some(_) => Situation::RollbackPastNetworkChange,
                     None => Situation::RollbackPastRevocation,
@@ -268,7 +280,8 @@ impl World {
         Ok(reached)
     }
 
-    fn may_hold(&self, grant: &Grant, granted: &Grants, state: &State) -> bool {
+    /// Returns whether a recovered state may contain a grant that nobody has requested since.
+    fn may_be_granted(&self, grant: &Grant, granted: &Grants, state: &State) -> bool {
         let Some(id) = grant.sandbox() else { return granted.all.contains(grant) };
         let Some(rollback) = &self.rights.rollback else { return true };
         if grant.network_of().is_none() {
@@ -276,13 +289,15 @@ impl World {
             return !granted.has_sandbox(id) || granted.all.contains(grant);
         }
 
-        if sandbox_in(state, id).is_none() {
+        if sandbox_in(state, id).is_none() || is_withheld(state, id) {
             return true;
         }
+
+        // A network is compared with the oldest state that a node with the sandbox was informed of.
         let holders = rollback.informed.iter().zip(&self.nodes);
         let holders = holders.filter(|((_, had), _)| had.contains(&id));
         let informed = holders.map(|((index, _), node)| node.informed_index.min(*index)).min();
-        let Some(informed) = informed.filter(|_| !is_withheld(state, id)) else { return true };
+        let Some(informed) = informed else { return true };
 
         let granted = self.rights.granted(informed.max(rollback.backup_index), rollback.lost_index);
         !granted.has_sandbox(id) || granted.all.contains(grant)

@@ -1,5 +1,5 @@
-//! An operator's worst day: all members are lost and restored from a backup. Whatever a node still
-//! has must be adopted.
+//! Rollbacks: all members are lost and restored from a backup. The recovery must adopt whatever a
+//! node still has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use crate::ledger::{sandbox_in, sandboxes};
 use crate::member::{CLOCK_SKEW_MS, Member, true_ms};
 use crate::situations::{Situation, Situations};
 
-/// Longest time for which a recovery holds sandboxes back until their nodes have reported.
+/// Longest time for which a recovery withholds sandboxes until their nodes have reported.
 pub(super) const HOLD_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
@@ -58,6 +58,44 @@ fn is_owed(state: &State, id: SandboxId, epoch: u64) -> bool {
     !sandbox.is_deleted() && (sandbox.epoch < epoch || sandbox.epoch == epoch && is_withheld)
 }
 
+/// Returns whether a record in the recovered state stands for a checkpoint that had to be adopted.
+fn is_adopted(checkpoint: &v1::Checkpoint, owed: &Owed, state: &State) -> bool {
+    let mut with_holders = state.checkpoints.after(None).filter(|known| !known.holders.is_empty());
+
+    if checkpoint.kind() == CheckpointKind::Manual {
+        // Perhaps no node has learned that an earlier recovery kept an automatic checkpoint. Its
+        // record is then replaced if its sandbox is recovered from it.
+        let may_be_replaced = owed.listed_as_automatic.contains(&checkpoint.id);
+        return with_holders.any(|known| {
+            known.id == checkpoint.id || (may_be_replaced && has_same_manifests(known, checkpoint))
+        });
+    }
+
+    // A newer content of the same disk is as good.
+    with_holders.any(|known| {
+        is_kept(known, state)
+            && known.parts[0].disk_id == checkpoint.parts[0].disk_id
+            && known.captured_ms >= checkpoint.captured_ms
+    })
+}
+
+/// Returns whether an id was created at or after the time of a backup.
+fn is_after_backup(id: &[u8], backup_ms: u64) -> bool {
+    SandboxId::try_from(id).is_ok_and(|id| id.unix_ms() >= backup_ms)
+}
+
+/// Returns whether a checkpoint and its disk are each in the backup, or were created after it.
+fn may_exist(checkpoint: &v1::Checkpoint, recovered: &State, backup_ms: u64) -> bool {
+    let disk = &checkpoint.parts[0].disk_id;
+    let has_disk = disk.is_empty()
+        || is_after_backup(disk, backup_ms)
+        || recovered.disks.iter().any(|it| it.id == *disk);
+
+    has_disk
+        && (is_after_backup(&checkpoint.id, backup_ms)
+            || recovered.checkpoints.after(None).any(|it| it.id == checkpoint.id))
+}
+
 /// Adds the keeper to the default project, as the use of a join token does.
 fn enroll_keeper(state: &mut State, token_id: Vec<u8>) {
     let token = v1::TokenRecord {
@@ -94,10 +132,10 @@ impl Rollbacks {
 
     /// Checks that a node keeps the newest disk of a sandbox until that has been adopted.
     pub(super) fn check_removal(&self, id: SandboxId, epoch: u64) -> Result<(), String> {
-        match self.owed.iter().any(|owed| owed.epochs.get(&id) == Some(&epoch)) {
-            true => Err(format!("the newest disk of {id} was removed instead of being adopted")),
-            false => Ok(()),
+        if self.owed.iter().any(|owed| owed.epochs.get(&id) == Some(&epoch)) {
+            return Err(format!("the newest disk of {id} was removed instead of being adopted"));
         }
+        Ok(())
     }
 
     /// Checks the result of a recovery, once it is complete.
@@ -127,32 +165,13 @@ impl Rollbacks {
                 }
             }
         }
+
         let is_complete = state.recovery.iter().any(|recovery| recovery.is_complete);
         let Some(owed) = self.owed.take_if(|_| is_complete) else { return Ok(()) };
         if let Some((id, epoch)) = owed.epochs.first_key_value() {
             return Err(format!("{id} was not adopted at epoch {}", counter_text(*epoch)));
         }
-        let untold = &owed.listed_as_automatic;
-        let is_adopted = |owed: &&v1::Checkpoint| {
-            let is_same_or_newer = |known: &v1::Checkpoint| match owed.kind() {
-                // No node may have learned that an earlier recovery kept an automatic checkpoint. Its
-                // record is then replaced if its sandbox is recovered from it.
-                CheckpointKind::Manual => {
-                    known.id == owed.id
-                        || (untold.contains(&owed.id) && has_same_manifests(known, owed))
-                }
-                _ => {
-                    is_kept(known, state)
-                        && known.parts[0].disk_id == owed.parts[0].disk_id
-                        && known.captured_ms >= owed.captured_ms
-                }
-            };
-            state
-                .checkpoints
-                .after(None)
-                .any(|known| is_same_or_newer(known) && !known.holders.is_empty())
-        };
-        match owed.checkpoints.iter().find(|owed| !is_adopted(owed)) {
+        match owed.checkpoints.iter().find(|checkpoint| !is_adopted(checkpoint, &owed, state)) {
             Some(lost) => Err(format!("{} was not adopted", checkpoint_text(&lost.id))),
             None => Ok(()),
         }
@@ -193,7 +212,8 @@ impl World {
             backups[backups.len() - 1 - age % backups.len()].clone();
 
         let cores = self.members.iter().filter_map(|member| member.core.as_ref());
-        let newest_term = cores.map(ControlPlane::term).chain(self.led.keys().copied()).max();
+        let newest_term =
+            cores.map(ControlPlane::term).chain(self.elected_at.keys().copied()).max();
         for member in &mut self.members {
             member.crash();
             member.is_lost = true;
@@ -272,10 +292,20 @@ impl World {
         situations.reach_if(has_sleeper, Situation::RollbackOfSleeper);
     }
 
+    /// Returns whether some node's catalog lists a checkpoint as having a holder.
+    fn is_in_a_catalog(&self, checkpoint: &v1::Checkpoint) -> bool {
+        let catalogs = self.nodes.iter().flat_map(|node| &node.catalog);
+        catalogs.flat_map(|catalog| &catalog.copies).any(|copy| {
+            copy.checkpoint_id == checkpoint.id
+                && copy.record.iter().any(|record| !record.holders.is_empty())
+        })
+    }
+
     /// Returns what the nodes have, and no user has deleted. An earlier rollback may have brought back
     /// something that the `recovered` state knows to be deleted.
     fn owed(&self, recovered: &State) -> Owed {
         let backup_ms = recovered.forgotten.last().map_or(0, |window| window.from_ms);
+
         let mut epochs: BTreeMap<SandboxId, u64> = BTreeMap::new();
         let mut removed = Vec::new();
         for node in &self.nodes {
@@ -292,41 +322,22 @@ impl World {
                 sandbox_in(recovered, *id).map_or(id.unix_ms() >= backup_ms, |it| !it.is_deleted());
             exists && !removed.contains(&(*id, *epoch))
         });
+
         let state = &self.ledger.state;
-        let is_listed = |checkpoint: &v1::Checkpoint| {
-            let is_held = |copy: &v1::CheckpointCopy| {
-                copy.checkpoint_id == checkpoint.id
-                    && copy.record.iter().any(|record| !record.holders.is_empty())
-            };
-            self.nodes
-                .iter()
-                .flat_map(|node| &node.catalog)
-                .any(|catalog| catalog.copies.iter().any(is_held))
-        };
-        let exists = |checkpoint: &v1::Checkpoint| {
-            let is_later =
-                |id: &[u8]| SandboxId::try_from(id).is_ok_and(|id| id.unix_ms() >= backup_ms);
-            let disk = &checkpoint.parts[0].disk_id;
-            let has_disk = disk.is_empty()
-                || is_later(disk)
-                || recovered.disks.iter().any(|it| it.id == *disk);
-            has_disk
-                && (is_later(&checkpoint.id)
-                    || recovered.checkpoints.after(None).any(|it| it.id == checkpoint.id))
-        };
-        let kept = state
-            .checkpoints
-            .after(None)
-            .filter(|it| is_kept(it, state) && is_listed(it) && exists(it));
+        let checkpoints = state.checkpoints.after(None).filter(|it| {
+            is_kept(it, state) && self.is_in_a_catalog(it) && may_exist(it, recovered, backup_ms)
+        });
+
         let catalogs = self.nodes.iter().flat_map(|node| &node.catalog);
         let listed_as_automatic = catalogs
             .flat_map(|catalog| &catalog.copies)
             .filter(|copy| copy.record.iter().any(|record| record.kind() != CheckpointKind::Manual))
             .map(|copy| copy.checkpoint_id.clone())
             .collect();
+
         Owed {
             epochs,
-            checkpoints: kept.cloned().collect(),
+            checkpoints: checkpoints.cloned().collect(),
             listed_as_automatic,
             has_late_node: false,
         }

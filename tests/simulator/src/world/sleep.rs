@@ -41,7 +41,8 @@ impl SleepHistory {
     }
 
     pub(super) fn answered(&mut self, id: u64, answer: &Result<Answer, Refusal>) {
-        if let (true, Ok(Answer::Sandbox(sandbox))) = (self.stop_requests.remove(&id), answer) {
+        let is_stop = self.stop_requests.remove(&id);
+        if is_stop && let Ok(Answer::Sandbox(sandbox)) = answer {
             let latest = self.stopped_at.entry(sandbox.id.clone()).or_default();
             *latest = sandbox.generation.max(*latest);
         }
@@ -55,7 +56,9 @@ impl World {
         match *effect {
             NodeEffect::WatchIdle { sandbox, run, timeout } => {
                 state.idle_timers.remove(&sandbox);
-                state.idle_timers.extend((!timeout.is_zero()).then_some((sandbox, run)));
+                if !timeout.is_zero() {
+                    state.idle_timers.insert(sandbox, run);
+                }
             }
             NodeEffect::HibernateVm { sandbox, run, memory_id, if_idle } => {
                 self.hibernate(node, (sandbox, run), memory_id, if_idle);
@@ -78,19 +81,23 @@ impl World {
             let reason = "the disk is full".to_owned();
             (Situation::MemoryNotSaved, vec![NodeInput::MemoryNotSaved { sandbox, run, reason }])
         } else {
-            let memory_mib = state.vms.get(&sandbox).copied().filter(|_| self.rng.percent(95));
+            let memory_mib = state.vms.get(&sandbox).copied();
             let disk = state.disks.get(&sandbox).map(|disk| disk.content.clone());
             state.end(sandbox);
-            match memory_mib {
-                Some(memory_mib) => {
-                    state.images.insert(sandbox, MemoryImage { id, memory_mib, disk });
-                    (Situation::MemorySaved, vec![NodeInput::MemorySaved { sandbox, run }, exited])
-                }
-                None => (Situation::CrashWhileHibernating, vec![exited]),
+
+            // Now and then the VM crashes before its memory is saved.
+            if let Some(memory_mib) = memory_mib
+                && self.rng.percent(95)
+            {
+                state.images.insert(sandbox, MemoryImage { id, memory_mib, disk });
+                (Situation::MemorySaved, vec![NodeInput::MemorySaved { sandbox, run }, exited])
+            } else {
+                (Situation::CrashWhileHibernating, vec![exited])
             }
         };
         self.situations.reach(outcome);
-        // Long enough that wakes and crashes often come first.
+
+        // The delays are long enough that wakes and crashes often come first.
         let mut at = self.now;
         for input in inputs {
             at += self.rng.range(1, 800);
@@ -107,6 +114,7 @@ impl World {
         let Some(image) = image.filter(|image| image.id == assignment.sleep.memory_id) else {
             return Ok(());
         };
+
         let problem = if !self.sleep.resumed.insert((sandbox, image.id)) {
             "for the second time"
         } else if image.disk.as_ref() != state.disks.get(&sandbox).map(|disk| &disk.content) {
@@ -152,10 +160,10 @@ impl World {
             }
 
             let started_at = self.sleep.started_at.get(&sandbox.id);
-            let holds = |at: &u64| *at <= sandbox.generation && started_at < Some(at);
-            if sandbox.desired().is_up()
-                && self.sleep.stopped_at.get(&sandbox.id).is_some_and(holds)
-            {
+            let stopped_at = self.sleep.stopped_at.get(&sandbox.id);
+            let is_stopped =
+                stopped_at.is_some_and(|at| *at <= sandbox.generation && started_at < Some(at));
+            if sandbox.desired().is_up() && is_stopped {
                 return Err(format!("{id} has woken after its owner stopped it"));
             }
         }
@@ -165,19 +173,19 @@ impl World {
     /// Describes an image that no sleeping sandbox needs, or a report of one that is gone.
     pub(super) fn unsettled_sleep(&self) -> Option<String> {
         let images = self.nodes.iter().flat_map(|node| &node.images);
-        let kept: BTreeSet<_> = images.map(|(sandbox, image)| (*sandbox, image.id)).collect();
+        let stored: BTreeSet<_> = images.map(|(sandbox, image)| (*sandbox, image.id)).collect();
         let hibernated = sandboxes(&self.ledger.state).filter(|(_, sandbox)| {
             sandbox.observed.as_ref().is_some_and(|observed| observed.hibernated)
         });
         let reported: BTreeSet<_> =
             hibernated.map(|(id, sandbox)| (id, sandbox.memory_id)).collect();
 
-        if let Some((id, image)) = kept.difference(&reported).next() {
+        if let Some((id, image)) = stored.difference(&reported).next() {
             return Some(format!(
                 "a node keeps the memory {image} of {id}, which is not hibernated"
             ));
         }
-        let (id, image) = reported.difference(&kept).find(|(id, _)| !self.is_beyond_help(*id))?;
+        let (id, image) = reported.difference(&stored).find(|(id, _)| !self.is_beyond_help(*id))?;
         Some(format!("{id} is hibernated, but no node has its memory {image}"))
     }
 }

@@ -40,6 +40,7 @@ impl World {
         if gives_up_data && self.rollbacks.is_owing() {
             return None;
         }
+
         let (request, description) = self.keeper.request(action, &self.ledger.state)?;
         self.send_as_keeper(&request);
         Some(description)

@@ -12,7 +12,7 @@ use super::losses::mounted_content;
 use super::{Event, World, wrong};
 use crate::history::checkpoint_text;
 use crate::ledger::{Content, empty, sandbox_in, sandboxes};
-use crate::node::{Disk, Node};
+use crate::node::Disk;
 
 /// The age that an automatic checkpoint, and its copy, stay below in a cluster without faults.
 const SETTLED_AGE_MS: u64 = 20_000;
@@ -28,6 +28,7 @@ impl World {
         if !self.setup.has_storage {
             return Ok(Some(effect));
         }
+
         match &effect {
             NodeEffect::Prepare { assignment, .. }
                 if self.nodes[node].disk_for(assignment).is_some() => {}
@@ -50,6 +51,7 @@ impl World {
                     .get_mut(&id)
                     .ok_or(format!("{id} starts without a disk"))?;
                 disk.epoch = assignment.epoch;
+
                 if let Some(situation) = self.ledger.check_start(id, disk.epoch, &disk.content)? {
                     self.situations.reach(situation);
                 }
@@ -93,7 +95,7 @@ impl World {
             Some(fork) => {
                 let runs =
                     state.vms.contains_key(&fork.source) && !state.halted.contains(&fork.source);
-                if let Some(source) = state.disks.get(&fork.source).filter(|_| runs) {
+                if runs && let Some(source) = state.disks.get(&fork.source) {
                     state.fork_disks.entry(fork.id).or_insert_with(|| source.content.clone());
                 }
                 let Some(content) = state.fork_disks.get(&fork.id) else { return };
@@ -113,10 +115,10 @@ impl World {
     fn write_record(&mut self, node: usize, id: SandboxId) -> Result<(), String> {
         let state = &mut self.nodes[node];
         let runs = state.vms.contains_key(&id) && !state.halted.contains(&id);
-        match state.disks.get_mut(&id).filter(|_| runs) {
-            Some(disk) => self.ledger.write(id, disk.epoch, &mut disk.content),
-            None => Ok(()),
+        if runs && let Some(disk) = state.disks.get_mut(&id) {
+            self.ledger.write(id, disk.epoch, &mut disk.content)?;
         }
+        Ok(())
     }
 
     /// Lets each VM of a node write a record, and its duties see the time.
@@ -127,10 +129,9 @@ impl World {
     }
 
     pub(super) fn node_with_id(&self, id: &[u8]) -> Option<usize> {
-        let has_id = |node: &Node| {
+        self.nodes.iter().position(|node| {
             self.ledger.state.nodes.id_of(&node.name).is_some_and(|own| own.as_bytes() == id)
-        };
-        self.nodes.iter().position(has_id)
+        })
     }
 
     /// Checks that a node removes a disk only if nobody needs it, or if the target of its move has it.
@@ -140,19 +141,20 @@ impl World {
         let Some(sandbox) = sandbox.filter(|sandbox| sandbox.desired() != Desired::Deleted) else {
             return Ok(());
         };
+
         let is_awaited = self.ledger.epoch_before(id, sandbox.epoch) == Some(disk.epoch)
             && self.ledger.has_moved(id, disk.epoch)
             && !self.ledger.has_written(id, sandbox.epoch)
             && self.ledger.destroyed.as_ref() != Some(&sandbox.node_id);
         let target = self.node_with_id(&sandbox.node_id).map(|node| &self.nodes[node].store);
-        let is_copied = |record: &usize| {
-            *record == 0
-                || target
-                    .into_iter()
-                    .flatten()
-                    .any(|digest| self.ledger.manifest(digest).record == *record)
-        };
-        if sandbox.epoch == disk.epoch || is_awaited && !disk.content.values().all(is_copied) {
+        let is_needed = sandbox.epoch == disk.epoch
+            || is_awaited
+                && !disk.content.values().all(|record| {
+                    let mut digests = target.into_iter().flatten();
+                    *record == 0
+                        || digests.any(|digest| self.ledger.manifest(digest).record == *record)
+                });
+        if is_needed {
             return Err(format!("the disk of {id} was removed before another node had it"));
         }
         Ok(())
@@ -190,9 +192,11 @@ impl World {
         let id = SandboxId::try_from(destination.id.as_slice()).map_err(wrong)?;
         let Some(node) = self.node_with_id(&destination.node_id) else { return Ok(false) };
         let state = &mut self.nodes[node];
-        let accepts =
-            |assignment: &&Assignment| assignment.storage.arriving && state.agent.is_some();
-        let Some(assignment) = state.assignment(id).filter(accepts) else { return Ok(false) };
+        let Some(assignment) = state.assignment(id) else { return Ok(false) };
+        if !assignment.storage.arriving || state.agent.is_none() {
+            return Ok(false);
+        }
+
         let content = self.ledger.assemble(empty(&assignment.spec), &checkpoint.parts);
         let disk = Disk { epoch: assignment.epoch, content };
         state.disks.insert(id, disk);
@@ -208,17 +212,20 @@ impl World {
         if self.rollbacks.is_owing() {
             return Some("the recovery has not ended".to_owned());
         }
+
         for (id, sandbox) in sandboxes(state) {
             if sandbox.relocation().is_some() || sandbox.transit().is_some() {
                 return Some(format!("{id} has not ended its move"));
             }
         }
-        let is_recent = |checkpoint: &v1::Checkpoint| {
-            checkpoint.kind() == CheckpointKind::Automatic
-                && checkpoint.captured_ms + SETTLED_AGE_MS > state.now_ms
-        };
-        for checkpoint in state.checkpoints.after(None).filter(|checkpoint| !is_recent(checkpoint))
-        {
+
+        for checkpoint in state.checkpoints.after(None) {
+            let is_recent = checkpoint.kind() == CheckpointKind::Automatic
+                && checkpoint.captured_ms + SETTLED_AGE_MS > state.now_ms;
+            if is_recent {
+                continue;
+            }
+
             let mut contents = state.disks.iter().filter_map(|disk| mounted_content(state, disk));
             let is_of_disk = contents.any(|content| content.id == checkpoint.id);
             let is_kept = checkpoint.kind() == CheckpointKind::Manual || is_of_disk;
@@ -233,13 +240,14 @@ impl World {
                 ));
             }
         }
-        let is_lost = |name: &str| {
-            state.sandboxes.by_name("default", name).is_some_and(|(id, _)| self.is_beyond_help(id))
-        };
+
+        // Each protected sandbox needs a recent copy off its node, unless its disk was lost.
         let protected = leader.metrics().count().storage.protected;
-        let old = protected
-            .into_iter()
-            .find(|sandbox| sandbox.age_s * 1000 > SETTLED_AGE_MS && !is_lost(&sandbox.name))?;
+        let old = protected.into_iter().find(|sandbox| {
+            let record = state.sandboxes.by_name("default", &sandbox.name);
+            sandbox.age_s * 1000 > SETTLED_AGE_MS
+                && !record.is_some_and(|(id, _)| self.is_beyond_help(id))
+        })?;
         let record = state.sandboxes.by_name("default", &old.name);
         Some(format!("{} has had no copy off its node for {} s", record?.0, old.age_s))
     }
@@ -282,6 +290,7 @@ impl World {
             {
                 continue;
             }
+
             let nodes = checkpoint.holders.iter().filter_map(|id| self.node_with_id(id));
             let stores = nodes.map(|node| &self.nodes[node].store);
             let mut stores = stores.chain(checkpoint.in_bucket.then_some(&self.work.bucket));
@@ -292,6 +301,7 @@ impl World {
                 return Err(format!("a copy of {} is missing", checkpoint_text(&checkpoint.id)));
             }
         }
+
         for (id, sandbox) in sandboxes(state).filter(|(id, _)| !self.rollbacks.revived.contains(id))
         {
             if let Some(content) = self.next_content(id, sandbox)? {
@@ -307,27 +317,24 @@ impl World {
         id: SandboxId,
         sandbox: &v1::Sandbox,
     ) -> Result<Option<Content>, String> {
-        let node = self.node_with_id(&sandbox.node_id).map(|node| &self.nodes[node]);
-        let Some((node, assignment)) = node.and_then(|node| Some((node, node.assignment(id)?)))
-        else {
-            return Ok(None);
-        };
+        let Some(node) = self.node_with_id(&sandbox.node_id) else { return Ok(None) };
+        let node = &self.nodes[node];
+        let Some(assignment) = node.assignment(id) else { return Ok(None) };
+
         if let Some(disk) = node.disk_for(assignment) {
             return Ok(Some(disk.content.clone()));
         }
         if assignment.pending_fork().is_some() {
             return Ok(None);
         }
+
         let mut parts = Vec::new();
         for source in &assignment.storage.source_ids {
             let mut checkpoints = self.ledger.state.checkpoints.after(None);
-            let checkpoint = checkpoints.find(|checkpoint| checkpoint.id == *source);
-            parts.extend(
-                checkpoint
-                    .ok_or(format!("a checkpoint that {id} starts from is gone"))?
-                    .parts
-                    .clone(),
-            );
+            let Some(checkpoint) = checkpoints.find(|checkpoint| checkpoint.id == *source) else {
+                return Err(format!("a checkpoint that {id} starts from is gone"));
+            };
+            parts.extend(checkpoint.parts.clone());
         }
         Ok(Some(self.ledger.assemble(empty(&assignment.spec), &parts)))
     }

@@ -21,14 +21,20 @@ const USER_CHANGES: &[Kind] = &[
     },
     |swarm| Action::Rights(RightsChange::RevokeUser { user: swarm.colleague() }),
     |swarm| Action::Rights(RightsChange::RemoveUser { user: swarm.colleague() }),
-    |swarm| match swarm.rng.percent(50) {
-        true => Action::Rights(RightsChange::CreateKey { user: swarm.colleague() }),
-        false => Action::Rights(RightsChange::RevokeKey(swarm.rng.index(8))),
+    |swarm| {
+        if swarm.rng.percent(50) {
+            Action::Rights(RightsChange::CreateKey { user: swarm.colleague() })
+        } else {
+            Action::Rights(RightsChange::RevokeKey(swarm.rng.index(8)))
+        }
     },
     |_| Action::Rights(RightsChange::ReplacePolicy),
-    |swarm| match swarm.rng.percent(70) {
-        true => Action::Rights(RightsChange::ReplaceSecret),
-        false => Action::Rights(RightsChange::DeleteSecret),
+    |swarm| {
+        if swarm.rng.percent(70) {
+            Action::Rights(RightsChange::ReplaceSecret)
+        } else {
+            Action::Rights(RightsChange::DeleteSecret)
+        }
     },
 ];
 

@@ -1,4 +1,4 @@
-//! What a state allows, as a set of single facts. More facts never mean less access.
+//! The access that a state allows, as a set of single facts. More facts never mean less access.
 
 use std::collections::{BTreeMap, BTreeSet};
 

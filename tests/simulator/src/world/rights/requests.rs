@@ -10,25 +10,29 @@ use crate::plan::RightsChange;
 use crate::policies::{SECRET, put, put_policy, put_secret};
 
 /// A request, and what it may grant if it succeeds.
-pub(super) struct Asked {
+pub(super) struct RightsRequest {
     pub(super) caller: Caller,
     pub(super) request: Request,
     pub(super) grants: Vec<Grant>,
 }
 
-fn by_operator(request: Request, grants: Vec<Grant>) -> Asked {
-    Asked { caller: Caller { role: Role::Operator, name: "operator".to_owned() }, request, grants }
+fn by_operator(request: Request, grants: Vec<Grant>) -> RightsRequest {
+    RightsRequest {
+        caller: Caller { role: Role::Operator, name: "operator".to_owned() },
+        request,
+        grants,
+    }
 }
 
-fn by_user(user: &str, request: Request, grants: Vec<Grant>) -> Asked {
-    Asked { caller: Caller { role: Role::User, name: user.to_owned() }, request, grants }
+fn by_user(user: &str, request: Request, grants: Vec<Grant>) -> RightsRequest {
+    RightsRequest { caller: Caller { role: Role::User, name: user.to_owned() }, request, grants }
 }
 
 fn member(user: &str, project: &str) -> Grant {
     Grant::Member { user: user.to_owned(), project: project.to_owned() }
 }
 
-fn deletion(idempotency_key: Vec<u8>, kind: ResourceKind, name: &str) -> Asked {
+fn deletion(idempotency_key: Vec<u8>, kind: ResourceKind, name: &str) -> RightsRequest {
     let id = Some(v1::ResourceId { kind: kind.into(), name: name.into(), project: String::new() });
     let delete = v1::DeleteResourceRequest { idempotency_key, id, ..Default::default() };
     by_operator(Request::DeleteResource(delete), Vec::new())
@@ -40,7 +44,7 @@ fn nth<T>(items: impl Iterator<Item = T>, number: usize) -> Option<T> {
 }
 
 /// Returns the request for a step, unless that is impossible now. No other request has `number`.
-pub(super) fn request(change: RightsChange, number: u64, state: &State) -> Option<Asked> {
+pub(super) fn request(change: RightsChange, number: u64, state: &State) -> Option<RightsRequest> {
     let idempotency_key = format!("rights-{number:09}").into_bytes();
     let id = TokenId::from_parts(number, [7; 10]);
     let secret_sha256 = b"digest".to_vec();
@@ -65,7 +69,7 @@ pub(super) fn request(change: RightsChange, number: u64, state: &State) -> Optio
             let request = Request::UseToken { used, key_sha256: idempotency_key, is_back: false };
             let caller = Caller { role: Role::Stranger, name: String::new() };
             let grants = vec![member(user, &token.project), Grant::Operator { user: user.into() }];
-            Asked { caller, request, grants }
+            RightsRequest { caller, request, grants }
         }
         RightsChange::RevokeInvitation(which) => {
             let token_id = nth(state.rights().tokens.into_iter(), which)?.id;
@@ -77,7 +81,9 @@ pub(super) fn request(change: RightsChange, number: u64, state: &State) -> Optio
             let role = if is_operator { TokenRole::Operator } else { TokenRole::User };
             let spec = Kind::User(v1::UserSpec { project: project.to_owned(), role: role.into() });
             let mut grants = vec![member(user, project)];
-            grants.extend(is_operator.then(|| Grant::Operator { user: user.to_owned() }));
+            if is_operator {
+                grants.push(Grant::Operator { user: user.to_owned() });
+            }
             by_operator(put(idempotency_key, ResourceKind::User, user, spec), grants)
         }
         RightsChange::RevokeUser { user } => {
@@ -123,7 +129,7 @@ pub(super) fn request(change: RightsChange, number: u64, state: &State) -> Optio
     })
 }
 
-fn handover(idempotency_key: Vec<u8>, number: usize, state: &State) -> Option<Asked> {
+fn handover(idempotency_key: Vec<u8>, number: usize, state: &State) -> Option<RightsRequest> {
     let (id, sandbox) = sandbox_numbered(state, number)?;
     let to = if sandbox.owner == KEEPER { HEIR } else { KEEPER };
     let transfer = Some(v1::Transfer {
@@ -142,7 +148,7 @@ fn network_change(
     number: usize,
     host: Option<usize>,
     state: &State,
-) -> Option<Asked> {
+) -> Option<RightsRequest> {
     let (id, sandbox) = sandbox_numbered(state, number)?;
     let mut set =
         v1::SetAllowanceRequest { idempotency_key, id: sandbox.id.clone(), ..Default::default() };
@@ -150,10 +156,10 @@ fn network_change(
     let grant = if let Some(host) = host {
         set.pattern = format!("host-{host}.example:443");
         set.remove = sandbox.allowances.iter().any(|allowance| allowance.pattern == set.pattern);
-        (!set.remove).then(|| Grant::Allowance(id, set.pattern.clone()))
+        if set.remove { None } else { Some(Grant::Allowance(id, set.pattern.clone())) }
     } else {
         let is_restricted = sandbox.spec.as_ref()?.restriction.is_some();
-        let to = (!is_restricted).then(v1::NetworkRestriction::default);
+        let to = if is_restricted { None } else { Some(v1::NetworkRestriction::default()) };
         set.restriction = Some(v1::RestrictionChange { to });
         is_restricted.then_some(Grant::OpenNetwork(id))
     };

@@ -45,7 +45,7 @@ impl Scenario {
     fn order(&mut self, client: usize, kind: ClientOperation, count: u64) {
         let state = &mut self.world.clients[client];
         state.mix = vec![kind];
-        state.left = count;
+        state.remaining = count;
         let event =
             Event::Attempt { client, operation: state.operation + 1, attempt: state.attempt };
         self.world.queue.at(self.world.now, event);
