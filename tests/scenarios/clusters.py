@@ -4,27 +4,15 @@ import functools
 import json
 import os
 import shutil
-import subprocess
 import time
-from pathlib import Path
 
 import harness
 import images
+from cluster_processes import AMPLE_CAPACITY, Cluster, own_cache, own_machine, toml_keys
 from harness import HERE, PYTHON, run, wait_for
 from network import BUNDLE, MEMBERS, NODE, network, unique
 
-CAPACITY = "disk_mib = 1048576\nmemory_mib = 65536\n"
-CACHE = Path(os.environ.get("TOWLINE_CACHE")
-             or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "towline"))
-
-
-def own_cache(folder):
-    """Creates a cache with the user's guest kernels and an empty image store."""
-    folder.mkdir(parents=True)
-    for entry in CACHE.glob("*"):
-        if entry.name != "images":
-            (folder / entry.name).symlink_to(entry)
-    return folder
+CAPACITY = toml_keys(AMPLE_CAPACITY)
 
 
 @functools.cache
@@ -37,11 +25,14 @@ class Client:
     """A user's machine, whose commands run after the words in `prefix`."""
 
     def __init__(self, name, prefix=()):
-        self.root, self.prefix = harness.root / name, list(prefix)
+        self.root = harness.root / name
+        self.prefix = list(prefix)
+
         folders = {"HOME": "home", "XDG_RUNTIME_DIR": "run", "XDG_DATA_HOME": "data",
                    "XDG_CONFIG_HOME": "config", "XDG_STATE_HOME": "state"}
         for folder in [*folders.values(), "work"]:
             (self.root / folder).mkdir(parents=True)
+
         self.env = {name: str(self.root / folder) for name, folder in folders.items()}
         self.env |= {"PATH": harness.PATH, "LANG": "C.UTF-8", "SSL_CERT_FILE": BUNDLE,
                      "TOWLINE_CACHE": str(own_cache(self.root / "cache"))}
@@ -85,19 +76,23 @@ class Embedded(Client):
     def __init__(self, name="embedded", node="", env=(), warm=False, default_pool=False):
         super().__init__(name)
         network()
+
         (self.root / "config/towline").mkdir()
         # Tests count VMMs, and expect a certain kind of start.
         pool = "" if default_pool or "ready_guests" in node else "ready_guests = 0\n"
         (self.root / "config/towline/node-agent.toml").write_text(CAPACITY + pool + node)
+
         # Emulation saves the node a trial of KVM, which can take 30 seconds.
         self.env |= {"TOWLINE_ISOLATION_PROCESS": "1", "TOWLINE_ACCEL": "tcg"} | dict(env)
-        self.env |= {} if harness.LONG or warm else {"TOWLINE_WARM": "off"}
+        if not (harness.LONG or warm):
+            self.env["TOWLINE_WARM"] = "off"
+
         self.tow("up", "--detach")
         harness.cleanup.callback(self.remove_all)
         self.tow("image", "import", image(), "base:1")
 
 
-class Fleet:
+class Fleet(Cluster):
     """A member and its clients in the servers' namespace, and a node in this one.
 
     `member` and `node` are further keys of their configurations, and `node_env` further variables.
@@ -105,46 +100,38 @@ class Fleet:
 
     def __init__(self, name="fleet", port=7420, member="", node="", node_env=(), warm=False):
         self.node_env = dict(node_env)
-        self.operator = Client(name, network().far)
-        self.root, self.endpoint, self.servers = self.operator.root, f"{MEMBERS}:{port}", {}
-        (self.root / "member.toml").write_text(
-            f'data_dir = "{self.root}/member"\nlisten = "{self.endpoint}"\nmember_name = "m1"\n{member}')
+        self.endpoint = f"{MEMBERS}:{port}"
+        super().__init__(Client(name, network().far), {"member": self.endpoint})
+
+        self.write_member("member", member, member_name="m1")
         self.start("member")
-        (self.root / "node.token").write_text(self.token("--role=node", "--name=n1"))
-        (self.root / "node.toml").write_text(
-            f'name = "n1"\ndata_dir = "{self.root}/node"\ncontrol_plane = ["{self.endpoint}"]\n'
-            f'cache_dir = "{own_cache(self.root / "node-cache")}"\nlink_listen = "{NODE}:{port + 10}"\n'
-            f'token_file = "{self.root}/node.token"\nisolation_process = true\nwarm = {json.dumps(warm)}\n'
-            f'accel = "tcg"\n{CAPACITY}{node}')
+
+        self.write_node("node", f"{NODE}:{port + 10}", self.write_node_token("node", "n1"), node, name="n1", warm=warm)
         self.start("node")
+
         self.log_in(self.operator, "operator", "--role=operator")
         self.until_node_is("ready")
         self.operator.tow("image", "import", "--shared", image(), "base:1")
 
-    def server(self, name):
-        """Returns the command of the `member`, the `node` or a node of `add_node`."""
-        program = "towline-control-plane" if name == "member" else "towline-node-agent"
-        machine = ["unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-c", '"$@" & wait', "sh"]
-        prefix = {"member": network().far, "node": []}.get(name, machine)
-        return [*prefix, harness.binaries / program, "--config", self.root / f"{name}.toml"]
+    def prefix_of(self, name):
+        if name == "member":
+            return network().far
+        if name == "node":
+            return []
+        return own_machine('"$@" & wait')
 
-    def start(self, name):
-        env = self.operator.env | {"TOWLINE_LOG": "debug"} | (self.node_env if name == "node" else {})
-        with open(self.root / f"{name}.log", "a") as log:
-            self.servers[name] = subprocess.Popen(self.server(name), env=env, stdout=log, stderr=log)
+    def variables_of(self, name):
+        return {"TOWLINE_LOG": "debug"} | (self.node_env if name == "node" else {})
 
     def add_node(self, name, keys=""):
         """Starts a further node in a PID namespace of its own, so that `power_off` ends all of it."""
+        # A node that replaces one of the same name gets its port, and an empty cache.
         port = int(self.endpoint.rpartition(":")[2]) + 10 + [*self.servers, name].index(name)
         shutil.rmtree(self.root / f"{name}-cache", ignore_errors=True)
-        (self.root / f"{name}.token").write_text(self.token("--role=node", f"--name={name}"))
-        (self.root / f"{name}.toml").write_text(
-            f'name = "{name}"\ndata_dir = "{self.root / name}"\ncontrol_plane = ["{self.endpoint}"]\n'
-            f'cache_dir = "{own_cache(self.root / f"{name}-cache")}"\nlink_listen = "{NODE}:{port}"\n'
-            f'token_file = "{self.root / name}.token"\nisolation_process = true\nwarm = false\n'
-            f'accel = "tcg"\n{CAPACITY}{keys}')
+
+        self.write_node(name, f"{NODE}:{port}", self.write_node_token(name, name), keys)
         self.start(name)
-        wait_for(f"node {name}", lambda: self.nodes().get(name, {}).get("state") == "ready", 180)
+        self.until_node_is_ready(name)
 
     def add_small_node(self, name, mib):
         """Starts a further node whose data directory is a file system of that size."""
@@ -154,6 +141,7 @@ class Fleet:
         run("mount", "-o", "loop", f"{disk}.img", disk)
         os.unlink(f"{disk}.img")
         harness.cleanup.callback(run, "umount", "--lazy", disk)
+
         self.add_node(name)
 
     @contextlib.contextmanager
@@ -161,13 +149,14 @@ class Fleet:
         """Lets another program take all space of a node of `add_small_node`, the last of it slowly."""
         disk = self.root / name
         try:
-            for left in 8 << 20, 0:
-                run("fallocate", "-l", max(1, shutil.disk_usage(disk).free - left), disk / f"other-{left}", check=False)
+            for spare_bytes in 8 << 20, 0:
+                run("fallocate", "-l", max(1, shutil.disk_usage(disk).free - spare_bytes), disk / f"other-{spare_bytes}", check=False)
                 time.sleep(1)
             yield
         finally:
             for path in disk.glob("other-*"):
                 path.unlink()
+
         wait_for("the end of the pressure", lambda: not self.nodes()[name].get("disk_pressure"))
 
     def back_up(self):
@@ -182,6 +171,7 @@ class Fleet:
         shutil.rmtree(self.root / "member")
         run("cp", "-a", backup, self.root / "member")
         run(*self.server("member"), "recover", "--others-are-gone")
+
         self.start("member")
         wait_for("the member", lambda: not self.operator.tow("node", "ls", check=False).returncode)
         wait_for("the adoption", lambda: not any("was recovered" in text for text in self.recovery_problems()), 90)
@@ -192,27 +182,15 @@ class Fleet:
 
     def power_off(self, name):
         """Kills a node of `add_node` with its sandboxes."""
-        self.servers[name].kill()
-        self.servers[name].wait()
-
-    def nodes(self):
-        return {node["name"]: node for node in self.operator.json("node", "ls")}
+        self.kill(name)
 
     def node_of(self, sandbox):
         """Returns the name of a sandbox's node, given its JSON."""
         return next(name for name, node in self.nodes().items() if node["id"] == sandbox["node"])
 
-    def restart(self, name):
-        self.servers[name].kill()
-        self.servers[name].wait()
-        self.start(name)
-
-    def token(self, *flags):
-        words = ["token", "create", "--admin-socket", self.root / "member/admin.sock", *flags]
-        return wait_for("a token", lambda: self.operator.tow(*words, check=False).out)
-
     def log_in(self, client, user, *flags):
-        client.tow("login", self.endpoint, "--user", user, input=self.token(*flags))
+        """Logs a client in, and removes its sandboxes at the end of the run."""
+        super().log_in(client, user, *flags)
         harness.cleanup.callback(client.remove_all)
         return client
 
@@ -235,8 +213,7 @@ class Fleet:
             rules("delete")
 
     def until_node_is(self, state):
-        states = lambda: [node["state"] for node in self.operator.json("node", "ls")]
-        wait_for(f"the node to be {state}", lambda: states() == [state], 180)
+        self.until_nodes_are([state])
 
 
 @functools.cache
@@ -257,7 +234,8 @@ def fleet():
 
 class Sandbox:
     def __init__(self, client, name):
-        self.client, self.name = client, name
+        self.client = client
+        self.name = name
 
     def exec(self, *command, **options):
         return self.client.tow("exec", "--no-sync", self.name, "--", *command, **options)
@@ -288,8 +266,11 @@ class Sandbox:
 
     def blocked(self, target):
         """Waits for an entry of `tow why` about a target, and returns all such entries."""
-        entries = lambda: self.client.json("why", self.name)[0]["blocked"] or []
-        return wait_for(f"a denial of {target}", lambda: [it for it in entries() if it["target"] == target], 15)
+        def denials():
+            entries = self.client.json("why", self.name)[0]["blocked"] or []
+            return [entry for entry in entries if entry["target"] == target]
+
+        return wait_for(f"a denial of {target}", denials, 15)
 
     def log(self):
         return self.client.json("policy", "log", self.name)

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import harness
-from clusters import CACHE, CAPACITY
+from cluster_processes import CACHE
+from clusters import CAPACITY
 from harness import HERE, run, wait_for
 from network import unique
 

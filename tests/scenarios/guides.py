@@ -17,7 +17,8 @@ import subprocess
 import termios
 
 import harness
-from clusters import CACHE, CAPACITY
+from cluster_processes import CACHE
+from clusters import CAPACITY
 from harness import HERE, PATH, TIMEOUT, run, wait_for
 from network import network, unique
 

@@ -9,7 +9,8 @@ import unittest
 
 import harness
 import supply_chain
-from clusters import Embedded, Sandbox, embedded, fleet, own_cache
+from cluster_processes import own_cache
+from clusters import Embedded, Sandbox, embedded, fleet
 from harness import long_only, run, wait_for
 from network import unique
 from registries import MODERN, PLAIN, registry

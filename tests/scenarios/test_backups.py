@@ -11,7 +11,7 @@ from harness import long_only, run, wait_for
 from network import network, unique
 
 
-class Cluster(Group):
+class BackedUpGroup(Group):
     """Members with a backup schedule. `keys` are the further keys of their table `[backup]`."""
 
     def __init__(self, port, keys, size=1):
@@ -41,7 +41,7 @@ class Cluster(Group):
 
 class BackupTest(unittest.TestCase):
     def cluster(self, *arguments):
-        cluster = Cluster(*arguments)
+        cluster = BackedUpGroup(*arguments)
         self.addCleanup(cluster.stop)
         return cluster
 

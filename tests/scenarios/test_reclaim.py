@@ -7,7 +7,8 @@ import unittest
 from pathlib import Path
 
 import harness
-from clusters import CACHE, Embedded, Sandbox, embedded
+from cluster_processes import CACHE
+from clusters import Embedded, Sandbox, embedded
 from harness import long_only, processes, run, wait_for
 from network import unique
 

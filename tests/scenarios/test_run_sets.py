@@ -2,11 +2,11 @@
 import functools
 import json
 import re
-import secrets
 import subprocess
 
 import harness
-from clusters import Client, fleet, image, own_cache
+from cluster_processes import Cluster
+from clusters import Client, fleet, image
 from harness import long_only, wait_for
 from network import MEMBERS, NODE, network, unique
 from test_review import Project, tree
@@ -129,49 +129,33 @@ class RunSets(Fan):
         self.assertEqual(self.sandboxes(), set())
 
 
-class Replicated(Client):
-    """The operator of three members and of two nodes with three CPUs each."""
+class Replicated(Cluster):
+    """Three members and their operator in the servers' namespace, and two nodes with three CPUs each."""
 
     def __init__(self):
-        super().__init__("replicated", network().far)
-        self.servers = {}
-        members = [f"{MEMBERS}:{port}" for port in [7440, 7441, 7442]]
-        secret_files = ""
-        for role in ["member", "node", "operator"]:
-            (self.root / f"{role}.secret").touch(0o600)
-            (self.root / f"{role}.secret").write_text(secrets.token_hex(24))
-            secret_files += f'{role}_secret_file = "{self.root}/{role}.secret"\n'
-        for number, address in enumerate(members):
-            self.configure(f"m{number}", f'member_name = "m{number}"\nlisten = "{address}"\nadvertise = "{address}"\n'
-                                         f"initial_members = {json.dumps(members)}\n{secret_files}")
+        endpoints = {f"m{number}": f"{MEMBERS}:{7440 + number}" for number in range(3)}
+        super().__init__(Client("replicated", network().far), endpoints)
+
+        founding_keys = self.write_secrets()
+        for name, address in endpoints.items():
+            self.write_member(name, advertise=address, **founding_keys)
+            self.start(name)
         for number in range(2):
-            self.configure(f"n{number}", (
-                f'name = "n{number}"\ncontrol_plane = {json.dumps(members)}\nlink_listen = "{NODE}:{7450 + number}"\n'
-                f'cache_dir = "{own_cache(self.root / f"n{number}-cache")}"\ntoken_file = "{self.root}/node.secret"\n'
-                'isolation_process = true\nwarm = false\naccel = "tcg"\n'
-                "cpus = 3\nmemory_mib = 65536\ndisk_mib = 1048576\n"))
-        login = ["login", *members, "--user", "operator", "--token-file", self.root / "operator.secret"]
-        wait_for("a login", lambda: not self.tow(*login, check=False).returncode)
-        harness.cleanup.callback(self.remove_all)
-        wait_for("the nodes", lambda: [it["state"] for it in self.json("node", "ls")] == ["ready"] * 2, 180)
-        self.tow("image", "import", "--shared", image(), "base:1")
+            self.write_node(f"n{number}", f"{NODE}:{7450 + number}", self.secret_file("node"), cpus=3)
+            self.start(f"n{number}")
 
-    def configure(self, name, text):
-        (self.root / f"{name}.toml").write_text(f'data_dir = "{self.root}/{name}"\n{text}')
-        self.start(name)
+        self.log_in_with_secret("operator")
+        harness.cleanup.callback(self.operator.remove_all)
+        self.until_nodes_are(["ready"] * 2)
+        self.operator.tow("image", "import", "--shared", image(), "base:1")
 
-    def start(self, name):
-        is_member = name.startswith("m")
-        program = harness.binaries / ("towline-control-plane" if is_member else "towline-node-agent")
-        command = [*(self.prefix if is_member else []), program, "--config", self.root / f"{name}.toml"]
-        with open(self.root / f"{name}.log", "a") as log:
-            self.servers[name] = subprocess.Popen(command, env=self.env, stdout=log, stderr=log)
+    def prefix_of(self, name):
+        return network().far if name in self.endpoints else []
 
     def kill_leader(self):
         """Kills the leader, and returns its name."""
-        name = wait_for("a leader", lambda: [it["name"] for it in self.json("member", "ls") if it["leads"]])[0]
-        self.servers[name].kill()
-        self.servers[name].wait()
+        name = wait_for("a leader", lambda: [it["name"] for it in self.operator.json("member", "ls") if it["leads"]])[0]
+        self.kill(name)
         return name
 
 
@@ -182,7 +166,7 @@ replicated = functools.cache(Replicated)
 class Faults(Fan):
     def survive(self, count, isolation):
         """Runs a set whose client and leader are killed. Returns its attempts."""
-        self.source({"answer": "none\n"}, client=replicated(), isolation=isolation)
+        self.source({"answer": "none\n"}, client=replicated().operator, isolation=isolation)
         before, mark = tree(self.root), unique()
         command = (f"curl -sf https://www.corp.example/{mark}-$TOWLINE_ATTEMPT. && test -e /prepared || exit; "
                    + GATE + "echo $((TOWLINE_ATTEMPT % 2)) >> answer")
@@ -194,7 +178,7 @@ class Faults(Fan):
         self.assertIsNone(client.poll())
         client.kill()
         client.wait()
-        self.addCleanup(self.client.start, self.client.kill_leader())
+        self.addCleanup(replicated().start, replicated().kill_leader())
         wait_for("the end", self.open_gates, 900)
 
         numbers = range(1, count + 1)
@@ -218,7 +202,7 @@ class Faults(Fan):
         self.assertEqual({it["forked"] for it in self.survive(2, "vm")}, {True, False})
 
     def test_only_infrastructure_failures_are_retried(self):
-        self.source({"a": ""}, client=replicated(), isolation="process")
+        self.source({"a": ""}, client=replicated().operator, isolation="process")
         mark = unique()
         starts = lambda: [len(network().events("request", f"{mark}-{number}.")) for number in range(1, 5)]
         self.fan("-n", 4, "--detach", "--cmd", f"curl -sf https://www.corp.example/{mark}-$TOWLINE_ATTEMPT.; {GATE}")
@@ -226,9 +210,7 @@ class Faults(Fan):
         self.tow("stop", f"{self.name}-1")
         self.tow("rm", "--force", f"{self.name}-2")
         for node in ["n0", "n1"]:
-            self.client.servers[node].kill()
-            self.client.servers[node].wait()
-            self.client.start(node)
+            replicated().restart(node)
         go = ["exec", "--no-sync", f"{self.name}-3", "--", "touch", "/tmp/go"]
         wait_for("the node", lambda: self.states()[2] != "running" or not self.tow(*go, check=False).returncode)
         wait_for("a pass", lambda: self.states() == ["cancelled", "cancelled", "passed", "running"])

@@ -9,7 +9,8 @@ import unittest
 import harness
 import images
 import supply_chain
-from clusters import Embedded, Fleet, own_cache
+from cluster_processes import own_cache
+from clusters import Embedded, Fleet
 from harness import long_only, wait_for
 from network import NODE, unique
 from supply_chain import Advisory, database

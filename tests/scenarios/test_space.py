@@ -19,7 +19,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import ClassVar
 
 import harness
-from clusters import CACHE, Embedded, Fleet, image
+from cluster_processes import CACHE
+from clusters import Embedded, Fleet, image
 from harness import long_only, run, wait_for
 from network import unique
 from registries import MANIFEST, digest_of
