@@ -12,12 +12,12 @@ use crate::output::json;
 /// Adds an allowance and prints it. A `ttl_s` of 0 means permanent.
 pub(crate) async fn grant(
     cluster: &Cluster,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     pattern: &Pattern,
     ttl_s: u64,
     env: &Env,
 ) -> anyhow::Result<()> {
-    let changed = access::allow(cluster, found, pattern, ttl_s, &env.printer).await?;
+    let changed = access::allow(cluster, sandbox, pattern, ttl_s, &env.printer).await?;
     let until = match ttl_s {
         0 => "until it is revoked".into(),
         seconds => format!("for {}", human::timeout(seconds)),

@@ -28,13 +28,15 @@ enum Launcher {
 
 /// Returns the program in `BROWSER`, or else the desktop's.
 fn launcher(platform: Platform, variable: impl Fn(&str) -> Option<OsString>) -> Option<Launcher> {
-    let has_any = |names: &[&str]| names.iter().any(|name| variable(name).is_some());
     let desktop = match platform {
-        Platform::Linux => {
-            has_any(&["DISPLAY", "WAYLAND_DISPLAY"]).then(|| Launcher::Program("xdg-open".into()))
+        Platform::Linux
+            if variable("DISPLAY").is_some() || variable("WAYLAND_DISPLAY").is_some() =>
+        {
+            Some(Launcher::Program("xdg-open".into()))
         }
-        // The browser would open on a screen that the user does not see.
-        _ if has_any(&["SSH_CONNECTION"]) => None,
+        Platform::Linux => None,
+        // In an SSH session, the browser would open on a screen that the user does not see.
+        _ if variable("SSH_CONNECTION").is_some() => None,
         Platform::MacOs => Some(Launcher::Program("open".into())),
         Platform::Wsl => Some(Launcher::Explorer),
     };
@@ -45,9 +47,11 @@ fn launcher(platform: Platform, variable: impl Fn(&str) -> Option<OsString>) -> 
 pub(crate) async fn open(url: &str) -> anyhow::Result<()> {
     let launcher = launcher(Platform::current(), env_vars::get);
     let launcher = launcher.context("there is no browser on this machine")?;
+
     let path = env_vars::state_dir()?.join("redirect.html");
     write_private(&path, redirect(url)?.as_bytes())
         .with_context(|| format!("could not write `{}`", path.display()))?;
+
     let (program, path) = match &launcher {
         Launcher::Program(program) => (program.as_os_str(), path.into_os_string()),
         Launcher::Explorer => (OsStr::new("explorer.exe"), windows_path(&path).await?),
@@ -57,6 +61,8 @@ pub(crate) async fn open(url: &str) -> anyhow::Result<()> {
     let name = program.to_string_lossy();
     let mut child =
         command.process_group(0).spawn().with_context(|| format!("could not start `{name}`"))?;
+
+    // A launcher that still runs after the timeout is taken to be the browser itself.
     if let Ok(status) = tokio::time::timeout(LAUNCH_TIMEOUT, child.wait()).await {
         let is_open = status?.success() || launcher == Launcher::Explorer;
         ensure!(is_open, "`{name}` could not open a browser");

@@ -63,7 +63,7 @@ async fn within_timeout<T>(source: impl Future<Output = anyhow::Result<T>>) -> a
     result.map_err(|_| anyhow!("no answer within {} s", SOURCE_TIMEOUT.as_secs()))?
 }
 
-/// The list of a bundle's files, which it holds as `manifest.json`.
+/// The list of a bundle's files, which it contains as `manifest.json`.
 #[derive(Debug, Serialize)]
 pub(crate) struct Manifest {
     schema: &'static str,
@@ -99,20 +99,12 @@ pub(crate) fn write(
         missing: Vec::new(),
     };
     let mut archive = tar::Builder::new(GzEncoder::new(output, Compression::default()));
-    let mut append = |name: &str, text: &str| {
-        let mut header = tar::Header::new_gnu();
-        header.set_size(text.len() as u64);
-        header.set_mode(0o600);
-        header.set_uid(0);
-        header.set_gid(0);
-        header.set_mtime(created_ms / 1000);
-        archive.append_data(&mut header, format!("{ROOT}/{name}"), text.as_bytes())
-    };
+
     parts.sort_by(|left, right| left.name.cmp(&right.name));
     for Part { name, content } in parts {
         match content.map(|content| render(content, redactor)) {
             Ok((text, truncated)) => {
-                append(&name, &text)?;
+                append(&mut archive, &name, &text, created_ms)?;
                 manifest.files.push(FileEntry { name, bytes: text.len() as u64, truncated });
             }
             Err(error) => {
@@ -121,9 +113,27 @@ pub(crate) fn write(
             }
         }
     }
-    append("manifest.json", &(serde_json::to_string_pretty(&manifest)? + "\n"))?;
+
+    let manifest_text = serde_json::to_string_pretty(&manifest)? + "\n";
+    append(&mut archive, "manifest.json", &manifest_text, created_ms)?;
     archive.into_inner()?.finish()?;
     Ok(manifest)
+}
+
+/// Adds a file that only its owner can read.
+fn append(
+    archive: &mut tar::Builder<impl Write>,
+    name: &str,
+    text: &str,
+    created_ms: u64,
+) -> io::Result<()> {
+    let mut header = tar::Header::new_gnu();
+    header.set_size(text.len() as u64);
+    header.set_mode(0o600);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_mtime(created_ms / 1000);
+    archive.append_data(&mut header, format!("{ROOT}/{name}"), text.as_bytes())
 }
 
 /// Returns the redacted text of a file, and whether it is truncated.

@@ -3,12 +3,12 @@
 pub(crate) mod apply;
 
 use std::io::{self, IsTerminal as _, Write as _};
-use towline_workspace::review::summary;
 
 use serde::Serialize;
 use towline_proto::v1;
 use towline_sdk::human;
 use towline_sync::review::{Change, Changes};
+use towline_workspace::review::summary;
 
 use crate::output::Printer;
 use crate::output::json::SandboxRef;
@@ -18,17 +18,18 @@ const WARNINGS_MAX: usize = 10;
 
 /// Prints changes: as JSON if it was requested, else as a table with `stat`, else as a patch.
 pub(crate) fn print(
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     changes: &Changes,
     stat: bool,
     printer: &Printer,
 ) -> io::Result<()> {
     if printer.json() {
-        return printer.view(&view(found, changes, !stat));
+        return printer.view(&view(sandbox, changes, !stat));
     }
+
     if stat {
         let rows: Vec<_> = changes.files.iter().map(row).collect();
-        human::table(&rows).iter().try_for_each(|line| printer.answer(line))?;
+        printer.answer_lines(&human::table(&rows))?;
         printer.answer(format!("{}; digest {}", summary(changes), changes.digest()))?;
     } else {
         let mut out = io::stdout().lock();
@@ -39,6 +40,7 @@ pub(crate) fn print(
             printer.hint("no changes");
         }
     }
+
     let guarded =
         changes.files.iter().filter_map(|change| Some((&change.path, change.guarded.as_ref()?)));
     warn(guarded.map(|(path, why)| format!("guarded: {path}: {why}")), printer);
@@ -66,9 +68,10 @@ fn warn(mut lines: impl Iterator<Item = String>, printer: &Printer) {
 }
 
 fn row(change: &Change) -> Vec<String> {
-    let lines = match change.is_binary() {
-        true => "binary".to_owned(),
-        false => format!("+{} -{}", change.added, change.removed),
+    let lines = if change.is_binary() {
+        "binary".to_owned()
+    } else {
+        format!("+{} -{}", change.added, change.removed)
     };
     vec![change.status().to_owned(), change.path.to_string(), lines]
 }
@@ -110,7 +113,7 @@ pub(crate) fn skipped(changes: &Changes) -> Vec<SkippedView<'_>> {
         .collect()
 }
 
-fn view<'a>(found: &v1::Sandbox, changes: &'a Changes, with_patch: bool) -> ChangesView<'a> {
+fn view<'a>(sandbox: &v1::Sandbox, changes: &'a Changes, with_patch: bool) -> ChangesView<'a> {
     let files = changes.files.iter().map(|change| FileView {
         path: change.path.to_string(),
         change: change.status(),
@@ -122,10 +125,10 @@ fn view<'a>(found: &v1::Sandbox, changes: &'a Changes, with_patch: bool) -> Chan
         guarded: change.guarded.as_deref(),
     });
     ChangesView {
-        sandbox: found.into(),
+        sandbox: sandbox.into(),
         digest: changes.digest(),
         files: files.collect(),
         skipped: skipped(changes),
-        patch: with_patch.then(|| changes.readable()),
+        patch: if with_patch { Some(changes.readable()) } else { None },
     }
 }

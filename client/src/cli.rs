@@ -377,16 +377,21 @@ pub(crate) fn complete(args: &[OsString]) -> Result<bool, clap::Error> {
 pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
     let args: Vec<OsString> = args.into_iter().collect();
     let line = CommandLine::new(&args);
+
+    // A first parse shows whether the line uses one of the alternative forms in `conventions.rs`.
     let mut matches = command().try_get_matches_from(&args);
     if let Some(rewritten) = line.rewrite(matches.as_ref()) {
         matches = command().try_get_matches_from(rewritten);
     }
     let mut matches =
         matches.map_err(|error| habits::explain(&command(), &line, &error).unwrap_or(error))?;
+
     let project = projects::selected(&matches);
     let mut cli =
         Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command()))?;
     cli.project = project;
+
+    // As in Docker, `-q` after `ls` or `images` prints only the names.
     if line.has_own_quiet() && !cli.verb.json() {
         cli.verb = match cli.verb {
             Verb::Ls(args) if !args.watch => Verb::Ls(commands::ls::LsArgs { names: true, ..args }),
@@ -398,6 +403,7 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Erro
             verb => verb,
         };
     }
+
     Ok(cli)
 }
 

@@ -79,7 +79,7 @@ impl Frontend for Env {
     }
 
     fn ask(&self, question: &str) -> Option<bool> {
-        prompt::can_ask().then(|| prompt::ask(question).unwrap_or(false))
+        if prompt::can_ask() { Some(prompt::ask(question).unwrap_or(false)) } else { None }
     }
 }
 
@@ -110,6 +110,7 @@ async fn ensure_embedded(env: &Env, start: Start, has_context: bool) -> anyhow::
     if has_context && Holder::find(&layout.lock())?.is_some() {
         return Ok(());
     }
+
     if !has_context && let Some(unsupported) = Unsupported::find() {
         let failure = Failure::new(format!("no cluster is configured; {unsupported}"));
         return Err(failure.hint(unsupported.hint()).into());
@@ -126,5 +127,6 @@ async fn ensure_embedded(env: &Env, start: Start, has_context: bool) -> anyhow::
                 .into());
         }
     }
+
     embedded::ensure_started(&layout, &env.printer).await.map(drop)
 }

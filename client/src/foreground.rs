@@ -79,7 +79,8 @@ pub(crate) async fn start_and_follow(
     start_once(guest, exec_id, start, io).await.0
 }
 
-/// Starts a command, after any move or restore that is in the way. Fails if a later one ends it.
+/// Starts a command. If a move or a restore prevents the start, tries again after it. If one ends the
+/// command after it has begun, fails.
 async fn start_once(
     guest: &Guest<'_>,
     exec_id: ExecId,
@@ -90,6 +91,7 @@ async fn start_once(
         let client = ExecClient::new(exec_id.to_vec(), ExecMode::Start(start.clone()));
         let (ended, state) = exec::follow(guest, client, io.clone()).await;
         let ended = ended.map_err(to_failure);
+
         let is_suspect = ended.as_ref().map_or(true, Ended::may_be_from_stop);
         match sequel(guest, ended, is_suspect).await {
             Sequel::Ended(ended) => return (ended, state),
@@ -115,9 +117,13 @@ pub(crate) async fn sequel(
     ended: Result<Ended, Failure>,
     is_suspect: bool,
 ) -> Sequel {
-    let Some(Ok(mut signals)) = is_suspect.then(Termination::listen) else {
+    if !is_suspect {
+        return Sequel::Ended(ended);
+    }
+    let Ok(mut signals) = Termination::listen() else {
         return Sequel::Ended(ended);
     };
+
     match signals.or(Box::pin(interruption::outlast(guest))).await {
         Ok(Ok(None)) => Sequel::Ended(ended),
         Ok(Ok(Some(cause))) => Sequel::Interrupted(cause),
@@ -153,19 +159,20 @@ pub(crate) fn finish(env: &Env, ended: &Ended, again: &str) -> Exit {
 /// Reports the end of a session's command, or the start of a detached one, and returns the exit code.
 pub(crate) async fn report(
     cluster: &Cluster,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     finished: &Finished,
     is_detached: bool,
     terminal: &Terminal<'_>,
 ) -> Outcome {
     let Terminal { env, exec_id, .. } = *terminal;
-    let name = sandbox::name(found);
+    let name = sandbox::name(sandbox);
     if !is_detached || !matches!(finished.ended, Ended::Left | Ended::Exited(_)) {
         return Ok(finish(env, &finished.ended, &format!("tow attach {name}")));
     }
+
     if env.printer.json() {
-        let now = cluster.sandbox_by_id(&found.id).await?.unwrap_or_else(|| found.clone());
-        let mut object = json::sandbox_with_ports(&now, &finished.published);
+        let current = cluster.sandbox_by_id(&sandbox.id).await?.unwrap_or_else(|| sandbox.clone());
+        let mut object = json::sandbox_with_ports(&current, &finished.published);
         object["exec_id"] = exec_id.to_string().into();
         env.printer.object(&object)?;
     } else {

@@ -30,15 +30,20 @@ pub(crate) async fn during<T>(
     if !enabled {
         return Ok(command.await);
     }
+
+    // Read the catalog now, so that a broken one is reported before the command begins.
     let settings = for_sandbox(sandbox, gateway::IDLE_TIMEOUT)?;
     settings.catalog.entries()?;
+
     let (listener, connections) = gateway::connections();
     let forwarding = forward::expose(guest, SANDBOX_PORT, connections, &env.printer).await;
     env.printer.hint(format!("the MCP gateway is at {SANDBOX_URL} in {}", sandbox::name(sandbox)));
+
     // The command owns the terminal, so the gateway shows no progress or hints.
     let silent = env.without_progress();
     let host = Hosting::new(&silent, false);
     let (handler, work) = gateway::run(&host, settings);
+
     let stop = CancellationToken::new();
     let serving = transport::http(listener, handler, None, stop.clone());
     let running = async {

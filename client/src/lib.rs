@@ -60,6 +60,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             return ExitCode::from(error::USAGE);
         }
     }
+
     let cli = match cli::parse(args.clone()) {
         Ok(cli) => cli,
         Err(error) => {
@@ -69,17 +70,20 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             return ExitCode::from(if error.use_stderr() { error::USAGE } else { 0 });
         }
     };
-    // The parser's description of all commands takes a megabyte, and a command may run for days.
+
+    // Return the parser's memory to the system. Its description of all commands takes a megabyte, and
+    // a command may run for days.
     towline_sync::memory::trim_malloc();
+
     let json = cli.verb.json();
     let printer = Printer::new(Style { json, quiet: cli.quiet, verbose: cli.verbose });
-    let failed = if cli.verb.carries_a_command() { error::TOWLINE_FAILED } else { 1 };
+    let failure_code = if cli.verb.carries_a_command() { error::TOWLINE_FAILED } else { 1 };
     match run(cli, printer) {
         Ok(Exit(code)) => ExitCode::from(code),
-        Err(error) if error::is_broken_pipe(&error) => ExitCode::from(failed),
+        Err(error) if error::is_broken_pipe(&error) => ExitCode::from(failure_code),
         Err(error) => {
             printer.failure(&error);
-            ExitCode::from(error::wanted_code(&error).unwrap_or(failed))
+            ExitCode::from(error::wanted_code(&error).unwrap_or(failure_code))
         }
     }
 }
@@ -94,12 +98,13 @@ fn run(cli: Cli, printer: Printer) -> Outcome {
         }
         _ => tokio::runtime::Builder::new_current_thread(),
     };
-    // macOS starts programs with 256, which forwarded connections soon exhaust.
+    // macOS starts programs with a limit of 256 descriptors, which forwarded connections soon exhaust.
     let _ = towline_system::descriptors::raise_limit(DESCRIPTORS_MIN);
     let runtime = builder.enable_all().build()?;
+
     let env = Env { printer, context: cli.context.clone() };
     let verbose = cli.verbose;
-    let outcome = runtime.block_on(async {
+    let (outcome, telemetry) = runtime.block_on(async {
         let is_long_running = matches!(cli.verb, Verb::Daemon(_))
             || matches!(&cli.verb, Verb::Up(args) if args.host.is_empty());
         let level = match &cli.verb {
@@ -110,6 +115,7 @@ fn run(cli: Cli, printer: Printer) -> Outcome {
             _ if verbose || is_long_running => "info",
             _ => "off",
         };
+
         let telemetry = towline_telemetry::logging::init_at("tow", level);
         // Long-running commands (`daemon`, `up`) get no root span.
         let span = if is_long_running { Span::default() } else { root_span(&cli.verb) };
@@ -119,10 +125,11 @@ fn run(cli: Cli, printer: Printer) -> Outcome {
         }
         (outcome, telemetry)
     });
+
     // A blocking read of standard input cannot be cancelled, so do not wait for its thread.
     runtime.shutdown_background();
-    outcome.1.shutdown();
-    outcome.0
+    telemetry.shutdown();
+    outcome
 }
 
 /// Returns the root span of a command, or a disabled span if traces are not exported.

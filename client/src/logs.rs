@@ -59,20 +59,17 @@ pub struct LogsArgs {
 
 pub(crate) async fn print(args: LogsArgs, env: &Env) -> Outcome {
     let guest = Guest::named(env, &args.name).await?;
-    let read_feed = async || {
-        let mut entries = feed::read(&guest, 0).await?;
-        entries.retain(|entry| entry.unix_ms >= args.since.unwrap_or(0));
-        anyhow::Ok(entries)
-    };
     if args.json {
-        for object in read_feed().await?.iter().filter_map(blocked) {
+        for object in read_feed(&guest, &args).await?.iter().filter_map(blocked) {
             env.printer.object(&object)?;
         }
         return Ok(Exit::OK);
     }
-    let shown = show(&args, &guest, env).await;
+
+    // Blocked connections are listed even if the output cannot be shown.
+    let result = show(&args, &guest, env).await;
     if args.blocked || env.printer.hints() {
-        match read_feed().await {
+        match read_feed(&guest, &args).await {
             Ok(entries) => {
                 events::blocked_lines(&entries).iter().for_each(|line| env.printer.note(line));
             }
@@ -80,54 +77,77 @@ pub(crate) async fn print(args: LogsArgs, env: &Env) -> Outcome {
             Err(error) => tracing::debug!(%error, "could not read the event feed"),
         }
     }
-    shown.map(|()| Exit::OK)
+    result.map(|()| Exit::OK)
+}
+
+/// Returns the sandbox's events since the time of `--since`.
+async fn read_feed(guest: &Guest<'_>, args: &LogsArgs) -> anyhow::Result<Vec<v1::FeedEntry>> {
+    let mut entries = feed::read(guest, 0).await?;
+    entries.retain(|entry| entry.unix_ms >= args.since.unwrap_or(0));
+    Ok(entries)
+}
+
+/// Returns whether the error means that only the node's copy can still have the log.
+fn is_only_stored(error: &towline_sdk::Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::Stream(StreamErrorCode::NotRunning | StreamErrorCode::UnknownExec)
+    )
 }
 
 async fn show(args: &LogsArgs, guest: &Guest<'_>, env: &Env) -> anyhow::Result<()> {
     let tail = args.tail.unwrap_or(usize::MAX);
     let mut view = View::new(args.since.unwrap_or(0), args.timestamps);
     let is_plain = tail == usize::MAX && args.since.is_none() && !args.timestamps;
+
     let chosen = match args.exec {
         Some(id) => Some(id),
-        // The next request reports a problem, or waits for a lost connection.
+        // An error is ignored here. The next request reports it, or waits for a lost connection.
         None => commands::default_for_log(guest).await.unwrap_or_default(),
     };
     let live = match chosen {
         Some(id) => logs::read_command_live(guest, id, 0).await,
         None => logs::read(guest).await,
     };
-    let is_stored = |error: &towline_sdk::Error| {
-        use StreamErrorCode::{NotRunning, UnknownExec};
-        matches!(error.kind(), ErrorKind::Stream(NotRunning | UnknownExec))
-    };
+
+    // Choose the source. The spool has no times or lines, but may reach further back than the log.
     let live = match live {
         Ok(part) if is_plain && part.attachable && (args.follow || part.offset > 0) => {
             return attach(guest, chosen, args.follow, env).await;
         }
         Ok(part) => Some(part).filter(|part| !part.exec_id.is_empty()),
-        Err(error) if is_stored(&error) => None,
-        // Older nodes and guest agents serve this, and it waits for a lost connection.
+        Err(error) if is_only_stored(&error) => None,
+        // Older nodes and guest agents have no log, but support attaching, which also waits for a
+        // lost connection.
         Err(_) if is_plain && chosen.is_none() => {
             return attach(guest, None, args.follow, env).await;
         }
         Err(error) => return Err(sandbox::explain_unsupported(error, &guest.name()).into()),
     };
+
     let follows = args.follow && live.is_some();
     let part = match live {
         Some(part) => part,
         None => stored(guest, chosen).await?,
     };
+
     let selected = view.select(&part, tail);
     if selected.lacks_start {
-        let more = match part.attachable {
-            true => "; without --tail, --since and --timestamps, `tow logs` shows more",
-            false => "",
+        let more = if part.attachable {
+            "; without --tail, --since and --timestamps, `tow logs` shows more"
+        } else {
+            ""
         };
         // A log that has reached its own limit is a little smaller. Others were cut to half or less.
-        let kept = part.end() - part.offset;
-        let size = human::bytes(if kept > LOG_MAX as u64 / 2 { LOG_MAX as u64 } else { kept });
+        let retained_bytes = part.end() - part.offset;
+        let size = human::bytes(if retained_bytes > LOG_MAX as u64 / 2 {
+            LOG_MAX as u64
+        } else {
+            retained_bytes
+        });
         env.printer.note(format!("the log has only the newest {size} of output{more}"));
     }
+
     view.print(&selected.records)?;
     if follows { follow(guest, part, &mut view, env).await } else { Ok(()) }
 }
@@ -201,6 +221,7 @@ async fn follow(
                 }
             },
         };
+
         if next.offset > last.end() {
             let skipped = human::bytes(next.offset - last.end());
             env.printer.note(format!("skipped {skipped} of output that came too fast"));
@@ -223,6 +244,7 @@ async fn last_words(guest: &Guest<'_>, last: &LogPart) -> LogPart {
         Some(stored) => Some(stored),
         None => logs::read_stored(guest).await.ok().filter(|newest| newest.exec_id == last.exec_id),
     };
+
     let mut log = CommandLog::default();
     log.apply(stored.as_ref().unwrap_or(last));
     LogPart { ended: true, ..log.after(&last.exec_id, last.end()) }
@@ -247,8 +269,13 @@ async fn attach(
     let client =
         ExecClient::new(chosen.map(ExecId::to_vec).unwrap_or_default(), ExecMode::Attach(resume));
     let Err(error) = exec::run(guest, client, io).await else { return Ok(()) };
-    let has_stopped = |found: v1::Sandbox| found.is_down() && !found.is_lost();
-    if follow && guest.record().await.ok().flatten().is_some_and(has_stopped) {
+
+    // The end of the sandbox is the normal end of following its output.
+    if follow
+        && let Ok(Some(sandbox)) = guest.record().await
+        && sandbox.is_down()
+        && !sandbox.is_lost()
+    {
         env.printer.note(error.to_string());
         return Ok(());
     }

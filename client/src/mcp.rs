@@ -35,10 +35,16 @@ struct NotLoopback;
 
 fn loopback(text: &str) -> Result<SocketAddr, NotLoopback> {
     let port = text.strip_prefix("localhost:").unwrap_or(text).parse::<u16>();
-    let address = port.map(|port| (Ipv4Addr::LOCALHOST, port).into()).or_else(|_| text.parse());
-    let is_loopback =
-        |it: &SocketAddr| it.ip() == Ipv4Addr::LOCALHOST || it.ip() == Ipv6Addr::LOCALHOST;
-    address.ok().filter(is_loopback).ok_or(NotLoopback)
+    let address: Result<SocketAddr, _> =
+        port.map(|port| (Ipv4Addr::LOCALHOST, port).into()).or_else(|_| text.parse());
+    match address {
+        Ok(address)
+            if address.ip() == Ipv4Addr::LOCALHOST || address.ip() == Ipv6Addr::LOCALHOST =>
+        {
+            Ok(address)
+        }
+        _ => Err(NotLoopback),
+    }
 }
 
 /// Serves `handler` until its client leaves or a signal arrives, and runs `answers` to its end.
@@ -55,12 +61,14 @@ pub(crate) async fn serve<T>(
             env.printer.hint("serving MCP on standard input; `tow mcp install` sets up a client");
             return Ok(transport::stdio(handler, stop.clone()).await?);
         };
+
         let file = match &args.token_file {
             Some(file) => std::path::absolute(file)?,
             None => env_vars::state_dir()?.join("mcp-token"),
         };
         let token = token(&file)
             .with_context(|| format!("could not use the token file `{}`", file.display()))?;
+
         let listener = TcpListener::bind(address).await.map_err(|error| {
             let failure = Failure::new(format!("could not listen on {address}"));
             failure.hint("`--listen 0` selects a free port").because(error)
@@ -70,8 +78,10 @@ pub(crate) async fn serve<T>(
         let listener = transport::without_delay(listener);
         anyhow::Ok(transport::http(listener, handler, Some(token), stop.clone()).await?)
     });
+
     let mut both = Box::pin(async { tokio::join!(transport, answers) });
-    // Clients send several signals in a row, so only a further ctrl-c ends the clean-up.
+    // The first signal stops the transport, and starts the clean-up. MCP clients send several signals
+    // in a row, so only a further ctrl-c abandons it.
     let (served, answered) = loop {
         match signals.or(&mut both).await {
             Ok(done) => break done,

@@ -79,6 +79,11 @@ impl Printer {
         })
     }
 
+    /// Writes several lines to stdout.
+    pub(crate) fn answer_lines(&self, lines: &[String]) -> io::Result<()> {
+        lines.iter().try_for_each(|line| self.answer(line))
+    }
+
     /// Writes a view to stdout as one line of JSON, with sorted keys.
     pub(crate) fn view(&self, view: &impl Serialize) -> io::Result<()> {
         self.object(&serde_json::to_value(view)?)
@@ -150,10 +155,7 @@ impl Printer {
     }
 
     fn paint(&self, code: &str, text: &str) -> String {
-        match self.colour {
-            true => format!("\x1b[{code}m{text}\x1b[0m"),
-            false => text.to_owned(),
-        }
+        if self.colour { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
     }
 
     fn stderr(&self, line: &str) {

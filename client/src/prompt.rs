@@ -44,13 +44,20 @@ pub(crate) async fn hidden(label: &str, unchanged: &str) -> anyhow::Result<Vec<u
     let raw = RawMode::enter()?;
     write!(io::stderr(), "{label}: ")?;
     let typed = signals.or(tokio::task::spawn_blocking(|| read_line(io::stdin().lock()))).await;
-    // The rest of a paste would otherwise reach the shell.
+
+    // Discard unread input, because the rest of a paste would otherwise reach the shell.
     let _ = tcflush(io::stdin(), QueueSelector::IFlush);
     drop(raw);
     writeln!(io::stderr())?;
-    let cancelled = |signal| Failure::new(unchanged).code(Exit::of_signal(signal).0);
-    let line = typed.map_err(cancelled)???;
-    Ok(line.ok_or_else(|| cancelled(towline_proto::signal::INT))?)
+
+    let signal = match typed {
+        Ok(line) => match line?? {
+            Some(line) => return Ok(line),
+            None => towline_proto::signal::INT,
+        },
+        Err(signal) => signal,
+    };
+    Err(Failure::new(unchanged).code(Exit::of_signal(signal).0).into())
 }
 
 /// Reads until Enter, and returns `None` for ctrl-c. Text that arrives together with the Enter is
@@ -62,6 +69,7 @@ fn read_line(mut terminal: impl Read) -> io::Result<Option<Vec<u8>>> {
     while !is_done {
         let length = terminal.read(&mut chunk)?;
         is_done = length == 0;
+
         for &byte in &chunk[..length] {
             match byte {
                 INTERRUPT => return Ok(None),

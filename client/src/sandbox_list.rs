@@ -28,77 +28,84 @@ pub(crate) struct Marks {
 
 impl Marks {
     pub(crate) fn of(all: &[v1::Sandbox]) -> Self {
-        let names = all.iter().map(|one| (one.id.clone(), sandbox::name(one))).collect();
+        let names =
+            all.iter().map(|sandbox| (sandbox.id.clone(), sandbox::name(sandbox))).collect();
         Self { defaults: select::folder_defaults(all), names }
     }
 
     /// Returns whether `tow run` uses the sandbox in its folder.
-    pub(crate) fn is_default(&self, one: &v1::Sandbox) -> bool {
-        self.defaults.contains(&one.id)
+    pub(crate) fn is_default(&self, sandbox: &v1::Sandbox) -> bool {
+        self.defaults.contains(&sandbox.id)
     }
 
     /// Returns a sandbox's row, with its mark after the folder.
-    pub(crate) fn row(&self, one: &v1::Sandbox) -> Vec<String> {
-        let mut row = row(one);
-        if let (Some(folder), Some(mark)) = (row.last_mut(), self.mark(one)) {
+    pub(crate) fn row(&self, sandbox: &v1::Sandbox) -> Vec<String> {
+        let mut row = row(sandbox);
+        if let (Some(folder), Some(mark)) = (row.last_mut(), self.mark(sandbox)) {
             *folder = format!("{folder} ({mark})").trim_start().to_owned();
         }
         row
     }
 
-    fn mark(&self, one: &v1::Sandbox) -> Option<String> {
-        if towline_workspace::sync::is_folder_gone(one) {
+    fn mark(&self, sandbox: &v1::Sandbox) -> Option<String> {
+        if towline_workspace::sync::is_folder_gone(sandbox) {
             return Some("folder gone".to_owned());
         }
-        let has_folder = one.spec.as_ref().is_some_and(|spec| spec.folder.is_some());
-        match one.forked_from.as_ref().map(|origin| self.names.get(&origin.sandbox_id)) {
+        let has_folder = sandbox.spec.as_ref().is_some_and(|spec| spec.folder.is_some());
+        match sandbox.forked_from.as_ref().map(|origin| self.names.get(&origin.sandbox_id)) {
             Some(Some(source)) => Some(format!("fork of {source}")),
             Some(None) => Some("fork".to_owned()),
-            None if self.is_default(one) => Some("default".to_owned()),
-            None => (has_folder && state::is_fork(one)).then(|| "private copy".to_owned()),
+            None if self.is_default(sandbox) => Some("default".to_owned()),
+            None if has_folder && state::is_fork(sandbox) => Some("private copy".to_owned()),
+            None => None,
         }
     }
 }
 
 pub(crate) fn table(all: &[v1::Sandbox], marks: &Marks) -> Vec<String> {
     let mut rows = vec![HEADING.map(str::to_owned).to_vec()];
-    rows.extend(all.iter().map(|one| marks.row(one)));
+    rows.extend(all.iter().map(|sandbox| marks.row(sandbox)));
     gpus::insert_column(&mut rows, AGE + 1, "CHECKPOINT", all.iter().map(storage::checkpoint));
     gpus::insert_column(&mut rows, AGE, "GPUS", all.iter().map(gpus::of_sandbox));
     human::table(&rows)
 }
 
-pub(crate) fn row(one: &v1::Sandbox) -> Vec<String> {
-    let spec = one.spec.clone().unwrap_or_default();
+pub(crate) fn row(sandbox: &v1::Sandbox) -> Vec<String> {
+    let spec = sandbox.spec.clone().unwrap_or_default();
     let shape = spec.shape.unwrap_or_default();
     vec![
-        sandbox::name(one),
-        status(one),
+        sandbox::name(sandbox),
+        status(sandbox),
         json::image(&spec),
         shape.cpus.to_string(),
         human::mib(shape.memory_mib),
-        human::age(one.created_ms),
+        human::age(sandbox.created_ms),
         spec.folder.map(|folder| json::bytes(&folder.path)).unwrap_or_default(),
     ]
 }
 
 /// Formats the state, with the reason for an unrequested stop: `stopped (timeout 2h)`. A move shows
 /// its step. Without a reason, a problem with checkpoints is shown.
-pub(crate) fn status(one: &v1::Sandbox) -> String {
-    if let Some(step) = relocation::describe(one) {
+pub(crate) fn status(sandbox: &v1::Sandbox) -> String {
+    if let Some(step) = relocation::describe(sandbox) {
         return step;
     }
-    if sleep::is_asleep(one) {
-        let memory = if sleep::has_memory(one) { "memory kept" } else { "disk only" };
-        let detail = storage::problem(one).unwrap_or_else(|| memory.to_owned());
+    if sleep::is_asleep(sandbox) {
+        let memory = if sleep::has_memory(sandbox) { "memory kept" } else { "disk only" };
+        let detail = storage::problem(sandbox).unwrap_or_else(|| memory.to_owned());
         return format!("asleep ({})", human::shortened(&detail, MAX_REASON_CHARS));
     }
-    let state = one.lifecycle();
+
+    let state = sandbox.lifecycle();
     let name = state.name();
-    let reason = sandbox::reason(one);
-    let ended = matches!(state, Lifecycle::Stopped | Lifecycle::Failed);
-    let reason = Some(reason).filter(|reason| ended && !matches!(reason.as_str(), "" | "stopped"));
-    match reason.or_else(|| storage::problem(one)) {
+    let reason = sandbox::reason(sandbox);
+    let has_ended = matches!(state, Lifecycle::Stopped | Lifecycle::Failed);
+    let detail = if has_ended && !matches!(reason.as_str(), "" | "stopped") {
+        Some(reason)
+    } else {
+        storage::problem(sandbox)
+    };
+    match detail {
         Some(reason) => format!("{name} ({})", human::shortened(&reason, MAX_REASON_CHARS)),
         None => name.to_owned(),
     }
@@ -110,14 +117,16 @@ const MAX_REASON_CHARS: usize = 40;
 /// Prints each sandbox once it is ready. A failure of one does not prevent printing the others.
 pub(crate) async fn print_when_ready(
     cluster: &Cluster,
-    made: &[v1::Sandbox],
+    sandboxes: &[v1::Sandbox],
     readiness: Readiness,
     env: &Env,
 ) -> Outcome {
     // Serve the local image before waiting for any sandbox, because they all start concurrently.
-    local_image::export(cluster, made, &env.printer).await?;
-    let mut failed = None;
-    for sandbox in made {
+    local_image::export(cluster, sandboxes, &env.printer).await?;
+
+    // The last error is returned, and earlier ones are printed as warnings.
+    let mut last_error = None;
+    for sandbox in sandboxes {
         let running = match readiness {
             Readiness::Created => Ok(sandbox.clone()),
             Readiness::Running => sandbox::wait_running(cluster, sandbox, &env.printer).await,
@@ -126,13 +135,13 @@ pub(crate) async fn print_when_ready(
             Ok(running) if env.printer.json() => env.printer.object(&json::sandbox(&running))?,
             Ok(running) => env.printer.answer(sandbox::name(&running))?,
             Err(error) => {
-                if let Some(earlier) = failed.replace(error) {
+                if let Some(earlier) = last_error.replace(error) {
                     env.printer.warning(earlier.to_string());
                 }
             }
         }
     }
-    failed.map_or(Ok(Exit::OK), |error| Err(error.into()))
+    last_error.map_or(Ok(Exit::OK), |error| Err(error.into()))
 }
 
 #[cfg(test)]

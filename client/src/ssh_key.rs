@@ -19,11 +19,15 @@ pub(crate) fn host_key() -> anyhow::Result<HostKey> {
     if !path.exists() {
         write(&path, &HostKey::generate().encode()?)?;
     }
-    let read = || anyhow::Ok(HostKey::parse(&small_file::read(&path, small_file::CONFIG_MAX)?)?);
-    read().map_err(|error| {
+
+    read(&path).map_err(|error| {
         let failure = Failure::new(format!("could not read `{}`", path.display()));
         failure.hint("remove it and run `tow ssh-config`").because(error).into()
     })
+}
+
+fn read(path: &Path) -> anyhow::Result<HostKey> {
+    Ok(HostKey::parse(&small_file::read(path, small_file::CONFIG_MAX)?)?)
 }
 
 pub(crate) fn write(path: &Path, text: &str) -> anyhow::Result<()> {

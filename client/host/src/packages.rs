@@ -245,7 +245,7 @@ impl Recipe {
         Part::of_file(&directory.join(name), "install_upload")
     }
 
-    /// Returns the uploads and calls with which a machine builds this package from the programs in `bin`.
+    /// Returns the uploads and calls that make this package from the programs in `bin`.
     fn with_programs(&self, bin: &Path) -> Result<Part> {
         check_version(&bin.join(self.programs[0]))?;
 

@@ -348,8 +348,9 @@ fn warnings(
             "enable virtualisation in its firmware, or nested virtualisation at its provider"
         };
         warnings.push(format!(
-"without KVM, QEMU emulates its VMs, which is slow and not a security boundary; {remedy}"
-));
+            "without KVM, QEMU emulates its VMs, which is slow and not a security boundary; \
+             {remedy}"
+        ));
     }
     if view.gpus > 0 && node.gpus.is_empty() {
         warnings.push(format!(
@@ -359,18 +360,16 @@ fn warnings(
         ));
     }
     if node.cordoned {
-        warnings.push(format!(
-            "the node takes no new sandboxes until `tow node uncordon {}`",
-            node.name
-        ));
+        let name = &node.name;
+        warnings.push(format!("the node takes no new sandboxes until `tow node uncordon {name}`"));
     }
     if needs_prompt {
         warnings.push(format!(
-"`ssh` asks for a password or passphrase, which later commands cannot do once this login \
-             has been idle for ten minutes; use `ssh-copy-id {}` and `ssh-add`, or repeat this \
-             command then",
-view.host
-));
+            "`ssh` asks for a password or passphrase, which later commands cannot do once this \
+             login has been idle for ten minutes; use `ssh-copy-id {}` and `ssh-add`, or repeat \
+             this command then",
+            view.host
+        ));
     }
 
     warnings

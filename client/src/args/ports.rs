@@ -1,9 +1,7 @@
 //! The flags that forward ports and local services.
 
-use towline_workspace::forward::Reverse;
-
 use clap::{Args, ValueEnum};
-use towline_workspace::forward::{Forwards, parse_reverse};
+use towline_workspace::forward::{Forwards, Reverse, parse_reverse};
 use towline_workspace::ports::{PortSpec, parse};
 
 use crate::error::Failure;
@@ -54,13 +52,17 @@ impl ForwardArgs {
 
 /// Rejects forwarding for a detached command, which outlives this `tow` process.
 pub fn refuse_detached(args: &ForwardArgs, detach: bool) -> anyhow::Result<()> {
-    let given = [("--forward", !args.forward.is_empty()), ("--reverse", !args.reverse.is_empty())];
-    match given.iter().find(|(_, given)| detach && *given) {
-        Some((flag, _)) => {
-            let text =
-                format!("`{flag}` cannot be used with `-d`: forwarding ends when `tow` exits");
-            Err(Failure::usage(text).into())
-        }
-        None => Ok(()),
+    if !detach {
+        return Ok(());
     }
+
+    let flag = if !args.forward.is_empty() {
+        "--forward"
+    } else if !args.reverse.is_empty() {
+        "--reverse"
+    } else {
+        return Ok(());
+    };
+    let text = format!("`{flag}` cannot be used with `-d`: forwarding ends when `tow` exits");
+    Err(Failure::usage(text).into())
 }

@@ -106,12 +106,15 @@ impl RunArgs {
     /// Explains a command that starts with one of `docker run`'s arguments.
     pub(crate) fn check_docker_syntax(&self, printer: &Printer) -> Result<(), Failure> {
         let Some(word) = self.command.first() else { return Ok(()) };
+
+        // `-v HOST:GUEST` parses as `--verbose`, followed by a command with that name.
         if printer.verbose()
             && !Path::new(word).exists()
             && let Some(advice) = volume_advice(word)
         {
             return Err(Failure::usage(advice));
         }
+
         if let Some(image) =
             word.to_str().filter(|word| word.contains(':') && check_name(word).is_ok())
         {
@@ -129,7 +132,10 @@ impl RunArgs {
     ) -> anyhow::Result<Command> {
         let mut env = workspace.config().variables();
         env.extend(self.env.collect()?);
-        env.extend(self.mcp.then(gateway::variable));
+        if self.mcp {
+            env.push(gateway::variable());
+        }
+
         let program = self.entrypoint.iter().filter(|program| !program.is_empty());
         let cwd =
             self.workdir.clone().or_else(|| Some(workspace.path_in_sandbox(directory)?.into()));
@@ -147,7 +153,10 @@ impl RunArgs {
             job_control: self.tty.job_control(),
             ..Default::default()
         };
-        self.user.iter().for_each(|user| user.apply(&mut start));
+        if let Some(user) = &self.user {
+            user.apply(&mut start);
+        }
+
         command::check(&start)?;
         if start.argv.is_empty() && start.no_entrypoint {
             let failure = Failure::usage("an empty --entrypoint needs a command");
@@ -158,6 +167,7 @@ impl RunArgs {
             let failure = Failure::usage("the local image has no default command");
             return Err(failure.hint("`tow run -- CMD…`, or `tow shell`").into());
         }
+
         let mut command = Command::new(start);
         command.forwards = self.forward.forwards();
         command.auto_publish = !self.detach && !self.appear.no_auto_publish;

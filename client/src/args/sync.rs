@@ -33,8 +33,12 @@ pub(crate) fn volume_advice(word: &OsStr) -> Option<String> {
     let bytes = word.as_bytes();
     let at = bytes.iter().position(|byte| *byte == b':').filter(|at| *at > 0)?;
     let is_volume = bytes[at..].starts_with(b":/") && !bytes[at..].starts_with(b"://");
+    if !is_volume {
+        return None;
+    }
+
     let word = human::printable(&word.to_string_lossy());
-    is_volume.then(|| format!("`-v` means `--verbose`; to sync a folder, use `--volume {word}`"))
+    Some(format!("`-v` means `--verbose`; to sync a folder, use `--volume {word}`"))
 }
 
 /// Replaces the error for a command line that is invalid because it has Docker's `-v HOST:GUEST`.

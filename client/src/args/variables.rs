@@ -1,6 +1,6 @@
 //! The flags that set a command's environment variables.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -35,23 +35,27 @@ impl EnvArgs {
     /// Returns the variables. Those from files come first, so that `--env` overrides them.
     /// Prints a warning for each line of a file that is probably misread.
     pub fn collect(&self) -> anyhow::Result<Vec<Vec<u8>>> {
-        let lookup = |name: &std::ffi::OsStr| std::env::var_os(name);
-        let mut all = Vec::new();
+        let mut variables = Vec::new();
         let docker = self.env_file.iter().map(|path| (path, Syntax::Docker));
         for (path, syntax) in docker.chain(self.dotenv.iter().map(|path| (path, Syntax::Dotenv))) {
             let text = small_file::read(path, ENV_FILE_MAX).map_err(|error| {
                 Failure::usage(format!("could not read `{}`", path.display())).because(error)
             })?;
-            let parsed = env_files::parse(&text, syntax, &lookup)
+            let parsed = env_files::parse(&text, syntax, &local_variable)
                 .map_err(|error| Failure::usage(format!("`{}`: {error}", path.display())))?;
             warn(path, &parsed.warnings);
-            all.extend(parsed.variables);
+            variables.extend(parsed.variables);
         }
+
         for text in &self.env {
-            all.extend(parse::env(text, lookup).map_err(Failure::usage)?);
+            variables.extend(parse::env(text, local_variable).map_err(Failure::usage)?);
         }
-        Ok(all)
+        Ok(variables)
     }
+}
+
+fn local_variable(name: &OsStr) -> Option<OsString> {
+    std::env::var_os(name)
 }
 
 fn warn(path: &Path, warnings: &[env_files::AtLine]) {

@@ -21,6 +21,7 @@ pub(crate) async fn collect(context: Option<&str>, admin_socket: Option<&Path>) 
         Ok(admin) => admin,
         Err(error) => return vec![Part::new("cluster", Err(error))],
     };
+
     let parts = tokio::join!(
         Part::collect("cluster/health.json", async {
             let health = admin.cluster_health().await?.context(TOO_OLD)?;

@@ -45,6 +45,8 @@ pub(crate) fn read_files(config_dir: &Path, redactor: &mut Redactor) -> Vec<Part
         Part::new("client/version.json", Ok(version())),
         Part::new("client/environment.json", Ok(Content::Object(environment))),
     ];
+
+    // List every place where a configuration or a log may be. Most machines have only some of them.
     let mut configs = SERVERS
         .map(|server| (format!("server/{server}"), server_config(config_dir, server)))
         .to_vec();
@@ -68,6 +70,7 @@ pub(crate) fn read_files(config_dir: &Path, redactor: &mut Redactor) -> Vec<Part
         }
         Err(error) => parts.push(Part::new("embedded", Err(error))),
     }
+
     for (name, path) in configs.iter().filter(|(_, path)| may_exist(path)) {
         let config = settings::read(path).map(|config| settings::filter("", config, redactor));
         parts.push(Part::new(format!("{name}.json"), config.map(Content::Object)));
@@ -86,6 +89,7 @@ pub(crate) async fn ask_programs(config_dir: &Path) -> Vec<Part> {
         Part::collect("client/doctor.txt", doctor).boxed_local(),
         Part::collect("daemon/status.json", daemon_status()).boxed_local(),
     ];
+
     for server in SERVERS.iter().filter(|server| may_exist(&server_config(config_dir, server))) {
         let unit = format!("towline-{server}");
         let program = Layout::binary(&unit).unwrap_or_else(|_| PathBuf::from(&unit));
@@ -121,14 +125,17 @@ async fn daemon_status() -> anyhow::Result<Content> {
     }))
 }
 
-/// Returns the last whole lines of a file. The rest of a secret in a cut line would not be recognised.
+/// Returns the last whole lines of a file. A line that the limit cuts is dropped, because the redactor
+/// would not recognise the remainder of a secret in it.
 fn tail(path: &Path) -> anyhow::Result<Content> {
     let metadata = path.metadata()?;
     ensure!(metadata.is_file(), "it is not a regular file");
+
     let mut file = File::open(path)?;
     let truncated = file.seek(SeekFrom::Start(metadata.len().saturating_sub(LOG_BYTES_MAX)))? > 0;
     let mut bytes = Vec::new();
     file.take(LOG_BYTES_MAX).read_to_end(&mut bytes)?;
+
     let text =
         String::from_utf8_lossy(&bytes).split_inclusive('\n').skip(truncated.into()).collect();
     Ok(Content::Text { text, truncated })
@@ -139,8 +146,9 @@ async fn journal(unit: String) -> anyhow::Result<Content> {
     let arguments = ["--unit", &unit, "--reverse", "--output=short-iso", "--quiet", "--no-pager"];
     let (output, truncated) = output_of("journalctl".as_ref(), &arguments).await?;
     ensure!(!output.is_empty(), "the journal has no entries of `{unit}` that this user may read");
+
     let lines: Vec<&str> = output.split_inclusive('\n').collect();
-    // The further lines of an entry are indented.
+    // Restore the chronological order of the entries. An entry's continuation lines are indented.
     let entries = lines.chunk_by(|_, next| next.starts_with(' '));
     Ok(Content::Text { text: entries.rev().flatten().copied().collect(), truncated })
 }
@@ -161,6 +169,7 @@ async fn output_of(program: &OsStr, arguments: &[&str]) -> anyhow::Result<(Strin
         .kill_on_drop(true)
         .spawn()
         .with_context(|| format!("could not run `{}`", program.display()))?;
+
     let mut output = child.stdout.take().context("the program has no output")?.take(LOG_BYTES_MAX);
     let mut bytes = Vec::new();
     output.read_to_end(&mut bytes).await?;

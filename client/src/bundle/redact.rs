@@ -61,10 +61,12 @@ impl Redactor {
     pub(super) fn text(&self, text: &str) -> String {
         let text =
             self.known.iter().fold(text.to_owned(), |text, (_, secret)| text.replace(secret, MARK));
+
         let mut lines = text.split('\n').peekable();
         let mut clean = Vec::new();
         while let Some(line) = lines.next() {
-            // The lines of a key are recognised one by one, because a log's tail may begin among them.
+            // Each line of a private key is recognised by itself, because the tail of a log may begin
+            // in the middle of a key. The last one may be short, so the `END` line gives it away.
             let is_key = ends_with_pem_line(line)
                 || lines.peek().is_some_and(|next| next.contains("-----END"));
             clean.push(if is_key { MARK.to_owned() } else { redact_line(line) });
@@ -75,8 +77,8 @@ impl Redactor {
 
 fn ends_with_pem_line(line: &str) -> bool {
     let word = line.split_whitespace().next_back().unwrap_or_default();
-    let is_base64 = |byte: u8| byte.is_ascii_alphanumeric() || b"+/".contains(&byte);
-    PEM_LINE_BYTES.contains(&word.len()) && word.bytes().all(is_base64)
+    PEM_LINE_BYTES.contains(&word.len())
+        && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+/".contains(&byte))
 }
 
 fn redact_line(line: &str) -> String {
@@ -85,21 +87,27 @@ fn redact_line(line: &str) -> String {
     if line.as_bytes().windows(4).any(|bytes| matches!(bytes, [b'0'..=b'9', b' ', b'|', b' '])) {
         line = cut_after(&line, &[" | "]);
     }
-    let ends_word = |character: char| character.is_whitespace() || "\"`".contains(character);
+
     let mut clean = String::new();
     for piece in line.split_inclusive(ends_word) {
         let word = piece.trim_end_matches(ends_word);
         clean += &cut_after(&redact_url(word), BEFORE_WORD);
         clean += &piece[word.len()..];
     }
+
     let mut scanned = [clean.into_bytes()];
     redact_arguments(&mut scanned);
     let clean = String::from_utf8_lossy(&scanned[0]);
-    // The scanner also finds encoded secrets, but does not tell where they are.
+    // The scanner also finds encoded secrets, but does not tell where they are. In that case, the
+    // whole line is replaced.
     match clean.split(MARK).find_map(|rest| scan_text("log", rest).pop()) {
         Some(finding) => format!("{MARK} ({})", finding.rule),
         None => human::printable(&clean),
     }
+}
+
+fn ends_word(character: char) -> bool {
+    character.is_whitespace() || "\"`".contains(character)
 }
 
 /// Replaces everything after the first of the markers.
@@ -113,7 +121,7 @@ fn cut_after(text: &str, markers: &[&str]) -> String {
 fn redact_url(word: &str) -> String {
     let Some((scheme, rest)) = word.split_once("://") else { return word.to_owned() };
     let rest = match rest.rsplit_once('@') {
-        // Either a password has a `?`, or a query has an `@`.
+        // Either the password contains a `?` or the query an `@`. Both are secret, so drop everything.
         Some((login, _)) if login.contains(['?', '#']) => MARK.to_owned(),
         Some((_, address)) => format!("{MARK}@{address}"),
         None => rest.to_owned(),

@@ -57,10 +57,12 @@ pub(super) fn read(path: &Path) -> anyhow::Result<Value> {
 /// Replaces the values below `key` that are not allowed. The redactor learns them, and the secrets in
 /// the files that the configuration names.
 pub(super) fn filter(key: &str, value: Value, redactor: &mut Redactor) -> Value {
-    let ends_with = |suffixes: &[&str]| suffixes.iter().any(|suffix| key.ends_with(suffix));
-    if let Some(path) = value.as_str().filter(|_| ends_with(SECRET_FILE_SUFFIXES)) {
+    if has_suffix(key, SECRET_FILE_SUFFIXES)
+        && let Some(path) = value.as_str()
+    {
         learn_file(Path::new(path), redactor);
     }
+
     match value {
         Value::Object(table) => table
             .into_iter()
@@ -71,8 +73,8 @@ pub(super) fn filter(key: &str, value: Value, redactor: &mut Redactor) -> Value 
             .collect(),
         Value::Array(items) => items.into_iter().map(|item| filter(key, item, redactor)).collect(),
         Value::Bool(_) => value,
-        Value::Number(_) if ends_with(NUMBER_SUFFIXES) => value,
-        Value::String(ref path) if ends_with(PATH_SUFFIXES) && path.starts_with('/') => value,
+        Value::Number(_) if has_suffix(key, NUMBER_SUFFIXES) => value,
+        Value::String(ref path) if has_suffix(key, PATH_SUFFIXES) && path.starts_with('/') => value,
         _ if KEYS.split(' ').any(|listed| listed == key) => value,
         _ => {
             redactor.learn(value.as_str().unwrap_or_default());
@@ -81,12 +83,18 @@ pub(super) fn filter(key: &str, value: Value, redactor: &mut Redactor) -> Value 
     }
 }
 
+fn has_suffix(key: &str, suffixes: &[&str]) -> bool {
+    suffixes.iter().any(|suffix| key.ends_with(suffix))
+}
+
 /// Learns each line of a file, and each quoted value in it, except for the delimiters of PEM.
 fn learn_file(path: &Path, redactor: &mut Redactor) {
     let text = read_text(path).unwrap_or_default();
-    text.split(['\n', '"', '\''])
-        .filter(|line| !line.starts_with("-----"))
-        .for_each(|secret| redactor.learn(secret.trim()));
+    for piece in text.split(['\n', '"', '\'']) {
+        if !piece.starts_with("-----") {
+            redactor.learn(piece.trim());
+        }
+    }
 }
 
 /// Returns the variables that affect Towline.
@@ -99,10 +107,15 @@ pub(super) fn environment(
         let name = name.to_string_lossy().into_owned();
         let value = value.to_string_lossy();
         if VARIABLES.split(' ').any(|listed| listed.eq_ignore_ascii_case(&name)) {
-            // A proxy needs no scheme, and its password may have any character.
-            let login = value.rsplit_once('@').filter(|_| name.to_uppercase().ends_with("_PROXY"));
-            let value =
-                login.map_or_else(|| value.to_string(), |(_, host)| format!("{MARK}@{host}"));
+            // A proxy's address may lack a scheme, and its password may have any character, so the
+            // redactor's rule for URLs is not enough. Hide everything before the last `@`.
+            let value = if name.to_uppercase().ends_with("_PROXY")
+                && let Some((_, host)) = value.rsplit_once('@')
+            {
+                format!("{MARK}@{host}")
+            } else {
+                value.to_string()
+            };
             shown.insert(name, value.into());
         } else if VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
             redactor.learn(&value);

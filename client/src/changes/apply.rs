@@ -38,10 +38,10 @@ pub struct ApplyOptions {
 impl ApplyOptions {
     /// Validates the paths.
     pub(crate) fn selection(&self) -> Result<Selection, Failure> {
-        let is_all = |path: &&PathBuf| *path == Path::new(".");
-        let accept = self.accept.iter().filter(|path| !is_all(path));
+        let everything = Path::new(".");
+        let accept = self.accept.iter().filter(|path| *path != everything);
         Ok(Selection {
-            accept_all: self.accept.iter().any(|path| is_all(&path)),
+            accept_all: self.accept.iter().any(|path| path == everything),
             accept: accept.map(|path| tree_path(path)).collect::<Result<_, _>>()?,
             exclude: self.exclude.iter().map(|path| tree_path(path)).collect::<Result<_, _>>()?,
         })
@@ -51,7 +51,7 @@ impl ApplyOptions {
     pub(crate) async fn apply(
         &self,
         cluster: &Cluster,
-        found: &v1::Sandbox,
+        sandbox: &v1::Sandbox,
         changes: Changes,
         env: &Env,
     ) -> Outcome {
@@ -59,19 +59,22 @@ impl ApplyOptions {
         options.selection = self.selection()?;
         options.branch.clone_from(&self.branch);
         options.expected_digest.clone_from(&self.expect);
-        let Some(applied) = review::apply(cluster, found, &changes, options, &env.printer).await?
+
+        let Some(applied) =
+            review::apply(cluster, sandbox, &changes, options, &env.printer).await?
         else {
             warn_skipped(&changes, &env.printer);
-            let name = sandbox::name(found);
+            let name = sandbox::name(sandbox);
             return Err(Failure::new(format!("sandbox {name} has no changes to commit")).into());
         };
-        self.print(found, &changes, &applied, env)?;
+
+        self.print(sandbox, &changes, &applied, env)?;
         Ok(Exit::OK)
     }
 
     fn print(
         &self,
-        found: &v1::Sandbox,
+        sandbox: &v1::Sandbox,
         changes: &Changes,
         applied: &Applied,
         env: &Env,
@@ -79,7 +82,7 @@ impl ApplyOptions {
         let files = applied.files.iter();
         if env.printer.json() {
             return env.printer.view(&AppliedView {
-                sandbox: found.into(),
+                sandbox: sandbox.into(),
                 digest: changes.digest(),
                 branch: self.branch.as_deref(),
                 files: files
@@ -89,14 +92,16 @@ impl ApplyOptions {
                 backup: applied.backup.as_ref().map(TreePath::to_string),
             });
         }
+
         let rows: Vec<_> =
             files.map(|(path, how)| vec![(*how).to_owned(), path.to_string()]).collect();
-        human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+        env.printer.answer_lines(&human::table(&rows))?;
         if let Some(branch) = &self.branch {
             env.printer.answer(format!("created the branch {branch}"))?;
         } else if rows.is_empty() {
             env.printer.answer("nothing to apply")?;
         }
+
         if let Some(backup) = &applied.backup {
             env.printer.note(format!("the uncommitted versions of replaced files are in {backup}"));
         }

@@ -1,6 +1,7 @@
 //! The names of sandboxes, images, policies, checkpoints and disks, as completions.
 //!
-//! A completion never starts a cluster or prints an error. Without a prompt answer it offers nothing.
+//! A completion never starts a cluster or prints an error. If the cluster does not answer quickly, it
+//! offers nothing.
 
 use std::time::Duration;
 
@@ -68,7 +69,8 @@ fn kind(path: &str, argument: &Arg, first: Option<&clap::Id>) -> Option<Kind> {
         _ if path == "disk rm" => Some(Kind::Disk),
         _ if SANDBOX_COMMANDS.iter().any(|(command, _)| *command == path) => Some(Kind::Sandbox),
         _ if IMAGE_COMMANDS.contains(&path) => Some(Kind::Image),
-        _ => POLICY_COMMANDS.contains(&path).then_some(Kind::Policy),
+        _ if POLICY_COMMANDS.contains(&path) => Some(Kind::Policy),
+        _ => None,
     }
 }
 
@@ -76,9 +78,10 @@ fn candidates(kind: Kind) -> Vec<CompletionCandidate> {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
         return Vec::new();
     };
-    let listed = runtime.block_on(async { tokio::time::timeout(TIMEOUT, names(kind)).await });
+    let listing = runtime.block_on(async { tokio::time::timeout(TIMEOUT, names(kind)).await });
     runtime.shutdown_background();
-    let mut names = listed.ok().and_then(Result::ok).unwrap_or_default();
+
+    let mut names = listing.ok().and_then(Result::ok).unwrap_or_default();
     if matches!(kind, Kind::Policy) {
         names.extend(["dev", "none", "public"].map(str::to_owned));
     }
@@ -91,21 +94,18 @@ async fn names(kind: Kind) -> anyhow::Result<Vec<String>> {
     // The shell passes the words that were typed so far.
     let words: Vec<String> =
         std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
-    let value_of = |flag: &str| {
-        let separate = words.windows(2).find(|pair| pair[0] == flag).map(|pair| pair[1].as_str());
-        separate
-            .or_else(|| words.iter().find_map(|word| word.strip_prefix(flag)?.strip_prefix('=')))
-    };
-    let context = value_of("--context");
+    let context = flag_value(&words, "--context");
     let config = config::Config::load()?;
     let Some((name, _)) = config.selected(context)?.filter(|(name, _)| !config::is_down(name))
     else {
         return Ok(Vec::new());
     };
+
     let mut client = Client::open(Some(&name)).await?;
-    if let Some(project) = value_of("--project") {
+    if let Some(project) = flag_value(&words, "--project") {
         client = client.in_project(project).await?;
     }
+
     Ok(match kind {
         Kind::Sandbox => client.list_sandboxes(None).await?.iter().map(sandboxes::name).collect(),
         Kind::Image => client.list_images().await?.into_iter().map(|image| image.name).collect(),
@@ -118,4 +118,10 @@ async fn names(kind: Kind) -> anyhow::Result<Vec<String>> {
             policies.into_iter().map(|policy| policy.name).collect()
         }
     })
+}
+
+/// Returns the value in `FLAG VALUE` or `FLAG=VALUE`.
+fn flag_value<'a>(words: &'a [String], flag: &str) -> Option<&'a str> {
+    let separate = words.windows(2).find(|pair| pair[0] == flag).map(|pair| pair[1].as_str());
+    separate.or_else(|| words.iter().find_map(|word| word.strip_prefix(flag)?.strip_prefix('=')))
 }

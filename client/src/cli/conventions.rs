@@ -64,7 +64,7 @@ pub(super) const SANDBOX_COMMANDS: &[(&str, Omitted)] = &[
     ("why", Omitted::Own),
 ];
 
-/// The commands in which a required argument follows the optional sandbox, each with that argument's name.
+/// The commands in which a required argument follows the optional sandbox, with that argument's name.
 const FOLLOWED: &[(&str, &str)] =
     &[("policy allow", "HOST"), ("policy revoke", "HOST"), ("save", "REF"), ("share", "PORT")];
 
@@ -107,11 +107,13 @@ pub(super) fn apply(root: Command) -> Command {
             command = command.arg(as_flag("project", "PROJECT"));
         }
         command = super::projects::add_flag(path, command);
+
         if path == "ls" {
             // Docker needs this flag to list stopped containers.
             command = command
                 .arg(Arg::new("all").short('a').long("all").action(ArgAction::SetTrue).hide(true));
         }
+
         let name = command.get_name().to_owned();
         let aliases = ALIASES.iter().filter(|(_, of)| *of == path || *of == "rm" && name == "rm");
         let command = command.aliases(aliases.map(|(alias, _)| *alias));
@@ -131,34 +133,38 @@ fn name_sandbox(path: &str, command: Command, omitted: Omitted) -> Command {
     let first = command.get_positionals().next().map(|first| first.get_id().clone());
     let next = FOLLOWED.iter().find(|(command, _)| *command == path);
     let usage = next.map(|(_, next)| format!("tow {path} [OPTIONS] [NAME] <{next}>"));
-    let describe = |argument: Arg| {
-        let what = match argument.get_action() {
-            ArgAction::Append => "Names or IDs of the sandboxes",
-            _ => "Name or ID of the sandbox",
-        };
-        let default = match path {
-            "apply" => "this folder's only private copy",
-            "diff" => "this folder's; with --folder, its only private copy",
-            _ => "this folder's",
-        };
-        argument.help(format!("{what} [default: {default}]"))
-    };
+
     let command = command.mut_args(|argument| match omitted {
         _ if Some(argument.get_id()) != first.as_ref() => argument,
         // clap cannot omit an argument before a required one without misreading `NAME --flag NEXT`.
         // `CommandLine::rewrite` adds it instead.
-        Omitted::Current if usage.is_some() => describe(argument.value_name("NAME")),
-        Omitted::Current => describe(argument.value_name("NAME"))
+        Omitted::Current if usage.is_some() => with_sandbox_help(path, argument.value_name("NAME")),
+        Omitted::Current => with_sandbox_help(path, argument.value_name("NAME"))
             .required(false)
             .default_value(CURRENT)
             .hide_default_value(true),
         Omitted::Own | Omitted::Refused => argument.value_name("NAME"),
     });
+
     let command = command.arg(as_flag("sandbox", "NAME"));
     match usage {
         Some(usage) => command.override_usage(usage),
         None => command,
     }
+}
+
+/// Gives the sandbox argument of the command at `path` its help, which names the default.
+fn with_sandbox_help(path: &str, argument: Arg) -> Arg {
+    let what = match argument.get_action() {
+        ArgAction::Append => "Names or IDs of the sandboxes",
+        _ => "Name or ID of the sandbox",
+    };
+    let default = match path {
+        "apply" => "this folder's only private copy",
+        "diff" => "this folder's; with --folder, its only private copy",
+        _ => "this folder's",
+    };
+    argument.help(format!("{what} [default: {default}]"))
 }
 
 /// A command line, with the position of its command.
@@ -171,11 +177,12 @@ pub(super) struct CommandLine<'a> {
 
 impl<'a> CommandLine<'a> {
     pub(super) fn new(words: &'a [OsString]) -> Self {
-        let is_command = |&at: &usize| {
-            !words[at].as_encoded_bytes().starts_with(b"-")
-                && !matches!(words[at - 1].to_str(), Some("--context" | "--project"))
-        };
-        Self { words, commands: (1..words.len()).filter(is_command).take(2).collect() }
+        let commands = (1..words.len()).filter(|&at| {
+            let is_flag = words[at].as_encoded_bytes().starts_with(b"-");
+            let is_value = matches!(words[at - 1].to_str(), Some("--context" | "--project"));
+            !is_flag && !is_value
+        });
+        Self { words, commands: commands.take(2).collect() }
     }
 
     /// Returns the command at `depth` as it was typed, or an empty string.
@@ -195,8 +202,8 @@ impl<'a> CommandLine<'a> {
             .any(|word| matches!(word.to_str(), Some("-q" | "--quiet" | "-aq" | "-qa")))
     }
 
-    /// Returns the line in the form that the commands read, if the result of parsing it shows that it
-    /// has another.
+    /// Converts an alternative form of the line to the form that the commands read. `parsed` is the
+    /// result of parsing the line as it is. Returns `None` if the line needs no change.
     pub(super) fn rewrite(
         &self,
         parsed: Result<&ArgMatches, &clap::Error>,
@@ -210,32 +217,41 @@ impl<'a> CommandLine<'a> {
         let is_nested = parsed.is_ok_and(|root| {
             root.subcommand().is_some_and(|(_, command)| command.subcommand().is_some())
         });
+
+        // `--sandbox NAME` and `--project NAME` stand for the first argument.
         if (has_flag || lacks_argument)
             && let Some(words) = self.with_flag_as_argument(is_nested)
         {
             return Some(words);
         }
+
+        // In `tow save REF`, the sandbox is omitted before a required argument.
         if lacks_argument
             && let Some((path, start)) = self.known_command(false)
             && omitted(&path) == Some(Omitted::Current)
         {
             let is_followed = FOLLOWED.iter().any(|(command, _)| *command == path);
-            return is_followed
-                .then(|| [&self.words[..start], &[CURRENT.into()], &self.words[start..]].concat());
+            return if is_followed { Some(self.with_word_at(start, CURRENT)) } else { None };
         }
-        // In `tow exec -- CMD`, clap takes the command's first word for the sandbox.
-        let separator = self
-            .words
-            .iter()
-            .position(|word| word == "--")
-            .filter(|_| self.command(0) == "exec")?;
-        let after = self.words.len() - separator - 1;
-        let command = innermost.and_then(|matches| matches.get_raw("command"));
-        let is_unnamed =
-            command.map_or(lacks_argument && after == 1, |command| command.len() < after);
-        is_unnamed.then(|| {
-            [&self.words[..separator], &[UNNAMED.into()], &self.words[separator..]].concat()
-        })
+
+        // In `tow exec -- CMD`, clap takes the command's first word for the sandbox. The command then
+        // has fewer words than follow the separator, or is missing.
+        if self.command(0) != "exec" {
+            return None;
+        }
+        let separator = self.words.iter().position(|word| word == "--")?;
+        let words_after = self.words.len() - separator - 1;
+        let is_unnamed = match innermost.and_then(|matches| matches.get_raw("command")) {
+            Some(command) => command.len() < words_after,
+            None => lacks_argument && words_after == 1,
+        };
+        if is_unnamed { Some(self.with_word_at(separator, UNNAMED)) } else { None }
+    }
+
+    fn with_word_at(&self, position: usize, word: &str) -> Vec<OsString> {
+        let mut words = self.words.to_vec();
+        words.insert(position, word.into());
+        words
     }
 
     /// Returns the command if one of the tables has it, and the position of the word after it. With
@@ -244,11 +260,13 @@ impl<'a> CommandLine<'a> {
         let typed = self.command(0);
         let alias = ALIASES.iter().find(|(alias, _)| *alias == typed);
         let name = alias.map_or(typed, |(_, name)| name);
-        let nested = Some(self.command(1)).filter(|typed| *typed != "list").unwrap_or("ls");
+        let nested = if self.command(1) == "list" { "ls" } else { self.command(1) };
         let paths = [name.to_owned(), format!("{name} {nested}")];
-        let is_known = |path: &str| omitted(path).is_some() || PROJECT_COMMANDS.contains(&path);
+
         let mut candidates = paths.into_iter().zip(&self.commands).skip(is_nested.into());
-        let (path, at) = candidates.find(|(path, _)| is_known(path))?;
+        let (path, at) = candidates.find(|(path, _)| {
+            omitted(path).is_some() || PROJECT_COMMANDS.contains(&path.as_str())
+        })?;
         Some((path, at + 1))
     }
 
@@ -257,14 +275,16 @@ impl<'a> CommandLine<'a> {
         let (path, start) = self.known_command(is_nested)?;
         let flag = if omitted(&path).is_some() { "--sandbox" } else { "--project" };
         let mut words = self.words.to_vec();
-        let value_of =
-            |word: &OsString| Some(word.to_str()?.strip_prefix(flag)?.strip_prefix('=')?.into());
         let mut own = words.iter().skip(start).take_while(|word| *word != "--");
-        let at = start + own.position(|word| word == flag || value_of(word).is_some())?;
-        let value = match value_of(&words.remove(at)) {
+        let at = start + own.position(|word| word == flag || joined_value(word, flag).is_some())?;
+
+        let value = match joined_value(&words.remove(at), flag) {
             Some(value) => value,
-            None => (at < words.len()).then(|| words.remove(at))?,
+            None if at < words.len() => words.remove(at),
+            None => return None,
         };
+
+        // After `--`, clap cannot mistake a sandbox such as `ls` for the subcommand of that name.
         if WITH_SUBCOMMANDS.contains(&path.as_str()) {
             words.extend(["--".into(), value]);
         } else {
@@ -272,4 +292,9 @@ impl<'a> CommandLine<'a> {
         }
         Some(words)
     }
+}
+
+/// Returns the value of a word of the form `FLAG=VALUE`.
+fn joined_value(word: &OsString, flag: &str) -> Option<OsString> {
+    Some(word.to_str()?.strip_prefix(flag)?.strip_prefix('=')?.into())
 }

@@ -25,6 +25,7 @@ pub(super) fn explain(
     let command = line.command(0);
     let rest: Vec<_> = line.rest().iter().map(|word| word.to_string_lossy()).collect();
     let rest: Vec<&str> = rest.iter().map(AsRef::as_ref).collect();
+
     let (problem, hint) = match (error.kind(), error.get(ContextKind::InvalidArg)) {
         (ErrorKind::InvalidSubcommand, _) => {
             let hint =
@@ -41,18 +42,20 @@ pub(super) fn explain(
         }
         (ErrorKind::MissingRequiredArgument, _) if command == "exec" => {
             let [word] = rest[..] else { return None };
+            if word.starts_with('-') {
+                return None;
+            }
             let hint = format!(
                 "`{}` runs it in this folder's sandbox, and `{} CMD` runs a command in the sandbox \
                  of that name",
                 typed("exec --", &rest),
                 typed("exec", &rest)
             );
-            (!word.starts_with('-')).then(|| {
-                (format!("`{word}` is taken for a sandbox, so the command is missing"), hint)
-            })?
+            (format!("`{word}` is taken for a sandbox, so the command is missing"), hint)
         }
         _ => return None,
     };
+
     Some(clap::Error::raw(
         error.kind(),
         format!("{}\nhint: {}\n", human::printable(&problem), human::printable(&hint)),
@@ -81,6 +84,7 @@ fn typo_or_program(tree: &Command, word: &str, rest: &[&str]) -> Option<String> 
     if word.is_empty() || tree.find_subcommand(word).is_some() {
         return None;
     }
+
     let run = format!(
         "`{}` runs it in this folder's sandbox",
         typed("run --", &[&[word], rest].concat())
@@ -89,21 +93,25 @@ fn typo_or_program(tree: &Command, word: &str, rest: &[&str]) -> Option<String> 
     if word.contains('/') || missing::on_path(word.as_ref()).is_some() {
         return Some(run);
     }
-    let shown = tree.get_subcommands().filter(|command| !command.is_hide_set());
-    let known: Vec<&str> = shown.map(Command::get_name).collect();
-    let completed = || known.iter().copied().find(|name| word.len() > 2 && name.starts_with(word));
-    Some(match suggest::nearest(word, &known).or_else(completed) {
+
+    let visible = tree.get_subcommands().filter(|command| !command.is_hide_set());
+    let known: Vec<&str> = visible.map(Command::get_name).collect();
+    let meant = suggest::nearest(word, &known)
+        .or_else(|| known.iter().copied().find(|name| word.len() > 2 && name.starts_with(word)));
+    Some(match meant {
         Some(near) => format!("did you mean `{}`?", typed(near, rest)),
         None => format!("if it is a program, {run}; `tow help --all` lists the commands"),
     })
 }
 
 fn other_flag(command: &str, flag: &str, rest: &[&str]) -> Option<String> {
+    // Take the flag and its value out of the line. The value is in the same word or in the next.
     let at = rest.iter().position(|word| word.starts_with(flag))?;
     let joined = rest[at][flag.len()..].trim_start_matches('=');
     let (value, end) =
         if joined.is_empty() { (*rest.get(at + 1)?, at + 2) } else { (joined, at + 1) };
     let others = [&rest[..at], &rest[end..]].concat();
+
     Some(match (command, flag) {
         ("save", "-o") => format!("`{}`", typed("image export", &[&others[..], &[value]].concat())),
         ("stop", "-t" | "--time" | "--timeout") if value == "0" => {

@@ -78,7 +78,8 @@ pub(super) const SCOPED_COMMANDS: &[&str] = &[
     "token ls",
 ];
 
-/// The flags that exclude a project. `--stale` must work without the leader, which checks it.
+/// The flags that conflict with `--project`. `--stale` must work without a leader, but only the leader
+/// can check a project.
 const CONFLICTS: &[&str] = &["all_projects", "shared", "stale"];
 
 /// Adds the flag to the command at `path`, if that acts in a project.
@@ -87,6 +88,7 @@ pub(super) fn add_flag(path: &str, command: Command) -> Command {
     if !names_sandbox && !SCOPED_COMMANDS.contains(&path) {
         return command;
     }
+
     let help = match path {
         "prune" => "Prune only this project, including other users' sandboxes (operators)",
         _ => "Act in this project; only operators may name another than their own",

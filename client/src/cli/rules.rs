@@ -210,9 +210,10 @@ fn the_conventions_change_no_line_that_was_valid_without_them() {
         for line in lines.iter().map(|line| format!("{path}{line}")) {
             let matches = released.try_get_matches_from_mut(format!("tow {line}").split(' '));
             // `tow exec` decides about `-- NAME CMD` once it has asked the cluster.
-            let Some(matches) = matches.ok().filter(|_| !line.starts_with("exec -- ")) else {
+            if line.starts_with("exec -- ") {
                 continue;
-            };
+            }
+            let Ok(matches) = matches else { continue };
             let expected = format!("{:?}", Cli::from_arg_matches(&matches).unwrap().verb);
             assert_eq!(parsed(&line), Ok(expected), "{line}");
         }

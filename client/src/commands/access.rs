@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use towline_proto::v1::{self, TokenRole};
-use towline_sdk::admin::{Expect, Holding, Object};
+use towline_sdk::admin::{Expect, Object};
 use towline_sdk::views::AccessView;
 use towline_sdk::{Admin, human};
 use towline_workspace::user;
@@ -112,9 +112,10 @@ pub(super) async fn run(verb: AccessVerb, env: &Env) -> Outcome {
 async fn list(args: &AccessLsArgs, env: &Env) -> Outcome {
     let admin = args.operator.connect(env).await?;
     let all = admin.list_access().await?;
-    match env.printer.json() {
-        true => all.iter().try_for_each(|access| env.printer.view(&AccessView::from(access)))?,
-        false => table(&all).iter().try_for_each(|line| env.printer.answer(line))?,
+    if env.printer.json() {
+        all.iter().try_for_each(|access| env.printer.view(&AccessView::from(access)))?;
+    } else {
+        env.printer.answer_lines(&table(&all))?;
     }
     Ok(Exit::OK)
 }
@@ -126,8 +127,10 @@ async fn revoke(args: AccessRevokeArgs, env: &Env) -> Outcome {
             .hint("use --force to revoke it anyway")
             .into());
     }
+
     let role = if args.node { TokenRole::Node } else { TokenRole::User };
     admin.revoke_access(role, &args.name, args.force).await?;
+
     if !args.node {
         // A user who has revoked themselves can no longer list anything.
         let holdings = admin.holdings(&args.name).await.unwrap_or_default();
@@ -160,10 +163,10 @@ async fn transfer(args: &AccessTransferArgs, env: &Env) -> Outcome {
     let from = human::printable(&args.from);
     let to = human::printable(&args.to);
     let holdings = admin.holdings(&args.from).await?;
-    let not_owned =
-        |text: String| Failure::new(text).hint("`tow ls --all-projects` shows the owners");
-    let is_unknown = |name: &&String| !holdings.iter().any(|holding| holding.is_named(name));
-    if let Some(name) = args.names.iter().find(is_unknown) {
+
+    let unknown =
+        args.names.iter().find(|name| !holdings.iter().any(|holding| holding.is_named(name)));
+    if let Some(name) = unknown {
         let name = human::printable(name);
         return Err(not_owned(format!(
             "`{from}` owns no sandbox or run set `{name}`; a service goes with its sandbox, and an \
@@ -171,24 +174,30 @@ async fn transfer(args: &AccessTransferArgs, env: &Env) -> Outcome {
         ))
         .into());
     }
-    let is_selected = |holding: &Holding| match args.names.as_slice() {
-        [] => holding.project == project,
-        names => names.iter().any(|name| holding.is_named(name)),
-    };
-    let (selected, kept): (Vec<_>, Vec<_>) = holdings.into_iter().partition(is_selected);
+
+    let (selected, remaining): (Vec<_>, Vec<_>) =
+        holdings.into_iter().partition(|holding| match args.names.as_slice() {
+            [] => holding.project == project,
+            names => names.iter().any(|name| holding.is_named(name)),
+        });
     if selected.is_empty() {
         let project = human::printable(&project);
         let text = format!("`{from}` owns nothing in project `{project}`, which `{to}` belongs to");
         return Err(not_owned(text).into());
     }
+
     for holding in &selected {
         admin.transfer(holding, &args.to).await?;
         env.printer.answer(format!("{holding} now belongs to {to}"))?;
     }
-    if !kept.is_empty() {
-        env.printer.note(format!("`{from}` still owns:{}", holding_lines(&kept)));
+    if !remaining.is_empty() {
+        env.printer.note(format!("`{from}` still owns:{}", holding_lines(&remaining)));
     }
     Ok(Exit::OK)
+}
+
+fn not_owned(text: String) -> Failure {
+    Failure::new(text).hint("`tow ls --all-projects` shows the owners")
 }
 
 async fn find_user(admin: &Admin, name: &str) -> anyhow::Result<Object<v1::UserSpec>> {
@@ -205,11 +214,12 @@ fn is_embedded_owner(admin: &Admin, operator: &OperatorArgs, name: &str) -> bool
     admin.is_admin_socket() && operator.admin_socket.is_none() && name == user::identity_name()
 }
 
+/// Formats a point in time, of which 0 means never.
+fn ago(unix_ms: u64) -> String {
+    if unix_ms == 0 { "-".to_owned() } else { format!("{} ago", human::age(unix_ms)) }
+}
+
 fn table(all: &[v1::Access]) -> Vec<String> {
-    let ago = |ms: u64| match ms {
-        0 => "-".to_owned(),
-        ms => format!("{} ago", human::age(ms)),
-    };
     let heading = ["NAME", "KIND", "ROLE", "PROJECT", "ENROLLED", "REVOKED"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     rows.extend(all.iter().map(|access| {

@@ -64,6 +64,7 @@ const POLICY_HELP: &str = "Policy that the agent's hosts are added to, such as `
 pub(super) async fn run(args: AgentArgs, env: &Env) -> Outcome {
     let directory = definition::directory()?;
     let Some(name) = &args.agent else { return list(&directory, env) };
+
     let working_directory = std::env::current_dir()?;
     let folder = ProjectFolder::find(&working_directory, user::home().as_deref());
     let path = folder.as_ref().ok().map(|folder| folder.path.clone());
@@ -75,6 +76,9 @@ pub(super) async fn run(args: AgentArgs, env: &Env) -> Outcome {
     if args.login && agent.definition.login.is_none() {
         return Err(Failure::usage(format!("{name} has no login: its file lacks `[login]`")).into());
     }
+
+    // Unless --entrypoint replaces it, the command is the agent's start script. The shell gets the
+    // agent's name as `$0`, and the user's words as the script's arguments.
     let mut flags = RunArgs { mcp: !args.no_mcp && !args.run.detach, ..args.run };
     let runs_agent = flags.entrypoint.is_none();
     if runs_agent {
@@ -82,34 +86,39 @@ pub(super) async fn run(args: AgentArgs, env: &Env) -> Outcome {
         flags.entrypoint = Some("sh".into());
         flags.command.splice(..0, [options, &agent.definition.run, name].map(OsString::from));
     }
-    let mut wanted = AgentOptions::default();
-    wanted.login = args.login;
-    wanted.update = args.update;
-    wanted.no_install = args.no_install;
-    wanted.no_settings = args.no_settings;
-    wanted.user.clone_from(&flags.user);
-    // An env file may be in the folder, and other folders share the installation.
-    wanted.install_variables =
+
+    let mut agent_options = AgentOptions::default();
+    agent_options.login = args.login;
+    agent_options.update = args.update;
+    agent_options.no_install = args.no_install;
+    agent_options.no_settings = args.no_settings;
+    agent_options.user.clone_from(&flags.user);
+    // The installation gets only the variables of --env. An env file may come from this folder, which
+    // must not influence an installation that other folders share.
+    agent_options.install_variables =
         EnvArgs { env: flags.env.env.clone(), ..EnvArgs::default() }.collect()?;
 
     let folder = if flags.no_sync { folder.ok() } else { Some(folder?) };
     let cluster = Cluster::open(env, Start::Always).await?;
     let mut options = flags.options();
-    let launch = plan(&cluster, agent, wanted, folder.as_ref(), &mut options, env).await?;
+    let launch = plan(&cluster, agent, agent_options, folder.as_ref(), &mut options, env).await?;
     flags.check_docker_syntax(&env.printer)?;
     let workspace = Workspace::new(folder, options, env)?.with_agent(launch);
     let command = flags.command(&workspace, &working_directory).await?;
-    let found = workspace.find_or_create(&cluster).await?;
+
+    let sandbox = workspace.find_or_create(&cluster).await?;
     let terminal = Terminal::new(&flags, env);
-    let finished = session::run(&workspace, &cluster, &found, &command, &terminal).await?;
-    if let Some(failure) = failure(&finished.ended).filter(|_| runs_agent) {
+    let finished = session::run(&workspace, &cluster, &sandbox, &command, &terminal).await?;
+
+    if runs_agent && let Some(failure) = failure(&finished.ended) {
         let advice = if args.trace { "" } else { "; `--trace` shows the commands that start it" };
         env.printer.warning(format!("{name} {failure}{advice}"));
     }
-    foreground::report(&cluster, &found, &finished, flags.detach, &terminal).await
+    foreground::report(&cluster, &sandbox, &finished, flags.detach, &terminal).await
 }
 
-/// Describes an end that the user did not ask for. `sh -e` and a crash end without a message.
+/// Describes how the agent failed, unless the user asked it to end. Neither a failed step under `sh -e`
+/// nor a crash prints a message of its own.
 fn failure(ended: &Ended) -> Option<String> {
     let Ended::Exited(status) = ended else { return None };
     let is_asked = [signal::HUP, signal::INT, signal::PIPE, signal::TERM]
@@ -143,6 +152,7 @@ fn list(directory: &Path, env: &Env) -> Outcome {
                 continue;
             }
         };
+
         let secrets: Vec<&str> = definition.keys.iter().map(|key| key.secret.as_str()).collect();
         let description = &definition.description;
         let file = path.as_ref().map_or_else(|| "built in".into(), |it| it.display().to_string());
@@ -156,8 +166,9 @@ fn list(directory: &Path, env: &Env) -> Outcome {
             })?;
         }
     }
+
     if !env.printer.json() {
-        human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+        env.printer.answer_lines(&human::table(&rows))?;
     }
     Ok(Exit::OK)
 }

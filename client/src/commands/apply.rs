@@ -23,9 +23,11 @@ pub struct ApplyArgs {
 }
 
 pub(super) async fn run(args: ApplyArgs, env: &Env) -> Outcome {
+    // Report an invalid path before contacting the cluster.
     args.options.selection()?;
+
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = select::for_review(&cluster, &args.name).await?;
-    let changes = review::changes(&cluster, &found, env).await?;
-    args.options.apply(&cluster, &found, changes, env).await
+    let sandbox = select::for_review(&cluster, &args.name).await?;
+    let changes = review::changes(&cluster, &sandbox, env).await?;
+    args.options.apply(&cluster, &sandbox, changes, env).await
 }

@@ -1,4 +1,4 @@
-//! `tow approve`: lets a connection through that an `ask` rule holds.
+//! `tow approve`: allows a connection that waits because of an `ask` rule.
 
 use std::collections::BTreeSet;
 
@@ -35,6 +35,7 @@ pub struct ApproveArgs {
 
 pub(super) async fn run(mut args: ApproveArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
+
     // A single argument may be the destination for the folder's sandbox.
     if args.host.is_none()
         && args.sandbox.contains(['.', ':'])
@@ -44,27 +45,29 @@ pub(super) async fn run(mut args: ApproveArgs, env: &Env) -> Outcome {
         args.sandbox = select::CURRENT.to_owned();
         args.host = Some(host);
     }
-    let found = sandbox::find(&cluster, &args.sandbox).await?;
+
+    let sandbox = sandbox::find(&cluster, &args.sandbox).await?;
     let pattern = match args.host {
         Some(pattern) => pattern,
         None => {
-            let entries = feed::read(&Guest::of(env, cluster.clone(), &found)?, 0).await?;
-            only_held(&entries, human::now_ms(), &sandbox::name(&found))?
+            let entries = feed::read(&Guest::of(env, cluster.clone(), &sandbox)?, 0).await?;
+            only_waiting(&entries, human::now_ms(), &sandbox::name(&sandbox))?
         }
     };
-    grant(&cluster, &found, &pattern, args.ttl, env).await?;
+    grant(&cluster, &sandbox, &pattern, args.ttl, env).await?;
     Ok(Exit::OK)
 }
 
-/// Returns the one destination that is held. The sandbox chose its name, so it never becomes a
-/// wildcard.
-fn only_held(entries: &[FeedEntry], now_ms: u64, name: &str) -> Result<Pattern, Failure> {
-    let held = events::held(entries, now_ms).into_iter().filter_map(|(_, decision)| {
+/// Returns the only destination that waits for approval. The sandbox has chosen the host's name, so it
+/// is parsed as a host, and can never become a wildcard.
+fn only_waiting(entries: &[FeedEntry], now_ms: u64, name: &str) -> Result<Pattern, Failure> {
+    let waiting = events::held(entries, now_ms).into_iter().filter_map(|(_, decision)| {
         let port = u16::try_from(decision.port).ok().filter(|port| *port != 0)?;
         Some(Pattern::of(&Host::parse(&decision.target).ok()?, Some(port)))
     });
-    let held: Vec<Pattern> = held.collect::<BTreeSet<_>>().into_iter().collect();
-    let text = match held.as_slice() {
+    let waiting: Vec<Pattern> = waiting.collect::<BTreeSet<_>>().into_iter().collect();
+
+    let text = match waiting.as_slice() {
         [only] => return Ok(only.clone()),
         [] => format!("no connection of sandbox {name} waits for approval"),
         several => {
@@ -90,11 +93,11 @@ mod tests {
         };
         let mut entries =
             vec![entry("a.example", true), entry("*", true), entry("b.example", true)];
-        let error = only_held(&entries, 2000, "s").unwrap_err().to_string();
+        let error = only_waiting(&entries, 2000, "s").unwrap_err().to_string();
         assert!(error.ends_with("\n  a.example:443\n  b.example:443"), "{error}");
         entries.push(entry("a.example", false));
-        assert_eq!(only_held(&entries, 2000, "s").unwrap().to_string(), "b.example:443");
-        let error = only_held(&entries, 3_600_000, "s").unwrap_err().to_string();
+        assert_eq!(only_waiting(&entries, 2000, "s").unwrap().to_string(), "b.example:443");
+        let error = only_waiting(&entries, 3_600_000, "s").unwrap_err().to_string();
         assert!(error.starts_with("no connection"), "{error}");
     }
 }

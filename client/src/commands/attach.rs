@@ -64,6 +64,7 @@ pub(super) async fn run(args: AttachArgs, env: &Env) -> Outcome {
         Some(id) => id.to_vec(),
         None => choose(&guest).await?,
     };
+
     let resume = v1::ExecResume { take_stdin: !args.no_stdin, ..Default::default() };
     let io = Io {
         stdin: !args.no_stdin,
@@ -74,18 +75,23 @@ pub(super) async fn run(args: AttachArgs, env: &Env) -> Outcome {
         detach_keys: args.detach_keys.0,
         only_start: false,
     };
-    let again = guest.again(&exec_id);
+    let attach_again = guest.again(&exec_id);
+
     // Fetch the record early: the control plane may be unreachable when the command exits.
-    let known = tokio::time::timeout(LOOKUP_TIMEOUT, guest.record()).await;
-    let known = known.ok().and_then(Result::ok).flatten();
-    known.iter().for_each(|found| guest.note_running(found));
+    let record = tokio::time::timeout(LOOKUP_TIMEOUT, guest.record()).await;
+    let record = record.ok().and_then(Result::ok).flatten();
+    if let Some(sandbox) = &record {
+        guest.note_running(sandbox);
+    }
+
     let follow = Box::pin(follow(&guest, exec_id, resume, io));
-    let appear = !args.appear.no_auto_publish;
-    let follow = ports::with_auto_publish(appear, &guest, env, BTreeSet::new(), follow);
+    let auto_publish = !args.appear.no_auto_publish;
+    let follow = ports::with_auto_publish(auto_publish, &guest, env, BTreeSet::new(), follow);
     let ended = blocked::showing_held(&guest, &env.printer, Box::pin(follow)).await?;
-    let ended = hooks::after(ended, Box::pin(sync_back(&guest, known, env)), &env.printer).await?;
+
+    let ended = hooks::after(ended, Box::pin(sync_back(&guest, record, env)), &env.printer).await?;
     stop_reason::report(&guest, &ended, env).await;
-    Ok(finish(env, &ended, &again))
+    Ok(finish(env, &ended, &attach_again))
 }
 
 /// Relays a command. If a move or a restore ends it and the sandbox starts it again, continues with
@@ -96,21 +102,25 @@ async fn follow(
     resume: v1::ExecResume,
     io: Io,
 ) -> anyhow::Result<Ended> {
-    let own = main_commands(guest).await.into_iter().find(|exec| exec.exec_id == exec_id);
+    let original = main_commands(guest).await.into_iter().find(|exec| exec.exec_id == exec_id);
     loop {
         let resume = v1::ExecResume { newest_main: exec_id.is_empty(), ..resume };
         let client = ExecClient::new(exec_id.clone(), ExecMode::Attach(resume));
         let ended = exec::run(guest, client, io.clone()).await.map_err(to_failure);
-        // A server that is asked to stop may exit with any status.
+
+        // A server that a move or a restore asks to stop may exit with any status, so even a normal
+        // exit may be an interruption.
         let is_suspect = matches!(ended, Err(_) | Ok(Ended::Exited(_)));
         let cause = match sequel(guest, ended, is_suspect).await {
             Sequel::Ended(ended) => return Ok(ended?),
             Sequel::Interrupted(cause) => cause,
         };
-        let is_same = |exec: &v1::ExecInfo| {
-            exec_id.is_empty() || own.as_ref().is_some_and(|own| own.argv == exec.argv)
-        };
-        let restarted = main_commands(guest).await.into_iter().rfind(is_same);
+
+        // The new process has another id, so recognise it by its arguments.
+        let restarted = main_commands(guest).await.into_iter().rfind(|exec| {
+            exec_id.is_empty()
+                || original.as_ref().is_some_and(|original| original.argv == exec.argv)
+        });
         exec_id = restarted.ok_or_else(|| interrupted(&cause))?.exec_id;
         guest.reporter().warning(format!("{cause}; the command was restarted"));
     }
@@ -129,8 +139,8 @@ async fn connect<'a>(name: Option<&str>, env: &'a Env) -> anyhow::Result<Guest<'
         return Ok(Guest::named(env, name).await?);
     }
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = named_or_current(&cluster, None).await?;
-    Ok(Guest::of(env, cluster, &found)?)
+    let sandbox = named_or_current(&cluster, None).await?;
+    Ok(Guest::of(env, cluster, &sandbox)?)
 }
 
 /// Returns the id of the default command, or an empty id for the newest main command.
@@ -141,6 +151,7 @@ async fn choose(guest: &Guest<'_>) -> anyhow::Result<Vec<u8>> {
     if let Some(exec) = default_exec(&execs) {
         return Ok(exec.exec_id.clone());
     }
+
     let candidates = candidates(&execs);
     let Some(newest) = candidates.first() else { return Ok(Vec::new()) };
     let lines: Vec<String> = candidates.iter().map(|exec| lines::exec_line(exec)).collect();
@@ -156,42 +167,46 @@ async fn choose(guest: &Guest<'_>) -> anyhow::Result<Vec<u8>> {
 /// Returns the newest running main command. Otherwise returns the newest command that lost its
 /// client, or that `tow run -d` started and whose exit no client has received.
 fn default_exec(execs: &[v1::ExecInfo]) -> Option<&v1::ExecInfo> {
-    let runs = |exec: &v1::ExecInfo| exec.exited.is_none();
-    let is_orphaned = |exec: &v1::ExecInfo| match exec.detached {
-        true => exec.main,
-        false => runs(exec),
-    };
-    let main = execs.iter().rev().find(|exec| exec.main && runs(exec));
+    let main = execs.iter().rev().find(|exec| exec.main && exec.exited.is_none());
+    main.or_else(|| execs.iter().rev().find(|exec| is_orphaned(exec)))
+}
+
+/// Returns whether a command waits for a client, because it has lost its own or has an exit to report.
+fn is_orphaned(exec: &v1::ExecInfo) -> bool {
     // An older guest agent does not report attached clients. Never take over a terminal in that
     // case.
-    main.or_else(|| execs.iter().rev().find(|exec| exec.unheard == Some(true) && is_orphaned(exec)))
+    if exec.unheard != Some(true) {
+        return false;
+    }
+    if exec.detached { exec.main } else { exec.exited.is_none() }
 }
 
 /// Returns the running commands, newest first, when there is no default. A client that has just
 /// disconnected still counts as attached for half a minute.
 fn candidates(execs: &[v1::ExecInfo]) -> Vec<&v1::ExecInfo> {
-    let running = || execs.iter().rev().filter(|exec| exec.exited.is_none());
-    match running().any(|exec| exec.unheard == Some(false)) {
-        true => running().take(MAX_LISTED).collect(),
-        false => Vec::new(),
+    let running = execs.iter().rev().filter(|exec| exec.exited.is_none());
+    if running.clone().any(|exec| exec.unheard == Some(false)) {
+        running.take(MAX_LISTED).collect()
+    } else {
+        Vec::new()
     }
 }
 
 /// Syncs the command's changes to the sandbox's folder, if that folder is on this machine.
 async fn sync_back(
     guest: &Guest<'_>,
-    known: Option<v1::Sandbox>,
+    record: Option<v1::Sandbox>,
     env: &Env,
 ) -> Result<bool, Failure> {
-    let found = match known {
-        Some(found) => found,
+    let sandbox = match record {
+        Some(sandbox) => sandbox,
         None => match guest.record().await? {
-            Some(found) => found,
+            Some(sandbox) => sandbox,
             None => return Ok(true),
         },
     };
-    match found.spec.as_ref().and_then(ProjectFolder::of_sandbox) {
-        Some(folder) => sync::after(guest, &found, &folder, env).await,
+    match sandbox.spec.as_ref().and_then(ProjectFolder::of_sandbox) {
+        Some(folder) => sync::after(guest, &sandbox, &folder, env).await,
         None => Ok(true),
     }
 }

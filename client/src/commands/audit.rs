@@ -124,8 +124,9 @@ fn not_enabled() -> Failure {
 }
 
 async fn status(admin: &Admin) -> anyhow::Result<v1::AuditStatus> {
-    let nothing = v1::ListAuditRequest { before_sequence: 1, ..Default::default() };
-    Ok(admin.list_audit(nothing).await?.status.unwrap_or_default())
+    // Every page carries the status, so ask for an empty one.
+    let empty_page = v1::ListAuditRequest { before_sequence: 1, ..Default::default() };
+    Ok(admin.list_audit(empty_page).await?.status.unwrap_or_default())
 }
 
 async fn print_status(admin: &Admin, env: &Env) -> Outcome {
@@ -137,6 +138,7 @@ async fn print_status(admin: &Admin, env: &Env) -> Outcome {
     if !view.enabled {
         return Err(not_enabled().into());
     }
+
     let days = view.retention_s / (24 * 3600);
     let most = view.entries_max;
     let rows = [
@@ -144,7 +146,7 @@ async fn print_status(admin: &Admin, env: &Env) -> Outcome {
         ["Retention:".to_owned(), format!("{days}d, at most {most} entries")],
         ["Public key:".to_owned(), view.public_key],
     ];
-    human::table(&rows.map(Vec::from)).iter().try_for_each(|line| env.printer.answer(line))?;
+    env.printer.answer_lines(&human::table(&rows.map(Vec::from)))?;
     Ok(Exit::OK)
 }
 
@@ -163,19 +165,23 @@ async fn list(args: AuditLsArgs, env: &Env) -> Outcome {
         refused_only: args.refused,
         ..Default::default()
     };
-    let mut found = args.operator.connect(env).await?.find_audit(request).await?;
-    if !found.status.is_some_and(|status| status.enabled) {
+    let mut page = args.operator.connect(env).await?.find_audit(request).await?;
+    if !page.status.is_some_and(|status| status.enabled) {
         return Err(not_enabled().into());
     }
-    found.entries.reverse();
-    let lines = match env.printer.json() {
-        true => found.entries.iter().map(towline_audit::export::entry_line).collect(),
-        false => table(&found.entries),
+
+    // The limit selects the newest entries, but they are printed oldest first.
+    page.entries.reverse();
+    let lines = if env.printer.json() {
+        page.entries.iter().map(towline_audit::export::entry_line).collect()
+    } else {
+        table(&page.entries)
     };
-    lines.iter().try_for_each(|line| env.printer.answer(line))?;
-    if found.entries.is_empty() {
+    env.printer.answer_lines(&lines)?;
+
+    if page.entries.is_empty() {
         env.printer.hint("no entry matches; exec, cp and attach have the action `sandbox.enter`");
-    } else if found.next_sequence != 0 {
+    } else if page.next_sequence != 0 {
         env.printer.hint("there may be older entries: -n 0 shows all");
     }
     Ok(Exit::OK)
@@ -195,7 +201,6 @@ fn table(entries: &[v1::AuditEntry]) -> Vec<String> {
             (reason, 0) => format!("refused: {}", reason.to_lowercase().replace('_', " ")),
             (_, count) => format!("{count} refused"),
         };
-        let or_dash = |text: String| if text.is_empty() { "-".to_owned() } else { text };
         let target = if event.target.is_empty() { event.target_id } else { event.target };
         vec![
             entry.sequence.to_string(),
@@ -208,6 +213,11 @@ fn table(entries: &[v1::AuditEntry]) -> Vec<String> {
             human::shortened(&event.detail, DETAIL_MAX),
         ]
     });
+
     let rows: Vec<_> = [heading.map(str::to_owned).to_vec()].into_iter().chain(rows).collect();
     human::table(&rows)
+}
+
+fn or_dash(text: String) -> String {
+    if text.is_empty() { "-".to_owned() } else { text }
 }

@@ -81,14 +81,17 @@ pub(super) async fn run(args: BuildArgs, env: &Env) -> Outcome {
             .hint("`tow build -t NAME .` builds this directory")
             .into());
     }
+
     let context = std::path::absolute(&args.directory).context("finding the working directory")?;
     let folder = ProjectFolder::find(&context, user::home().as_deref())
         .map_err(|error| Failure::usage(error.to_string()).hint("build a workspace folder"))?;
     let config = folder.config()?;
+
     let mut recipe = Recipe::new(context, args.file);
     recipe.target = args.target;
     recipe.args = build_args(&args.build_arg)?;
     recipe.all_files = args.all_files;
+
     let BuildArgs { cpus, memory, disk, policy, allow, pool, isolation, .. } = args;
     let flags =
         SpecArgs { cpus, memory, disk, policy, allow, pool, isolation, ..SpecArgs::default() }
@@ -96,19 +99,22 @@ pub(super) async fn run(args: BuildArgs, env: &Env) -> Outcome {
     // The builder has an engine of its own, whatever the folder's sandboxes have.
     let template = flags.to_spec(None, &FolderConfig { docker: None, ..config.clone() })?;
     let consent = Consent::check(&folder, &config, &flags, &env.printer)?;
+
     let cluster = Cluster::open(env, Start::Always).await?;
     let build = Build::read(&cluster, &folder, &recipe, &template, env).await?;
     consent.store(&template)?;
     let build = if args.no_cache { build.without_cache() } else { build };
-    let built = build.run(&cluster, &args.tag[0], args.wait.wait(), env).await?;
+    let built_image = build.run(&cluster, &args.tag[0], args.wait.wait(), env).await?;
+
     for name in &args.tag {
-        let image = names::put(&cluster, name, names::Scope::Project, &built, env).await?;
+        let image = names::put(&cluster, name, names::Scope::Project, &built_image, env).await?;
         if env.printer.json() {
             env.printer.object(&json::image_record(&image))?;
         }
     }
+
     if !env.printer.json() {
-        env.printer.answer(&built.digest)?;
+        env.printer.answer(&built_image.digest)?;
     }
     env.printer.hint(format!("`tow run --new --image {}` runs it", args.tag[0]));
     Ok(Exit::OK)

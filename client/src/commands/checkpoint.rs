@@ -67,21 +67,24 @@ async fn take(cluster: &Cluster, args: &CheckpointArgs, env: &Env) -> anyhow::Re
         let hint = "`tow ls` lists sandboxes, and `--name` names the checkpoint";
         return Err(Failure::new(format!("there is no sandbox `{word}`")).hint(hint).into());
     }
-    let found = sandbox::find(cluster, word).await?;
+
+    let sandbox = sandbox::find(cluster, word).await?;
     if !args.no_sync && args.displaced.is_none() {
-        checkpoint::flush(cluster, &found, env)
+        checkpoint::flush(cluster, &sandbox, env)
             .await
             .context("could not sync the folder before the checkpoint (`--no-sync` skips that)")?;
     }
+
     let name = args.name.as_deref().unwrap_or_default();
-    let ready = match &args.displaced {
+    let checkpoint = match &args.displaced {
         Some(node) => {
-            sandbox::checkpoint_displaced(cluster, &found, node, name, &env.printer).await?
+            sandbox::checkpoint_displaced(cluster, &sandbox, node, name, &env.printer).await?
         }
-        None => sandbox::checkpoint(cluster, &found, name, &env.printer).await?,
+        None => sandbox::checkpoint(cluster, &sandbox, name, &env.printer).await?,
     };
-    let name = checkpoints::name(&ready);
-    env.printer.result(&CheckpointView::from(&ready), &name)?;
+
+    let name = checkpoints::name(&checkpoint);
+    env.printer.result(&CheckpointView::from(&checkpoint), &name)?;
     env.printer.hint(format!(
         "`tow restore {name}` goes back to it; `tow create --from {name}` makes a new sandbox"
     ));
@@ -95,14 +98,17 @@ async fn list(cluster: &Cluster, sandbox_name: Option<&str>, env: &Env) -> anyho
     };
     let all = cluster.list_checkpoints(id.as_deref()).await?;
     if env.printer.json() {
-        return Ok(all.iter().try_for_each(|one| env.printer.view(&CheckpointView::from(one)))?);
+        return Ok(all
+            .iter()
+            .try_for_each(|checkpoint| env.printer.view(&CheckpointView::from(checkpoint)))?);
     }
+
     let heading = ["NAME", "SANDBOX", "KIND", "AGE", "SIZE", "CHARGED", "STATUS"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     // An operator sees the checkpoints of all projects.
-    let has_several_projects = all.iter().any(|one| one.project != all[0].project);
-    rows.extend(all.iter().map(|one| {
-        let view = CheckpointView::from(one);
+    let has_several_projects = all.iter().any(|checkpoint| checkpoint.project != all[0].project);
+    rows.extend(all.iter().map(|checkpoint| {
+        let view = CheckpointView::from(checkpoint);
         vec![
             if has_several_projects {
                 format!("{}/{}", view.project, view.name)
@@ -114,10 +120,10 @@ async fn list(cluster: &Cluster, sandbox_name: Option<&str>, env: &Env) -> anyho
             human::age(view.captured_ms),
             human::bytes(view.stored_bytes),
             human::bytes(view.charged_bytes),
-            status(one),
+            status(checkpoint),
         ]
     }));
-    Ok(human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?)
+    Ok(env.printer.answer_lines(&human::table(&rows))?)
 }
 
 /// Describes a checkpoint's state and its copies: `on 2 nodes`.
@@ -142,15 +148,16 @@ async fn remove(cluster: &Cluster, names: &[String], env: &Env) -> anyhow::Resul
     // Nothing is removed if any of the names is wrong.
     let mut all: Vec<v1::Checkpoint> = Vec::new();
     for name in names {
-        let found = checkpoint::find(cluster, name).await?;
-        if !all.iter().any(|other| other.id == found.id) {
-            all.push(found);
+        let checkpoint = checkpoint::find(cluster, name).await?;
+        if !all.iter().any(|other| other.id == checkpoint.id) {
+            all.push(checkpoint);
         }
     }
-    for found in &all {
-        cluster.delete_checkpoint(found).await?;
-        let line = format!("removed {}", checkpoints::name(found));
-        env.printer.result(&CheckpointView::from(found), line)?;
+
+    for checkpoint in &all {
+        cluster.delete_checkpoint(checkpoint).await?;
+        let line = format!("removed {}", checkpoints::name(checkpoint));
+        env.printer.result(&CheckpointView::from(checkpoint), line)?;
     }
     Ok(())
 }

@@ -41,15 +41,16 @@ pub(super) async fn run(args: ConsoleArgs, env: &Env) -> Outcome {
             .hint("an operator enables it with `[http] listen = …` in a member's configuration")
     })?;
     let url = human::printable(&url);
-    let (secret, life) = match args.print_token {
-        true => (cluster.create_session(None).await?, SESSION_LIFE),
-        false => (sessions::link(&url, &cluster.create_link().await?), LINK_LIFE),
+
+    let (secret, life) = if args.print_token {
+        (cluster.create_session(None).await?, SESSION_LIFE)
+    } else {
+        (sessions::link(&url, &cluster.create_link().await?), LINK_LIFE)
     };
+
     if args.json {
-        let (link, token) = match args.print_token {
-            true => (None, Some(secret.as_str())),
-            false => (Some(secret.as_str()), None),
-        };
+        let link = if args.print_token { None } else { Some(secret.as_str()) };
+        let token = if args.print_token { Some(secret.as_str()) } else { None };
         env.printer.view(&ConsoleView { url: &url, link, token, expires_in_s: life.as_secs() })?;
     } else if args.print_url || args.print_token {
         env.printer.answer(&secret)?;

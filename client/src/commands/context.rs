@@ -76,23 +76,24 @@ pub(super) fn run(verb: ContextVerb, env: &Env) -> Outcome {
 }
 
 fn list(config: &Config, env: &Env) -> Outcome {
-    let is_current = |name: &str| config.current.as_deref() == Some(name);
+    let current = config.current.as_ref();
     if env.printer.json() {
         for (name, context) in &config.context {
             env.printer.view(&ContextView {
                 name,
-                current: is_current(name),
+                current: current == Some(name),
                 endpoint: &context.endpoint,
                 cluster_id: &context.cluster_id,
             })?;
         }
         return Ok(Exit::OK);
     }
+
     let mut rows = vec![["", "NAME", "ENDPOINT", "CLUSTER"].map(str::to_owned).to_vec()];
     rows.extend(config.context.iter().map(|(name, context)| {
-        let mark = if is_current(name) { "*" } else { "" };
+        let mark = if current == Some(name) { "*" } else { "" };
         vec![mark.into(), name.clone(), context.endpoint.clone(), context.cluster_id.clone()]
     }));
-    human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+    env.printer.answer_lines(&human::table(&rows))?;
     Ok(Exit::OK)
 }

@@ -67,6 +67,7 @@ fn side_with(text: &OsStr, slashes: usize) -> Side {
     if bytes == b"-" {
         return Side::Stdio;
     }
+
     let colon = bytes.iter().position(|&b| b == b':').filter(|&at| at > 0);
     let name = colon.and_then(|at| std::str::from_utf8(&bytes[..at]).ok());
     match (name, colon) {
@@ -96,23 +97,27 @@ pub(super) async fn run(args: CpArgs, env: &Env) -> Outcome {
             return Err(Failure::usage(text).hint("`tow cp web:/tmp/file .`").into());
         }
     };
+
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = sandbox::find(&cluster, &name).await?;
-    let found = sandbox::wake(&cluster, found, &env.printer).await?;
-    sandbox::must_run(&found, "copied from and to")?;
-    let rules = file_rules::for_copy(&cluster, &found).await?;
-    let skipped = match rules.is_empty() {
-        true => "devices, sockets or pipes",
-        false => "special files or paths that the sandbox's policy restricts",
+    let sandbox = sandbox::find(&cluster, &name).await?;
+    let sandbox = sandbox::wake(&cluster, sandbox, &env.printer).await?;
+    sandbox::must_run(&sandbox, "copied from and to")?;
+    let rules = file_rules::for_copy(&cluster, &sandbox).await?;
+    let skipped = if rules.is_empty() {
+        "devices, sockets or pipes"
+    } else {
+        "special files or paths that the sandbox's policy restricts"
     };
-    let guest = Guest::of(env, cluster, &found)?;
+
+    let guest = Guest::of(env, cluster, &sandbox)?;
     let progress = env.printer.progress("copying");
     let report = match (from, to) {
         (Side::Remote { path, .. }, to) => {
-            // A removal compares the files at this place, so a copy that fails counts for nothing.
+            // Record where the files go, so that a later removal of the sandbox can compare them with
+            // the copy. The note can precede the copy, because a failed copy does not compare equal.
             if let Side::Local(destination) = &to
                 && let Err(error) =
-                    removal::note_fetched(&found, as_path(&path), as_path(destination))
+                    removal::note_fetched(&sandbox, as_path(&path), as_path(destination))
             {
                 env.printer.warning(format!("{error:#}"));
             }
@@ -126,10 +131,10 @@ pub(super) async fn run(args: CpArgs, env: &Env) -> Outcome {
     drop(progress);
 
     print_report(&report, skipped, env);
-    if let Some(kept) = &report.kept {
+    if let Some(unreplaced) = &report.kept {
         let text = format!(
             "a program is still writing {}, so the destination keeps what it had",
-            files::describe_paths(kept)
+            files::describe_paths(unreplaced)
         );
         let hint = "copy again when the program has finished, or copy to a new name";
         return Err(Failure::new(text).hint(hint).into());
@@ -196,11 +201,16 @@ async fn upload(
         );
     }
     let open = CopyOpen { must_exist: true, ..files::request(CopyDirection::ToSandbox, to, user) };
-    let from_stdin = |archive: &mut files::ArchiveWriter| {
-        io::copy(&mut io::stdin().lock(), archive).context("reading standard input")?;
-        Ok(Totals::default())
-    };
-    Ok(archive_report(files::send_archive(guest, open, from_stdin, progress).await?))
+    let totals = files::send_archive(
+        guest,
+        open,
+        |archive: &mut files::ArchiveWriter| {
+            io::copy(&mut io::stdin().lock(), archive).context("reading standard input")?;
+            Ok(Totals::default())
+        },
+        progress,
+    );
+    Ok(archive_report(totals.await?))
 }
 
 fn archive_report(totals: Totals) -> CopyReport {

@@ -52,6 +52,7 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
             Failure::usage("`--volume` needs a workspace folder, which `-n` excludes").into()
         );
     }
+
     let mut options = Options::default();
     options.spec = args.spec.options();
     options.devcontainer = args.devcontainer.options();
@@ -63,16 +64,18 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
     } else {
         Workspace::new(None, options, env)?
     };
+
     let cluster = Cluster::open(env, Start::Always).await?;
     let readiness = if args.no_wait { Readiness::Created } else { Readiness::Running };
     if args.count > 1 {
-        let created = workspace.create_gang(&cluster, args.count).await?;
-        return sandbox_list::print_when_ready(&cluster, &created, readiness, env).await;
+        let sandboxes = workspace.create_gang(&cluster, args.count).await?;
+        return sandbox_list::print_when_ready(&cluster, &sandboxes, readiness, env).await;
     }
-    let created = workspace.create(&cluster).await?;
+
+    let sandbox = workspace.create(&cluster).await?;
     let terminal = Terminal::for_hooks(env);
-    let (created, published) =
-        session::start(&workspace, &cluster, created, readiness, &terminal).await?;
-    env.printer.result(&json::sandbox_with_ports(&created, &published), sandbox::name(&created))?;
+    let (sandbox, published) =
+        session::start(&workspace, &cluster, sandbox, readiness, &terminal).await?;
+    env.printer.result(&json::sandbox_with_ports(&sandbox, &published), sandbox::name(&sandbox))?;
     Ok(Exit::OK)
 }

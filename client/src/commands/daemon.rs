@@ -1,4 +1,4 @@
-//! `tow daemon`: the background process that holds connections to nodes. `tow` starts it on demand.
+//! `tow daemon`: the background process that owns the connections to nodes. `tow` starts it on demand.
 
 use clap::Args;
 

@@ -35,6 +35,7 @@ pub(super) async fn run(args: DfArgs, env: &Env) -> Outcome {
     if let Some(name) = args.nodes.iter().find(|name| rows.iter().all(|row| row.node != **name)) {
         return Err(unknown_node(name).into());
     }
+
     if args.largest {
         return print_largest(&admin.disk_consumers(&args.nodes).await?, env);
     }
@@ -43,9 +44,10 @@ pub(super) async fn run(args: DfArgs, env: &Env) -> Outcome {
         nodes.iter().try_for_each(|node| env.printer.view(node))?;
         return Ok(Exit::OK);
     }
+
     nodes.sort_by_key(|node| Reverse(node.file_systems.iter().map(used_percent).max()));
     let lines = [file_systems(&nodes), vec![String::new()], uses(&nodes)].concat();
-    lines.iter().try_for_each(|line| env.printer.answer(line))?;
+    env.printer.answer_lines(&lines)?;
     Ok(Exit::OK)
 }
 
@@ -101,6 +103,7 @@ fn print_largest(consumers: &[DiskConsumerView], env: &Env) -> Outcome {
         consumers.iter().try_for_each(|consumer| env.printer.view(consumer))?;
         return Ok(Exit::OK);
     }
+
     let rows = consumers.iter().take(LARGEST_MAX).map(|consumer| {
         [
             consumer.kind.to_owned(),
@@ -111,7 +114,7 @@ fn print_largest(consumers: &[DiskConsumerView], env: &Env) -> Outcome {
         ]
     });
     let lines = table(["TYPE", "PROJECT", "NAME", "SIZE", "NODES"], rows);
-    lines.iter().try_for_each(|line| env.printer.answer(line))?;
+    env.printer.answer_lines(&lines)?;
     if consumers.len() > LARGEST_MAX {
         env.printer.hint(format!("`--json` lists all {}", consumers.len()));
     }

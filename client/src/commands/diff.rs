@@ -36,21 +36,24 @@ pub struct DiffArgs {
 pub(super) async fn run(args: DiffArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     if args.folder {
-        let found = select::for_review(&cluster, &args.name).await?;
-        let changes = review::changes(&cluster, &found, env).await?;
-        crate::changes::print(&found, &changes, args.stat, &env.printer)?;
+        let sandbox = select::for_review(&cluster, &args.name).await?;
+        let changes = review::changes(&cluster, &sandbox, env).await?;
+        crate::changes::print(&sandbox, &changes, args.stat, &env.printer)?;
         return Ok(Exit::OK);
     }
-    let found = sandbox::find(&cluster, &args.name).await?;
-    if state::is_fork(&found) && !env.printer.quiet() {
-        let name = sandbox::name(&found);
+
+    let sandbox = sandbox::find(&cluster, &args.name).await?;
+    if state::is_fork(&sandbox) && !env.printer.quiet() {
+        let name = sandbox::name(&sandbox);
         env.printer.note(format!(
             "this leaves out the workspace folder; `tow diff {name} --folder` shows the changes to it"
         ));
     }
-    let found = sandbox::wake(&cluster, found, &env.printer).await?;
-    sandbox::must_run(&found, "compared")?;
-    let guest = Guest::of(env, cluster, &found)?;
+
+    let sandbox = sandbox::wake(&cluster, sandbox, &env.printer).await?;
+    sandbox::must_run(&sandbox, "compared")?;
+    let guest = Guest::of(env, cluster, &sandbox)?;
+
     let progress = env.printer.progress("comparing with the image");
     let mut totals = Totals::default();
     let printer = &env.printer;
@@ -58,21 +61,24 @@ pub(super) async fn run(args: DiffArgs, env: &Env) -> Outcome {
         progress.set(format!("comparing with the image: {} files checked", part.looked_at));
         for change in &part.changes {
             totals.add(change);
-            match printer.json() {
-                true => printer.view(&change_view(&found, change))?,
-                false => printer.answer(line(change))?,
+            if printer.json() {
+                printer.view(&change_view(&sandbox, change))?;
+            } else {
+                printer.answer(line(change))?;
             }
         }
         for package in &part.packages {
-            match printer.json() {
-                true => printer.view(&package_view(&found, package))?,
-                false => printer.answer(package_line(package))?,
+            if printer.json() {
+                printer.view(&package_view(&sandbox, package))?;
+            } else {
+                printer.answer(package_line(package))?;
             }
         }
         anyhow::Ok(())
     });
     let done = done.await?;
     drop(progress);
+
     printer.hint(totals.text(&done));
     Ok(Exit::OK)
 }
@@ -127,21 +133,24 @@ fn line(change: &FileChange) -> String {
     if is_directory {
         line.push('/');
     }
-    let mut more = Vec::new();
+
+    let mut details = Vec::new();
     if change.kind() == FileChangeKind::Changed {
-        more.extend(differences(change).into_iter().map(str::to_owned));
+        details.extend(differences(change).into_iter().map(str::to_owned));
     }
     if change.r#type() == FileType::Regular && change.kind() != FileChangeKind::Removed {
         let size = human::bytes(change.size);
-        match change.content_differs && change.size != change.size_before {
-            true => more.push(format!("{} -> {size}", human::bytes(change.size_before))),
-            false => more.push(size),
+        if change.content_differs && change.size != change.size_before {
+            details.push(format!("{} -> {size}", human::bytes(change.size_before)));
+        } else {
+            details.push(size);
         }
     } else if !is_directory && change.kind() != FileChangeKind::Removed {
-        more.push(type_name(change.r#type()).to_owned());
+        details.push(type_name(change.r#type()).to_owned());
     }
-    if !more.is_empty() {
-        let _ = write!(line, "  ({})", more.join(", "));
+
+    if !details.is_empty() {
+        let _ = write!(line, "  ({})", details.join(", "));
     }
     line
 }
@@ -156,7 +165,8 @@ fn differences(change: &FileChange) -> Vec<&'static str> {
         (change.links_differ, "names"),
     ]
     .into_iter()
-    .filter_map(|(differs, what)| differs.then_some(what))
+    .filter(|(differs, _)| *differs)
+    .map(|(_, attribute)| attribute)
     .collect()
 }
 
@@ -213,14 +223,14 @@ struct PackageChangeView {
     version: Option<String>,
 }
 
-fn change_view(found: &v1::Sandbox, change: &FileChange) -> FileChangeView {
+fn change_view(sandbox: &v1::Sandbox, change: &FileChange) -> FileChangeView {
     let kind = match change.kind() {
         FileChangeKind::Added => "added",
         FileChangeKind::Changed => "changed",
         FileChangeKind::Removed | FileChangeKind::Unspecified => "removed",
     };
     FileChangeView {
-        sandbox: found.into(),
+        sandbox: sandbox.into(),
         path: String::from_utf8_lossy(&change.path).into_owned(),
         change: kind,
         r#type: type_name(change.r#type()),
@@ -230,16 +240,19 @@ fn change_view(found: &v1::Sandbox, change: &FileChange) -> FileChangeView {
     }
 }
 
-fn package_view(found: &v1::Sandbox, package: &PackageChange) -> PackageChangeView {
-    let version = |text: &String| (!text.is_empty()).then(|| text.clone());
+fn package_view(sandbox: &v1::Sandbox, package: &PackageChange) -> PackageChangeView {
     PackageChangeView {
-        sandbox: found.into(),
+        sandbox: sandbox.into(),
         manager: package.manager.clone(),
         package: package.name.clone(),
         architecture: package.architecture.clone(),
-        version_before: version(&package.version_before),
-        version: version(&package.version),
+        version_before: non_empty(&package.version_before),
+        version: non_empty(&package.version),
     }
+}
+
+fn non_empty(text: &str) -> Option<String> {
+    if text.is_empty() { None } else { Some(text.to_owned()) }
 }
 
 #[cfg(test)]

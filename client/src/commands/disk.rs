@@ -64,6 +64,7 @@ async fn list(env: &Env) -> anyhow::Result<()> {
     if env.printer.json() {
         return Ok(all.iter().try_for_each(|disk| env.printer.view(&DiskView::from(disk)))?);
     }
+
     let heading = ["NAME", "SIZE", "STORED", "SAVED", "WRITER", "CLONES"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     // An operator sees the disks of all projects.
@@ -86,11 +87,12 @@ async fn list(env: &Env) -> anyhow::Result<()> {
             disk.clones.to_string(),
         ]
     }));
-    Ok(human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?)
+    Ok(env.printer.answer_lines(&human::table(&rows))?)
 }
 
 async fn remove(names: &[String], env: &Env) -> anyhow::Result<()> {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
+
     // Nothing is removed if any of the names is wrong.
     let mut all: Vec<v1::Disk> = Vec::new();
     for name in names {
@@ -102,6 +104,7 @@ async fn remove(names: &[String], env: &Env) -> anyhow::Result<()> {
             all.push(disk);
         }
     }
+
     for disk in &all {
         cluster.delete_disk(disk).await?;
         let line = format!("removed {}", human::printable(&disk.name));

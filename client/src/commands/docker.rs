@@ -68,7 +68,8 @@ pub struct DockerArgs {
 
 pub(super) async fn run(args: DockerArgs, env: &Env) -> Outcome {
     let wanted = ports::wanted(&FolderConfig::default(), &args.ports.publish)?;
-    let (cluster, found) = match args.name.as_ref().filter(|name| *name != select::CURRENT) {
+
+    let (cluster, sandbox) = match args.name.as_ref().filter(|name| *name != select::CURRENT) {
         None => {
             let mut options = Options::default();
             options.spec = args.spec.options();
@@ -82,20 +83,26 @@ pub(super) async fn run(args: DockerArgs, env: &Env) -> Outcome {
         }
         Some(name) => {
             let cluster = Cluster::open(env, Start::UnlessDown).await?;
-            let found = cluster.find_sandbox(name).await?.ok_or_else(|| {
+            let sandbox = cluster.find_sandbox(name).await?.ok_or_else(|| {
                 Failure::new(format!("there is no sandbox `{}`", human::printable(name)))
                     .hint("`tow ls` lists sandboxes; a command follows `--`, as in `tow docker -- docker ps`")
             })?;
-            (cluster, found)
+            (cluster, sandbox)
         }
     };
-    let found = sandbox::ensure_running(&cluster, found, &env.printer).await?;
-    let guest = Guest::of(env, cluster, &found)?;
-    docker::wait(&guest, &found, env).await?;
-    let folder = found.spec.as_ref().and_then(ProjectFolder::of_sandbox).filter(|_| !args.no_sync);
-    let synced = folder.as_ref().map(|folder| (&found, folder));
+
+    let sandbox = sandbox::ensure_running(&cluster, sandbox, &env.printer).await?;
+    let guest = Guest::of(env, cluster, &sandbox)?;
+    docker::wait(&guest, &sandbox, env).await?;
+
+    // The folder syncs and the ports stay published until the end of this function.
+    let folder =
+        if args.no_sync { None } else { sandbox.spec.as_ref().and_then(ProjectFolder::of_sandbox) };
+    let synced = folder.as_ref().map(|folder| (&sandbox, folder));
     let _lease = hooks::sync_before(&guest, synced, env).await?;
-    let _ports = ports::lease(guest.daemon(), &found, &wanted, env).await?;
+    let _ports = ports::lease(guest.daemon(), &sandbox, &wanted, env).await?;
+
+    // Serve until the local command exits or, without one, until a signal arrives.
     let mut signals = Termination::listen().context("installing signal handlers")?;
     let (endpoint, listener) = Endpoint::bind(&guest.name(), args.command.is_empty(), env.printer)?;
     let work = async {
@@ -114,8 +121,10 @@ pub(super) async fn run(args: DockerArgs, env: &Env) -> Outcome {
             never = serve(listener, &guest, env) => match never {},
         }
     });
-    let appear = !args.appear.no_auto_publish;
-    let how = ports::with_auto_publish(appear, &guest, env, BTreeSet::new(), serving).await?;
+
+    let auto_publish = !args.appear.no_auto_publish;
+    let how = ports::with_auto_publish(auto_publish, &guest, env, BTreeSet::new(), serving).await?;
+
     drop((endpoint, signals));
     let ended = Ended::Exited(v1::ExitStatus { how: Some(how), ..Default::default() });
     Ok(hooks::sync_after(&guest, synced, ended, env).await?.exit())
@@ -141,7 +150,7 @@ async fn serve(listener: UnixListener, guest: &Guest<'_>, env: &Env) -> Infallib
                 });
             }
             Some(Ok(problem)) = connections.join_next() => {
-                if let Some(why) = problem.as_ref().filter(|_| problem != reported) {
+                if problem != reported && let Some(why) = &problem {
                     env.printer.warning(format!("cannot reach the Docker daemon: {why}"));
                 }
                 reported = problem;
@@ -163,12 +172,14 @@ async fn run_here(
         .args(words)
         .env("DOCKER_HOST", endpoint.url())
         .env("TESTCONTAINERS_DOCKER_SOCKET_OVERRIDE", SOCKET);
+
     // If this machine is itself a container, Testcontainers would look for ports at Docker's bridge.
     command.env("TESTCONTAINERS_HOST_OVERRIDE", "localhost");
     command.env("TESTCONTAINERS_CONNECTION_MODE", "docker_host");
     for name in ["DOCKER_CONTEXT", "DOCKER_TLS", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"] {
         command.env_remove(name);
     }
+
     let mut child = command.spawn().map_err(|cause| {
         let is_missing = cause.kind() == std::io::ErrorKind::NotFound;
         let text = format!(
@@ -181,6 +192,7 @@ async fn run_here(
             error::CANNOT_EXECUTE
         })
     })?;
+
     let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
     let has_terminal = std::io::stdin().is_terminal() || std::io::stderr().is_terminal();
     loop {

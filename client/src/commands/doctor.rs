@@ -54,39 +54,47 @@ pub(super) async fn run(args: DoctorArgs, env: &Env) -> Outcome {
     if args.self_test {
         return self_test::run(&env.printer).await;
     }
+
     let cluster = LocalCluster { layout: Layout::new()?, printer: env.printer };
-    let with_progress = async || {
-        let _progress = env.printer.progress("checking this machine");
-        check_all(&cluster, !args.no_microvm).await
-    };
-    let mut checks = with_progress().await;
+    let mut checks = check_with_progress(&cluster, &args).await;
     if args.fix && apply_fixes(&checks, &cluster, env).await? {
-        checks = with_progress().await;
+        checks = check_with_progress(&cluster, &args).await;
     }
+
     for check in &checks {
-        match env.printer.json() {
-            true => env.printer.view(&view(check))?,
-            false => text(check).iter().try_for_each(|line| env.printer.answer(line))?,
+        if env.printer.json() {
+            env.printer.view(&view(check))?;
+        } else {
+            env.printer.answer_lines(&text(check))?;
         }
     }
-    if let Some(line) = install_advice(&checks).filter(|_| !env.printer.json()) {
+    if !env.printer.json()
+        && let Some(line) = install_advice(&checks)
+    {
         env.printer.answer(line)?;
     }
+
     let fixable = checks.iter().filter(|check| check.fix.is_some()).count();
     if fixable > 0 && !args.fix {
         env.printer.hint(format!("`tow doctor --fix` can fix {fixable} of these"));
     }
+
     let missing = checks.iter().any(|check| check.grade == Grade::Missing);
     Ok(if missing { Exit::NO } else { Exit::OK })
 }
 
+async fn check_with_progress(cluster: &LocalCluster, args: &DoctorArgs) -> Vec<Check> {
+    let _progress = cluster.printer.progress("checking this machine");
+    check_all(cluster, !args.no_microvm).await
+}
+
 /// Applies all available fixes. Returns whether any succeeded.
 async fn apply_fixes(checks: &[Check], cluster: &LocalCluster, env: &Env) -> anyhow::Result<bool> {
-    let mut any = false;
+    let mut has_fixed_any = false;
     for (check, fix) in checks.iter().filter_map(|check| Some((check, check.fix.as_ref()?))) {
-        let done = fix.apply(cluster).await;
-        any |= done.is_ok();
-        let (mark, fixed, text) = match done {
+        let result = fix.apply(cluster).await;
+        has_fixed_any |= result.is_ok();
+        let (mark, fixed, text) = match result {
             Ok(text) => ("fixed  ", true, text),
             Err(error) => ("FAILED ", false, format!("{error:#}")),
         };
@@ -95,7 +103,7 @@ async fn apply_fixes(checks: &[Check], cluster: &LocalCluster, env: &Env) -> any
             format!("{mark} {}: {text}", check.name),
         )?;
     }
-    Ok(any)
+    Ok(has_fixed_any)
 }
 
 fn view(check: &Check) -> CheckView<'_> {

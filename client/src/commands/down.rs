@@ -34,11 +34,13 @@ pub(super) async fn run(args: DownArgs, env: &Env) -> Outcome {
         down.await?;
         return Ok(Exit::OK);
     }
+
     if args.purge {
         embedded::purge(&Layout::new()?, args.yes, &env.printer).await?;
         env.printer.answer("the embedded cluster is down, and its data is deleted")?;
         return Ok(Exit::OK);
     }
+
     let stopped = embedded::stop(&Layout::new()?, &env.printer).await?;
     env.printer.answer(stopped.text())?;
     Ok(Exit::OK)

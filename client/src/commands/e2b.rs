@@ -94,6 +94,7 @@ async fn set_up(args: E2bSetupArgs, env: &Env) -> Outcome {
     let mut spec = sandboxes::spec(&args.image);
     spec.policy = args.policy.unwrap_or_default();
     spec.set_isolation(args.isolation.unwrap_or_default());
+
     for image in default_templates::build(&cluster, spec, env).await? {
         env.printer.result(&json::image_record(&image), &image.name)?;
     }
@@ -105,20 +106,23 @@ async fn print_variables(args: E2bEnvArgs, env: &Env) -> Outcome {
     if args.ttl == 0 {
         return Err(Failure::usage("--ttl: a key needs a lifetime, such as 7d").into());
     }
+
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let ingress = cluster.ingress().await?;
     let images = cluster.list_images().await?;
-    let mut given = Vec::new();
+
+    let mut sandbox_ids = Vec::new();
     for name in &args.rights.sandbox {
-        given.push(sandbox::find(&cluster, name).await?.id);
+        sandbox_ids.push(sandbox::find(&cluster, name).await?.id);
     }
     let options = ScopedTokenOptions {
-        scope: args.rights.scope(given, DEFAULT_SANDBOXES_MAX),
+        scope: args.rights.scope(sandbox_ids, DEFAULT_SANDBOXES_MAX),
         ttl_s: args.ttl,
         description: args.rights.description.unwrap_or_else(|| "E2B API".to_owned()),
         ..Default::default()
     };
     let token = cluster.admin().create_scoped_token(&options).await?;
+
     let variables = e2b::variables(&token, &ingress);
     if env.printer.json() {
         let set = variables.into_iter().filter_map(|(name, value)| Some((name, value?)));
@@ -131,6 +135,7 @@ async fn print_variables(args: E2bEnvArgs, env: &Env) -> Outcome {
             })?;
         }
     }
+
     if !images.iter().any(|image| ImageName::resolves_to(DEFAULT_TEMPLATE, &image.name)) {
         env.printer.warning(format!(
             "the project has no image `{DEFAULT_TEMPLATE}`, which is the SDKs' default template"

@@ -65,8 +65,8 @@ pub struct TraceArgs {
 
 fn kinds() -> impl TypedValueParser<Value = FeedKind> {
     PossibleValuesParser::new(KINDS.map(|(_, name)| name)).map(|given: String| {
-        let found = KINDS.into_iter().find(|(_, name)| *name == given);
-        found.map_or(FeedKind::Unspecified, |(kind, _)| kind)
+        let entry = KINDS.into_iter().find(|(_, name)| *name == given);
+        entry.map_or(FeedKind::Unspecified, |(kind, _)| kind)
     })
 }
 
@@ -78,40 +78,46 @@ pub(super) async fn run(args: EventsArgs, env: &Env) -> Outcome {
         source::print_removed(&cluster, name, node, env).await?;
         return Ok(Exit::OK);
     }
+
     let source = Source::find(&cluster, name, node, env).await?;
     let has_phases = args.kind.is_empty() || args.kind.contains(&FeedKind::Note);
     let since_unix_ms = args.since.unwrap_or(0);
     let filter = Filter { kinds: args.kind, since_unix_ms, ..Filter::default() };
-    let print = |entry: &v1::FeedEntry| print_entry(&env.printer, entry);
-    let found = match &source {
-        Source::Live(found) if args.follow => found,
+
+    // Without --follow, or for a removed sandbox, print the stored events and the current phase.
+    let sandbox = match &source {
+        Source::Live(sandbox) if args.follow => sandbox,
         _ => {
             for entry in source.read(&cluster, &filter, env).await? {
-                print(&entry)?;
+                print_entry(&env.printer, &entry)?;
             }
-            if let Source::Live(found) = &source
+            if let Source::Live(sandbox) = &source
                 && has_phases
-                && found.since_ms >= since_unix_ms
+                && sandbox.since_ms >= since_unix_ms
             {
-                print_phase(&env.printer, found, found.since_ms)?;
+                print_phase(&env.printer, sandbox, sandbox.since_ms)?;
             }
             return Ok(Exit::OK);
         }
     };
-    let guest = Guest::of(env, cluster.clone(), found)?;
-    let mut last = None;
-    let phases = cluster.watch_sandbox(found, |now| {
+
+    // The control plane reports every change of the record. Print only those that change the state.
+    let guest = Guest::of(env, cluster.clone(), sandbox)?;
+    let mut last_state = None;
+    let phases = cluster.watch_sandbox(sandbox, |now| {
         let state = (json::phase(now), json::desired(now), sandbox::reason(now));
-        if !has_phases || last.as_ref() == Some(&state) {
+        if !has_phases || last_state.as_ref() == Some(&state) {
             return Ok(());
         }
-        last = Some(state);
+        last_state = Some(state);
         print_phase(&env.printer, now, human::now_ms())
     });
+    let entries = feed::follow_filtered(&guest, &filter, |entry| print_entry(&env.printer, entry));
+
     // The feed can end early. Only the control plane knows when the sandbox is gone.
     tokio::select! {
         ended = phases => ended?,
-        broken = feed::follow_filtered(&guest, &filter, print) => broken?,
+        broken = entries => broken?,
     }
     Ok(Exit::OK)
 }
@@ -131,18 +137,19 @@ pub(super) async fn trace(args: TraceArgs, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
-fn print_phase(printer: &Printer, now: &v1::Sandbox, at_ms: u64) -> anyhow::Result<()> {
+fn print_phase(printer: &Printer, sandbox: &v1::Sandbox, at_ms: u64) -> anyhow::Result<()> {
     if printer.json() {
-        return Ok(printer.object(&events::phase(now))?);
+        return Ok(printer.object(&events::phase(sandbox))?);
     }
-    let reason = match sandbox::reason(now) {
+
+    let reason = match sandbox::reason(sandbox) {
         reason if reason.is_empty() => String::new(),
         reason => format!(": {reason}"),
     };
-    let phase = json::phase(now);
-    let wanted = match json::desired(now) {
-        _ if towline_sdk::sleep::is_asleep(now) => " (asleep)".to_owned(),
-        _ if now.sleep.is_some() => " (falling asleep)".to_owned(),
+    let phase = json::phase(sandbox);
+    let wanted = match json::desired(sandbox) {
+        _ if towline_sdk::sleep::is_asleep(sandbox) => " (asleep)".to_owned(),
+        _ if sandbox.sleep.is_some() => " (falling asleep)".to_owned(),
         desired if desired == phase => String::new(),
         desired => format!(" (desired: {desired})"),
     };

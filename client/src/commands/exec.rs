@@ -76,15 +76,17 @@ pub(super) async fn run(mut args: ExecArgs, env: &Env) -> Outcome {
         args.name = take_name(&mut args.command, env).await?;
         return execute(args, env).await;
     }
+
     let name = args.name.clone();
     // With `--project`, the hint says how to list that project's sandboxes.
-    let is_plain = env.project().is_none();
+    let is_own_project = env.project().is_none();
     let error = match execute(args, env).await {
         Ok(exit) => return Ok(exit),
         Err(error) => to_failure(error),
     };
+
     // In `tow exec ls -l`, the command's first word is taken for the sandbox.
-    if !is_plain || !is_unknown(&name, &error, env).await {
+    if !is_own_project || !is_unknown(&name, &error, env).await {
         return Err(error.into());
     }
     let name = human::excerpt(&name);
@@ -113,6 +115,7 @@ async fn execute(args: ExecArgs, env: &Env) -> Outcome {
     refuse_detached(&args.forward, args.detach)?;
     let forwards = args.forward.forwards();
     forwards.check().await?;
+
     let mut start = v1::ExecStart {
         argv: spec::argv(args.command),
         env: args.env.collect()?,
@@ -127,44 +130,55 @@ async fn execute(args: ExecArgs, env: &Env) -> Outcome {
         job_control: args.tty.job_control(),
         ..Default::default()
     };
-    args.user.iter().for_each(|user| user.apply(&mut start));
+    if let Some(user) = &args.user {
+        user.apply(&mut start);
+    }
     check(&start)?;
+
     let io = if args.detach { tty::detached() } else { args.tty.io(start.terminal.is_some()) };
     let (guest, synced) = connect(&args.name, args.no_sync, &mut start, env).await?;
-    let synced = synced.as_ref().map(|both| (&both.0, &both.1));
+    let synced = synced.as_ref().map(|(sandbox, folder)| (sandbox, folder));
     let exec_id = ids::exec_id();
     let argv = start.argv.clone();
     let _lease = hooks::sync_before(&guest, synced, env).await?;
+
     if !forwards.is_empty() {
-        // Opening a listener wakes nothing.
+        // Opening a listener does not wake a sleeping sandbox, so wake it first.
         guest.wake().await?;
     }
     let forwarding = forwards.start(&guest, &mut start, &env.printer).await?;
     let follow = Box::pin(guest.announcing_wake(start_and_follow(&guest, exec_id, start, io)));
     let follow = forwarding.during(follow);
+
     // Forward ports automatically only for interactive use: a script did not request them, and
     // other programs may need the local ports.
-    let appear = !args.detach && !args.appear.no_auto_publish && env.printer.hints();
-    let given = forwards.ports_here();
-    let follow = ports::with_auto_publish(appear, &guest, env, given, follow);
+    let auto_publish = !args.detach && !args.appear.no_auto_publish && env.printer.hints();
+    let forwarded_ports = forwards.ports_here();
+    let follow = ports::with_auto_publish(auto_publish, &guest, env, forwarded_ports, follow);
     let (ended, blocked) = blocked::during(&guest, &env.printer, follow).await;
+
     if args.detach && ended.is_ok() {
         env.printer.answer(exec_id.to_string())?;
         return Ok(Exit::OK);
     }
+
+    // Bring the command's changes back before explaining how it ended.
     let ended = match ended {
         Ok(ended) => hooks::sync_after(&guest, synced, ended, env).await,
         failed => failed,
     };
     let ended = match synced {
-        Some((found, _)) => missing::explain(&guest, found, &argv, ended, env).await?,
+        Some((sandbox, _)) => missing::explain(&guest, sandbox, &argv, ended, env).await?,
         None => ended.map_err(|error| missing::explain_shell_line(error, &argv))?,
     };
     match synced {
-        Some((found, _)) => report_failure_cause(&guest, found, &ended, env).await,
+        Some((sandbox, _)) => report_failure_cause(&guest, sandbox, &ended, env).await,
         None => stop_reason::report(&guest, &ended, env).await,
     }
-    blocked.iter().for_each(|line| env.printer.hint(line));
+
+    for line in &blocked {
+        env.printer.hint(line);
+    }
     Ok(finish(env, &ended, &guest.again(exec_id.as_bytes())))
 }
 
@@ -192,28 +206,35 @@ async fn connect<'a>(
 ) -> anyhow::Result<(Guest<'a>, Option<(v1::Sandbox, ProjectFolder)>)> {
     let known = sync::known_folder();
     let syncs = known.is_some() && !no_sync;
-    let has_config = |folder: &ProjectFolder| folder.path.join(folder::FILE).exists();
-    let Some(folder) = known.or_else(|| ProjectFolder::current().filter(has_config)) else {
+    let folder = known.or_else(|| {
+        ProjectFolder::current().filter(|folder| folder.path.join(folder::FILE).exists())
+    });
+    let Some(folder) = folder else {
         return Ok((Guest::named(env, name).await?, None));
     };
+
     let cluster = Cluster::open(env, Start::UnlessDown).await?.through_daemon().await;
-    let found = sandbox::find(&cluster, name).await?;
-    let was_running = found.lifecycle() == Lifecycle::Running;
-    let found = sandbox::settle_and_wait(&cluster, found, &env.printer).await?;
-    let found = sandbox::wake(&cluster, found, &env.printer).await?;
-    let found = system_update::follow(&cluster, found, &start.argv, env).await?;
-    if !was_running && found.lifecycle() == Lifecycle::Running {
-        // The command may be the user's attempt to repair a service.
-        if let Err(error) = service::ensure_all(&cluster, &found, &BTreeMap::new(), env).await {
+    let sandbox = sandbox::find(&cluster, name).await?;
+    let was_running = sandbox.lifecycle() == Lifecycle::Running;
+    let sandbox = sandbox::settle_and_wait(&cluster, sandbox, &env.printer).await?;
+    let sandbox = sandbox::wake(&cluster, sandbox, &env.printer).await?;
+    let sandbox = system_update::follow(&cluster, sandbox, &start.argv, env).await?;
+    if !was_running && sandbox.lifecycle() == Lifecycle::Running {
+        // A failure is only a warning, because the command may be an attempt to repair a service.
+        if let Err(error) = service::ensure_all(&cluster, &sandbox, &BTreeMap::new(), env).await {
             env.printer.warning(format!("{error:#}"));
         }
     }
-    let guest = Guest::of(env, cluster, &found)?;
-    if found.spec.as_ref().and_then(ProjectFolder::of_sandbox).as_ref() != Some(&folder) {
+
+    // The folder's configuration applies only to the folder's own sandboxes.
+    let guest = Guest::of(env, cluster, &sandbox)?;
+    if sandbox.spec.as_ref().and_then(ProjectFolder::of_sandbox).as_ref() != Some(&folder) {
         return Ok((guest, None));
     }
-    apply_config(&guest, &found, &folder, start, env).await?;
-    devcontainer::add_env(&found, start)?;
-    let running = found.lifecycle().is_running();
-    Ok((guest, (syncs && running).then_some((found, folder))))
+
+    apply_config(&guest, &sandbox, &folder, start, env).await?;
+    devcontainer::add_env(&sandbox, start)?;
+    let synced =
+        if syncs && sandbox.lifecycle().is_running() { Some((sandbox, folder)) } else { None };
+    Ok((guest, synced))
 }

@@ -112,6 +112,7 @@ pub struct AttemptArgs {
 pub(super) async fn run(args: FanArgs, env: &Env) -> Outcome {
     let Some(verb) = args.verb else { return create::run(args.create, env).await };
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
+
     match verb {
         FanVerb::Ls => list(&cluster, env).await,
         FanVerb::Show { set, follow, no_stream } => {
@@ -128,6 +129,7 @@ pub(super) async fn run(args: FanArgs, env: &Env) -> Outcome {
             if has_check && logs::show_previous(&guest, &attempt.command_id).await? {
                 env.printer.note("the output of the check follows");
             }
+
             let args = LogsArgs {
                 follow,
                 tail: None,
@@ -142,18 +144,18 @@ pub(super) async fn run(args: FanArgs, env: &Env) -> Outcome {
         }
         FanVerb::Diff { attempt, stat } => {
             let (set, attempt) = attempt.find(&cluster).await?;
-            let (found, changes) = changes::of(&cluster, &set, &attempt, env).await?;
-            crate::changes::print(&found, &changes, stat, &env.printer)?;
+            let (sandbox, changes) = changes::of(&cluster, &set, &attempt, env).await?;
+            crate::changes::print(&sandbox, &changes, stat, &env.printer)?;
             Ok(Exit::OK)
         }
         FanVerb::Apply { attempt, options } => {
             options.selection()?;
             let (set, attempt) = attempt.find(&cluster).await?;
-            let (found, changes) = changes::of(&cluster, &set, &attempt, env).await?;
+            let (sandbox, changes) = changes::of(&cluster, &set, &attempt, env).await?;
             if attempt.state() != v1::AttemptState::Passed {
                 env.printer.warning(format!("attempt {} did not pass", attempt.number));
             }
-            options.apply(&cluster, &found, changes, env).await
+            options.apply(&cluster, &sandbox, changes, env).await
         }
         FanVerb::Cancel { set } => cancel(&cluster, &set, env).await,
         FanVerb::Rm { sets } => remove(&cluster, &sets, env).await,
@@ -189,9 +191,10 @@ impl AttemptArgs {
 
 async fn list(cluster: &Cluster, env: &Env) -> Outcome {
     let sets = cluster.list_run_sets().await?;
-    match env.printer.json() {
-        true => sets.iter().try_for_each(|set| env.printer.view(&RunSetView::from(set)))?,
-        false => table::sets(&sets).iter().try_for_each(|line| env.printer.answer(line))?,
+    if env.printer.json() {
+        sets.iter().try_for_each(|set| env.printer.view(&RunSetView::from(set)))?;
+    } else {
+        env.printer.answer_lines(&table::sets(&sets))?;
     }
     Ok(Exit::OK)
 }
@@ -201,29 +204,36 @@ async fn cancel(cluster: &Cluster, name: &str, env: &Env) -> Outcome {
     if !set.state().is_final() {
         set = cluster.cancel_run_set(&set).await?;
     }
+
     let progress = env.printer.progress(format!("cancelling {}", run_sets::name(&set)));
     while !set.state().is_final() {
         set = show::next(cluster, &set).await?;
     }
     drop(progress);
+
     env.printer.result(&RunSetView::from(&set), table::headline(&set))?;
     Ok(Exit::OK)
 }
 
 async fn remove(cluster: &Cluster, names: &[String], env: &Env) -> Outcome {
+    // Nothing is removed if any of the names is wrong.
     let mut sets = Vec::new();
     for name in names {
         sets.push(find(cluster, name).await?);
     }
+
     for set in &sets {
         let name = run_sets::name(set);
         let mut sandboxes = cluster.list_sandboxes(set.folder.clone()).await?;
-        sandboxes.retain(|found| set.attempts.iter().any(|attempt| attempt.sandbox_id == found.id));
+        sandboxes
+            .retain(|sandbox| set.attempts.iter().any(|attempt| attempt.sandbox_id == sandbox.id));
         let mut attempts = Vec::new();
-        for found in sandboxes {
-            attempts.push(changes::discard(cluster, found).await?);
+        for sandbox in sandboxes {
+            attempts.push(changes::discard(cluster, sandbox).await?);
         }
+
         cluster.delete_run_set(set, &env.printer.progress(format!("removing {name}"))).await?;
+
         let mut with_work = attempts.iter().filter(|facts| !facts.losses.is_empty());
         with_work.by_ref().take(WARNINGS_MAX).for_each(|facts| removal::warn(facts, env));
         if let more @ 1.. = with_work.count() {
@@ -232,6 +242,7 @@ async fn remove(cluster: &Cluster, names: &[String], env: &Env) -> Outcome {
                  the disks that are kept"
             ));
         }
+
         changes::forget(set)?;
         env.printer.result(&RunSetView::from(set), format!("removed {name} and its sandboxes"))?;
     }

@@ -33,20 +33,22 @@ pub struct ForkArgs {
 
 pub(super) async fn run(args: ForkArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = sandbox::find(&cluster, &args.name).await?;
-    let found = if found.sleeps_and_cannot_fork() {
-        found
+    let sandbox = sandbox::find(&cluster, &args.name).await?;
+    let sandbox = if sandbox.sleeps_and_cannot_fork() {
+        sandbox
     } else {
-        let awake = sandbox::wake(&cluster, found, &env.printer).await?;
+        let awake = sandbox::wake(&cluster, sandbox, &env.printer).await?;
         system_update::follow(&cluster, awake, &[], env).await?
     };
+
     let source = if args.no_sync {
-        Source::unsynced(&cluster, &found, env)?
+        Source::unsynced(&cluster, &sandbox, env)?
     } else {
-        Source::synced(&cluster, &found, env)
+        Source::synced(&cluster, &sandbox, env)
             .await
             .context("could not sync the folder before the fork (`--no-sync` skips the sync)")?
     };
+
     let copies = source.fork(args.count, args.new_name.unwrap_or_default(), |_| {}).await?;
     if source.has_folder() {
         env.printer.hint(format!("a fork's folder is a private copy: {}", review::advice("FORK")));

@@ -19,28 +19,24 @@ pub(super) fn run(args: &HelpArgs, mut command: clap::Command, check: CheckWords
         command.print_help()?;
         return Ok(Exit::OK);
     }
+
     // Building gives each subcommand its full name.
     command.build();
     for word in &args.words {
-        let Some(found) = command.find_subcommand(word) else {
+        let Some(subcommand) = command.find_subcommand(word) else {
             let parent = command.get_bin_name().unwrap_or("tow");
             let known: Vec<&str> = command.get_subcommands().map(clap::Command::get_name).collect();
             let hint = match suggest::nearest(word, &known) {
                 Some(near) => format!("did you mean `{parent} {near}`?"),
-                None => format!(
-                    "see `{}`",
-                    if parent == "tow" {
-                        "tow help --all".to_owned()
-                    } else {
-                        format!("{parent} --help")
-                    }
-                ),
+                None if parent == "tow" => "see `tow help --all`".to_owned(),
+                None => format!("see `{parent} --help`"),
             };
             let text = format!("there is no command `{parent} {}`", human::excerpt(word));
             return Err(Failure::usage(text).hint(hint).into());
         };
-        command = found.clone();
+        command = subcommand.clone();
     }
+
     // clap returns the help as an error, in the short or the long form.
     if let Err(help) = check(&[&args.words[..], &["--help".to_owned()]].concat()) {
         help.print()?;

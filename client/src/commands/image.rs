@@ -147,15 +147,17 @@ impl ImageNamesArgs {
         if let Some(project) = self.project.as_ref().filter(|project| !project.is_empty()) {
             cluster::operator_admin(&cluster, env).await?.check_project(project).await?;
         }
+
         let mut images = match names::list(&cluster, owner.is_some(), env).await {
-            // The check has shown that a user names their own project.
+            // Only operators may list all projects. For another user, the check above has shown that
+            // the project is their own, so the ordinary list will do.
             Err(error)
                 if !self.shared
                     && error.sdk_kind() == Some(ErrorKind::Refused(Reason::Forbidden)) =>
             {
                 cluster.list_images().await?
             }
-            listed => listed?,
+            result => result?,
         };
         images.retain(|image| owner.is_none_or(|owner| image.project == owner));
         Ok((cluster, images))
@@ -215,13 +217,16 @@ async fn import(args: ImportArgs, env: &Env) -> Outcome {
     if !matches!(source, Source::Stdin) {
         archive::check_platform(&args.path)?;
     }
+
     let context = cluster::ensure(env, Start::Always).await?;
     let guest = Guest::image_store(env, &context)?;
     let progress = env.printer.progress(format!("importing {}", args.name));
-    let show =
-        |step: &v1::ImageImportProgress| progress.set(describe("importing", &args.name, step));
-    let imported = import::run(&guest, &args.name, source, &show).await?;
+    let imported = import::run(&guest, &args.name, source, &|step: &v1::ImageImportProgress| {
+        progress.set(describe("importing", &args.name, step));
+    })
+    .await?;
     drop(progress);
+
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let image =
         names::put(&cluster, &args.name, names::Scope::shared_if(args.shared), &imported, env)
@@ -234,12 +239,14 @@ async fn ls(args: ImageLsArgs, env: &Env) -> Outcome {
     if args.overdue {
         return overdue::run(args.all_projects, env).await;
     }
+
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let images = names::list(&cluster, args.all_projects, env).await?;
     if env.printer.json() {
         images.iter().try_for_each(|image| env.printer.object(&json::image_record(image)))?;
         return Ok(Exit::OK);
     }
+
     let mut rows = vec![["NAME", "DIGEST", "SIZE", "AGE", "PROJECT"].map(str::to_owned).to_vec()];
     rows.extend(images.iter().map(|image| {
         let age = human::age(image.created_ms);
@@ -247,13 +254,14 @@ async fn ls(args: ImageLsArgs, env: &Env) -> Outcome {
         let size = if image.lost { "lost".to_owned() } else { human::bytes(image.bytes) };
         vec![name, short(&image.digest), size, age, names::owner(image)]
     }));
+
     if cluster.context() == EMBEDDED && !args.all_projects {
         // Omit the project column: the owner of an embedded cluster can change every listed name.
         for row in &mut rows {
             row.pop();
         }
     }
-    human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+    env.printer.answer_lines(&human::table(&rows))?;
     Ok(Exit::OK)
 }
 
@@ -270,14 +278,16 @@ async fn tag(args: TagArgs, env: &Env) -> Outcome {
     check_name(&args.name)?;
     let (cluster, images) = connect_and_list(env).await?;
     let image = pick(&images, &args.image)?;
-    let same = v1::ImageImported {
+
+    let content = v1::ImageImported {
         digest: image.digest.clone(),
         bytes: image.bytes,
         source: image.source,
         ..Default::default()
     };
     let image =
-        names::put(&cluster, &args.name, names::Scope::shared_if(args.shared), &same, env).await?;
+        names::put(&cluster, &args.name, names::Scope::shared_if(args.shared), &content, env)
+            .await?;
     env.printer.result(&json::image_record(&image), &image.digest)?;
     Ok(Exit::OK)
 }
@@ -286,8 +296,8 @@ async fn rm(args: ImageNamesArgs, env: &Env) -> Outcome {
     let (cluster, images) = args.candidates(env).await?;
     for name in &args.names {
         let image = pick(&images, name)?;
-        let deleted = names::delete(&cluster, image, args.project.is_some(), env).await;
-        deleted.with_context(|| format!("removing image `{name}`"))?;
+        let deletion = names::delete(&cluster, image, args.project.is_some(), env).await;
+        deletion.with_context(|| format!("removing image `{name}`"))?;
         env.printer.result(&json::image_record(image), format!("removed image {}", image.name))?;
     }
     Ok(Exit::OK)

@@ -36,15 +36,18 @@ pub(super) fn run(args: &InitArgs, env: &Env) -> Outcome {
         env.printer.answer(proposal.text.trim_end())?;
         return Ok(Exit::OK);
     }
+
     let path = proposal.write(&folder.path)?.display().to_string();
     let Proposal { detected, command, .. } = &proposal;
-    let found = if detected.is_empty() {
+    let detection_note = if detected.is_empty() {
         String::new()
     } else {
         format!(" (found: {})", detected.join(", "))
     };
-    env.printer
-        .result(&InitView { path: &path, detected, command }, format!("wrote {path}{found}"))?;
+    env.printer.result(
+        &InitView { path: &path, detected, command },
+        format!("wrote {path}{detection_note}"),
+    )?;
     env.printer.hint(format!("try `{command}`"));
     Ok(Exit::OK)
 }

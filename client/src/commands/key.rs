@@ -84,13 +84,15 @@ pub(super) async fn run(verb: KeyVerb, env: &Env) -> Outcome {
     let project = if args.shared { Some("") } else { args.project.as_deref() };
     let start = if matches!(verb, KeyVerb::Ls(_)) { Start::UnlessDown } else { Start::Always };
     let cluster = Cluster::open(env, start).await?;
+
     match &verb {
         KeyVerb::Export(export) => {
             let keys = cluster.signing_keys(project, export.id.is_none()).await?.keys;
             let output = output(pick(&keys, export.id.as_deref())?)?;
-            match env.printer.json() {
-                true => env.printer.view(&output)?,
-                false => output.pem.lines().try_for_each(|line| env.printer.answer(line))?,
+            if env.printer.json() {
+                env.printer.view(&output)?;
+            } else {
+                output.pem.lines().try_for_each(|line| env.printer.answer(line))?;
             }
         }
         KeyVerb::Ls(_) => list(&cluster.signing_keys(project, false).await?.keys, env)?,
@@ -113,9 +115,8 @@ pub(super) async fn run(verb: KeyVerb, env: &Env) -> Outcome {
 
 /// Returns the key whose id starts with `id`, or else the current one.
 fn pick<'a>(keys: &'a [v1::SigningKey], id: Option<&str>) -> Result<&'a v1::SigningKey, Failure> {
-    let digits = |id: &str| id.strip_prefix("sha256:").unwrap_or(id).to_owned();
     let wanted = digits(id.unwrap_or_default());
-    let mut matching = keys.iter().filter(|key| digits(&key.id).starts_with(&wanted));
+    let mut matching = keys.iter().filter(|key| digits(&key.id).starts_with(wanted));
     let problem = match (matching.next(), matching.next()) {
         (Some(_), Some(_)) if id.is_some() => "several keys have",
         (Some(key), _) => return Ok(key),
@@ -123,6 +124,11 @@ fn pick<'a>(keys: &'a [v1::SigningKey], id: Option<&str>) -> Result<&'a v1::Sign
     };
     let message = format!("{problem} the id `{}`", human::excerpt(id.unwrap_or_default()));
     Err(Failure::new(message).hint("`tow key ls` lists the keys"))
+}
+
+/// Returns a key's id without the name of the hash function.
+fn digits(id: &str) -> &str {
+    id.strip_prefix("sha256:").unwrap_or(id)
 }
 
 fn output(key: &v1::SigningKey) -> anyhow::Result<KeyOutput> {
@@ -134,6 +140,7 @@ fn list(keys: &[v1::SigningKey], env: &Env) -> anyhow::Result<()> {
     if env.printer.json() {
         return keys.iter().try_for_each(|key| Ok(env.printer.view(&output(key)?)?));
     }
+
     let mut rows = vec![["ID", "AGE", "STATE"].map(str::to_owned).to_vec()];
     rows.extend(keys.iter().map(|key| {
         let state = match key.retired_ms {
@@ -142,7 +149,7 @@ fn list(keys: &[v1::SigningKey], env: &Env) -> anyhow::Result<()> {
         };
         vec![human::printable(&key.id), human::age(key.created_ms), state]
     }));
-    human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+    env.printer.answer_lines(&human::table(&rows))?;
     if keys.is_empty() {
         env.printer.hint("the first signature or `tow key export` creates the key");
     }

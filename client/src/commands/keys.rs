@@ -84,6 +84,7 @@ pub(super) async fn run(verb: KeysVerb, env: &Env) -> Outcome {
                     "This replaces the CA of the whole cluster, not the key that signs images. Rotate?",
                 )?;
             }
+
             let status = reach(KeyPhase::Rotated, env, || admin.rotate_keys()).await?;
             env.printer.hint("the old keys stay trusted until `tow ca retire`");
             status
@@ -94,16 +95,18 @@ pub(super) async fn run(verb: KeysVerb, env: &Env) -> Outcome {
             status
         }
     };
+
     let view = KeysView::from(&status);
     if env.printer.json() {
         env.printer.view(&view)?;
         return Ok(Exit::OK);
     }
+
     let mut rows = vec![vec!["phase".to_owned(), view.phase]];
     rows.extend(view.ca_sha256.into_iter().map(|pin| vec!["CA".to_owned(), pin]));
     rows.extend(view.ticket_key_ids.into_iter().map(|id| vec!["ticket key".to_owned(), id]));
     rows.extend(pending(&status).map(|names| vec!["waiting for".to_owned(), names]));
-    human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+    env.printer.answer_lines(&human::table(&rows))?;
     Ok(Exit::OK)
 }
 
@@ -117,9 +120,13 @@ where
     let mut since = Instant::now();
     loop {
         let status = step().await?;
-        if std::mem::replace(&mut generation, status.generation) != generation {
+
+        // Each generation of the keys gets the full time to be confirmed.
+        if status.generation != generation {
+            generation = status.generation;
             since = Instant::now();
         }
+
         match pending(&status) {
             None if status.phase() == goal => return Ok(status),
             Some(names) if since.elapsed() > CONFIRM_TIMEOUT => {
@@ -143,5 +150,5 @@ fn pending(status: &KeyStatus) -> Option<String> {
         let more = names.split_off(NAMES_MAX).len();
         names.push(format!("{more} more"));
     }
-    (!names.is_empty()).then(|| names.join(", "))
+    if names.is_empty() { None } else { Some(names.join(", ")) }
 }

@@ -43,13 +43,13 @@ pub(super) async fn run(args: KillArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let mut exit = Exit::OK;
     for name in &args.names {
-        let killed = match args.exec {
+        let result = match args.exec {
             Some(id) => kill_command(&cluster, name, id, args.signal, env).await,
             None => kill(&cluster, name, args.signal, env)
                 .await
-                .map(|now| (sandbox::name(&now), json::sandbox(&now))),
+                .map(|sandbox| (sandbox::name(&sandbox), json::sandbox(&sandbox))),
         };
-        match killed {
+        match result {
             Ok((_, object)) if env.printer.json() => env.printer.object(&object)?,
             Ok((name, _)) => env.printer.answer(name)?,
             Err(error) => {
@@ -69,14 +69,15 @@ async fn kill_command(
     signal: i32,
     env: &Env,
 ) -> anyhow::Result<(String, serde_json::Value)> {
-    let found = sandbox::find(cluster, name).await?;
-    if !found.wakes_on_use() {
-        sandbox::must_run(&found, "signalled")?;
+    let sandbox = sandbox::find(cluster, name).await?;
+    if !sandbox.wakes_on_use() {
+        sandbox::must_run(&sandbox, "signalled")?;
     }
-    let guest = Guest::of(env, cluster.clone(), &found)?;
-    let command = commands::signal_and_find(&guest, &found, id, signal).await;
+
+    let guest = Guest::of(env, cluster.clone(), &sandbox)?;
+    let command = commands::signal_and_find(&guest, &sandbox, id, signal).await;
     let command = command.map_err(|error| crate::logs::explain_command(error, &guest.name()))?;
-    Ok((id.to_string(), json::command(&found, &command)))
+    Ok((id.to_string(), json::command(&sandbox, &command)))
 }
 
 async fn kill(
@@ -85,26 +86,31 @@ async fn kill(
     signal: i32,
     env: &Env,
 ) -> anyhow::Result<v1::Sandbox> {
-    let found = sandbox::find(cluster, name).await?;
-    let guest = Guest::of(env, cluster.clone(), &found)?;
-    let name = sandbox::name(&found);
+    let sandbox = sandbox::find(cluster, name).await?;
+    let guest = Guest::of(env, cluster.clone(), &sandbox)?;
+    let name = sandbox::name(&sandbox);
+
     if signal != towline_proto::signal::KILL {
-        sandbox::must_run(&found, "signalled")?;
-        let sent = processes::signal(&guest, signal).await;
-        sent.map_err(|error| sandbox::explain_unsupported(error, &name))
+        sandbox::must_run(&sandbox, "signalled")?;
+        let delivery = processes::signal(&guest, signal).await;
+        delivery
+            .map_err(|error| sandbox::explain_unsupported(error, &name))
             .with_context(|| format!("could not signal sandbox {name}"))?;
-        return Ok(found);
+        return Ok(sandbox);
     }
-    if found.sleep.is_some() {
-        return Ok(sandbox::stop(cluster, &found, &env.printer).await?);
+
+    if sandbox.sleep.is_some() {
+        return Ok(sandbox::stop(cluster, &sandbox, &env.printer).await?);
     }
-    if sandbox::has_stopped(&found) {
+    if sandbox::has_stopped(&sandbox) {
         return Err(Failure::new(format!("sandbox {name} is not running")).into());
     }
+
+    // With the processes dead, the stop has nothing to wait for.
     let killed = tokio::time::timeout(KILL_TIMEOUT, processes::kill_all(&guest)).await;
     if !matches!(killed, Ok(Ok(()))) {
         tracing::debug!(?killed, "could not kill the processes");
         env.printer.note(format!("could not kill the processes of {name}; stopping it normally"));
     }
-    Ok(sandbox::stop(cluster, &found, &env.printer).await?)
+    Ok(sandbox::stop(cluster, &sandbox, &env.printer).await?)
 }

@@ -44,6 +44,7 @@ pub(super) async fn run(args: LoginArgs, env: &Env) -> Outcome {
     let name = name.unwrap_or_else(|| host_of(console.unwrap_or_else(|| &args.members[0])));
     login::check_context_name(&name)
         .map_err(|error| Failure::usage(error.to_string()).hint("choose a name with --name"))?;
+
     let user = match &args.sso {
         Some(url) => sign_on(url, &name, &args, env).await?,
         None => {
@@ -53,6 +54,7 @@ pub(super) async fn run(args: LoginArgs, env: &Env) -> Outcome {
             login.await.map_err(|error| with_hint(error, &user))?
         }
     };
+
     env.printer.hint(format!("logged in as `{user}`; this is now the current context"));
     env.printer.answer(name)?;
     Ok(Exit::OK)
@@ -65,15 +67,17 @@ async fn sign_on(url: &str, context: &str, args: &LoginArgs, env: &Env) -> anyho
     if let Err(error) = crate::browser::open(&start).await {
         env.printer.hint(format!("{error}: open the address on any machine"));
     }
-    let again = || format!("run `tow login --sso {url}` again, and copy the whole code");
+
+    let retry_hint = format!("run `tow login --sso {url}` again, and copy the whole code");
     let code = SignOnCode::decode(&read_secret("code from the browser", args, env)?)
-        .ok_or_else(|| Failure::new("this is not the code of a sign-on").hint(again()))?;
+        .ok_or_else(|| Failure::new("this is not the code of a sign-on").hint(&retry_hint))?;
+
     let members = if args.members.is_empty() { &code.members } else { &args.members };
     login::login(context, members, &code.token, &code.user).await.map_err(|error| {
         match error.kind() {
             ErrorKind::Refused(Reason::NotLoggedIn) => {
                 Failure::new("the code was used already, or is older than five minutes")
-                    .hint(again())
+                    .hint(retry_hint)
                     .into()
             }
             _ => error.into(),
@@ -85,10 +89,12 @@ async fn sign_on(url: &str, context: &str, args: &LoginArgs, env: &Env) -> anyho
 fn console_url(text: &str) -> Result<String, &'static str> {
     let (scheme, rest) = text.split_once("://").unwrap_or(("https", text));
     let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.:[]".contains(&b);
-    match matches!(scheme, "https" | "http") && !host.is_empty() && host.bytes().all(is_plain) {
-        true => Ok(format!("{scheme}://{host}")),
-        false => Err("expected a URL such as https://towline.example.com"),
+    let is_plain =
+        host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:[]".contains(&byte));
+    if matches!(scheme, "https" | "http") && !host.is_empty() && is_plain {
+        Ok(format!("{scheme}://{host}"))
+    } else {
+        Err("expected a URL such as https://towline.example.com")
     }
 }
 
@@ -96,23 +102,24 @@ fn console_url(text: &str) -> Result<String, &'static str> {
 fn host_of(endpoint: &str) -> String {
     let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host);
     let is_address = host.parse::<std::net::IpAddr>().is_ok() || host.starts_with('[');
-    match is_address {
-        true => host.trim_matches(['[', ']']).replace(':', "-"),
-        false => host.split('.').next().unwrap_or(host).to_owned(),
+    if is_address {
+        host.trim_matches(['[', ']']).replace(':', "-")
+    } else {
+        host.split('.').next().unwrap_or(host).to_owned()
     }
 }
 
 fn read_secret(kind: &str, args: &LoginArgs, env: &Env) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
-    let stdin = || std::io::stdin().lock().take(TOKEN_BYTES_MAX);
+    let stdin = std::io::stdin();
     let read = match &args.token_file {
         Some(path) => std::fs::File::open(path)
             .and_then(|file| file.take(TOKEN_BYTES_MAX).read_to_end(&mut bytes)),
-        None if std::io::stdin().is_terminal() => {
+        None if stdin.is_terminal() => {
             env.printer.note(format!("paste the {kind}, then press Enter"));
-            stdin().read_until(b'\n', &mut bytes)
+            stdin.lock().take(TOKEN_BYTES_MAX).read_until(b'\n', &mut bytes)
         }
-        None => stdin().read_to_end(&mut bytes),
+        None => stdin.lock().take(TOKEN_BYTES_MAX).read_to_end(&mut bytes),
     };
     read.and_then(|_| Ok(towline_proto::text::decode(&bytes)?))
         .map_err(|error| Failure::new(format!("could not read the {kind}")).because(error).into())

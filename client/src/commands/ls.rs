@@ -77,22 +77,28 @@ pub(super) async fn run(args: LsArgs, env: &Env) -> Outcome {
     if args.watch {
         return watch(&cluster, &args.filter, env).await;
     }
+
     if !args.stale {
         folder_move::follow_current(&cluster).await;
     }
-    let (mut all, as_of) = match args.stale {
-        true => cluster.list_sandboxes_stale().await.map(|(all, as_of)| (all, Some(as_of)))?,
-        false => (cluster.list_sandboxes(None).await?, None),
+    let (mut all, as_of) = if args.stale {
+        let (all, as_of) = cluster.list_sandboxes_stale().await?;
+        (all, Some(as_of))
+    } else {
+        (cluster.list_sandboxes(None).await?, None)
     };
     let marks = Marks::of(&all);
-    all.retain(|one| matches(&args.filter, one));
+    all.retain(|sandbox| matches(&args.filter, sandbox));
+
     if let Some(as_of) = as_of {
-        match env.printer.json() || args.names {
+        if env.printer.json() || args.names {
             // In these formats every line on stdout must be a sandbox.
-            true => env.printer.note(staleness_note(as_of)),
-            false => env.printer.answer(staleness_note(as_of))?,
+            env.printer.note(staleness_note(as_of));
+        } else {
+            env.printer.answer(staleness_note(as_of))?;
         }
     }
+
     if env.printer.json() {
         for sandbox in &all {
             let mut object = object(sandbox, as_of);
@@ -101,9 +107,9 @@ pub(super) async fn run(args: LsArgs, env: &Env) -> Outcome {
             env.printer.object(&object)?;
         }
     } else if args.names {
-        all.iter().try_for_each(|one| env.printer.answer(sandbox::name(one)))?;
+        all.iter().try_for_each(|sandbox| env.printer.answer(sandbox::name(sandbox)))?;
     } else {
-        table(&all, &marks).iter().try_for_each(|line| env.printer.answer(line))?;
+        env.printer.answer_lines(&table(&all, &marks))?;
     }
     Ok(Exit::OK)
 }
@@ -113,36 +119,43 @@ async fn list_all_projects(cluster: &Cluster, args: &LsArgs, env: &Env) -> Outco
     let names_only = args.names;
     let admin = operator_admin(cluster, env).await?;
     let mut all = admin.list_sandboxes().await?;
-    all.retain(|one| matches(&args.filter, one));
-    all.sort_by_cached_key(|one| (one.project.clone(), sandbox::name(one)));
+    all.retain(|sandbox| matches(&args.filter, sandbox));
+    all.sort_by_cached_key(|sandbox| (sandbox.project.clone(), sandbox::name(sandbox)));
     let nodes: BTreeMap<Vec<u8>, String> =
         admin.list_nodes().await?.into_iter().map(|node| (node.id, node.name)).collect();
+
     let heading =
         ["ID", "PROJECT", "OWNER", "NODE"].into_iter().chain(HEADING.into_iter().take(AGE + 1));
     let mut rows: Vec<Vec<String>> = vec![heading.map(str::to_owned).collect()];
-    for one in &all {
-        let node = nodes.get(&one.node_id).cloned().unwrap_or_default();
+    for sandbox in &all {
+        let node = nodes.get(&sandbox.node_id).cloned().unwrap_or_default();
         if env.printer.json() {
-            let mut object = object(one, None);
+            let mut object = object(sandbox, None);
             object["node_name"] = node.into();
             env.printer.object(&object)?;
         } else if names_only {
             env.printer.answer(format!(
                 "{}/{}",
-                human::printable(&one.project),
-                sandbox::name(one)
+                human::printable(&sandbox.project),
+                sandbox::name(sandbox)
             ))?;
         } else {
-            let place = [SandboxView::from(one).id, one.project.clone(), one.owner.clone(), node];
-            rows.push(place.into_iter().chain(row(one).into_iter().take(AGE + 1)).collect());
+            let place = [
+                SandboxView::from(sandbox).id,
+                sandbox.project.clone(),
+                sandbox.owner.clone(),
+                node,
+            ];
+            rows.push(place.into_iter().chain(row(sandbox).into_iter().take(AGE + 1)).collect());
         }
     }
+
     if !env.printer.json() && !names_only {
         let before_age = rows[0].len() - 1;
         let ages = all.iter().map(storage::checkpoint);
         gpus::insert_column(&mut rows, before_age + 1, "CHECKPOINT", ages);
         gpus::insert_column(&mut rows, before_age, "GPUS", all.iter().map(gpus::of_sandbox));
-        human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+        env.printer.answer_lines(&human::table(&rows))?;
     }
     Ok(Exit::OK)
 }
@@ -158,7 +171,7 @@ fn staleness_note(as_of: AsOf) -> String {
 fn object(sandbox: &v1::Sandbox, as_of: Option<AsOf>) -> serde_json::Value {
     let as_of = as_of.map(|AsOf { revision, unix_ms }| AsOfView {
         revision,
-        unix_ms: (unix_ms != 0).then_some(unix_ms),
+        unix_ms: if unix_ms == 0 { None } else { Some(unix_ms) },
     });
     json::value(Entry { sandbox: sandbox.into(), as_of, removed: None })
 }
@@ -166,12 +179,13 @@ fn object(sandbox: &v1::Sandbox, as_of: Option<AsOf>) -> serde_json::Value {
 /// Prints all sandboxes and then each change, until interrupted. A broken stream resumes at the
 /// last bookmark.
 async fn watch(cluster: &Cluster, filters: &[Filter], env: &Env) -> Outcome {
-    let mut seen = WatchCache::default();
-    let mut shown = BTreeMap::new();
+    let mut cache = WatchCache::default();
+    let mut last_rows = BTreeMap::new();
     let mut matching = BTreeSet::new();
     let mut reconnects = 0;
+
     while reconnects <= MAX_RECONNECTS {
-        let error = match cluster.watch_sandboxes(seen.revision).await {
+        let error = match cluster.watch_sandboxes(cache.revision).await {
             Err(error) if !error.is_retryable() => return Err(error.into()),
             Err(error) => error.to_string(),
             Ok(mut events) => loop {
@@ -180,25 +194,28 @@ async fn watch(cluster: &Cluster, filters: &[Filter], env: &Env) -> Outcome {
                     Ok(Some(Err(status))) => break status.to_string(),
                     Ok(Some(Ok(event))) => {
                         reconnects = 0;
-                        for change in seen.apply(event) {
+                        for change in cache.apply(event) {
                             // The change with which a sandbox stops matching is shown too.
-                            let (Change::Changed(one) | Change::Removed(one)) = &change;
-                            let is_match = matches(filters, one)
-                                && cluster.project().is_none_or(|project| project == one.project);
-                            if is_match || matching.contains(&one.id) {
-                                show(&change, &mut shown, env)?;
+                            let (Change::Changed(sandbox) | Change::Removed(sandbox)) = &change;
+                            let is_match = matches(filters, sandbox)
+                                && cluster
+                                    .project()
+                                    .is_none_or(|project| project == sandbox.project);
+                            if is_match || matching.contains(&sandbox.id) {
+                                show(&change, &mut last_rows, env)?;
                             }
                             if is_match && matches!(change, Change::Changed(_)) {
-                                matching.insert(one.id.clone());
+                                matching.insert(sandbox.id.clone());
                             } else {
-                                matching.remove(&one.id);
+                                matching.remove(&sandbox.id);
                             }
                         }
                     }
                 }
             },
         };
-        tracing::debug!(%error, revision = seen.revision, "reopening the watch stream");
+
+        tracing::debug!(%error, revision = cache.revision, "reopening the watch stream");
         reconnects += 1;
         tokio::time::sleep(RECONNECT_INTERVAL).await;
     }
@@ -233,8 +250,10 @@ impl WatchCache {
                     unlisted.remove(&sandbox.id);
                 }
                 let before = self.all.insert(sandbox.id.clone(), sandbox.clone());
-                let is_changed = before.as_ref() != Some(&sandbox);
-                is_changed.then(|| Change::Changed(Box::new(sandbox))).into_iter().collect()
+                if before.as_ref() == Some(&sandbox) {
+                    return Vec::new();
+                }
+                vec![Change::Changed(Box::new(sandbox))]
             }
             Some(Event::Removed(id)) => self.remove([id]),
             Some(Event::Bookmark(revision)) => {
@@ -255,7 +274,7 @@ impl WatchCache {
 /// Prints a change as JSON, or as a row if it differs from the sandbox's previous row.
 fn show(
     change: &Change,
-    shown: &mut BTreeMap<Vec<u8>, Vec<String>>,
+    last_rows: &mut BTreeMap<Vec<u8>, Vec<String>>,
     env: &Env,
 ) -> anyhow::Result<()> {
     let (sandbox, removed) = match change {
@@ -266,12 +285,15 @@ fn show(
         let entry = Entry { sandbox: sandbox.as_ref().into(), as_of: None, removed: Some(removed) };
         return Ok(env.printer.view(&entry)?);
     }
+
     let mut row = row(sandbox);
     if removed {
         "removed".clone_into(&mut row[1]);
     }
+
+    // The age changes all the time, so it does not count as a difference.
     let stable: Vec<String> = [&row[..AGE], &row[AGE + 1..]].concat();
-    if shown.insert(sandbox.id.clone(), stable.clone()) == Some(stable) {
+    if last_rows.insert(sandbox.id.clone(), stable.clone()) == Some(stable) {
         return Ok(());
     }
     let cells = row.iter().zip(WIDTHS);

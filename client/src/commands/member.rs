@@ -95,22 +95,24 @@ async fn list(args: &MemberLsArgs, env: &Env) -> Outcome {
     let admin = args.operator.connect(env).await?;
     let members = admin.list_members().await?;
     let health = admin.cluster_health().await.ok().flatten().unwrap_or_default();
-    let listed = members.iter().map(MemberView::from).map(|member| {
+
+    let views = members.iter().map(MemberView::from).map(|member| {
         let status = health.members.iter().find(|status| status.name == member.name);
         let report = status.and_then(|status| status.health.as_ref());
         ListedMember { member, version: report.map(|report| report.version.clone()) }
     });
     if env.printer.json() {
-        listed.into_iter().try_for_each(|member| env.printer.view(&member))?;
+        views.into_iter().try_for_each(|member| env.printer.view(&member))?;
         return Ok(Exit::OK);
     }
+
     let mut rows = vec![["NAME", "ADDRESS", "ROLE", "STATE"].map(str::to_owned).to_vec()];
     rows.extend(members.iter().map(|member| {
         let view = MemberView::from(member);
         vec![view.name, view.address, view.role.to_owned(), state(member)]
     }));
-    insert_column(&mut rows, 4, "VERSION", listed.map(|member| member.version));
-    human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+    insert_column(&mut rows, 4, "VERSION", views.map(|member| member.version));
+    env.printer.answer_lines(&human::table(&rows))?;
     Ok(Exit::OK)
 }
 
@@ -127,7 +129,8 @@ fn state(member: &v1::Member) -> String {
 
 async fn add(args: MemberAddArgs, env: &Env) -> Outcome {
     let admin = args.operator.connect(env).await?;
-    let known = admin.list_members().await?;
+    let members = admin.list_members().await?;
+
     let options = TokenOptions {
         role: TokenRole::Member,
         name: args.name.clone(),
@@ -135,8 +138,9 @@ async fn add(args: MemberAddArgs, env: &Env) -> Outcome {
         ttl_s: args.ttl,
         uses: 1,
     };
-    let created = admin.create_token(&options).await?;
-    let addresses = known.into_iter().filter_map(|member| member.record);
+    let response = admin.create_token(&options).await?;
+
+    let addresses = members.into_iter().filter_map(|member| member.record);
     let addresses: Vec<String> =
         addresses.map(|record| format!("\"{}\"", record.address)).collect();
     env.printer.hint(format!(
@@ -149,18 +153,20 @@ async fn add(args: MemberAddArgs, env: &Env) -> Outcome {
         "set `join` on the first member too: without it, a start with an empty disk creates a second \
          cluster",
     );
-    env.printer.answer(created.token)?;
+    env.printer.answer(response.token)?;
     Ok(Exit::OK)
 }
 
 async fn change(args: MemberNameArgs, env: &Env, change: MemberChange) -> Outcome {
     let admin = args.operator.connect(env).await?;
     admin.change_member(&args.name, change).await?;
+
     let progress =
         env.printer.progress(format!("waiting for the membership change: {}", args.name));
     let result =
         tokio::time::timeout(CHANGE_TIMEOUT, admin.wait_member_changed(&args.name, change)).await;
     drop(progress);
+
     result.map_err(|_| {
         Failure::new(format!(
             "the membership change is not complete after {} s; it continues in the background",

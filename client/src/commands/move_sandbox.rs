@@ -48,55 +48,66 @@ pub struct MoveArgs {
 }
 
 pub(super) async fn run(args: MoveArgs, env: &Env) -> Outcome {
-    if let Some(to) = args.to.as_deref().filter(|_| !args.force) {
+    if !args.force
+        && let Some(to) = args.to.as_deref()
+    {
         return between_clusters(&args, to, env).await;
     }
+
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = sandbox::find(&cluster, &args.name).await?;
-    match transit::unfinished(&found).filter(|_| args.cancel) {
-        Some(_) if args.force => {
-            let outcome = transit::abandon(cluster, &found, env).await?;
+    let sandbox = sandbox::find(&cluster, &args.name).await?;
+
+    // A move between clusters is cancelled in both of them, or with --force only in this one.
+    if args.cancel
+        && let Some(to) = transit::unfinished(&sandbox)
+    {
+        if args.force {
+            let outcome = transit::abandon(cluster, &sandbox, env).await?;
             return report(outcome, env).await;
         }
-        Some(to) => return between_clusters(&args, &to, env).await,
-        None => {}
+        return between_clusters(&args, &to, env).await;
     }
-    let name = sandbox::name(&found);
-    let (mut now, line);
+
+    let name = sandbox::name(&sandbox);
+    let mut current;
+    let line;
     if args.cancel {
-        now = cluster.cancel_relocation(&found).await?;
-        if now.should_run() {
-            now = sandbox::wait_running(&cluster, &now, &env.printer).await?;
+        current = cluster.cancel_relocation(&sandbox).await?;
+        if current.should_run() {
+            current = sandbox::wait_running(&cluster, &current, &env.printer).await?;
         }
         line = format!("{name} stays on its node");
     } else {
         let options = MoveOptions { node: args.node, pool: args.pool, gpus: args.gpus };
-        // A node with a full disk has paused it. It cannot be resumed there, and a move ends its
-        // processes anyway.
-        let is_paused_by_node = found.lifecycle() == Lifecycle::Paused(PausedBy::Node)
-            && found.node_binding().is_none()
+
+        // A node pauses its sandboxes when its disk is full. Such a sandbox cannot be resumed there, so
+        // it is stopped for the move, which would end its processes anyway.
+        let is_paused_by_node = sandbox.lifecycle() == Lifecycle::Paused(PausedBy::Node)
+            && sandbox.node_binding().is_none()
             && cluster
                 .list_nodes()
                 .await?
                 .iter()
-                .any(|node| node.id == found.node_id && node.disk_pressure);
-        let found = if is_paused_by_node {
-            sandbox::stop(&cluster, &found, &env.printer).await?
+                .any(|node| node.id == sandbox.node_id && node.disk_pressure);
+        let sandbox = if is_paused_by_node {
+            sandbox::stop(&cluster, &sandbox, &env.printer).await?
         } else {
-            found
+            sandbox
         };
-        let started = cluster.move_sandbox(&found, options).await?;
-        let node = human::printable(started.relocation().map_or("", |it| &it.node_name));
+
+        let moving = cluster.move_sandbox(&sandbox, options).await?;
+        let node = human::printable(moving.relocation().map_or("", |it| &it.node_name));
         env.printer.hint(format!("the move outlasts Ctrl-C; `tow move {name} --cancel` ends it"));
-        now = sandbox::wait_relocated(&cluster, &started, &env.printer).await?;
+        current = sandbox::wait_relocated(&cluster, &moving, &env.printer).await?;
         if is_paused_by_node {
-            now = sandbox::ensure_running(&cluster, now, &env.printer).await?;
+            current = sandbox::ensure_running(&cluster, current, &env.printer).await?;
         }
         line = format!("moved {name} to node {node}");
     }
-    env.printer.result(&json::sandbox(&now), line)?;
-    if now.should_run() {
-        session::resume(&cluster, &now, env, &Terminal::for_hooks(env)).await?;
+
+    env.printer.result(&json::sandbox(&current), line)?;
+    if current.should_run() {
+        session::resume(&cluster, &current, env, &Terminal::for_hooks(env)).await?;
     }
     Ok(Exit::OK)
 }
@@ -115,22 +126,24 @@ async fn between_clusters(args: &MoveArgs, to: &str, env: &Env) -> Outcome {
 }
 
 async fn report(outcome: transit::Outcome, env: &Env) -> Outcome {
-    let transit::Outcome { cluster, sandbox: now, has_moved, .. } = outcome;
-    let name = sandbox::name(&now);
+    let transit::Outcome { cluster, sandbox, has_moved, .. } = outcome;
+    let name = sandbox::name(&sandbox);
     let context = cluster.context();
-    let line = match has_moved {
-        true => format!("moved {name} to context {context}"),
-        false => format!("{name} stays in context {context}"),
+    let line = if has_moved {
+        format!("moved {name} to context {context}")
+    } else {
+        format!("{name} stays in context {context}")
     };
-    env.printer.result(&json::sandbox(&now), line)?;
+
+    env.printer.result(&json::sandbox(&sandbox), line)?;
     if has_moved {
         env.printer.note(format!(
             "its checkpoints, logs, events and previews have stayed behind; reach it with \
              `tow --context {context} ...`, or after `tow context use {context}`"
         ));
     }
-    if now.should_run() {
-        session::resume(&cluster, &now, env, &Terminal::for_hooks(env)).await?;
+    if sandbox.should_run() {
+        session::resume(&cluster, &sandbox, env, &Terminal::for_hooks(env)).await?;
     }
     Ok(Exit::OK)
 }

@@ -98,6 +98,7 @@ async fn cordon(args: NodeNameArgs, env: &Env, cordoned: bool) -> Outcome {
 async fn declare_lost(args: NodeNameArgs, env: &Env) -> Outcome {
     let admin = args.operator.connect(env).await?;
     admin.declare_node_lost(&args.name).await?;
+
     let nodes = admin.list_nodes().await?;
     let lost = nodes.iter().find(|node| node.name == args.name).map(|node| &node.last_copies);
     if let Some(lost) = lost.filter(|lost| !lost.is_empty()) {
@@ -136,10 +137,13 @@ async fn list(env: &Env) -> Outcome {
         nodes.iter().try_for_each(|node| env.printer.object(&json::node(node)))?;
         return Ok(Exit::OK);
     }
+
     let heading = ["NAME", "POOL", "STATE", "CPUS", "MEMORY", "RESERVED", "DRIVERS", "LABELS"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     rows.extend(nodes.iter().map(row));
     gpus::insert_column(&mut rows, 6, "GPUS", nodes.iter().map(gpus::of_node));
+
+    // The architecture gets a column only if some node has another one than x86-64.
     let architectures = nodes.iter().map(|node| architecture::stated(&node.architecture));
     if architectures.clone().any(|name| name != architecture::AMD64) {
         gpus::insert_column(
@@ -149,7 +153,8 @@ async fn list(env: &Env) -> Outcome {
             architectures.map(|name| Some(human::printable(name))),
         );
     }
-    human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+
+    env.printer.answer_lines(&human::table(&rows))?;
     Ok(Exit::OK)
 }
 

@@ -26,6 +26,7 @@ pub struct OfferArgs {
 }
 
 pub(super) async fn run(args: OfferArgs, env: &Env) -> Outcome {
+    // Build the spec that `tow create` would request with the same flags.
     let folder = ProjectFolder::find(&std::env::current_dir()?, user::home().as_deref()).ok();
     let config =
         folder.as_ref().map_or_else(|| Ok(FolderConfig::default()), ProjectFolder::config)?;
@@ -34,19 +35,23 @@ pub(super) async fn run(args: OfferArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     options.apply_origin(&cluster, &config, &mut spec).await?;
     default::complete(&cluster, &mut spec).await?;
+
     let mut offers = cluster.list_offers(spec.clone()).await?;
     if let Some(pool) = &args.spec.pool {
         offers.retain(|offer| offer.pool == *pool);
     }
-    match env.printer.json() {
-        true => offers.iter().try_for_each(|offer| env.printer.view(&OfferView::from(offer)))?,
-        false => table(&offers).iter().try_for_each(|line| env.printer.answer(line))?,
+    if env.printer.json() {
+        offers.iter().try_for_each(|offer| env.printer.view(&OfferView::from(offer)))?;
+    } else {
+        env.printer.answer_lines(&table(&offers))?;
     }
+
     if offers.iter().all(|offer| offer.sandboxes == 0) {
         let refusal = cluster.explain_placement(spec).await.map(|placement| placement.refusal);
-        // An older control plane cannot explain.
-        if let Some(refusal) =
-            refusal.ok().filter(|refusal| !refusal.is_empty() && !env.printer.quiet())
+        // An error is ignored, because an older control plane cannot explain a placement.
+        if let Ok(refusal) = refusal
+            && !refusal.is_empty()
+            && !env.printer.quiet()
         {
             env.printer.note(human::printable(&refusal));
         }

@@ -24,9 +24,9 @@ pub struct PauseArgs {
 pub(super) async fn pause(args: PauseArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     for name in &args.names {
-        let found = sandbox::find(&cluster, name).await?;
-        let wanted = cluster.set_desired(&found, Desired::Paused).await?;
-        let paused = sandbox::wait_paused(&cluster, &wanted, &env.printer).await?;
+        let sandbox = sandbox::find(&cluster, name).await?;
+        let pausing = cluster.set_desired(&sandbox, Desired::Paused).await?;
+        let paused = sandbox::wait_paused(&cluster, &pausing, &env.printer).await?;
         env.printer.result(&json::sandbox(&paused), sandbox::name(&paused))?;
     }
     Ok(Exit::OK)
@@ -35,8 +35,8 @@ pub(super) async fn pause(args: PauseArgs, env: &Env) -> Outcome {
 pub(super) async fn resume(args: PauseArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     for name in &args.names {
-        let found = sandbox::find(&cluster, name).await?;
-        let running = sandbox::resume(&cluster, found, &env.printer).await?;
+        let sandbox = sandbox::find(&cluster, name).await?;
+        let running = sandbox::resume(&cluster, sandbox, &env.printer).await?;
         env.printer.result(&json::sandbox(&running), sandbox::name(&running))?;
     }
     Ok(Exit::OK)

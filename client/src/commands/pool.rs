@@ -79,17 +79,26 @@ impl PoolSetArgs {
     /// Returns `spec` with the given settings. The control plane validates the result.
     fn applied_to(&self, mut spec: PoolSpec) -> PoolSpec {
         match self.max {
-            Some(u64::MAX) => (spec.min_size, spec.max_size, spec.idle_timeout_s) = (0, None, 0),
+            // `--max none` turns autoscaling off, together with its other settings.
+            Some(u64::MAX) => {
+                spec.min_size = 0;
+                spec.max_size = None;
+                spec.idle_timeout_s = 0;
+            }
             Some(max) => spec.max_size = Some(u32::try_from(max).unwrap_or(u32::MAX)),
             None => {}
         }
         spec.min_size = self.min.unwrap_or(spec.min_size);
         spec.idle_timeout_s = self.idle_timeout.unwrap_or(spec.idle_timeout_s);
         spec.is_default = self.default.unwrap_or(spec.is_default);
+
         for label in &self.labels {
-            let removed = label.strip_suffix('-').filter(|key| !key.contains('='));
-            spec.labels.retain(|old| labels::key(old) != removed.unwrap_or(labels::key(label)));
-            spec.labels.extend(removed.is_none().then(|| label.clone()));
+            if let Some(key) = label.strip_suffix('-').filter(|key| !key.contains('=')) {
+                spec.labels.retain(|old| labels::key(old) != key);
+            } else {
+                spec.labels.retain(|old| labels::key(old) != labels::key(label));
+                spec.labels.push(label.clone());
+            }
         }
         spec
     }
@@ -117,13 +126,15 @@ async fn create(args: &PoolSetArgs, env: &Env) -> anyhow::Result<()> {
 async fn set(args: &PoolSetArgs, env: &Env) -> anyhow::Result<()> {
     let PoolSetArgs { min, max, idle_timeout, default, .. } = args;
     if min.is_none()
-        && max.or(*idle_timeout).is_none()
+        && max.is_none()
+        && idle_timeout.is_none()
         && default.is_none()
         && args.labels.is_empty()
     {
         let text = "specify at least one of --min, --max, --idle-timeout, --label and --default";
         return Err(Failure::usage(text).into());
     }
+
     let admin = args.operator.connect(env).await?;
     let pool = admin.get::<PoolSpec>(&args.name).await?.ok_or_else(|| no_pool(&args.name))?;
     admin.put(&args.name, args.applied_to(pool.spec), Expect::Version(pool.version)).await?;
@@ -139,6 +150,7 @@ async fn remove(args: &PoolRmArgs, env: &Env) -> anyhow::Result<()> {
             format!("pool `{name}` exists only because nodes name it in their configuration");
         return Err(Failure::new(text).hint("change their `pool`, or remove the nodes").into());
     }
+
     admin.delete::<PoolSpec>(&args.name, Expect::Version(pool.version)).await?;
     if pool.status.size > 0 {
         env.printer
@@ -157,7 +169,8 @@ async fn list(env: &Env) -> anyhow::Result<()> {
     if env.printer.json() {
         return Ok(pools.iter().try_for_each(|pool| env.printer.view(pool))?);
     }
-    table(&pools).iter().try_for_each(|line| env.printer.answer(line))?;
+
+    env.printer.answer_lines(&table(&pools))?;
     for pool in &pools {
         if let Some(message) = pool.autoscaling.as_ref().and_then(|it| it.message.as_ref()) {
             env.printer.note(human::printable(&format!("pool `{}`: {message}", pool.name)));
@@ -174,10 +187,9 @@ fn table(pools: &[PoolView]) -> Vec<String> {
         heading.extend(["MIN", "MAX", "DESIRED", "WAITING", "IDLE TIMEOUT", "LABELS"]);
     }
     let mut rows = vec![heading.into_iter().map(str::to_owned).collect()];
+
     rows.extend(pools.iter().map(|pool| {
         let PoolView { name, reserved, capacity, .. } = pool;
-        let of =
-            |reserved: u64, all: u64| format!("{} of {}", human::mib(reserved), human::mib(all));
         let mut row = vec![
             match name.as_str() {
                 "" => "-".to_owned(),
@@ -187,8 +199,8 @@ fn table(pools: &[PoolView]) -> Vec<String> {
             pool.nodes.to_string(),
             pool.open_nodes.to_string(),
             format!("{} of {}", reserved.cpus, capacity.cpus),
-            of(reserved.memory_mib, capacity.memory_mib),
-            of(reserved.disk_mib, capacity.disk_mib),
+            reserved_of_total(reserved.memory_mib, capacity.memory_mib),
+            reserved_of_total(reserved.disk_mib, capacity.disk_mib),
         ];
         if has_settings {
             row.extend(settings(pool));
@@ -196,6 +208,10 @@ fn table(pools: &[PoolView]) -> Vec<String> {
         row
     }));
     human::table(&rows)
+}
+
+fn reserved_of_total(reserved_mib: u64, total_mib: u64) -> String {
+    format!("{} of {}", human::mib(reserved_mib), human::mib(total_mib))
 }
 
 fn settings(pool: &PoolView) -> Vec<String> {

@@ -51,10 +51,10 @@ fn unpublished(text: &str) -> Result<PortSpec, String> {
 
 pub(super) async fn run(args: PortsArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = match &args.name {
+    let sandbox = match &args.name {
         Some(name) => sandbox::find(&cluster, name).await?,
         None => match current_sandbox(&cluster).await {
-            Some(found) => found,
+            Some(sandbox) => sandbox,
             None if args.publish.is_empty() && args.unpublish.is_empty() => {
                 return all(&cluster, env).await;
             }
@@ -65,35 +65,38 @@ pub(super) async fn run(args: PortsArgs, env: &Env) -> Outcome {
             }
         },
     };
-    let guest = Guest::of(env, cluster, &found)?;
+
+    let guest = Guest::of(env, cluster, &sandbox)?;
     let daemon = guest.daemon();
-    let mappings = |specs: &[PortSpec]| -> Vec<PortMapping> {
-        specs.iter().flat_map(|spec| spec.0.clone()).collect()
-    };
     if !args.unpublish.is_empty() {
         let request =
-            v1::UnpublishPorts { sandbox_id: found.id.clone(), ports: mappings(&args.unpublish) };
+            v1::UnpublishPorts { sandbox_id: sandbox.id.clone(), ports: mappings(&args.unpublish) };
         daemon.unpublish(request).await?;
     }
-    ports::publish(daemon, &found, &mappings(&args.publish), env).await?;
-    let request = ListPorts { sandbox_id: found.id.clone() };
+    ports::publish(daemon, &sandbox, &mappings(&args.publish), env).await?;
+
+    let request = ListPorts { sandbox_id: sandbox.id.clone() };
     let published = daemon.list_ports(request).await?;
-    let listening = match found.lifecycle() {
-        _ if found.sleep.is_some() => {
-            let name = sandbox::name(&found);
-            let wakes = if found.wakes_on_use() { "; a published port wakes it" } else { "" };
+    let listening = match sandbox.lifecycle() {
+        _ if sandbox.sleep.is_some() => {
+            let name = sandbox::name(&sandbox);
+            let wakes = if sandbox.wakes_on_use() { "; a published port wakes it" } else { "" };
             env.printer.hint(format!("sandbox {name} is asleep{wakes}"));
             Vec::new()
         }
         state if state.is_running() => listening(&guest).await?,
         _ => {
-            let name = sandbox::name(&found);
+            let name = sandbox::name(&sandbox);
             env.printer
                 .hint(format!("sandbox {name} is not running, so it has no listening ports"));
             Vec::new()
         }
     };
-    show(&found, published, listening, env)
+    show(&sandbox, published, listening, env)
+}
+
+fn mappings(specs: &[PortSpec]) -> Vec<PortMapping> {
+    specs.iter().flat_map(|spec| spec.0.clone()).collect()
 }
 
 async fn current_sandbox(cluster: &Cluster) -> Option<v1::Sandbox> {
@@ -108,8 +111,9 @@ async fn all(cluster: &Cluster, env: &Env) -> Outcome {
     let mut published = guest.daemon().list_ports(ListPorts::default()).await?;
     if cluster.project().is_some() {
         let selected = cluster.list_sandboxes(None).await?;
-        published.retain(|port| selected.iter().any(|found| found.id == port.sandbox_id));
+        published.retain(|port| selected.iter().any(|sandbox| sandbox.id == port.sandbox_id));
     }
+
     if env.printer.json() {
         for port in &published {
             let sandbox = SandboxRef {
@@ -126,13 +130,14 @@ async fn all(cluster: &Cluster, env: &Env) -> Outcome {
         }
         return Ok(Exit::OK);
     }
+
     let mut rows = vec![["SANDBOX", "PORT", "AT", "CONNECTIONS"].map(str::to_owned).to_vec()];
     rows.extend(published.iter().map(|port| {
         let inside = ports::sandbox_port(port);
         let at = port.addresses.join(", ");
         vec![port.sandbox_name.clone(), inside, at, port.connections.to_string()]
     }));
-    human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+    env.printer.answer_lines(&human::table(&rows))?;
     Ok(Exit::OK)
 }
 
@@ -153,7 +158,7 @@ struct Port {
 }
 
 fn show(
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     published: Vec<PublishedPort>,
     listening: Vec<ListeningPort>,
     env: &Env,
@@ -166,15 +171,17 @@ fn show(
     for port in listening {
         by_port.entry((port.port, false)).or_default().listening.push(port);
     }
+
     if env.printer.json() {
         for (number, port) in &by_port {
-            env.printer.view(&view(found, *number, port))?;
+            env.printer.view(&view(sandbox, *number, port))?;
         }
         return Ok(Exit::OK);
     }
+
     let mut rows = vec![["PORT", "AT", "CONNECTIONS", "LISTENING"].map(str::to_owned).to_vec()];
     rows.extend(by_port.iter().map(|(number, port)| row(*number, port)));
-    human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+    env.printer.answer_lines(&human::table(&rows))?;
     Ok(Exit::OK)
 }
 
@@ -196,18 +203,18 @@ struct ListenerView {
     process: String,
 }
 
-fn view(found: &v1::Sandbox, (number, udp): Number, port: &Port) -> PortView {
-    let listener = |one: &ListeningPort| ListenerView {
-        address: address(&one.address),
-        pid: one.pid,
-        process: one.process.clone(),
-    };
+fn view(sandbox: &v1::Sandbox, (number, udp): Number, port: &Port) -> PortView {
+    let listeners = port.listening.iter().map(|listener| ListenerView {
+        address: address(&listener.address),
+        pid: listener.pid,
+        process: listener.process.clone(),
+    });
     PortView {
-        sandbox: found.into(),
+        sandbox: sandbox.into(),
         port: Some(number),
         protocol: Some(json::protocol(udp)),
         published: port.published.iter().map(json::port).collect(),
-        listening: port.listening.iter().map(listener).collect(),
+        listening: listeners.collect(),
     }
 }
 
@@ -217,23 +224,26 @@ fn row((number, udp): Number, port: &Port) -> Vec<String> {
     let mut listeners: Vec<String> = port
         .listening
         .iter()
-        .map(|one| match one.pid {
-            0 => address(&one.address),
-            pid => format!("{} ({pid})", one.process),
+        .map(|listener| match listener.pid {
+            0 => address(&listener.address),
+            pid => format!("{} ({pid})", listener.process),
         })
         .collect();
     listeners.dedup();
-    let connections = match port.published.is_empty() {
-        true => String::new(),
-        false => connections.to_string(),
-    };
+
+    let connections =
+        if port.published.is_empty() { String::new() } else { connections.to_string() };
     vec![ports::inside(number, udp), at.join(", "), connections, listeners.join(", ")]
 }
 
 fn address(bytes: &[u8]) -> String {
-    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    let v6 = || <[u8; 16]>::try_from(bytes).map(IpAddr::from);
-    v4.or_else(|_| v6()).map(|ip| ip.to_string()).unwrap_or_default()
+    if let Ok(v4) = <[u8; 4]>::try_from(bytes) {
+        IpAddr::from(v4).to_string()
+    } else if let Ok(v6) = <[u8; 16]>::try_from(bytes) {
+        IpAddr::from(v6).to_string()
+    } else {
+        String::new()
+    }
 }
 
 #[cfg(test)]

@@ -153,7 +153,9 @@ fn check_default_image(name: &str) -> anyhow::Result<()> {
 
 async fn put(admin: &Admin, name: &str, spec: ProjectSpec, expect: Expect) -> anyhow::Result<()> {
     let stored = admin.put(name, spec.clone(), expect).await?;
-    let dropped = match stored.spec {
+
+    // An older control plane drops the fields that it does not know, without an error.
+    let lost_setting = match stored.spec {
         stored if stored.default_image != spec.default_image => "default image",
         stored if stored.default_idle_s != spec.default_idle_s => "default idle timeout",
         stored if stored.refuse_template_secrets != spec.refuse_template_secrets => {
@@ -161,8 +163,9 @@ async fn put(admin: &Admin, name: &str, spec: ProjectSpec, expect: Expect) -> an
         }
         _ => return Ok(()),
     };
-    let text =
-        format!("project `{name}` was saved without its {dropped}: the control plane is too old");
+    let text = format!(
+        "project `{name}` was saved without its {lost_setting}: the control plane is too old"
+    );
     Err(Failure::new(text).hint("upgrade it, then use `tow project set`").into())
 }
 
@@ -173,6 +176,7 @@ async fn set(args: ProjectSetArgs, env: &Env) -> anyhow::Result<()> {
         let text = format!("there is no project `{}`", human::printable(&args.project));
         Failure::new(text).hint("`tow project ls` lists them")
     })?;
+
     let spec = ProjectSpec {
         description: args.description.unwrap_or(before.spec.description),
         default_image: args.default_image.unwrap_or(before.spec.default_image),
@@ -192,6 +196,7 @@ async fn add_user(args: &ProjectAddUserArgs, env: &Env) -> anyhow::Result<()> {
     let spec = UserSpec { project: args.project.clone(), role: role.into() };
     let expect = before.as_ref().map_or(Expect::Absent, |user| Expect::Version(user.version));
     admin.put(&args.user, spec, expect).await?;
+
     let user = &args.user;
     match before {
         None => env.printer.note(format!(
@@ -212,9 +217,10 @@ async fn list(args: &ProjectLsArgs, env: &Env) -> anyhow::Result<()> {
     let projects = admin.list::<ProjectSpec>().await?;
     let users = admin.list::<UserSpec>().await?;
     let views: Vec<ProjectView> = projects.iter().map(|project| view(project, &users)).collect();
-    match env.printer.json() {
-        true => views.iter().try_for_each(|project| env.printer.view(project))?,
-        false => table(&views).iter().try_for_each(|line| env.printer.answer(line))?,
+    if env.printer.json() {
+        views.iter().try_for_each(|project| env.printer.view(project))?;
+    } else {
+        env.printer.answer_lines(&table(&views))?;
     }
     Ok(())
 }
@@ -247,6 +253,7 @@ fn table(projects: &[ProjectView]) -> Vec<String> {
             project.description.clone().unwrap_or_default(),
         ]
     }));
+
     let images =
         projects.iter().map(|project| project.default_image.as_deref().map(human::printable));
     let idles = projects.iter().map(|project| project.default_idle_s.map(human::timeout));

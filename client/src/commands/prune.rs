@@ -102,26 +102,32 @@ pub(super) async fn run(args: PruneArgs, env: &Env) -> Outcome {
     if destroys && !args.force && !confirm(&plan)? {
         return Ok(Exit::NO);
     }
+
+    // Remove the sandboxes first. The plan keeps only those that are gone, so that the image of a
+    // sandbox that stays is not removed.
     let mut freed = 0;
-    for found in std::mem::take(&mut plan.sandboxes) {
-        if let Some(bytes) = remove_sandbox(&cluster, &found, env).await? {
+    for sandbox in std::mem::take(&mut plan.sandboxes) {
+        if let Some(bytes) = remove_sandbox(&cluster, &sandbox, env).await? {
             freed += bytes;
-            plan.sandboxes.push(found);
+            plan.sandboxes.push(sandbox);
         }
     }
     plan.retain_unused_images();
     for image in &plan.images {
         remove_image(&cluster, image, args.all_projects, env).await?;
     }
+
     let mut exit = Exit::OK;
     if !args.sandboxes {
-        let (collected, all) = collect(&cluster, env).await?;
-        freed += collected;
-        exit = if all { Exit::OK } else { Exit::NO };
+        let (collected_bytes, is_complete) = collect(&cluster, env).await?;
+        freed += collected_bytes;
+        exit = if is_complete { Exit::OK } else { Exit::NO };
     }
-    match env.printer.json() {
-        true => Pruned::Total { freed_bytes: freed }.print(env)?,
-        false => env.printer.answer(format!("freed {}", human::bytes(freed)))?,
+
+    if env.printer.json() {
+        Pruned::Total { freed_bytes: freed }.print(env)?;
+    } else {
+        env.printer.answer(format!("freed {}", human::bytes(freed)))?;
     }
     Ok(exit)
 }
@@ -143,11 +149,13 @@ fn confirm(plan: &Plan) -> anyhow::Result<bool> {
 /// Removes a sandbox as it was listed, and returns the freed bytes; `None` if it stays.
 async fn remove_sandbox(
     cluster: &Cluster,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     env: &Env,
 ) -> anyhow::Result<Option<u64>> {
-    let name = sandbox::name(found);
-    let Some(outcome) = prune::remove_sandbox(cluster, found, env).await? else { return Ok(None) };
+    let name = sandbox::name(sandbox);
+    let Some(outcome) = prune::remove_sandbox(cluster, sandbox, env).await? else {
+        return Ok(None);
+    };
     let freed = match outcome {
         removal::Outcome::Removed(freed) => freed,
         removal::Outcome::Kept(refusal) => {
@@ -159,16 +167,18 @@ async fn remove_sandbox(
             return Ok(None);
         }
     };
-    match env.printer.json() {
-        true => Pruned::Sandbox {
+
+    if env.printer.json() {
+        Pruned::Sandbox {
             name: &name,
-            id: objects::id_text::<SandboxId>(&found.id),
+            id: objects::id_text::<SandboxId>(&sandbox.id),
             freed_bytes: freed,
-            owner: &found.owner,
-            project: &found.project,
+            owner: &sandbox.owner,
+            project: &sandbox.project,
         }
-        .print(env)?,
-        false => env.printer.answer(format!("removed {name}{}", disk_note(found, freed)))?,
+        .print(env)?;
+    } else {
+        env.printer.answer(format!("removed {name}{}", disk_note(sandbox, freed)))?;
     }
     Ok(Some(freed.unwrap_or(0)))
 }
@@ -180,13 +190,15 @@ async fn remove_image(
     env: &Env,
 ) -> anyhow::Result<()> {
     match names::delete(cluster, image, all_projects, env).await {
-        // The cached steps of a template go with its last name.
+        // Removing a template's last name also removes its cached steps, which may be in the plan.
         Err(_) if is_gone(cluster, image).await => {}
-        deleted => deleted?,
+        result => result?,
     }
-    match env.printer.json() {
-        true => Pruned::Image { name: &image.name, digest: &image.digest }.print(env)?,
-        false => env.printer.answer(format!("removed image {}", human::printable(&image.name)))?,
+
+    if env.printer.json() {
+        Pruned::Image { name: &image.name, digest: &image.digest }.print(env)?;
+    } else {
+        env.printer.answer(format!("removed image {}", human::printable(&image.name)))?;
     }
     Ok(())
 }
@@ -200,59 +212,60 @@ async fn is_gone(cluster: &Cluster, image: &v1::Image) -> bool {
 /// succeeded.
 async fn collect(cluster: &Cluster, env: &Env) -> anyhow::Result<(u64, bool)> {
     let mut freed = 0;
-    let mut all = true;
+    let mut is_complete = true;
     for node in cluster.list_nodes().await? {
         let name = human::printable(&node.name);
         if node.state() != NodeState::Ready {
             env.printer.warning(format!("node {name} does not answer: its images were not pruned"));
-            all = false;
+            is_complete = false;
             continue;
         }
+
         let collected = match prune::collect_on(cluster, &node, env).await {
             Ok(collected) => collected,
             Err(error) => {
                 env.printer
                     .warning(format!("could not prune the images of node {name}: {error:#}"));
-                all = false;
+                is_complete = false;
                 continue;
             }
         };
+
         freed += collected.bytes;
-        match env.printer.json() {
-            true => Pruned::Cache {
+        if env.printer.json() {
+            Pruned::Cache {
                 node: &name,
                 node_id: objects::id_text::<NodeId>(&node.id),
                 images: collected.images,
                 files: collected.files,
                 freed_bytes: collected.bytes,
             }
-            .print(env)?,
-            false if collected.files > 0 => {
-                let files = collected.files;
-                let bytes = human::bytes(collected.bytes);
-                env.printer
-                    .answer(format!("node {name}: {files} image files removed, {bytes} freed"))?;
-            }
-            false => {}
+            .print(env)?;
+        } else if collected.files > 0 {
+            let files = collected.files;
+            let bytes = human::bytes(collected.bytes);
+            env.printer
+                .answer(format!("node {name}: {files} image files removed, {bytes} freed"))?;
         }
     }
-    Ok((freed, all))
+    Ok((freed, is_complete))
 }
 
 fn describe(plan: &Plan) -> Vec<String> {
     let mut lines = vec!["This permanently removes:".to_owned()];
-    for found in &plan.sandboxes {
-        let since = human::age(found.since_ms);
-        let phase = objects::phase(found);
-        let owner = human::printable(&found.owner);
-        let project = human::printable(&found.project);
+    for sandbox in &plan.sandboxes {
+        let since = human::age(sandbox.since_ms);
+        let phase = objects::phase(sandbox);
+        let owner = human::printable(&sandbox.owner);
+        let project = human::printable(&sandbox.project);
         lines.push(format!(
             "  sandbox {} with its disk ({phase} for {since}; owner {owner}, project {project})",
-            sandbox::name(found)
+            sandbox::name(sandbox)
         ));
-        let (facts, _) = removal::known(found.clone());
+        let (facts, _) = removal::known(sandbox.clone());
         lines.extend(facts.losses.iter().map(|loss| format!("    with {loss}")));
     }
+
     lines.extend(plan.images.iter().map(|image| {
         let name = human::printable(&image.name);
         let size = human::bytes(image.bytes);

@@ -27,20 +27,21 @@ pub struct PsArgs {
 /// Lists sandboxes. With `quiet`, prints only their names.
 pub(super) async fn run(args: PsArgs, quiet: bool, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let mut listed = cluster.list_sandboxes(None).await?;
-    let marks = sandbox_list::Marks::of(&listed);
+    let mut sandboxes = cluster.list_sandboxes(None).await?;
+    let marks = sandbox_list::Marks::of(&sandboxes);
+
     // As in Docker, a filter on the state implies `--all`.
     let lists_all = args.all || args.filter.iter().any(|filter| matches!(filter, Filter::State(_)));
-    listed.retain(|one| lists_all || one.sleep.is_some() || !sandbox::has_stopped(one));
-    listed.retain(|one| matches(&args.filter, one));
+    sandboxes
+        .retain(|sandbox| lists_all || sandbox.sleep.is_some() || !sandbox::has_stopped(sandbox));
+    sandboxes.retain(|sandbox| matches(&args.filter, sandbox));
+
     if env.printer.json() {
-        listed.iter().try_for_each(|one| env.printer.object(&json::sandbox(one)))?;
+        sandboxes.iter().try_for_each(|sandbox| env.printer.object(&json::sandbox(sandbox)))?;
     } else if quiet {
-        listed.iter().try_for_each(|one| env.printer.answer(sandbox::name(one)))?;
+        sandboxes.iter().try_for_each(|sandbox| env.printer.answer(sandbox::name(sandbox)))?;
     } else {
-        sandbox_list::table(&listed, &marks)
-            .iter()
-            .try_for_each(|line| env.printer.answer(line))?;
+        env.printer.answer_lines(&sandbox_list::table(&sandboxes, &marks))?;
     }
     Ok(Exit::OK)
 }

@@ -69,13 +69,10 @@ pub(super) async fn run(verb: QuotaVerb, env: &Env) -> Outcome {
 
 async fn list(env: &Env) -> Outcome {
     let projects = project_admin(env, Start::UnlessDown).await?.list_projects().await?;
-    match env.printer.json() {
-        true => {
-            projects
-                .iter()
-                .try_for_each(|project| env.printer.view(&ProjectView::from(project)))?;
-        }
-        false => table(&projects).iter().try_for_each(|line| env.printer.answer(line))?,
+    if env.printer.json() {
+        projects.iter().try_for_each(|project| env.printer.view(&ProjectView::from(project)))?;
+    } else {
+        env.printer.answer_lines(&table(&projects))?;
     }
     Ok(Exit::OK)
 }
@@ -92,35 +89,45 @@ async fn set(args: QuotaSetArgs, env: &Env) -> Outcome {
         let text = "specify at least one limit: --sandboxes, --cpus, --memory, --disk or --gpus";
         return Err(Failure::usage(text).into());
     }
+
     let admin = args.operator.connect(env).await?;
     let project = admin.set_quota(&args.project, quota).await?;
-    table(&[project]).iter().try_for_each(|line| env.printer.answer(line))?;
+    env.printer.answer_lines(&table(&[project]))?;
     Ok(Exit::OK)
+}
+
+/// Formats an amount, with its limit if there is one.
+fn usage(used: Option<u64>, limit: Option<u64>, display: fn(u64) -> String) -> String {
+    let used = display(used.unwrap_or(0));
+    match limit {
+        Some(limit) => format!("{used} of {}", display(limit)),
+        None => used,
+    }
 }
 
 fn table(projects: &[v1::Project]) -> Vec<String> {
     let heading = ["PROJECT", "SANDBOXES", "CPUS", "MEMORY", "DISK"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
-    let of = |used: Option<u64>, limit: Option<u64>, display: fn(u64) -> String| {
-        let used = display(used.unwrap_or(0));
-        limit.map_or_else(|| used.clone(), |limit| format!("{used} of {}", display(limit)))
-    };
     rows.extend(projects.iter().map(|project| {
         let used = project.used.unwrap_or_default();
         let quota = project.quota.unwrap_or_default();
-        let number = |number: u64| number.to_string();
         vec![
             project.name.clone(),
-            of(used.sandboxes, quota.sandboxes, number),
-            of(used.cpus, quota.cpus, number),
-            of(used.memory_mib, quota.memory_mib, human::mib),
-            of(used.disk_mib, quota.disk_mib, human::mib),
+            usage(used.sandboxes, quota.sandboxes, |count| count.to_string()),
+            usage(used.cpus, quota.cpus, |count| count.to_string()),
+            usage(used.memory_mib, quota.memory_mib, human::mib),
+            usage(used.disk_mib, quota.disk_mib, human::mib),
         ]
     }));
+
     let cells = projects.iter().map(|project| {
         let used = project.used.and_then(|it| it.gpus_milli).filter(|milli| *milli > 0);
         let limit = project.quota.and_then(|it| it.gpus_milli);
-        used.or(limit).map(|_| of(used, limit, gpus::amount))
+        if used.is_some() || limit.is_some() {
+            Some(usage(used, limit, gpus::amount))
+        } else {
+            None
+        }
     });
     insert_column(&mut rows, heading.len(), "GPUS", cells);
     human::table(&rows)

@@ -35,27 +35,24 @@ pub struct ResizeArgs {
 
 pub(super) async fn run(args: ResizeArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = sandbox::find(&cluster, &args.name).await?;
+    let sandbox = sandbox::find(&cluster, &args.name).await?;
     let resized =
-        cluster.resize_sandbox_with_gpus(&found, args.cpus, args.memory, args.gpus).await?;
-    if towline_sdk::sleep::has_memory(&found) && !towline_sdk::sleep::has_memory(&resized) {
+        cluster.resize_sandbox_with_gpus(&sandbox, args.cpus, args.memory, args.gpus).await?;
+    if towline_sdk::sleep::has_memory(&sandbox) && !towline_sdk::sleep::has_memory(&resized) {
         let name = sandbox::name(&resized);
         env.printer.note(format!("sandbox {name} stays asleep, but its saved memory is discarded"));
     }
-    match env.printer.json() {
-        true => env.printer.object(&json::sandbox(&resized))?,
-        false => {
-            let name = sandbox::name(&resized);
-            env.printer.answer(&name)?;
-            let gpus = crate::output::gpus::of_sandbox(&resized);
-            let gpus = gpus.map(|gpus| format!(", with GPUs `{gpus}`,")).unwrap_or_default();
-            let shape = resized.spec.and_then(|spec| spec.shape).unwrap_or_default();
-            let memory = human::mib(shape.memory_mib);
-            env.printer.hint(format!(
-                "{} CPUs and {memory} of memory{gpus} from the next start (`tow start {name}`)",
-                shape.cpus
-            ));
-        }
-    }
+
+    let name = sandbox::name(&resized);
+    env.printer.result(&json::sandbox(&resized), &name)?;
+
+    let gpus = crate::output::gpus::of_sandbox(&resized);
+    let gpus = gpus.map(|gpus| format!(", with GPUs `{gpus}`,")).unwrap_or_default();
+    let shape = resized.spec.and_then(|spec| spec.shape).unwrap_or_default();
+    let memory = human::mib(shape.memory_mib);
+    env.printer.hint(format!(
+        "{} CPUs and {memory} of memory{gpus} from the next start (`tow start {name}`)",
+        shape.cpus
+    ));
     Ok(Exit::OK)
 }

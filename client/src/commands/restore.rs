@@ -32,18 +32,20 @@ pub(super) async fn run(args: RestoreArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::Always).await?;
     let word = args.checkpoint.as_deref();
     let sandbox_name = args.sandbox.as_deref();
-    let (chosen, found) = checkpoint::select(&cluster, word, sandbox_name).await?;
-    let restored = checkpoint::restore(&cluster, &found, &chosen, args.discard, env).await?;
+    let (checkpoint, sandbox) = checkpoint::select(&cluster, word, sandbox_name).await?;
+    let restored = checkpoint::restore(&cluster, &sandbox, &checkpoint, args.discard, env).await?;
+
     let line = format!(
         "restored {} from checkpoint {}, taken {} ago",
         sandbox::name(&restored),
-        checkpoints::name(&chosen),
-        human::age(chosen.captured_ms)
+        checkpoints::name(&checkpoint),
+        human::age(checkpoint.captured_ms)
     );
     env.printer.result(&json::sandbox(&restored), line)?;
     if !env.printer.quiet() && !env.printer.json() {
         notes(&restored).iter().for_each(|note| env.printer.note(note));
     }
+
     if restored.should_run() {
         session::resume(&cluster, &restored, env, &Terminal::for_hooks(env)).await?;
     }

@@ -36,22 +36,24 @@ pub(super) async fn run(args: RmArgs, env: &Env) -> Outcome {
     for name in &args.names {
         all.push(sandbox::find(&cluster, name).await?);
     }
+
     let intent = if args.force { Intent::Forced } else { Intent::Requested };
-    // Nothing is removed if any of the sandboxes is to be kept.
-    let mut examined = Vec::new();
-    for found in &all {
+    // Examine all sandboxes first, so that nothing is removed if any of them must stay.
+    let mut all_facts = Vec::new();
+    for sandbox in &all {
         let facts = if args.force {
-            Facts::of(found.clone())
+            Facts::of(sandbox.clone())
         } else {
-            examine(&cluster, found, env).await?
+            examine(&cluster, sandbox, env).await?
         };
         if let Some(refusal) = Refusal::of(&facts, intent) {
             return Err(refusal.failure().into());
         }
-        examined.push(facts);
+        all_facts.push(facts);
     }
-    for (found, facts) in all.iter().zip(examined) {
-        let name = sandbox::name(found);
+
+    for (sandbox, facts) in all.iter().zip(all_facts) {
+        let name = sandbox::name(sandbox);
         let freed = match removal::remove(&cluster, facts, intent, env).await? {
             removal::Outcome::Removed(freed) => freed,
             removal::Outcome::Kept(refusal) => return Err(refusal.failure().into()),
@@ -60,18 +62,20 @@ pub(super) async fn run(args: RmArgs, env: &Env) -> Outcome {
                 return Err(Failure::new(removal::changed(&name)).hint(hint).into());
             }
         };
-        env.printer
-            .result(&json::sandbox(found), format!("removed {name}{}", disk_note(found, freed)))?;
+        env.printer.result(
+            &json::sandbox(sandbox),
+            format!("removed {name}{}", disk_note(sandbox, freed)),
+        )?;
     }
     Ok(Exit::OK)
 }
 
-async fn examine(cluster: &Cluster, found: &v1::Sandbox, env: &Env) -> anyhow::Result<Facts> {
-    let mut examining = Box::pin(removal::examine(cluster, found.clone(), env));
+async fn examine(cluster: &Cluster, sandbox: &v1::Sandbox, env: &Env) -> anyhow::Result<Facts> {
+    let mut examining = Box::pin(removal::examine(cluster, sandbox.clone(), env));
     if let Ok(facts) = tokio::time::timeout(HINT_DELAY, &mut examining).await {
         return Ok(facts?);
     }
-    let name = sandbox::name(found);
+    let name = sandbox::name(sandbox);
     env.printer.hint(format!("checking {name} for unsaved work; `--force` skips the check"));
     Ok(examining.await?)
 }

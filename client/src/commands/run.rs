@@ -15,9 +15,11 @@ pub(super) async fn run(args: RunArgs, env: &Env) -> Outcome {
     let directory = std::env::current_dir().context("finding the working directory")?;
     let workspace = Workspace::open(&directory, args.options(), env)?;
     let command = args.command(&workspace, &directory).await?;
+
     let cluster = Cluster::open(env, Start::Always).await?.through_daemon().await;
-    let found = workspace.find_or_create(&cluster).await?;
+    let sandbox = workspace.find_or_create(&cluster).await?;
+
     let terminal = Terminal::new(&args, env);
-    let finished = session::run(&workspace, &cluster, &found, &command, &terminal).await?;
-    foreground::report(&cluster, &found, &finished, args.detach, &terminal).await
+    let finished = session::run(&workspace, &cluster, &sandbox, &command, &terminal).await?;
+    foreground::report(&cluster, &sandbox, &finished, args.detach, &terminal).await
 }

@@ -113,27 +113,27 @@ pub(super) async fn run(mut args: SaveArgs, env: &Env) -> Outcome {
     let mut open = args.open()?;
     // Validate the destinations before creating the image.
     let output = args.output.as_deref().map(destination).transpose()?;
-    let registry = match args.push {
-        true => Some(push::destination(&args.image)?),
-        false => None,
-    };
+    let registry = if args.push { Some(push::destination(&args.image)?) } else { None };
+
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     if args.name == select::CURRENT {
         check_single_argument(&cluster, &args).await?;
     }
-    let found = sandbox::find(&cluster, &args.name).await?;
-    args.name = sandbox::name(&found);
-    check_savable(&found)?;
-    let found = sandbox::wake(&cluster, found, &env.printer).await?;
-    sandbox::must_run(&found, "saved")?;
-    let guest = Guest::of(env, cluster, &found)?;
-    let folder = found.spec.as_ref().and_then(ProjectFolder::of_sandbox);
+    let sandbox = sandbox::find(&cluster, &args.name).await?;
+    args.name = sandbox::name(&sandbox);
+    check_savable(&sandbox)?;
+    let sandbox = sandbox::wake(&cluster, sandbox, &env.printer).await?;
+    sandbox::must_run(&sandbox, "saved")?;
+
+    let guest = Guest::of(env, cluster, &sandbox)?;
+    let folder = sandbox.spec.as_ref().and_then(ProjectFolder::of_sandbox);
     if let Some(folder) = folder {
         if args.with_folder {
-            sync::before(&guest, &found, &folder, env).await?;
+            sync::before(&guest, &sandbox, &folder, env).await?;
         }
         open.git = towline_sync::git::state(&folder.path).await;
     }
+
     let progress = env.printer.progress(format!("saving {}", args.name));
     let show = |step: &v1::ImageImportProgress| {
         progress.set(describe("saving", &args.name, step));
@@ -146,6 +146,8 @@ pub(super) async fn run(mut args: SaveArgs, env: &Env) -> Outcome {
             return Err(report_secrets(&secrets, &args, env)?.into());
         }
     };
+
+    // The node has stored the image. Give it its name, and wait until another node has a copy.
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let imported = ImageImported {
         digest: saved.digest.clone(),
@@ -154,9 +156,10 @@ pub(super) async fn run(mut args: SaveArgs, env: &Env) -> Outcome {
         source: towline_proto::v1::ImageSource::Saved.into(),
         ..Default::default()
     };
-    let named = Box::pin(name_and_attest(&cluster, &args, &imported, &found.node_id, env));
-    let (image, attested) = named.await?;
-    let copy = second_copy::wait(&cluster, &image, &found.node_id, env).await;
+    let naming = Box::pin(name_and_attest(&cluster, &args, &imported, &sandbox.node_id, env));
+    let (image, attested) = naming.await?;
+
+    let copy = second_copy::wait(&cluster, &image, &sandbox.node_id, env).await;
     if matches!(copy, SecondCopy::NoNode) && cluster.context() != EMBEDDED {
         env.printer.warning(format!(
             "{} is on one node only: no other node is ready to store a second copy",
@@ -169,31 +172,36 @@ pub(super) async fn run(mut args: SaveArgs, env: &Env) -> Outcome {
              folder, kept running during the save",
         );
     }
-    match env.printer.json() {
-        true => {
-            let second_copy = Some(matches!(copy, SecondCopy::Confirmed));
-            let attestations = attested.as_ref().map(AttestedView::from);
-            let view = view(&found, &args.image, &saved);
-            env.printer.view(&SavedView { second_copy, attestations, ..view })?;
-        }
-        false => env.printer.answer(&saved.digest)?,
+
+    if env.printer.json() {
+        let second_copy = Some(matches!(copy, SecondCopy::Confirmed));
+        let attestations = attested.as_ref().map(AttestedView::from);
+        let view = view(&sandbox, &args.image, &saved);
+        env.printer.view(&SavedView { second_copy, attestations, ..view })?;
+    } else {
+        env.printer.answer(&saved.digest)?;
     }
     env.printer.hint(summary(&args.image, args.squash, &saved));
     if let Some(attested) = &attested {
         env.printer.hint(attest::summary(attested));
     }
-    let saved_anyway = || format!("{} was saved anyway; `tow image ls` lists it", args.image);
+
+    let saved_anyway = format!("{} was saved anyway; `tow image ls` lists it", args.image);
     if let Some(output) = output {
         export::write(&cluster, &image, &output, export::Attestations::Include, env)
             .await
-            .with_context(saved_anyway)?;
+            .context(saved_anyway.clone())?;
     }
     if let Some(registry) = registry {
         let (_, images) = names::connect_and_list(env).await?;
         let pushed =
-            push::send(&cluster, &image, &images, &args.image, &registry, args.insecure, env);
-        env.printer.hint(push::summary(&pushed.await.with_context(saved_anyway)?));
+            push::send(&cluster, &image, &images, &args.image, &registry, args.insecure, env)
+                .await
+                .context(saved_anyway)?;
+        env.printer.hint(push::summary(&pushed));
     }
+
+    // An unconfirmed copy fails the command only now, so that the export and the push still happen.
     if let SecondCopy::Unconfirmed(why) = copy {
         let text =
             format!("{} is saved, but its second copy is not confirmed: {why:#}", args.image);
@@ -239,26 +247,29 @@ async fn name_and_attest(
     node: &[u8],
     env: &Env,
 ) -> anyhow::Result<(v1::Image, Option<v1::Attested>)> {
-    let name =
-        || names::put(cluster, &args.image, names::Scope::shared_if(args.shared), saved, env);
+    let scope = names::Scope::shared_if(args.shared);
     if !args.attest {
-        return Ok((name().await?, None));
+        return Ok((names::put(cluster, &args.image, scope, saved, env).await?, None));
     }
+
     let request = v1::AttestImage {
         name: args.image.clone(),
         sbom: true,
         provenance: true,
         ..Default::default()
     };
-    let attach = || attest::attach(cluster, &saved.digest, Some(node), &request, env);
     let (image, attested) = if args.shared {
-        (name().await?, attach().await)
+        let image = names::put(cluster, &args.image, scope, saved, env).await?;
+        (image, attest::attach(cluster, &saved.digest, Some(node), &request, env).await)
     } else {
-        let attested = attach().await;
-        (name().await?, attested)
+        let attested = attest::attach(cluster, &saved.digest, Some(node), &request, env).await;
+        (names::put(cluster, &args.image, scope, saved, env).await?, attested)
     };
-    let failed = || format!("{0} is saved, but `tow image attest {0}` must sign it", args.image);
-    Ok((image, Some(attested.with_context(failed)?)))
+
+    let attested = attested.with_context(|| {
+        format!("{0} is saved, but `tow image attest {0}` must sign it", args.image)
+    })?;
+    Ok((image, Some(attested)))
 }
 
 fn destination(path: &Path) -> anyhow::Result<Destination> {
@@ -284,12 +295,7 @@ impl SaveArgs {
                 .hint("the working directory must start with /")
                 .into());
         }
-        let reason = self.reason.clone().unwrap_or_default();
-        let allowed = |path: &String| match path.starts_with('/') {
-            true => Ok(AllowedSecret { path: path.clone().into(), reason: reason.clone() }),
-            false => Err(Failure::usage(format!("`{path}` is not absolute"))
-                .hint("use the path from the warning, starting with /")),
-        };
+
         let compression = match self.compression {
             Packing::Zstd => LayerCompression::ZstdFrames,
             Packing::ZstdStream => LayerCompression::Zstd,
@@ -314,12 +320,23 @@ impl SaveArgs {
             }),
             squash: self.squash,
             with_folder: self.with_folder,
-            allowed_secrets: self.allow_secret.iter().map(allowed).collect::<Result<_, _>>()?,
+            allowed_secrets: self.allowed_secrets()?,
         })
     }
-}
 
-impl SaveArgs {
+    fn allowed_secrets(&self) -> Result<Vec<AllowedSecret>, Failure> {
+        let reason = self.reason.clone().unwrap_or_default();
+        let mut allowed = Vec::new();
+        for path in &self.allow_secret {
+            if !path.starts_with('/') {
+                return Err(Failure::usage(format!("`{path}` is not absolute"))
+                    .hint("use the path from the warning, starting with /"));
+            }
+            allowed.push(AllowedSecret { path: path.clone().into(), reason: reason.clone() });
+        }
+        Ok(allowed)
+    }
+
     /// Returns `--timestamp`, or else `SOURCE_DATE_EPOCH`.
     fn timestamp_s(&self) -> anyhow::Result<Option<u64>> {
         if self.timestamp.is_some() || self.keep_times {
@@ -351,21 +368,15 @@ fn arguments(typed: &str) -> anyhow::Result<ArgumentList> {
 fn report_secrets(secrets: &SaveSecrets, args: &SaveArgs, env: &Env) -> anyhow::Result<Failure> {
     for finding in &secrets.findings {
         let place = human::printable(&String::from_utf8_lossy(&finding.place));
-        match env.printer.json() {
-            true => env.printer.view(&FindingView {
-                place: &place,
-                line: (finding.line > 0).then_some(finding.line),
-                rule: &finding.rule,
-            })?,
-            false => {
-                let line = match finding.line {
-                    0 => String::new(),
-                    line => format!(":{line}"),
-                };
-                env.printer.warning(format!("{place}{line}: {}", finding.rule));
-            }
+        let line = if finding.line > 0 { Some(finding.line) } else { None };
+        if env.printer.json() {
+            env.printer.view(&FindingView { place: &place, line, rule: &finding.rule })?;
+        } else {
+            let line = line.map(|line| format!(":{line}")).unwrap_or_default();
+            env.printer.warning(format!("{place}{line}: {}", finding.rule));
         }
     }
+
     let more = if secrets.more { "more than " } else { "" };
     let text = format!(
         "no image was created: it would expose {more}{} of {}",
@@ -380,10 +391,8 @@ fn summary(name: &str, squash: bool, saved: &Saved) -> String {
     if saved.layer_bytes == 0 {
         return format!("{name} has the layers of the sandbox's image: no file has changed");
     }
-    let (noun, below) = match squash {
-        true => ("file", ""),
-        false => ("change", ", on top of the sandbox's image"),
-    };
+    let (noun, below) =
+        if squash { ("file", "") } else { ("change", ", on top of the sandbox's image") };
     format!(
         "{name}: one layer of {}, {} ({} unpacked){below}",
         counted(saved.entries, noun),
@@ -421,9 +430,9 @@ struct SavedView<'a> {
     attestations: Option<AttestedView<'a>>,
 }
 
-fn view<'a>(found: &v1::Sandbox, name: &'a str, saved: &'a Saved) -> SavedView<'a> {
+fn view<'a>(sandbox: &v1::Sandbox, name: &'a str, saved: &'a Saved) -> SavedView<'a> {
     SavedView {
-        sandbox: found.into(),
+        sandbox: sandbox.into(),
         name,
         digest: &saved.digest,
         bytes: saved.bytes,

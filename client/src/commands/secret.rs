@@ -83,11 +83,13 @@ async fn set(args: SetArgs, env: &Env) -> anyhow::Result<()> {
         let hint = "type it at the prompt, or use a pipe, `--from-file` or `--from-command`";
         return Err(Failure::usage(text).hint(hint).into());
     }
+
     let name = &args.name;
     towline_policy::check_secret_name(name).map_err(invalid)?;
     if let Some(header) = args.header.as_ref().filter(|header| !header.is_empty()) {
         SecretHeader::parse(header).map_err(invalid)?;
     }
+
     let admin = project_admin(env, Start::Always).await?;
     let mut spec = match args.host.as_slice() {
         [] => admin.get::<v1::SecretSpec>(name).await?.map(|it| it.spec).ok_or_else(|| {
@@ -101,6 +103,8 @@ async fn set(args: SetArgs, env: &Env) -> anyhow::Result<()> {
     };
     spec.header = args.header.unwrap_or(spec.header);
     towline_policy::check_secret(name, &spec).map_err(invalid)?;
+
+    // Ask for the value last, so that nobody types it only to learn that a flag is wrong.
     spec.value = value::read(name, args.from_file.as_deref(), args.from_command.as_deref()).await?;
     let stored = admin.put(name, spec, Expect::Any).await?;
     print(&stored, env)?;
@@ -111,10 +115,7 @@ async fn set(args: SetArgs, env: &Env) -> anyhow::Result<()> {
 }
 
 fn print(secret: &Object<v1::SecretSpec>, env: &Env) -> std::io::Result<()> {
-    match env.printer.json() {
-        true => env.printer.view(&SecretView::from(secret)),
-        false => env.printer.answer(human::printable(&secret.name)),
-    }
+    env.printer.result(&SecretView::from(secret), human::printable(&secret.name))
 }
 
 async fn list(env: &Env) -> anyhow::Result<()> {
@@ -122,21 +123,22 @@ async fn list(env: &Env) -> anyhow::Result<()> {
     if env.printer.json() {
         return Ok(all.iter().try_for_each(|secret| print(secret, env))?);
     }
+
     let mut rows = vec![["NAME", "HOSTS", "HEADER", "SANDBOXES", "AGE"].map(String::from).to_vec()];
     rows.extend(all.into_iter().map(|Object { name, spec, status, .. }| {
         let header = if spec.header.is_empty() { "-".into() } else { spec.header };
         let age = human::age(status.updated_ms);
         vec![name, spec.hosts.join(", "), header, status.sandboxes.to_string(), age]
     }));
-    Ok(human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?)
+    Ok(env.printer.answer_lines(&human::table(&rows))?)
 }
 
 async fn remove(name: &str, env: &Env) -> anyhow::Result<()> {
     towline_policy::check_secret_name(name).map_err(invalid)?;
     let admin = project_admin(env, Start::UnlessDown).await?;
-    let found = admin.get::<v1::SecretSpec>(name).await?.ok_or_else(|| {
+    let secret = admin.get::<v1::SecretSpec>(name).await?.ok_or_else(|| {
         Failure::new(format!("there is no secret `{name}`")).hint("`tow secret ls` lists them")
     })?;
     admin.delete::<v1::SecretSpec>(name, Expect::Any).await?;
-    Ok(print(&found, env)?)
+    Ok(print(&secret, env)?)
 }

@@ -85,20 +85,7 @@ pub(super) async fn run(args: ServiceArgs, env: &Env) -> Outcome {
     match args.verb {
         ServiceVerb::Add(args) => add(&cluster, owner, *args, env).await?,
         ServiceVerb::Ls => list(&cluster, &owner, env).await?,
-        ServiceVerb::Rm { name } => {
-            let found = owner.services.iter().find(|it| it.name == name);
-            let before = match found {
-                Some(found) => Some(view(&cluster, &owner, found).await?),
-                None => None,
-            };
-            service::remove(&cluster, &owner, &name, env).await?;
-            match before.filter(|_| env.printer.json()) {
-                Some(before) => {
-                    env.printer.view(&ServiceView { phase: "gone".into(), ..before })?;
-                }
-                None => env.printer.answer(name)?,
-            }
-        }
+        ServiceVerb::Rm { name } => remove(&cluster, &owner, &name, env).await?,
     }
     Ok(Exit::OK)
 }
@@ -121,20 +108,48 @@ async fn add(
     };
     let config =
         ServiceConfig { kind, image, port, env: variables.collect(), command, memory, disk };
+
     let owner = sandbox::ensure_running(cluster, owner, &env.printer).await?;
     if owner.services.iter().any(|it| it.name == name) {
         env.printer.hint(format!("the service {name} exists already; `--name` adds another one"));
     }
     let url = service::add(cluster, &owner, &name, &config, env).await?;
+
     let owner = cluster.sandbox_by_id(&owner.id).await?.unwrap_or(owner);
-    let added = owner.services.iter().find(|it| it.name == name);
-    if let Some(added) = added.filter(|_| env.printer.json()) {
-        return Ok(env.printer.view(&view(cluster, &owner, added).await?)?);
+    let service = owner.services.iter().find(|it| it.name == name);
+    if env.printer.json()
+        && let Some(service) = service
+    {
+        return Ok(env.printer.view(&view(cluster, &owner, service).await?)?);
     }
     env.printer.answer(human::printable(&url))?;
-    let names = added.iter().flat_map(|it| &it.env).filter_map(|it| Some(it.split_once('=')?.0));
+
+    let names = service.iter().flat_map(|it| &it.env).filter_map(|it| Some(it.split_once('=')?.0));
     let names: Vec<&str> = names.collect();
     env.printer.hint(format!("new commands in {} get {}", sandbox::name(&owner), names.join(", ")));
+    Ok(())
+}
+
+async fn remove(
+    cluster: &Cluster,
+    owner: &v1::Sandbox,
+    name: &str,
+    env: &Env,
+) -> anyhow::Result<()> {
+    // Describe the service while its sandbox still exists.
+    let before = match owner.services.iter().find(|service| service.name == name) {
+        Some(service) => Some(view(cluster, owner, service).await?),
+        None => None,
+    };
+    service::remove(cluster, owner, name, env).await?;
+
+    if env.printer.json()
+        && let Some(before) = before
+    {
+        env.printer.view(&ServiceView { phase: "gone".into(), ..before })?;
+    } else {
+        env.printer.answer(name)?;
+    }
     Ok(())
 }
 
@@ -148,7 +163,7 @@ async fn list(cluster: &Cluster, owner: &v1::Sandbox, env: &Env) -> anyhow::Resu
         rows.push([view.name, &view.image, &view.phase, view.url].map(human::printable).to_vec());
     }
     if !env.printer.json() {
-        human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+        env.printer.answer_lines(&human::table(&rows))?;
     }
     Ok(())
 }
@@ -158,15 +173,15 @@ async fn view<'a>(
     owner: &v1::Sandbox,
     service: &'a v1::ServiceRef,
 ) -> anyhow::Result<ServiceView<'a>> {
-    let found = service::find(cluster, service).await?;
+    let sandbox = service::find(cluster, service).await?;
     let has_exited =
-        found.guest_runs() && found.observed.as_ref().is_some_and(|it| it.main_exit.is_some());
+        sandbox.guest_runs() && sandbox.observed.as_ref().is_some_and(|it| it.main_exit.is_some());
     Ok(ServiceView {
         name: &service.name,
-        sandbox: sandbox::name(&found),
+        sandbox: sandbox::name(&sandbox),
         owner: sandbox::name(owner),
-        image: found.spec.as_ref().map(json::image).unwrap_or_default(),
-        phase: if has_exited { "exited".into() } else { towline_sdk::views::state(&found) },
+        image: sandbox.spec.as_ref().map(json::image).unwrap_or_default(),
+        phase: if has_exited { "exited".into() } else { towline_sdk::views::state(&sandbox) },
         host: services::host(&service.name),
         url: service::url(&service.env),
         env: &service.env,

@@ -64,6 +64,15 @@ enum Selector {
     Port(u16),
 }
 
+impl Selector {
+    fn matches(self, share: &v1::Share) -> bool {
+        match self {
+            Self::Id(id) => share.id == id.to_vec(),
+            Self::Port(port) => share.port == u32::from(port),
+        }
+    }
+}
+
 fn parse_selector(text: &str) -> Result<Selector, String> {
     let port = text.parse().ok().filter(|port| *port != 0).map(Selector::Port);
     let selector = port.or_else(|| text.parse().ok().map(Selector::Id));
@@ -85,18 +94,22 @@ pub(super) async fn run(args: ShareArgs, env: &Env) -> Outcome {
 }
 
 async fn create(cluster: &Cluster, args: &ShareArgs, env: &Env) -> anyhow::Result<()> {
-    let found = sandbox::find(cluster, args.sandbox.as_deref().unwrap_or(select::CURRENT)).await?;
+    let sandbox =
+        sandbox::find(cluster, args.sandbox.as_deref().unwrap_or(select::CURRENT)).await?;
     let ingress = cluster.ingress().await?;
     let port = args.port.unwrap_or_default();
     let ttl = args.ttl.map(Duration::from_secs);
     let options = shares::ShareOptions { public: args.public, ttl, keep_host: args.keep_host };
-    let created = cluster.create_share_with(&found, port, options).await?;
-    let view = ShareView::created(&found, created, &ingress);
+    let share = cluster.create_share_with(&sandbox, port, options).await?;
+    let view = ShareView::created(&sandbox, share, &ingress);
     env.printer.result(&view, view.url.as_deref().unwrap_or_default())?;
-    let who = match ingress.api_url.starts_with("http:") {
-        true => "the URL works only on the machine that runs the cluster",
-        false if view.public => "anybody can open the URL",
-        false => "anybody who has the URL can open it",
+
+    let who = if ingress.api_url.starts_with("http:") {
+        "the URL works only on the machine that runs the cluster"
+    } else if view.public {
+        "anybody can open the URL"
+    } else {
+        "anybody who has the URL can open it"
     };
     let expires = view.expires_ms.map(human::until).unwrap_or_default();
     env.printer.hint(format!("{who}; it expires {expires}, or with `tow share rm {}`", view.id));
@@ -114,10 +127,11 @@ async fn sandboxes(cluster: &Cluster, name: Option<&str>) -> anyhow::Result<Vec<
 async fn list(cluster: &Cluster, name: Option<&str>, env: &Env) -> anyhow::Result<()> {
     let all = sandboxes(cluster, name).await?;
     let ingress = cluster.find_ingress().await?;
-    let mut views = all.iter().flat_map(|found| ShareView::all(found, ingress.as_ref()));
+    let mut views = all.iter().flat_map(|sandbox| ShareView::all(sandbox, ingress.as_ref()));
     if env.printer.json() {
         return Ok(views.try_for_each(|view| env.printer.view(&view))?);
     }
+
     let heading = ["ID", "SANDBOX", "PORT", "ACCESS", "EXPIRES", "URL"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     rows.extend(views.map(|view| {
@@ -130,7 +144,7 @@ async fn list(cluster: &Cluster, name: Option<&str>, env: &Env) -> anyhow::Resul
             view.url.unwrap_or("-".into()),
         ]
     }));
-    Ok(human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?)
+    Ok(env.printer.answer_lines(&human::table(&rows))?)
 }
 
 async fn remove(
@@ -143,6 +157,7 @@ async fn remove(
     if selectors.is_empty() {
         return Err(Failure::usage("name a preview by its ID or its port").hint(HINT).into());
     }
+
     // Nothing is revoked if any of the arguments is wrong.
     let mut chosen: Vec<(v1::Sandbox, v1::Share)> = Vec::new();
     for selector in selectors {
@@ -150,16 +165,12 @@ async fn remove(
             Selector::Id(id) => (name, format!("`{id}`")),
             Selector::Port(port) => (name.or(Some(select::CURRENT)), format!("of port {port}")),
         };
-        let is_selected = |share: &&v1::Share| match selector {
-            Selector::Id(id) => share.id == id.to_vec(),
-            Selector::Port(port) => share.port == u32::from(*port),
-        };
         let mut is_found = false;
-        for found in sandboxes(cluster, name).await? {
-            for share in shares::unexpired(&found).filter(is_selected) {
+        for sandbox in sandboxes(cluster, name).await? {
+            for share in shares::unexpired(&sandbox).filter(|share| selector.matches(share)) {
                 is_found = true;
                 if !chosen.iter().any(|(_, other)| other.id == share.id) {
-                    chosen.push((found.clone(), share.clone()));
+                    chosen.push((sandbox.clone(), share.clone()));
                 }
             }
         }
@@ -169,9 +180,10 @@ async fn remove(
                 .into());
         }
     }
-    for (found, share) in &chosen {
-        cluster.delete_share(found, &share.id).await?;
-        let view = ShareView::new(found, share, None);
+
+    for (sandbox, share) in &chosen {
+        cluster.delete_share(sandbox, &share.id).await?;
+        let view = ShareView::new(sandbox, share, None);
         env.printer.result(&view, format!("revoked {}", view.id))?;
     }
     Ok(())

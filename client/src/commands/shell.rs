@@ -60,7 +60,8 @@ pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
     let forwards = args.forward.forwards();
     forwards.check().await?;
     let variables = args.env.collect()?;
-    let (cluster, found) = match &args.name {
+
+    let (cluster, sandbox) = match &args.name {
         None => {
             let mut options = Options::default();
             options.spec = args.spec.options();
@@ -74,45 +75,57 @@ pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
         }
         Some(name) => {
             let cluster = Cluster::open(env, Start::UnlessDown).await?;
-            let found = sandbox::find(&cluster, name).await?;
-            (cluster, found)
+            let sandbox = sandbox::find(&cluster, name).await?;
+            (cluster, sandbox)
         }
     };
+
     // An interactive shell does its own job control.
     let mut start = v1::ExecStart {
-        argv: shell(&found, args.login),
+        argv: shell(&sandbox, args.login),
         env: variables,
         terminal: args.tty.terminal(),
         no_entrypoint: true,
         preferences: Some(preferences::current()),
         ..Default::default()
     };
-    args.user.iter().for_each(|user| user.apply(&mut start));
+    if let Some(user) = &args.user {
+        user.apply(&mut start);
+    }
     let io = args.tty.io(start.terminal.is_some());
-    let guest = Guest::of(env, cluster.clone(), &found)?;
-    let folder = found.spec.as_ref().and_then(ProjectFolder::of_sandbox);
+
+    // The folder's configuration applies only if the shell is opened from that folder.
+    let guest = Guest::of(env, cluster.clone(), &sandbox)?;
+    let folder = sandbox.spec.as_ref().and_then(ProjectFolder::of_sandbox);
     if let Some(folder) = folder.as_ref().filter(|it| ProjectFolder::current().as_ref() == Some(it))
     {
-        apply_config(&guest, &found, folder, &mut start, env).await?;
+        apply_config(&guest, &sandbox, folder, &mut start, env).await?;
     }
-    let found = system_update::follow(&cluster, found, &[], env).await?;
-    let found = sandbox::ensure_running(&cluster, found, &env.printer).await?;
-    guest.note_running(&found);
-    let folder = folder.filter(|_| !args.no_sync);
-    let synced = folder.as_ref().map(|folder| (&found, folder));
+
+    let sandbox = system_update::follow(&cluster, sandbox, &[], env).await?;
+    let sandbox = sandbox::ensure_running(&cluster, sandbox, &env.printer).await?;
+    guest.note_running(&sandbox);
+
+    let folder = if args.no_sync { None } else { folder };
+    let synced = folder.as_ref().map(|folder| (&sandbox, folder));
     let _lease = hooks::sync_before(&guest, synced, env).await?;
-    let lifecycle = Lifecycle::lock(&guest, &found, &env.printer).await?;
-    let wanted = devcontainer::with_ports(&found, &[])?;
-    let _ports = ports::lease(guest.daemon(), &found, &wanted, env).await?;
-    lifecycle.run(&guest, &found, Occasion::Attach, &Terminal::for_hooks(env)).await?;
-    devcontainer::add_env(&found, &mut start)?;
+
+    // A devcontainer brings its own ports, hooks and variables.
+    let lifecycle = Lifecycle::lock(&guest, &sandbox, &env.printer).await?;
+    let wanted = devcontainer::with_ports(&sandbox, &[])?;
+    let _ports = ports::lease(guest.daemon(), &sandbox, &wanted, env).await?;
+    lifecycle.run(&guest, &sandbox, Occasion::Attach, &Terminal::for_hooks(env)).await?;
+    devcontainer::add_env(&sandbox, &mut start)?;
+
     let forwarding = forwards.start(&guest, &mut start, &env.printer).await?;
     let exec_id = ids::exec_id();
     let follow = forwarding.during(start_and_follow(&guest, exec_id, start, io));
-    let given = forwards.ports_here();
-    let appear = !args.appear.no_auto_publish;
-    let follow = Box::pin(ports::with_auto_publish(appear, &guest, env, given, follow));
+    let forwarded_ports = forwards.ports_here();
+    let auto_publish = !args.appear.no_auto_publish;
+    let follow =
+        Box::pin(ports::with_auto_publish(auto_publish, &guest, env, forwarded_ports, follow));
     let ended = blocked::showing_held(&guest, &env.printer, follow).await?;
+
     let ended = hooks::sync_after(&guest, synced, ended, env).await?;
     stop_reason::report(&guest, &ended, env).await;
     Ok(finish(env, &ended, &guest.again(exec_id.as_bytes())))

@@ -28,30 +28,31 @@ pub(super) async fn run(args: SleepArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let options = v1::SleepOptions { until_started: false, discard_memory: args.discard_memory };
     for name in &args.names {
-        let found = sandbox::find(&cluster, name).await?;
-        // The changes stay on its disk, and reach the folder after the wake.
-        if let Err(error) = checkpoint::flush(&cluster, &found, env).await {
+        let sandbox = sandbox::find(&cluster, name).await?;
+        // A failed sync loses nothing: the changes stay on the disk, and are synced after the wake.
+        if let Err(error) = checkpoint::flush(&cluster, &sandbox, env).await {
             env.printer.warning(format!("the sync before the sleep failed: {error:#}"));
         }
-        let now = sandbox::put_to_sleep(&cluster, &found, options, &env.printer).await?;
-        env.printer.result(&json::sandbox(&now), sandbox::name(&now))?;
-        if let Some(note) = surprise(&now, &args) {
-            env.printer.note(format!("sandbox {} {note}", sandbox::name(&now)));
+
+        let sandbox = sandbox::put_to_sleep(&cluster, &sandbox, options, &env.printer).await?;
+        env.printer.result(&json::sandbox(&sandbox), sandbox::name(&sandbox))?;
+        if let Some(note) = surprise(&sandbox, &args) {
+            env.printer.note(format!("sandbox {} {note}", sandbox::name(&sandbox)));
         }
     }
     Ok(Exit::OK)
 }
 
 /// Describes any outcome other than the requested one.
-fn surprise(now: &v1::Sandbox, args: &SleepArgs) -> Option<String> {
-    Some(match now.sleeping_memory() {
-        _ if now.should_run() => "was woken again at once".to_owned(),
+fn surprise(sandbox: &v1::Sandbox, args: &SleepArgs) -> Option<String> {
+    Some(match sandbox.sleeping_memory() {
+        _ if sandbox.should_run() => "was woken again at once".to_owned(),
         None => "was stopped or removed meanwhile".to_owned(),
         Some(Memory::Frozen) => "cannot save its memory, so it is frozen and keeps its \
                                  reservation; `--discard-memory` frees that"
             .to_owned(),
         Some(Memory::Discarded) if !args.discard_memory => {
-            format!("sleeps without its processes: {}", sandbox::reason(now))
+            format!("sleeps without its processes: {}", sandbox::reason(sandbox))
         }
         Some(Memory::Saved | Memory::Discarded) => return None,
     })

@@ -34,42 +34,51 @@ pub(super) fn run(args: &SshConfigArgs, env: &Env) -> Outcome {
         env.printer.answer(host_block(env)?.trim_end())?;
         return Ok(Exit::OK);
     }
+
     let home = env_vars::get(env_vars::HOME).map(PathBuf::from).filter(|home| home.is_absolute());
     let ssh = home.ok_or_else(|| Failure::new("HOME is not an absolute path"))?.join(".ssh");
-    let theirs = ssh.join("config");
-    let ours = ssh.join(FILE_NAME);
-    let failed = |error: anyhow::Error| {
-        Failure::new(format!("could not update `{}`", theirs.display()))
-            .hint("`tow ssh-config --print` shows the lines to add or remove by hand")
-            .because(error)
-    };
+    let user_config = ssh.join("config");
+    let our_config = ssh.join(FILE_NAME);
+
     if args.remove {
-        edit(&theirs, |text| Ok(config::without_include(text))).map_err(failed)?;
-        match fs::remove_file(&ours) {
+        edit(&user_config, |text| Ok(config::without_include(text)))
+            .map_err(|error| not_updated(&user_config, error))?;
+        match fs::remove_file(&our_config) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            removed => removed.with_context(|| format!("could not remove `{}`", ours.display()))?,
+            result => {
+                result.with_context(|| format!("could not remove `{}`", our_config.display()))?;
+            }
         }
         env.printer.hint("removed the configuration for NAME.tow");
         return Ok(Exit::OK);
     }
+
     let text =
         format!("# Written by `tow ssh-config`, which replaces edits.\n{}", host_block(env)?);
-    write(&ours, &text)?;
-    edit(&theirs, config::with_include).map_err(failed)?;
+    write(&our_config, &text)?;
+    edit(&user_config, config::with_include).map_err(|error| not_updated(&user_config, error))?;
     env.printer.hint("`ssh NAME.tow` now reaches the sandbox NAME, as do scp, sftp and editors");
     Ok(Exit::OK)
+}
+
+fn not_updated(path: &Path, error: anyhow::Error) -> Failure {
+    Failure::new(format!("could not update `{}`", path.display()))
+        .hint("`tow ssh-config --print` shows the lines to add or remove by hand")
+        .because(error)
 }
 
 fn host_block(env: &Env) -> anyhow::Result<String> {
     let known_hosts = key_directory()?.join("known_hosts");
     write(&known_hosts, &host_key()?.known_hosts()?)?;
     let program = crate::own_path::lasting().context("could not locate tow")?;
+
     let mut proxy = vec![text(&program)?, "ssh-proxy"];
     if let Some(context) = &env.context {
         towline_sdk::config::Config::load()?.selected(Some(context))?;
         proxy.extend(["--context", context]);
     }
     proxy.push("--");
+
     config::host_block(&proxy, text(&known_hosts)?).map_err(|error| {
         let failure = Failure::new("a path cannot be written in an SSH configuration");
         failure.hint("move tow, or set XDG_CONFIG_HOME").because(error).into()
@@ -90,6 +99,7 @@ fn edit(
         let new = change(b"")?;
         return if new.is_empty() { Ok(()) } else { Ok(write_private(path, &new)?) };
     }
+
     let path = fs::canonicalize(path)?;
     let metadata = fs::metadata(&path)?;
     anyhow::ensure!(metadata.is_file(), "it is not a regular file");
@@ -98,6 +108,8 @@ fn edit(
     if new == old {
         return Ok(());
     }
+
+    // A rename would replace even a read-only file, so check the mode first.
     anyhow::ensure!(!metadata.permissions().readonly(), "it is read-only");
     let mut file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(&path))?;
     file.write_all(&new)?;

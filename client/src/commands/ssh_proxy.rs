@@ -42,23 +42,23 @@ pub(super) async fn run(args: SshProxyArgs, env: &Env) -> Outcome {
         let failure = Failure::usage("this command speaks the SSH protocol, and ssh starts it");
         return Err(failure.hint("run `tow ssh-config`, then `ssh NAME.tow`").into());
     }
+
     let name = args.host.strip_suffix(HOST_SUFFIX).unwrap_or(&args.host);
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = sandbox::find(&cluster, name).await?;
-    let found = sandbox::wake(&cluster, found, &env.printer).await?;
-    sandbox::must_run(&found, "reached with SSH")?;
-    let target = Target {
-        guest: Guest::of(env, cluster, &found)?,
-        folder: found.spec.as_ref().and_then(ProjectFolder::of_sandbox),
-        found,
+    let sandbox = sandbox::find(&cluster, name).await?;
+    let sandbox = sandbox::wake(&cluster, sandbox, &env.printer).await?;
+    sandbox::must_run(&sandbox, "reached with SSH")?;
+    let target = ProxiedSandbox {
+        guest: Guest::of(env, cluster, &sandbox)?,
+        folder: sandbox.spec.as_ref().and_then(ProjectFolder::of_sandbox),
+        sandbox,
         lease: OnceCell::new(),
         env,
     };
-    let file = |fd: BorrowedFd<'_>| {
-        io::Result::Ok(tokio::fs::File::from_std(fd.try_clone_to_owned()?.into()))
-    };
-    let input = BufReader::with_capacity(READ_BYTES, file(io::stdin().as_fd())?);
-    let stream = tokio::io::join(input, file(io::stdout().as_fd())?);
+
+    let input = BufReader::with_capacity(READ_BYTES, duplicate(io::stdin().as_fd())?);
+    let stream = tokio::io::join(input, duplicate(io::stdout().as_fd())?);
+
     // ssh sends SIGHUP to its proxy when it exits.
     let mut signals = Termination::listen().context("installing signal handlers")?;
     let stop = async {
@@ -68,10 +68,14 @@ pub(super) async fn run(args: SshProxyArgs, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
+fn duplicate(descriptor: BorrowedFd<'_>) -> io::Result<tokio::fs::File> {
+    Ok(tokio::fs::File::from_std(descriptor.try_clone_to_owned()?.into()))
+}
+
 /// The sandbox of a connection.
-struct Target<'a> {
+struct ProxiedSandbox<'a> {
     guest: Guest<'a>,
-    found: v1::Sandbox,
+    sandbox: v1::Sandbox,
     /// The sandbox's folder, if that is on this machine.
     folder: Option<ProjectFolder>,
     /// Keeps the folder syncing from the first session to the end of the connection.
@@ -79,46 +83,49 @@ struct Target<'a> {
     env: &'a Env,
 }
 
-impl Transport for Target<'_> {
+impl Transport for ProxiedSandbox<'_> {
     async fn open_stream(&self, kind: Kind) -> towline_sdk::Result<OpenedStream> {
         self.guest.open_stream(kind).await
     }
 }
 
-impl towline_ssh::Sandbox for Target<'_> {
+impl towline_ssh::Sandbox for ProxiedSandbox<'_> {
     type Error = anyhow::Error;
 
     fn shell(&self) -> Vec<Vec<u8>> {
-        command::shell(&self.found, false)
+        command::shell(&self.sandbox, false)
     }
 
     async fn before(&self, start: &mut v1::ExecStart) -> anyhow::Result<()> {
         start.preferences = Some(preferences::current());
         if let Some(folder) = &self.folder {
             if ProjectFolder::current().as_ref() == Some(folder) {
-                command::apply_config(&self.guest, &self.found, folder, start, self.env).await?;
+                command::apply_config(&self.guest, &self.sandbox, folder, start, self.env).await?;
             } else {
-                // An editor starts ssh anywhere, and must connect even if it has edited the file
-                // in a way that the sandbox does not satisfy.
-                let variables = [host::for_command(&self.found), folder.config()?.variables()];
+                // An editor may start ssh in any directory. It must be able to connect even after
+                // the user has changed the configuration so that it no longer fits the sandbox. Only
+                // the variables apply, and nothing is checked.
+                let variables = [host::for_command(&self.sandbox), folder.config()?.variables()];
                 start.env.splice(..0, variables.concat());
             }
-            let synced = Some((&self.found, folder));
+
+            let synced = Some((&self.sandbox, folder));
             if let Some(lease) = hooks::sync_before(&self.guest, synced, self.env).await? {
                 let _ = self.lease.set(lease);
             }
         }
+
         // Taking the lock resolves `remoteEnv`.
-        drop(Lifecycle::lock(&self.guest, &self.found, &self.env.printer).await?);
-        devcontainer::add_env(&self.found, start)?;
+        drop(Lifecycle::lock(&self.guest, &self.sandbox, &self.env.printer).await?);
+        devcontainer::add_env(&self.sandbox, start)?;
         Ok(command::check(start)?)
     }
 
     async fn after(&self) -> anyhow::Result<()> {
         let Some(folder) = &self.folder else { return Ok(()) };
-        // ssh writes the command's last output to the same terminal meanwhile.
+        // Show no progress, because ssh is writing the command's last output to the same terminal.
         let silent = self.env.without_progress();
-        let synced = sync::after(&self.guest, &self.found, folder, &silent).await;
+        let synced = sync::after(&self.guest, &self.sandbox, folder, &silent).await;
         synced.map(drop).context("not all of the command's changes were synced; `tow sync` retries")
     }
 

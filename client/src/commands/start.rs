@@ -23,8 +23,8 @@ pub struct StartArgs {
 pub(super) async fn run(args: StartArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::Always).await?;
     for name in &args.names {
-        let found = sandbox::find(&cluster, name).await?;
-        let running = sandbox::ensure_running(&cluster, found, &env.printer).await?;
+        let sandbox = sandbox::find(&cluster, name).await?;
+        let running = sandbox::ensure_running(&cluster, sandbox, &env.printer).await?;
         session::resume(&cluster, &running, env, &Terminal::for_hooks(env)).await?;
         env.printer.result(&json::sandbox(&running), sandbox::name(&running))?;
     }

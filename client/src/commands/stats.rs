@@ -21,7 +21,7 @@ use crate::output::json::SandboxRef;
 
 const HEADING: [&str; 6] = ["NAME", "CPU %", "MEMORY", "MEMORY %", "DISK", "PIDS"];
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for one sandbox's answer, so that a hung guest does not hold up the others.
+/// Timeout for one sandbox's answer, so that a hung guest does not delay the others.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(10);
 const CONCURRENT_MAX: usize = 32;
 /// Moves the cursor to the top left and clears the screen.
@@ -69,12 +69,15 @@ struct Round {
 pub(super) async fn run(args: StatsArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let repeats = !args.no_stream && !args.json && std::io::stdout().is_terminal();
+
+    // The CPU usage is the difference between two measurements, so the first is never printed alone.
     let mut round = measure(&cluster, &args.names, &Round::default(), env).await?;
     loop {
         if repeats || !round.usage.is_empty() {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             round = measure(&cluster, &args.names, &round, env).await?;
         }
+
         if args.json {
             round.usage.iter().try_for_each(|usage| env.printer.view(usage))?;
         } else {
@@ -94,22 +97,23 @@ async fn measure(
     before: &Round,
     env: &Env,
 ) -> anyhow::Result<Round> {
-    let mut chosen = Vec::new();
+    let mut sandboxes = Vec::new();
     for name in names {
-        chosen.push(sandbox::find(cluster, name).await?);
+        sandboxes.push(sandbox::find(cluster, name).await?);
     }
     if names.is_empty() {
-        chosen = cluster.list_sandboxes(None).await?;
-        chosen.retain(|one| one.lifecycle().is_running());
+        sandboxes = cluster.list_sandboxes(None).await?;
+        sandboxes.retain(|sandbox| sandbox.lifecycle().is_running());
     }
-    let samples = stream::iter(&chosen).map(|one| sample(cluster, one, env));
+
+    let samples = stream::iter(&sandboxes).map(|sandbox| sample(cluster, sandbox, env));
     let samples: Vec<_> = samples.buffered(CONCURRENT_MAX).collect().await;
     let mut round = Round::default();
-    for (one, sample) in chosen.iter().zip(samples) {
+    for (sandbox, sample) in sandboxes.iter().zip(samples) {
         match sample {
             Ok(now) => {
-                round.usage.push(usage(one, before.stats.get(&one.id), &now));
-                round.stats.insert(one.id.clone(), now);
+                round.usage.push(usage(sandbox, before.stats.get(&sandbox.id), &now));
+                round.stats.insert(sandbox.id.clone(), now);
             }
             Err(error) => round.errors.push(error),
         }
@@ -117,30 +121,32 @@ async fn measure(
     Ok(round)
 }
 
-async fn sample(cluster: &Cluster, one: &v1::Sandbox, env: &Env) -> anyhow::Result<v1::Stats> {
-    sandbox::must_run(one, "measured")?;
-    let guest = Guest::of(env, cluster.clone(), one)?;
-    let name = sandbox::name(one);
-    let failed = |error| {
-        sandbox::explain_unsupported(error, &name).context(format!("could not measure {name}"))
-    };
-    let parts = v1::StatsOpen { processes: false, gpus: !one.gpus.is_empty() };
+async fn sample(cluster: &Cluster, sandbox: &v1::Sandbox, env: &Env) -> anyhow::Result<v1::Stats> {
+    sandbox::must_run(sandbox, "measured")?;
+    let guest = Guest::of(env, cluster.clone(), sandbox)?;
+    let name = sandbox::name(sandbox);
+
+    let parts = v1::StatsOpen { processes: false, gpus: !sandbox.gpus.is_empty() };
     let stats = tokio::time::timeout(SAMPLE_TIMEOUT, processes::measure(&guest, parts)).await;
     let stats = stats.map_err(|_| {
         Failure::new(format!("sandbox {name} does not answer")).hint(format!("`tow why {name}`"))
     })?;
-    Ok(v1::Stats { processes: Vec::new(), ..stats.map_err(failed)? })
+
+    let stats = stats.map_err(|error| {
+        sandbox::explain_unsupported(error, &name).context(format!("could not measure {name}"))
+    })?;
+    Ok(v1::Stats { processes: Vec::new(), ..stats })
 }
 
-fn usage(one: &v1::Sandbox, before: Option<&v1::Stats>, now: &v1::Stats) -> Usage {
-    let shape = one.spec.as_ref().and_then(|spec| spec.shape).unwrap_or_default();
+fn usage(sandbox: &v1::Sandbox, before: Option<&v1::Stats>, now: &v1::Stats) -> Usage {
+    let shape = sandbox.spec.as_ref().and_then(|spec| spec.shape).unwrap_or_default();
     // The counters start again when the sandbox does.
     let cpu_percent = before.and_then(|before| {
         percent(now.cpu_us.checked_sub(before.cpu_us)?, now.clock_us.checked_sub(before.clock_us)?)
     });
     let memory = shape.memory_mib << 20;
     Usage {
-        sandbox: one.into(),
+        sandbox: sandbox.into(),
         cpu_percent,
         cpu_us: now.cpu_us,
         memory_bytes: now.memory_bytes,
@@ -158,17 +164,23 @@ fn percent(part: u64, whole: u64) -> Option<f64> {
     Some(f64::from(u32::try_from(permille).ok()?) / 10.0)
 }
 
+fn share(percent: Option<f64>) -> String {
+    percent.map_or_else(|| "-".into(), |percent| format!("{percent:.1}%"))
+}
+
+fn used_of_limit(used: u64, limit: u64) -> String {
+    format!("{} / {}", human::bytes(used), human::bytes(limit))
+}
+
 fn table(all: &[Usage]) -> Vec<String> {
-    let share = |percent: Option<f64>| percent.map_or_else(|| "-".into(), |it| format!("{it:.1}%"));
-    let of = |used, limit| format!("{} / {}", human::bytes(used), human::bytes(limit));
     let mut rows = vec![HEADING.map(str::to_owned).to_vec()];
     rows.extend(all.iter().map(|usage| {
         vec![
             usage.sandbox.sandbox.clone(),
             share(usage.cpu_percent),
-            of(usage.memory_bytes, usage.memory_limit_bytes),
+            used_of_limit(usage.memory_bytes, usage.memory_limit_bytes),
             share(percent(usage.memory_bytes, usage.memory_limit_bytes)),
-            of(usage.disk_bytes, usage.disk_limit_bytes),
+            used_of_limit(usage.disk_bytes, usage.disk_limit_bytes),
             usage.pids.to_string(),
         ]
     }));

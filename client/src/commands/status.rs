@@ -53,20 +53,21 @@ struct Asleep {
 impl Asleep {
     /// Counts them. A failed listing is no problem of the cluster's health, and counts none.
     async fn count(listing: impl Future<Output = towline_sdk::Result<Vec<v1::Sandbox>>>) -> Self {
-        let listed = tokio::time::timeout(LIST_TIMEOUT, listing).await;
-        let all = listed.ok().and_then(Result::ok).unwrap_or_default();
+        let result = tokio::time::timeout(LIST_TIMEOUT, listing).await;
+        let all = result.ok().and_then(Result::ok).unwrap_or_default();
         Self {
-            sandboxes: all.iter().filter(|one| sleep::is_asleep(one)).count(),
-            with_memory: all.iter().filter(|one| sleep::has_memory(one)).count(),
+            sandboxes: all.iter().filter(|sandbox| sleep::is_asleep(sandbox)).count(),
+            with_memory: all.iter().filter(|sandbox| sleep::has_memory(sandbox)).count(),
         }
     }
 }
 
 pub(super) async fn run(_: StatusArgs, env: &Env) -> Outcome {
     let status = collect(env).await?;
-    match env.printer.json() {
-        true => env.printer.view(&view(&status))?,
-        false => text(&status).iter().try_for_each(|line| env.printer.answer(line))?,
+    if env.printer.json() {
+        env.printer.view(&view(&status))?;
+    } else {
+        env.printer.answer_lines(&text(&status))?;
     }
     Ok(if ready(&status) { Exit::OK } else { Exit::NO })
 }
@@ -84,6 +85,7 @@ async fn collect(env: &Env) -> anyhow::Result<Status> {
         endpoint: selected.as_ref().map(|(_, context)| context.endpoint.clone()),
         ..Status::default()
     };
+
     let embedded = status.context.as_deref().is_none_or(|name| name == EMBEDDED);
     let result = if embedded {
         query_embedded(&mut status).await
@@ -108,6 +110,7 @@ async fn query_embedded(status: &mut Status) -> anyhow::Result<()> {
         });
         return Ok(());
     }
+
     let health = embedded::health(&layout).await?;
     status.cluster = Some(health.cluster);
     status.nodes = health.nodes;
@@ -121,13 +124,14 @@ async fn query_remote(env: &Env, status: &mut Status) -> anyhow::Result<()> {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let admin = cluster.admin();
     match cluster.cluster_status().await {
-        Ok(found) => status.cluster = Some(found),
+        Ok(cluster_status) => status.cluster = Some(cluster_status),
         Err(error) => {
             // A member without a leader can still tell which members are down.
             let _ = tokio::time::timeout(LIST_TIMEOUT, query_health(&admin, status)).await;
             return Err(error.into());
         }
     }
+
     status.nodes = cluster.list_nodes().await?;
     status.asleep = Asleep::count(cluster.list_sandboxes(None)).await;
     query_health(&admin, status).await
@@ -177,6 +181,7 @@ fn text(status: &Status) -> Vec<String> {
         Some(endpoint) => format!("cluster: {context} at {endpoint}"),
         None => format!("cluster: {context}"),
     });
+
     if let Some(cluster) = &status.cluster {
         let leader = match cluster.leader_name.as_str() {
             "" => format!("with Raft id {}", cluster.leader),
@@ -187,6 +192,7 @@ fn text(status: &Status) -> Vec<String> {
             cluster.members, leader, cluster.version
         ));
     }
+
     for node in &status.nodes {
         let capacity = node.capacity.unwrap_or_default();
         let reserved = node.reserved.unwrap_or_default();
@@ -201,10 +207,12 @@ fn text(status: &Status) -> Vec<String> {
             relays(node),
         ));
     }
+
     let Asleep { sandboxes, with_memory } = status.asleep;
     if sandboxes != 0 {
         lines.push(format!("asleep: {sandboxes} sandbox(es), {with_memory} with memory kept"));
     }
+
     lines.extend(status.health.iter().flat_map(problems));
     for name in &status.members_down {
         lines.push(format!("warning: Member {} does not respond.", human::printable(name)));

@@ -22,8 +22,8 @@ pub struct StopArgs {
 pub(super) async fn run(args: StopArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     for name in &args.names {
-        let found = sandbox::find(&cluster, name).await?;
-        let stopped = sandbox::stop(&cluster, &found, &env.printer).await?;
+        let sandbox = sandbox::find(&cluster, name).await?;
+        let stopped = sandbox::stop(&cluster, &sandbox, &env.printer).await?;
         env.printer.result(&json::sandbox(&stopped), sandbox::name(&stopped))?;
     }
     Ok(Exit::OK)

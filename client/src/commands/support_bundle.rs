@@ -42,6 +42,7 @@ pub(super) async fn run(args: SupportBundleArgs, env: &Env) -> Outcome {
             .into());
     }
     let config_dir = args.config_dir.unwrap_or_else(|| CONFIG_DIR.into());
+
     let path = args.output.unwrap_or_else(|| {
         jiff::Timestamp::now().strftime("towline-support-%Y%m%dT%H%M%SZ.tar.gz").to_string().into()
     });
@@ -49,6 +50,7 @@ pub(super) async fn run(args: SupportBundleArgs, env: &Env) -> Outcome {
         let text = format!("`{}` already exists", path.display());
         return Err(Failure::new(text).hint("name another file with --output").into());
     }
+
     let progress = env.printer.progress("collecting");
     let mut redactor = Redactor::default();
     let mut parts = machine::read_files(&config_dir, &mut redactor);
@@ -58,20 +60,23 @@ pub(super) async fn run(args: SupportBundleArgs, env: &Env) -> Outcome {
         Box::pin(cluster::collect(env.context.as_deref(), admin_socket.as_deref())),
     );
     parts.extend(answers.0.into_iter().chain(answers.1));
-    let write = || {
-        // A temporary file has mode 0600.
-        let mut file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(Path::new(".")))?;
-        let manifest = bundle::write(parts, &redactor, &mut file)?;
-        file.persist_noclobber(&path)?;
-        std::io::Result::Ok(manifest)
-    };
-    let manifest = write().with_context(|| format!("could not write `{}`", path.display()))?;
+    let manifest = write(&path, parts, &redactor)
+        .with_context(|| format!("could not write `{}`", path.display()))?;
     drop(progress);
+
     let view = BundleView { path: path.display().to_string(), manifest };
     env.printer.result(&view, describe(&view))?;
     env.printer
         .hint("the bundle has names, addresses and paths: look through it before you share it");
     Ok(Exit::OK)
+}
+
+/// Writes the archive to a new file. It gets the mode of a temporary file, which is 0600.
+fn write(path: &Path, parts: Vec<bundle::Part>, redactor: &Redactor) -> std::io::Result<Manifest> {
+    let mut file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(Path::new(".")))?;
+    let manifest = bundle::write(parts, redactor, &mut file)?;
+    file.persist_noclobber(path)?;
+    Ok(manifest)
 }
 
 fn describe(view: &BundleView) -> String {

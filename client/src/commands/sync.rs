@@ -92,12 +92,7 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
         sync::settings::known_volumes(&folder.path)?.into_iter().map(|it| it.host).collect();
     volumes.sort();
     volumes.dedup();
-    // A path in a volume outside the folder is absolute.
-    let relative_path = |path: &Path| {
-        let in_volume = |host: &PathBuf| Some(host.join(relative_path(host, &cwd, path).ok()?));
-        relative_path(&folder.path, &cwd, path)
-            .or_else(|error| volumes.iter().find_map(in_volume).map(Into::into).ok_or(error))
-    };
+
     let mut request = v1::SyncFolder { after: true, verify: true, ..v1::SyncFolder::default() };
     let merges_fork = matches!(
         args.verb,
@@ -108,16 +103,23 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
     let pauses = matches!(verb, SyncVerb::Pause);
     let resumes = matches!(verb, SyncVerb::Resume);
     let flushes = matches!(verb, SyncVerb::Flush);
+
+    // Put the paths into the request. Listing or resolving a conflict needs only the local folder.
     match verb {
         SyncVerb::Status | SyncVerb::Flush | SyncVerb::Pause | SyncVerb::Resume => {}
         SyncVerb::Conflicts => return list(&conflicts::list(&folder.path, &volumes)?, env),
-        SyncVerb::Why { path } => request.why = relative_path(&path)?.into_encoded_bytes(),
+        SyncVerb::Why { path } => {
+            request.why = synced_path(&folder.path, &volumes, &cwd, &path)?.into_encoded_bytes();
+        }
         SyncVerb::Accept { paths } => {
-            let paths = paths.iter().map(|path| Ok(relative_path(path)?.into_encoded_bytes()));
-            request.accept = paths.collect::<anyhow::Result<_>>()?;
+            for path in &paths {
+                request
+                    .accept
+                    .push(synced_path(&folder.path, &volumes, &cwd, path)?.into_encoded_bytes());
+            }
         }
         SyncVerb::Resolve { path, keep } => {
-            let path = folder.path.join(relative_path(&path)?);
+            let path = folder.path.join(synced_path(&folder.path, &volumes, &cwd, &path)?);
             let keep = match keep {
                 Keep::Mine => conflicts::Keep::Mine,
                 Keep::Theirs => conflicts::Keep::Theirs,
@@ -126,42 +128,45 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
             conflicts::resolve(&folder.path, &volumes, &path, keep)?;
         }
     }
+
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let mut found = select::running_for_sync(&cluster, &folder, args.sandbox.as_deref()).await?;
+    let mut sandbox = select::running_for_sync(&cluster, &folder, args.sandbox.as_deref()).await?;
     if wakes {
-        found = sandbox::wake(&cluster, found, &env.printer).await?;
+        sandbox = sandbox::wake(&cluster, sandbox, &env.printer).await?;
     }
-    let is_asleep = !wakes && found.sleep.is_some();
-    let guest = Guest::of(env, cluster, &found)?;
+    let is_asleep = !wakes && sandbox.sleep.is_some();
+    let guest = Guest::of(env, cluster, &sandbox)?;
     let why_path = OsString::from_vec(request.why.clone());
+
     if pauses {
-        sync::pause(&guest, &found, &folder, env).await?;
+        sync::pause(&guest, &sandbox, &folder, env).await?;
     } else if resumes {
-        sync::resume(&found)?;
+        sync::resume(&sandbox)?;
     }
-    let paused = sync::is_paused(&found)?;
+    let paused = sync::is_paused(&sandbox)?;
     let mut synced = if paused || is_asleep {
         v1::FolderSynced::default()
-    } else if merges_fork && state::is_fork(&found) {
-        sync::fork::merge(&guest, &found, &folder, env, request).await?
+    } else if merges_fork && state::is_fork(&sandbox) {
+        sync::fork::merge(&guest, &sandbox, &folder, env, request).await?
     } else {
-        sync::sync_once(&guest, &found, &folder, env, request).await?
+        sync::sync_once(&guest, &sandbox, &folder, env, request).await?
     };
+
+    // Complete the answer to `tow sync why` with what only this process knows.
     if !paused && !why_path.is_empty() && synced.why.is_empty() {
         synced.why = "not synced: it is in no volume of this sandbox".into();
     }
     let conflicts = conflicts::list(&folder.path, &volumes)?;
-    // The daemon has already sent the local version to the sandbox and no longer tracks the
-    // conflict.
-    let is_stuck = sync::outcome(&synced).why_is_blocked;
-    if let Some(conflict) =
-        conflicts::versions_of(&conflicts, &why_path).last().filter(|_| !is_stuck)
-    {
+    // The daemon has already sent the local version to the sandbox, and no longer tracks the
+    // conflict, so it would not mention it. A path that is blocked keeps the daemon's reason.
+    let is_blocked = sync::outcome(&synced).why_is_blocked;
+    if !is_blocked && let Some(conflict) = conflicts::versions_of(&conflicts, &why_path).last() {
         synced.why = format!("conflict: {}", conflict_reason(&conflict.kept));
     }
+
     if env.printer.json() {
         env.printer
-            .view(&SyncView { asleep: is_asleep, ..view(&found, &synced, &conflicts, paused) })?;
+            .view(&SyncView { asleep: is_asleep, ..view(&sandbox, &synced, &conflicts, paused) })?;
     } else if paused {
         env.printer.answer("paused: `tow sync resume` resumes syncing")?;
     } else if is_asleep {
@@ -172,6 +177,7 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
     } else {
         print_status(&synced, &conflicts, env)?;
     }
+
     let differs = paused || !synced.held.is_empty() || !sync::is_complete(&synced);
     Ok(if flushes && differs { Exit::NO } else { Exit::OK })
 }
@@ -214,6 +220,26 @@ struct ConflictEntry {
     conflict: ConflictView,
 }
 
+/// Converts a path argument to the form that sync uses: relative if it is in the folder, and absolute
+/// if it is in a volume outside the folder.
+fn synced_path(
+    folder: &Path,
+    volumes: &[PathBuf],
+    cwd: &Path,
+    typed: &Path,
+) -> anyhow::Result<OsString> {
+    let error = match relative_path(folder, cwd, typed) {
+        Ok(path) => return Ok(path),
+        Err(error) => error,
+    };
+    for volume in volumes {
+        if let Ok(path) = relative_path(volume, cwd, typed) {
+            return Ok(volume.join(path).into());
+        }
+    }
+    Err(error)
+}
+
 /// Converts a path argument to a path relative to the folder. The path need not exist.
 fn relative_path(folder: &Path, cwd: &Path, typed: &Path) -> anyhow::Result<OsString> {
     let real = fs::canonicalize(cwd).unwrap_or_else(|_| cwd.to_owned());
@@ -225,13 +251,14 @@ fn relative_path(folder: &Path, cwd: &Path, typed: &Path) -> anyhow::Result<OsSt
             other => path.push(other),
         }
     }
-    let inside = path.strip_prefix(folder).ok().filter(|path| !path.as_os_str().is_empty());
-    let outside = || {
-        let typed = typed.display();
-        let folder = folder.display();
-        Failure::usage(format!("`{typed}` is not a path in `{folder}`"))
-    };
-    Ok(inside.ok_or_else(outside)?.as_os_str().to_owned())
+
+    match path.strip_prefix(folder) {
+        Ok(inside) if !inside.as_os_str().is_empty() => Ok(inside.as_os_str().to_owned()),
+        _ => {
+            let text = format!("`{}` is not a path in `{}`", typed.display(), folder.display());
+            Err(Failure::usage(text).into())
+        }
+    }
 }
 
 fn print_status(
@@ -252,11 +279,13 @@ fn print_status(
         let reason = "changed in the sandbox, which keeps its own until yours changes";
         env.printer.answer(format!("differs   {path}  ({reason})"))?;
     }
+
     if synced.held.is_empty() && conflicts.is_empty() && sync::is_complete(synced) {
         let has_exceptions = !outcome.sandbox_dependencies.is_empty();
         let subject = if has_exceptions { "all other files" } else { "both sides" };
         env.printer.answer(format!("{subject} are the same"))?;
     }
+
     if outcome.repaired > 0 {
         let count = outcome.repaired;
         env.printer.note(format!(
@@ -266,6 +295,7 @@ fn print_status(
     for line in &outcome.other_lines {
         env.printer.warning(human::printable(line));
     }
+
     if let Some(output) = sync::ignored_output(synced) {
         env.printer.hint(output);
     }
@@ -300,7 +330,7 @@ struct HeldView<'a> {
 }
 
 fn view<'a>(
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     synced: &'a v1::FolderSynced,
     conflicts: &[ConflictCopy],
     paused: bool,
@@ -311,7 +341,7 @@ fn view<'a>(
         .map(|held| HeldView { path: json::bytes(&held.path), reason: &held.reason });
     let outcome = sync::outcome(synced);
     SyncView {
-        sandbox: found.into(),
+        sandbox: sandbox.into(),
         paused,
         asleep: false,
         held: held.collect(),

@@ -118,25 +118,31 @@ async fn create(args: TokenCreateArgs, env: &Env) -> Outcome {
         Role::Node => TokenRole::Node,
         Role::Operator => TokenRole::Operator,
     };
+
     let current = match args.role {
         Role::User | Role::Operator => project_of(&admin, &args.name).await?,
         Role::Node => None,
     };
     // Members of an older version do not look up the current project themselves.
-    let project = current.clone().filter(|_| args.project.is_empty()).unwrap_or(args.project);
+    let project = match &current {
+        Some(current) if args.project.is_empty() => current.clone(),
+        _ => args.project,
+    };
     let options = TokenOptions { role, name: args.name, project, ttl_s: args.ttl, uses: args.uses };
+
     let left_behind = match &current {
         Some(current) if *current != options.project && role == TokenRole::User => {
             admin.left_behind(&options.name, &options.project).await?
         }
         _ => Vec::new(),
     };
-    let created = admin.create_token(&options).await?;
+
+    let response = admin.create_token(&options).await?;
     if let Some(current) = current {
         describe_effect(&options, &current, env);
         describe_left_behind(&options.name, &left_behind, &env.printer);
     }
-    env.printer.result(&NewTokenView::from(&created), &created.token)?;
+    env.printer.result(&NewTokenView::from(&response), &response.token)?;
     Ok(Exit::OK)
 }
 
@@ -157,11 +163,10 @@ fn describe_effect(token: &TokenOptions, current: &str, env: &Env) {
         "the machine that uses this token gets role `{}`, and other machines keep their roles",
         token_role(token.role)
     );
-    match token.project == current {
-        true => env.printer.note(format!("`{name}` stays in project `{from}`; {role}")),
-        false => env
-            .printer
-            .warning(format!("`{name}` will move from project `{from}` to `{to}`; {role}")),
+    if token.project == current {
+        env.printer.note(format!("`{name}` stays in project `{from}`; {role}"));
+    } else {
+        env.printer.warning(format!("`{name}` will move from project `{from}` to `{to}`; {role}"));
     }
 }
 
@@ -172,6 +177,7 @@ async fn list(args: &TokenLsArgs, env: &Env) -> Outcome {
         tokens.iter().try_for_each(|token| env.printer.view(token))?;
         return Ok(Exit::OK);
     }
+
     let heading = ["ID", "ROLE", "NAME", "PROJECT", "USES", "EXPIRES"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     rows.extend(tokens.iter().map(|token| {
@@ -184,7 +190,7 @@ async fn list(args: &TokenLsArgs, env: &Env) -> Outcome {
             human::until(token.expires_ms),
         ]
     }));
-    human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+    env.printer.answer_lines(&human::table(&rows))?;
     Ok(Exit::OK)
 }
 

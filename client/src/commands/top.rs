@@ -55,19 +55,21 @@ struct ProcessView<'a> {
 
 pub(super) async fn run(args: TopArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = named_or_current(&cluster, args.name.as_deref()).await?;
+    let sandbox = named_or_current(&cluster, args.name.as_deref()).await?;
     if args.commands {
-        return list_commands(&Guest::of(env, cluster, &found)?, &found, env).await;
+        return list_commands(&Guest::of(env, cluster, &sandbox)?, &sandbox, env).await;
     }
-    sandbox::must_run(&found, "measured")?;
-    let guest = Guest::of(env, cluster, &found)?;
+
+    sandbox::must_run(&sandbox, "measured")?;
+    let guest = Guest::of(env, cluster, &sandbox)?;
     let stats = processes::stats(&guest, true).await;
     let stats = stats.map_err(|error| sandbox::explain_unsupported(error, &guest.name()))?;
-    let mut listed = stats.processes.iter().take(PROCESSES_MAX);
+
+    let mut processes = stats.processes.iter().take(PROCESSES_MAX);
     if env.printer.json() {
-        listed.try_for_each(|process| env.printer.view(&view(&found, process)))?;
+        processes.try_for_each(|process| env.printer.view(&view(&sandbox, process)))?;
     } else {
-        table(listed).iter().try_for_each(|line| env.printer.answer(line))?;
+        env.printer.answer_lines(&table(processes))?;
     }
     if stats.omitted > 0 {
         env.printer.warning(format!("{} more processes are not listed", stats.omitted));
@@ -75,21 +77,21 @@ pub(super) async fn run(args: TopArgs, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
-async fn list_commands(guest: &Guest<'_>, found: &v1::Sandbox, env: &Env) -> Outcome {
-    let all = commands::list(guest, found).await;
+async fn list_commands(guest: &Guest<'_>, sandbox: &v1::Sandbox, env: &Env) -> Outcome {
+    let all = commands::list(guest, sandbox).await;
     let all = all.map_err(|error| sandbox::explain_unsupported(error, &guest.name()))?;
     if env.printer.json() {
-        all.iter().try_for_each(|command| env.printer.object(&json::command(found, command)))?;
+        all.iter().try_for_each(|command| env.printer.object(&json::command(sandbox, command)))?;
     } else {
-        command_table::table(&all).iter().try_for_each(|line| env.printer.answer(line))?;
+        env.printer.answer_lines(&command_table::table(&all))?;
     }
     Ok(Exit::OK)
 }
 
-fn view<'a>(found: &v1::Sandbox, process: &'a v1::Process) -> ProcessView<'a> {
+fn view<'a>(sandbox: &v1::Sandbox, process: &'a v1::Process) -> ProcessView<'a> {
     let v1::Process { pid, parent_pid, uid, cpu_us, elapsed_us, rss_bytes, .. } = *process;
     ProcessView {
-        sandbox: found.into(),
+        sandbox: sandbox.into(),
         pid,
         parent_pid,
         uid,

@@ -27,6 +27,7 @@ pub struct TtlArgs {
 
 pub(super) async fn run(mut args: TtlArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
+
     // A single argument may be the duration for the folder's sandbox.
     if args.duration.is_none()
         && let Ok(ttl_s) = parse::timeout_s(&args.name)
@@ -35,17 +36,18 @@ pub(super) async fn run(mut args: TtlArgs, env: &Env) -> Outcome {
         args.name = select::CURRENT.to_owned();
         args.duration = Some(ttl_s);
     }
-    let mut found = sandbox::find(&cluster, &args.name).await?;
+
+    let mut sandbox = sandbox::find(&cluster, &args.name).await?;
     if let Some(ttl_s) = args.duration {
-        found = cluster.set_ttl(&found, ttl_s).await?;
+        sandbox = cluster.set_ttl(&sandbox, ttl_s).await?;
     }
-    env.printer.result(&json::sandbox(&found), text(&found))?;
+    env.printer.result(&json::sandbox(&sandbox), text(&sandbox))?;
     Ok(Exit::OK)
 }
 
-fn text(found: &v1::Sandbox) -> String {
-    let timeout_s = found.spec.as_ref().map_or(0, |spec| spec.timeout_s);
-    match (timeout_s, found.expires_ms) {
+fn text(sandbox: &v1::Sandbox) -> String {
+    let timeout_s = sandbox.spec.as_ref().map_or(0, |spec| spec.timeout_s);
+    match (timeout_s, sandbox.expires_ms) {
         (0, _) => "never".into(),
         (after, 0) => format!("{} after its next start", human::timeout(after)),
         (after, at) => format!("{} ({} after each start)", human::until(at), human::timeout(after)),

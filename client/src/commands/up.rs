@@ -38,24 +38,28 @@ pub(super) async fn run(args: UpArgs, env: &Env) -> Outcome {
     if !args.host.is_empty() {
         return on_hosts(&args, env).await;
     }
+
     let layout = Layout::new()?;
     if args.supervise {
         return background(&layout).await;
     }
+
     if args.detach {
-        let started = match Holder::find(&layout.lock())? {
+        let has_started = match Holder::find(&layout.lock())? {
             Some(_) => embedded::ensure_started(&layout, &env.printer).await?,
             None => {
                 embedded::start_detached(&layout, &env.printer).await?;
                 true
             }
         };
-        env.printer.answer(match started {
-            true => "the embedded cluster is up",
-            false => "the embedded cluster was up already",
+        env.printer.answer(if has_started {
+            "the embedded cluster is up"
+        } else {
+            "the embedded cluster was up already"
         })?;
         return Ok(Exit::OK);
     }
+
     foreground(&layout, env).await
 }
 
@@ -65,6 +69,7 @@ async fn on_hosts(args: &UpArgs, env: &Env) -> Outcome {
         login::check_context_name(name)
             .map_err(|error| Failure::usage(error.to_string()).hint("choose a name with --name"))?;
     }
+
     let options =
         towline_host::Options { hosts: &args.host, context, packages: args.packages.as_deref() };
     towline_host::up(&options, env, |view| {
@@ -81,12 +86,14 @@ async fn on_hosts(args: &UpArgs, env: &Env) -> Outcome {
 }
 
 async fn foreground(layout: &Layout, env: &Env) -> Outcome {
+    // The progress line ends when the cluster is ready, or is interrupted before that.
     let progress =
         std::cell::Cell::new(Some(env.printer.progress("starting the embedded cluster")));
     let ready = || {
         drop(progress.take());
         let _ = env.printer.answer("the embedded cluster is up; Ctrl-C stops it");
     };
+
     let reporter = Reporter { to_stdout: false };
     let mut stopped = None;
     let interrupted = async {
@@ -94,17 +101,18 @@ async fn foreground(layout: &Layout, env: &Env) -> Outcome {
         stopped = Some(embedded::wind_down(layout, &env.printer).await);
     };
     let verbose = env.printer.verbose();
-    let ran = embedded::supervise_with(layout, &reporter, verbose, ready, interrupted).await?;
+    let has_run = embedded::supervise_with(layout, &reporter, verbose, ready, interrupted).await?;
     drop(progress.take());
+
     if let Some(stopped) = stopped {
         env.printer.answer(Stopped::Now(stopped?).text())?;
     }
-    match ran {
-        true => Ok(Exit::OK),
-        false => Err(Failure::new("the embedded cluster is up already")
+    if !has_run {
+        return Err(Failure::new("the embedded cluster is up already")
             .hint("`tow status` shows its health, `tow down` stops it")
-            .into()),
+            .into());
     }
+    Ok(Exit::OK)
 }
 
 /// Runs the supervisor for `--detach`. Until the cluster is ready, it reports to its parent on

@@ -38,9 +38,14 @@ pub(super) async fn run(args: UsageArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let mut rows = cluster.usage(None).await?;
     rows.retain(|row| args.project.as_ref().is_none_or(|project| *project == row.project));
-    if let Some(project) = args.project.as_ref().filter(|_| rows.is_empty()) {
+
+    // An empty result may mean that the project does not exist, which is an error.
+    if rows.is_empty()
+        && let Some(project) = &args.project
+    {
         operator_admin(&cluster, env).await?.check_project(project).await?;
     }
+
     match args.by {
         Grouping::Sandbox => {
             let mut views: Vec<SandboxUsageView> = rows.iter().map(Into::into).collect();
@@ -65,11 +70,12 @@ fn print<V: Serialize>(
         views.iter().try_for_each(|view| env.printer.view(view))?;
         return Ok(Exit::OK);
     }
+
     let mut rows = vec![heading.into_iter().chain(FIGURES).map(str::to_owned).collect()];
     rows.extend(views.iter().map(parts).map(|(names, usage)| {
         names.iter().map(|name| human::printable(name)).chain(cells(usage)).collect::<Vec<_>>()
     }));
-    human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+    env.printer.answer_lines(&human::table(&rows))?;
     Ok(Exit::OK)
 }
 

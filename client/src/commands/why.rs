@@ -54,12 +54,14 @@ pub(super) async fn run(args: WhyArgs, env: &Env) -> Outcome {
         }
         return placement::run(&args.spec, env).await;
     }
+
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = named_or_current(&cluster, args.sandbox.as_deref()).await?;
-    let why = Why::collect(env, cluster, found).await?;
-    match env.printer.json() {
-        true => env.printer.view(&view(&why))?,
-        false => lines(&why).iter().try_for_each(|line| env.printer.answer(line))?,
+    let sandbox = named_or_current(&cluster, args.sandbox.as_deref()).await?;
+    let why = Why::collect(env, cluster, sandbox).await?;
+    if env.printer.json() {
+        env.printer.view(&view(&why))?;
+    } else {
+        env.printer.answer_lines(&lines(&why))?;
     }
     Ok(Exit::OK)
 }
@@ -110,25 +112,29 @@ struct BlockedView {
     unix_ms: u64,
 }
 
-fn view(why: &Why) -> WhyView {
-    let sandbox = SandboxView::from(&why.sandbox);
-    let exec = |exec: &v1::ExecInfo| ExecView {
+fn exec_view(exec: &v1::ExecInfo) -> ExecView {
+    ExecView {
         id: json::id_text::<ExecId>(&exec.exec_id),
         argv: exec.argv.iter().map(|word| json::bytes(word)).collect(),
         pid: exec.pid,
         main: exec.main,
         detached: exec.detached,
         started_ms: exec.started_unix_ms,
-    };
-    let blocked = |(unix_ms, decision): &(u64, EgressDecision)| BlockedView {
-        decision: decision.into(),
-        unix_ms: *unix_ms,
-    };
+    }
+}
+
+fn blocked_view((unix_ms, decision): &(u64, EgressDecision)) -> BlockedView {
+    BlockedView { decision: decision.into(), unix_ms: *unix_ms }
+}
+
+fn view(why: &Why) -> WhyView {
+    let sandbox = SandboxView::from(&why.sandbox);
     let kept_by = LifetimeView {
-        running: why.execs.as_ref().map(|all| all.iter().map(exec).collect()),
-        expires_ms: (sandbox.expires_ms != 0).then_some(sandbox.expires_ms),
+        running: why.execs.as_ref().map(|all| all.iter().map(exec_view).collect()),
+        expires_ms: if sandbox.expires_ms == 0 { None } else { Some(sandbox.expires_ms) },
         remove_on_exit: why.sandbox.spec.as_ref().is_some_and(|spec| spec.remove_on_exit),
     };
+
     WhyView {
         id: sandbox.id,
         name: sandbox.name,
@@ -142,8 +148,8 @@ fn view(why: &Why) -> WhyView {
         since_ms: sandbox.since_ms,
         policy: sandbox.policy,
         kept_by,
-        blocked: why.blocked.as_ref().map(|all| all.iter().map(blocked).collect()),
-        held: why.awaiting_approval.iter().map(blocked).collect(),
+        blocked: why.blocked.as_ref().map(|all| all.iter().map(blocked_view).collect()),
+        held: why.awaiting_approval.iter().map(blocked_view).collect(),
         allowances: access::allowances(&why.sandbox).map(|it| (&it).into()).collect(),
         secrets: sandbox.secrets,
         storage: sandbox.storage,
@@ -156,6 +162,7 @@ fn lines(why: &Why) -> Vec<String> {
     all.extend(why.node.as_ref().map(|node| node_choice::line(node, &why.sandbox)));
     all.extend(lifetime(why, &spec));
     all.extend(crate::output::storage::lines(&why.sandbox));
+
     all.push(match spec.policy.as_str() {
         "public" => {
             "network policy `public`: the public internet, plus destinations allowed by the node's operator"
@@ -173,6 +180,7 @@ fn lines(why: &Why) -> Vec<String> {
     if !spec.secrets.is_empty() {
         all.push(format!("secrets: {}", human::printable(&spec.secrets.join(", "))));
     }
+
     all.extend(why.awaiting_approval.iter().map(|(_, decision)| events::held_line(decision)));
     match &why.blocked {
         None => all.push("blocked connections: unknown, the node did not respond".into()),
@@ -186,18 +194,21 @@ fn lines(why: &Why) -> Vec<String> {
     all
 }
 
-fn state(found: &v1::Sandbox) -> String {
-    let phase = json::phase(found);
-    let desired = json::desired(found);
-    let mut text = format!("{} is {}", sandbox::name(found), found.lifecycle().name());
-    if found.since_ms != 0 {
-        text.push_str(&format!(" for {}", human::age(found.since_ms)));
+fn state(sandbox: &v1::Sandbox) -> String {
+    let phase = json::phase(sandbox);
+    let desired = json::desired(sandbox);
+    let mut text = format!("{} is {}", sandbox::name(sandbox), sandbox.lifecycle().name());
+    if sandbox.since_ms != 0 {
+        text.push_str(&format!(" for {}", human::age(sandbox.since_ms)));
     }
-    if phase != desired && !sleep::is_asleep(found) {
+    if phase != desired && !sleep::is_asleep(sandbox) {
         text.push_str(&format!(", desired {desired}"));
     }
-    match sandbox::reason(found) {
-        reason if reason.is_empty() || found.sleep.is_some() && reason == found.desired_reason => {
+
+    match sandbox::reason(sandbox) {
+        reason
+            if reason.is_empty() || sandbox.sleep.is_some() && reason == sandbox.desired_reason =>
+        {
             text
         }
         reason => format!("{text}: {reason}"),
@@ -219,6 +230,7 @@ fn lifetime(why: &Why, spec: &v1::SandboxSpec) -> Vec<String> {
         }
         Some(execs) => all.extend(execs.iter().map(exec_line)),
     }
+
     if sleep::is_asleep(&why.sandbox) {
         let waker =
             if why.sandbox.wakes_on_use() { "a command or a connection" } else { "a start" };
@@ -229,13 +241,16 @@ fn lifetime(why: &Why, spec: &v1::SandboxSpec) -> Vec<String> {
     }
     if why.sandbox.expires_ms != 0 {
         let name = sandbox::name(&why.sandbox);
-        let left = human::until(why.sandbox.expires_ms);
-        all.push(format!("it will be stopped {left}; `tow ttl {name} never` disables the timeout"));
+        let remaining = human::until(why.sandbox.expires_ms);
+        all.push(format!(
+            "it will be stopped {remaining}; `tow ttl {name} never` disables the timeout"
+        ));
     }
     if spec.gpus.is_some() && spec.gpu_idle_s != 0 {
         let idle = human::timeout(spec.gpu_idle_s);
         all.push(format!("it is stopped once it has not used its GPUs for {idle}"));
     }
+
     if !why.sandbox.desired_reason.is_empty() && !sleep::is_asleep(&why.sandbox) {
         all.push(human::printable(&why.sandbox.desired_reason));
     }

@@ -5,7 +5,7 @@
 #![expect(unsafe_code, reason = "PR_SET_PDEATHSIG has to be set between fork and exec")]
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
@@ -61,6 +61,7 @@ pub(super) async fn keep_running(
             status = child.wait() => record_exit(spec, status, exits),
             _ = stopping.wait_for(|stop| *stop) => return stop(spec, &mut child).await,
         }
+
         if started.elapsed() >= HEALTHY_AFTER {
             backoff.reset();
         }
@@ -85,13 +86,14 @@ fn spawn(spec: &Spec) -> anyhow::Result<Child> {
     command.envs(spec.env.iter().copied());
     // Ctrl-C must reach only the supervisor, which needs its children to stop the sandboxes.
     command.process_group(0);
-    match spec.inherit_output {
-        true => command.stdout(io::stderr()).stderr(Stdio::inherit()),
-        false => {
-            let log = open_log(&spec.log)?;
-            command.stdout(log.try_clone().context("duplicating the log's descriptor")?).stderr(log)
-        }
-    };
+
+    if spec.inherit_output {
+        command.stdout(io::stderr()).stderr(Stdio::inherit());
+    } else {
+        let log = open_log(&spec.log)?;
+        command.stdout(log.try_clone().context("duplicating the log's descriptor")?).stderr(log);
+    }
+
     let parent = getpid();
     // SAFETY: between fork and exec the closure makes two system calls and touches no memory of
     // the parent; both are async-signal-safe.
@@ -107,6 +109,7 @@ async fn stop(spec: &Spec, child: &mut Child) -> anyhow::Result<()> {
         // The child has not been reaped, so its pid cannot have been reused.
         let _ = kill_process(pid, Signal::TERM);
     }
+
     if timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
         tracing::warn!(child = spec.name, "did not exit after SIGTERM; killing it");
         child.kill().await.with_context(|| format!("killing {}", spec.name))?;
@@ -116,31 +119,33 @@ async fn stop(spec: &Spec, child: &mut Child) -> anyhow::Result<()> {
 
 /// Opens a log for appending, after rotating it if it is too large.
 pub(super) fn open_log(path: &Path) -> anyhow::Result<File> {
-    let open = || -> io::Result<File> {
-        if let Some(dir) = path.parent() {
-            towline_sdk::config::ensure_private_dir(dir)?;
-        }
-        if path.metadata().is_ok_and(|meta| meta.len() > LOG_MAX) {
-            std::fs::rename(path, path.with_extension("log.old"))?;
-        }
-        File::options().append(true).create(true).open(path)
-    };
-    open().with_context(|| format!("could not open the log `{}`", path.display()))
+    rotate_and_open(path).with_context(|| format!("could not open the log `{}`", path.display()))
+}
+
+fn rotate_and_open(path: &Path) -> io::Result<File> {
+    if let Some(dir) = path.parent() {
+        towline_sdk::config::ensure_private_dir(dir)?;
+    }
+    if path.metadata().is_ok_and(|meta| meta.len() > LOG_MAX) {
+        std::fs::rename(path, path.with_extension("log.old"))?;
+    }
+    File::options().append(true).create(true).open(path)
 }
 
 /// Returns the last lines of a log, for use in an error message.
 pub(super) fn tail(path: &Path, lines: usize) -> String {
-    const READ_MAX: u64 = 8 << 10;
-    let read = || -> io::Result<String> {
-        use std::io::{Read as _, Seek as _, SeekFrom};
-        let mut file = File::open(path)?;
-        let len = file.metadata()?.len();
-        file.seek(SeekFrom::Start(len.saturating_sub(READ_MAX)))?;
-        let mut bytes = Vec::new();
-        file.take(READ_MAX).read_to_end(&mut bytes)?;
-        Ok(String::from_utf8_lossy(&bytes).into_owned())
-    };
-    let text = read().unwrap_or_default();
+    let text = read_end(path).unwrap_or_default();
     let all: Vec<&str> = text.lines().collect();
     all[all.len().saturating_sub(lines)..].join("\n")
+}
+
+fn read_end(path: &Path) -> io::Result<String> {
+    const READ_MAX: u64 = 8 << 10;
+    let mut file = File::open(path)?;
+    let len = file.metadata()?.len();
+    file.seek(SeekFrom::Start(len.saturating_sub(READ_MAX)))?;
+
+    let mut bytes = Vec::new();
+    file.take(READ_MAX).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }

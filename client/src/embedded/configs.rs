@@ -137,10 +137,12 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
     let listen =
         previous_address(layout).filter(|address| is_free(*address)).map_or_else(free_port, Ok)?;
     let console = reusable_address(layout, "http-url", &[listen]);
+
     let mut ingress = user_node_config(layout)?.ingress;
     let address = reusable_address(layout, "ingress-url", &[listen, console]);
     ingress.entry("listen").or_insert(address.to_string().into());
     ingress.entry("domain").or_insert(DOMAIN.into());
+
     let member = MemberConfig {
         data_dir: layout.member(),
         listen,
@@ -149,6 +151,7 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
         ingress,
     };
     let node = node_config(layout, listen)?;
+
     store(layout.member_config(), &member)?;
     store(layout.node_config(), &node)?;
     Ok(listen)
@@ -173,6 +176,7 @@ fn node_config(layout: &Layout, listen: SocketAddr) -> anyhow::Result<NodeConfig
     };
     let [syft, grype] = configured_scanners(layout)?;
     let warm = env_vars::get(env_vars::TOWLINE_WARM).is_none_or(|value| value != "off");
+
     Ok(NodeConfig {
         name: NODE.to_owned(),
         data_dir: layout.node(),

@@ -16,6 +16,7 @@ pub(super) async fn ensure(layout: &Layout, on_step: impl Fn(&str)) -> anyhow::R
     if layout.cache.join("kernels/current").exists() {
         return Ok(());
     }
+
     let mut child = Command::new(Layout::binary("towline-node-agent")?)
         .arg("--config")
         .arg(layout.node_config())
@@ -26,11 +27,13 @@ pub(super) async fn ensure(layout: &Layout, on_step: impl Fn(&str)) -> anyhow::R
         .kill_on_drop(true)
         .spawn()
         .context("could not start the node agent")?;
+
     let stdout = child.stdout.take().context("the node agent has no stdout")?;
     let mut steps = BufReader::new(stdout).lines();
     while let Some(step) = steps.next_line().await? {
         on_step(&step);
     }
+
     let output = child.wait_with_output().await?;
     if output.status.success() {
         return Ok(());

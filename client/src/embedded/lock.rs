@@ -14,12 +14,12 @@ use rustix::process::{Pid, Signal};
 use towline_sdk::config::ensure_private_dir;
 use towline_system::process::Process;
 
-/// The lock, held until dropped.
+/// The lock, which is released when this is dropped.
 #[derive(Debug)]
 pub(super) struct Lock(#[expect(dead_code, reason = "closing it releases the lock")] File);
 
 impl Lock {
-    /// Takes the lock, or returns `None` if it is already held.
+    /// Takes the lock, or returns `None` if another process has it.
     pub(super) fn try_take(path: &Path) -> io::Result<Option<Self>> {
         let mut file = open(path)?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -27,6 +27,7 @@ impl Lock {
             Err(rustix::io::Errno::WOULDBLOCK) => return Ok(None),
             Err(error) => return Err(error.into()),
         }
+
         file.set_len(0)?;
         write!(file, "{}", std::process::id())?;
         Ok(Some(Self(file)))
@@ -44,12 +45,16 @@ pub struct Holder {
 impl Holder {
     /// Returns the holder of the lock, if any.
     pub fn find(path: &Path) -> io::Result<Option<Self>> {
-        let Some(pid) = read_held(path)? else { return Ok(None) };
+        let Some(pid) = read_locked_pid(path)? else { return Ok(None) };
         let raw = i32::try_from(pid).ok().and_then(Pid::from_raw);
         let Some(raw) = raw else { return Ok(None) };
         let Some(process) = Process::open(raw)? else { return Ok(None) };
+
         // The pid may have been reused before the pidfd was opened.
-        Ok((read_held(path)? == Some(pid)).then_some(Self { pid, process }))
+        if read_locked_pid(path)? != Some(pid) {
+            return Ok(None);
+        }
+        Ok(Some(Self { pid, process }))
     }
 
     /// Sends SIGTERM to the supervisor.
@@ -64,17 +69,20 @@ impl Holder {
 }
 
 /// Returns the pid in the file if the file is locked.
-fn read_held(path: &Path) -> io::Result<Option<u32>> {
+fn read_locked_pid(path: &Path) -> io::Result<Option<u32>> {
     let mut file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
+
+    // A shared lock is granted only if no supervisor has the exclusive one. The pid is then stale.
     match flock(&file, FlockOperation::NonBlockingLockShared) {
         Ok(()) => return Ok(None),
         Err(rustix::io::Errno::WOULDBLOCK) => {}
         Err(error) => return Err(error.into()),
     }
+
     let mut text = String::new();
     file.rewind()?;
     file.read_to_string(&mut text)?;

@@ -25,28 +25,31 @@ pub(crate) async fn purge(
 ) -> anyhow::Result<()> {
     if layout.member().exists() {
         match sandboxes(layout, printer).await {
-            Ok(all) => all.iter().for_each(|found| printer.warning(describe_loss(found))),
+            Ok(all) => all.iter().for_each(|sandbox| printer.warning(describe_loss(sandbox))),
             Err(error) => printer.warning(format!("the sandboxes cannot be listed: {error:#}")),
         }
     }
     if !is_confirmed {
         confirm()?;
     }
+
     stop::stop(layout, printer).await?;
     let mut config = Config::load()?;
     if config.context.remove(EMBEDDED).is_some() {
         config.current.take_if(|current| current == EMBEDDED);
         config.store()?;
     }
+
     // Other clusters still need the daemon and their sync state.
     if config.context.is_empty() && env_vars::get(env_vars::TOWLINE_TOKEN).is_none() {
         DaemonClient::new(RuntimeDir::discover()?, EMBEDDED)?.shutdown().await?;
         remove(&env_vars::state_dir()?)?;
     }
+
     remove(&layout.keys)?;
     remove(&layout.data)?;
     if env_vars::get(env_vars::TOWLINE_CACHE).is_some() {
-        // The user's own directory may hold other files, or serve another node.
+        // The directory that the user has named may contain other files, or serve another node.
         printer
             .note(format!("`{}` is kept, because TOWLINE_CACHE names it", layout.cache.display()));
         return Ok(());
@@ -70,17 +73,17 @@ async fn sandboxes(layout: &Layout, printer: &Printer) -> anyhow::Result<Vec<v1:
     stop::list(&mut enroll::connect(layout).await?).await
 }
 
-fn describe_loss(found: &v1::Sandbox) -> String {
-    let folder = found.spec.as_ref().and_then(|spec| spec.folder.as_ref());
+fn describe_loss(sandbox: &v1::Sandbox) -> String {
+    let folder = sandbox.spec.as_ref().and_then(|spec| spec.folder.as_ref());
     let folder = folder.map(|folder| human::printable(&String::from_utf8_lossy(&folder.path)));
     let lost = match folder {
         None => "all of its files".to_owned(),
-        Some(folder) if state::is_fork(found) => {
+        Some(folder) if state::is_fork(sandbox) => {
             format!("its changes to `{folder}` that you have not applied")
         }
         Some(folder) => format!("its files that have not been synced to `{folder}`"),
     };
-    format!("this deletes sandbox {}, with {lost}", sandbox::name(found))
+    format!("this deletes sandbox {}, with {lost}", sandbox::name(sandbox))
 }
 
 fn confirm() -> Result<(), Failure> {
@@ -95,6 +98,6 @@ fn confirm() -> Result<(), Failure> {
 fn remove(directory: &Path) -> anyhow::Result<()> {
     match fs::remove_dir_all(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.with_context(|| format!("could not delete `{}`", directory.display())),
+        result => result.with_context(|| format!("could not delete `{}`", directory.display())),
     }
 }

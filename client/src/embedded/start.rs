@@ -32,6 +32,7 @@ pub async fn ensure_started(layout: &Layout, printer: &Printer) -> anyhow::Resul
         wait_for_other(layout, printer).await?;
         return Ok(false);
     }
+
     support::check()?;
     printer.hint("starting the embedded cluster on this machine (`tow down` stops it)");
     start_detached(layout, printer).await?;
@@ -41,6 +42,7 @@ pub async fn ensure_started(layout: &Layout, printer: &Printer) -> anyhow::Resul
 /// Starts a supervisor in the background; returns once the cluster is ready.
 pub async fn start_detached(layout: &Layout, printer: &Printer) -> anyhow::Result<()> {
     support::check()?;
+
     let log = layout.log("supervisor");
     let tow = std::env::current_exe().context("locating the `tow` executable")?;
     let mut child = Command::new(tow)
@@ -51,6 +53,7 @@ pub async fn start_detached(layout: &Layout, printer: &Printer) -> anyhow::Resul
         .current_dir("/")
         .spawn()
         .context("could not start the supervisor of the embedded cluster")?;
+
     let lines = child.stdout.take().context("the supervisor has no stdout")?;
     let progress = printer.progress("starting the embedded cluster");
     match follow(lines, &progress).await {
@@ -121,6 +124,7 @@ async fn wait_for_other(layout: &Layout, printer: &Printer) -> anyhow::Result<()
             Ok(_) => anyhow::anyhow!("its node is not ready"),
             Err(error) => error,
         };
+
         if Holder::find(&layout.lock())?.is_none() {
             return Err(Failure::new("the supervisor of the embedded cluster exited")
                 .hint(format!("see `{}`", layout.log("supervisor").display()))
@@ -133,6 +137,7 @@ async fn wait_for_other(layout: &Layout, printer: &Printer) -> anyhow::Result<()
                 .because(error)
                 .into());
         }
+
         progress.set("waiting for the embedded cluster");
         sleep(POLL_INTERVAL).await;
     }

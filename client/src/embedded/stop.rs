@@ -56,38 +56,42 @@ pub async fn stop(layout: &Layout, printer: &Printer) -> anyhow::Result<Stopped>
             }
         };
     };
-    let stopped = wind_down(layout, printer).await?;
+
+    let stopped_count = wind_down(layout, printer).await?;
     let _progress = printer.progress("stopping the embedded cluster");
     holder.terminate().context("signalling the supervisor")?;
-    let gone = tokio::task::spawn_blocking(move || holder.wait(SUPERVISOR_TIMEOUT)).await??;
-    match gone {
-        true => Ok(Stopped::Now(stopped)),
-        false => Err(Failure::new("the supervisor did not stop within 30 s")
+    let has_exited = tokio::task::spawn_blocking(move || holder.wait(SUPERVISOR_TIMEOUT)).await??;
+    if !has_exited {
+        return Err(Failure::new("the supervisor did not stop within 30 s")
             .hint(format!("see `{}`", layout.log("supervisor").display()))
-            .into()),
+            .into());
     }
+    Ok(Stopped::Now(stopped_count))
 }
 
 /// Does all that precedes the end of the cluster's processes: stops its sandboxes, marks it as down
 /// and frees its published ports. Returns the number of sandboxes that were stopped.
 pub(crate) async fn wind_down(layout: &Layout, printer: &Printer) -> anyhow::Result<usize> {
     let _progress = printer.progress("stopping sandboxes");
-    let stopped = stop_sandboxes(layout).await.unwrap_or_else(|error| {
+    let stopped_count = stop_sandboxes(layout).await.unwrap_or_else(|error| {
         printer.warning(format!("could not stop all sandboxes: {error:#}"));
         0
     });
+
     std::fs::write(layout.down_mark(), b"").context("marking the cluster as down")?;
     if let Err(error) = super::ports::update().await {
         printer.warning(format!("published ports may still be in use: {error:#}"));
     }
-    Ok(stopped)
+    Ok(stopped_count)
 }
 
 async fn stop_sandboxes(layout: &Layout) -> anyhow::Result<usize> {
     let stop = async {
         let mut admin = enroll::connect(layout).await?;
-        let wanted = list(&mut admin).await?;
-        let running: Vec<_> = wanted.iter().filter(|s| s.desired().is_up()).collect();
+        let sandboxes = list(&mut admin).await?;
+        let running: Vec<_> =
+            sandboxes.iter().filter(|sandbox| sandbox.desired().is_up()).collect();
+
         for sandbox in &running {
             let request = v1::SetDesiredRequest {
                 idempotency_key: new_key(),
@@ -99,6 +103,7 @@ async fn stop_sandboxes(layout: &Layout) -> anyhow::Result<usize> {
             };
             admin.set_desired(request).await.map_err(RpcError::from)?;
         }
+
         while list(&mut admin).await?.iter().any(has_vm) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

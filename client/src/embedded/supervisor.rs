@@ -54,8 +54,8 @@ impl Reporter {
     /// Reports that startup failed.
     pub fn failed(&self, error: &anyhow::Error) {
         let hint = crate::error::hint(error).unwrap_or_default();
-        let reported = serde_json::json!({ "text": format!("{error:#}"), "hint": hint });
-        self.line(&format!("failed {reported}"));
+        let report = serde_json::json!({ "text": format!("{error:#}"), "hint": hint });
+        self.line(&format!("failed {report}"));
     }
 
     fn step(&self, text: &str) {
@@ -89,6 +89,7 @@ pub(crate) async fn supervise_with(
         return Ok(false);
     };
     let _ = std::fs::remove_file(layout.down_mark());
+
     store::prepare(layout, |step| reporter.step(step))?;
     let listen = configs::write(layout)?;
     let member = spec(layout, "control-plane", "towline-control-plane", verbose)?;
@@ -104,22 +105,25 @@ pub(crate) async fn supervise_with(
         let mut signals = Signals::listen()?;
         let node = run_node(layout, reporter, &node, listen, node_stopping, on_ready, exits);
         let mut node = std::pin::pin!(node);
+
+        // SIGINT first runs `on_interrupt`, which needs the cluster. Another signal cuts that short.
         let ending = async {
             if signals.any().await == SignalKind::interrupt() {
                 tokio::select! { () = on_interrupt => {}, _ = signals.any() => {} }
             }
         };
-        let done = tokio::select! {
-            done = &mut node => done,
+        let result = tokio::select! {
+            result = &mut node => result,
             () = ending => {
                 let _ = stop_node.send(true);
                 // A second signal skips the node agent's graceful shutdown.
-                tokio::select! { done = node => done, _ = signals.any() => Ok(()) }
+                tokio::select! { result = node => result, _ = signals.any() => Ok(()) }
             }
         };
+
         // Stop the control plane last, because the node agent reports to it until it exits.
         let _ = stop_member.send(true);
-        done
+        result
     };
     tokio::try_join!(members, work).map(|_| true)
 }
@@ -138,17 +142,22 @@ async fn run_node(
         admin = prepare(layout, listen, member_exits) => admin?,
         _ = stopping.wait_for(|stop| *stop) => return Ok(()),
     };
+
     tokio::select! {
         ensured = kernel::ensure(layout, |step| reporter.step(step)) => ensured?,
         _ = stopping.wait_for(|stop| *stop) => return Ok(()),
     }
-    // After a crash or a power cut, the node of the last run still counts as ready.
+
+    // After a crash or a power cut, the control plane still lists the previous run's node as ready.
+    // Remember its epoch, in order to wait for a new registration.
     let earlier_epoch = health::query(&mut admin).await?.node_epoch();
     reporter.step("starting the node agent");
     let watching = async {
         wait_node(layout, &mut admin, earlier_epoch, node_exits, reporter).await?;
         reporter.line("ready");
         on_ready();
+
+        // From now on, only the user's certificate needs attention.
         loop {
             sleep(RENEW_INTERVAL).await;
             if let Err(error) = enroll::ensure_user(&mut admin, layout, &listen.to_string()).await {
@@ -213,7 +222,7 @@ async fn wait_node(
     reporter: &Reporter,
 ) -> anyhow::Result<()> {
     let began = Instant::now();
-    let mut reported = false;
+    let mut has_reported_wait = false;
     loop {
         let error = match health::query(admin).await {
             Ok(health) if health.is_ready() && health.node_epoch() > earlier_epoch => return Ok(()),
@@ -221,9 +230,9 @@ async fn wait_node(
             Err(error) => error,
         };
         check_startup(began + NODE_TIMEOUT, exits, layout, "node-agent", error)?;
-        if !reported && began.elapsed() > Duration::from_secs(3) {
+        if !has_reported_wait && began.elapsed() > Duration::from_secs(3) {
             reporter.step("waiting for the node");
-            reported = true;
+            has_reported_wait = true;
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -236,23 +245,24 @@ fn check_startup(
     name: &str,
     error: anyhow::Error,
 ) -> anyhow::Result<()> {
-    let ended = *exits.borrow();
-    if ended < EXITS_MAX && Instant::now() < deadline {
+    let exits_repeatedly = *exits.borrow() >= EXITS_MAX;
+    if !exits_repeatedly && Instant::now() < deadline {
         return Ok(());
     }
+
     let log = layout.log(name);
-    let what = match ended < EXITS_MAX {
-        true => "did not become ready in time",
-        false => "exits immediately after starting",
+    let what = if exits_repeatedly {
+        "exits immediately after starting"
+    } else {
+        "did not become ready in time"
     };
-    let tail = child::tail(&log, 3);
     let failure = Failure::new(format!("the embedded cluster's {name} {what}"))
         .hint(format!("see `{}`, or run `tow up -v`", log.display()));
-    Err(match tail.is_empty() {
-        true => failure.because(error),
-        false => failure.because(anyhow::anyhow!("its log ends with:\n{tail}")),
-    }
-    .into())
+
+    // The server's own last words explain more than a failed request to it.
+    let tail = child::tail(&log, 3);
+    let cause = if tail.is_empty() { error } else { anyhow::anyhow!("its log ends with:\n{tail}") };
+    Err(failure.because(cause).into())
 }
 
 /// The signals that stop the supervisor.
@@ -260,11 +270,11 @@ struct Signals([tokio::signal::unix::Signal; 3]);
 
 impl Signals {
     fn listen() -> anyhow::Result<Self> {
-        let listen = |kind| signal(kind).context("installing signal handlers");
+        const INSTALLING: &str = "installing signal handlers";
         Ok(Self([
-            listen(SignalKind::interrupt())?,
-            listen(SignalKind::terminate())?,
-            listen(SignalKind::hangup())?,
+            signal(SignalKind::interrupt()).context(INSTALLING)?,
+            signal(SignalKind::terminate()).context(INSTALLING)?,
+            signal(SignalKind::hangup()).context(INSTALLING)?,
         ]))
     }
 

@@ -24,7 +24,8 @@ pub(crate) enum Unsupported {
 impl Unsupported {
     /// Returns the reason, if there is one on this machine.
     pub(crate) fn find() -> Option<Self> {
-        // With only one of the two, the installation is broken, and the error names the other.
+        // If only one server is missing, the installation is broken. That is not reported here, so
+        // that the error of the start can name the missing one.
         let servers = ["towline-control-plane", "towline-node-agent"];
         let has_server = servers.into_iter().any(|name| Layout::binary(name).is_ok());
         Self::of(Platform::current(), std::env::consts::ARCH, has_server)
@@ -35,8 +36,10 @@ impl Unsupported {
             Some(Self::Platform(platform))
         } else if check_architecture(architecture).is_err() {
             Some(Self::Architecture(architecture))
+        } else if !has_server {
+            Some(Self::NoServers)
         } else {
-            (!has_server).then_some(Self::NoServers)
+            None
         }
     }
 

@@ -31,40 +31,52 @@ impl View {
     /// Returns the last `lines` lines of the output that is recent enough.
     pub(super) fn select(&self, part: &LogPart, lines: usize) -> Selected {
         let mut records = Vec::new();
-        let mut left = lines;
+        let mut lines_wanted = lines;
         let mut is_last_byte = true;
         let mut lacks_start = part.offset > 0;
+
         for record in part.records.iter().rev() {
-            if left == 0 || record.unix_ms < self.since_ms {
+            if lines_wanted == 0 || record.unix_ms < self.since_ms {
                 lacks_start = false;
                 continue;
             }
-            // The newline that ends the log starts no line.
+
+            // Count newlines backwards until there are enough lines. The newline that ends the log
+            // starts no line.
             let before_first = record.data.iter().rposition(|byte| {
-                left -= usize::from(!std::mem::take(&mut is_last_byte) && *byte == b'\n');
-                left == 0
+                let ends_log = std::mem::take(&mut is_last_byte);
+                if *byte == b'\n' && !ends_log {
+                    lines_wanted -= 1;
+                }
+                lines_wanted == 0
             });
             let data = record.data[before_first.map_or(0, |at| at + 1)..].to_vec();
             records.push(LogRecord { data, ..*record });
         }
+
         records.reverse();
-        Selected { records, lacks_start: lacks_start && left > 0 }
+        Selected { records, lacks_start: lacks_start && lines_wanted > 0 }
     }
 
     /// Writes each record to the output that it came from.
     pub(super) fn print(&mut self, records: &[LogRecord]) -> io::Result<()> {
-        records.iter().try_for_each(|record| match record.stderr {
-            true => self.write(record, &mut io::stderr().lock()),
-            false => self.write(record, &mut io::stdout().lock()),
-        })
+        for record in records {
+            if record.stderr {
+                self.write(record, &mut io::stderr().lock())?;
+            } else {
+                self.write(record, &mut io::stdout().lock())?;
+            }
+        }
+        Ok(())
     }
 
     fn write(&mut self, record: &LogRecord, out: &mut impl Write) -> io::Result<()> {
-        let stamp = self.timestamps.then(|| time::rfc3339(record.unix_ms) + " ");
+        let stamp =
+            if self.timestamps { time::rfc3339(record.unix_ms) + " " } else { String::new() };
         let at_line_start = &mut self.at_line_start[usize::from(record.stderr)];
         let mut bytes = Vec::new();
         for line in record.data.split_inclusive(|byte| *byte == b'\n') {
-            if let Some(stamp) = stamp.as_ref().filter(|_| *at_line_start) {
+            if *at_line_start {
                 bytes.extend_from_slice(stamp.as_bytes());
             }
             bytes.extend_from_slice(line);

@@ -31,25 +31,29 @@ pub(crate) fn of_sandbox(sandbox: &v1::Sandbox) -> Option<String> {
 
 /// Summarises a node's GPUs: `1 of 2 H100 free, 1 unhealthy`.
 pub(crate) fn of_node(node: &v1::Node) -> Option<String> {
-    let present = || node.gpus.iter().filter(|gpu| !gpu.gone);
-    let models: BTreeSet<&str> = present().map(|gpu| gpu.model.as_str()).collect();
-    let of_model = |model: &str| {
-        let all = || present().filter(|gpu| gpu.model == model);
-        let healthy = all().filter(|gpu| gpu.problem.is_empty());
+    let present: Vec<_> = node.gpus.iter().filter(|gpu| !gpu.gone).collect();
+    let models: BTreeSet<&str> = present.iter().map(|gpu| gpu.model.as_str()).collect();
+
+    let mut parts = Vec::new();
+    for model in models {
+        let of_model = present.iter().filter(|gpu| gpu.model == model);
+        let healthy = of_model.clone().filter(|gpu| gpu.problem.is_empty());
         let free = healthy.map(|gpu| u64::from(WHOLE.saturating_sub(gpu.reserved_milli))).sum();
-        format!("{} of {} {model} free", amount(free), all().count())
-    };
-    let mut parts: Vec<String> = models.into_iter().map(of_model).collect();
-    let unhealthy = present().filter(|gpu| !gpu.problem.is_empty()).count();
-    parts.extend((unhealthy > 0).then(|| format!("{unhealthy} unhealthy")));
-    (!parts.is_empty()).then(|| parts.join(", "))
+        parts.push(format!("{} of {} {model} free", amount(free), of_model.count()));
+    }
+
+    let unhealthy = present.iter().filter(|gpu| !gpu.problem.is_empty()).count();
+    if unhealthy > 0 {
+        parts.push(format!("{unhealthy} unhealthy"));
+    }
+    if parts.is_empty() { None } else { Some(parts.join(", ")) }
 }
 
 /// Lists the free GPUs of a pool: `2 H100, 0.5 L4`.
 pub(crate) fn of_offer(offer: &v1::Offer) -> Option<String> {
     let parts: Vec<String> =
         offer.gpus.iter().map(|free| format!("{} {}", amount(free.milli), free.model)).collect();
-    (!parts.is_empty()).then(|| parts.join(", "))
+    if parts.is_empty() { None } else { Some(parts.join(", ")) }
 }
 
 /// Formats the utilisation and memory, or only whether the GPUs are open if the driver reports
@@ -60,9 +64,11 @@ pub(crate) fn of_usage(usage: &GpuUsageView) -> String {
         None if usage.open => "open".into(),
         None => "idle".into(),
     };
-    match usage.memory_bytes.zip(usage.memory_limit_bytes) {
-        Some((used, limit)) => format!("{busy}, {} / {}", human::bytes(used), human::bytes(limit)),
-        None => busy,
+    match (usage.memory_bytes, usage.memory_limit_bytes) {
+        (Some(used), Some(limit)) => {
+            format!("{busy}, {} / {}", human::bytes(used), human::bytes(limit))
+        }
+        _ => busy,
     }
 }
 

@@ -22,24 +22,24 @@ pub(crate) fn exec_line(exec: &v1::ExecInfo) -> String {
 
 /// Describes a node's drivers, and flags emulation, which is not a security boundary.
 pub(crate) fn drivers(node: &v1::Node) -> String {
-    let one = |driver: &v1::Driver| match driver.accel.as_str() {
+    let descriptions = node.drivers.iter().map(|driver| match driver.accel.as_str() {
         "tcg" => format!("{} emulated (not a security boundary)", driver.name),
         "" | "none" => driver.name.clone(),
         accel => format!("{} {accel}", driver.name),
-    };
-    human::printable(&node.drivers.iter().map(one).collect::<Vec<_>>().join(", "))
+    });
+    human::printable(&descriptions.collect::<Vec<_>>().join(", "))
 }
 
 /// Describes the removed disk, as a suffix for `removed NAME`.
-pub(crate) fn disk_note(found: &v1::Sandbox, freed: Option<u64>) -> String {
-    // The disk is kept for a day, or was lost already.
+pub(crate) fn disk_note(sandbox: &v1::Sandbox, freed: Option<u64>) -> String {
+    // Nothing is freed if the disk is retained for a day, or was already lost.
     if freed == Some(0) {
         return String::new();
     }
     if let Some(freed) = freed {
         return format!(" and its disk ({} freed)", human::bytes(freed));
     }
-    let disk = found.spec.as_ref().and_then(|spec| spec.shape).unwrap_or_default().disk_mib;
+    let disk = sandbox.spec.as_ref().and_then(|spec| spec.shape).unwrap_or_default().disk_mib;
     format!(" and its disk (up to {})", human::mib(disk))
 }
 

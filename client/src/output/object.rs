@@ -12,9 +12,10 @@ const TABLES: [&str; 3] = ["gpus", "gpu_devices", "allowances"];
 
 /// Prints an object as JSON or as indented text.
 pub(crate) fn print(printer: &Printer, object: &serde_json::Value) -> anyhow::Result<()> {
-    match printer.json() {
-        true => printer.object(object)?,
-        false => lines(object, 0).iter().try_for_each(|line| printer.answer(line))?,
+    if printer.json() {
+        printer.object(object)?;
+    } else {
+        printer.answer_lines(&lines(object, 0))?;
     }
     Ok(())
 }
@@ -27,9 +28,11 @@ fn lines(object: &serde_json::Value, depth: usize) -> Vec<String> {
         let indent = "  ".repeat(depth);
         let text = match value {
             serde_json::Value::Null => continue,
-            // Its keys are the user's, and its empty values count.
+            // The user has chosen these keys, so they carry no units, and empty values are shown too.
             serde_json::Value::Object(entries) if depth == 0 && name == "metadata" => {
-                all.extend((!entries.is_empty()).then(|| format!("{name}:")));
+                if !entries.is_empty() {
+                    all.push(format!("{name}:"));
+                }
                 all.extend(entries.iter().map(|(key, value)| {
                     human::printable(&format!("  {key}: {}", value.as_str().unwrap_or_default()))
                 }));
@@ -41,7 +44,9 @@ fn lines(object: &serde_json::Value, depth: usize) -> Vec<String> {
                 continue;
             }
             serde_json::Value::Array(items) if TABLES.contains(&name.as_str()) => {
-                all.extend((!items.is_empty()).then(|| format!("{indent}{name}:")));
+                if !items.is_empty() {
+                    all.push(format!("{indent}{name}:"));
+                }
                 all.extend(items.iter().flat_map(|item| list_item(item, depth)));
                 continue;
             }
@@ -49,12 +54,15 @@ fn lines(object: &serde_json::Value, depth: usize) -> Vec<String> {
             serde_json::Value::String(text) => human::printable(text),
             other => match other.as_u64().and_then(|number| quantity(name, number)) {
                 Some((name, text)) => {
-                    all.extend((!text.is_empty()).then(|| format!("{indent}{name}: {text}")));
+                    if !text.is_empty() {
+                        all.push(format!("{indent}{name}: {text}"));
+                    }
                     continue;
                 }
                 None => other.to_string(),
             },
         };
+
         if !(depth == 0 && name == "schema") {
             all.push(format!("{indent}{name}: {text}"));
         }

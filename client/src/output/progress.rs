@@ -46,19 +46,20 @@ impl Spinner {
         let style = ProgressStyle::with_template("{spinner} {msg} ({elapsed})")
             .unwrap_or_else(|_| ProgressStyle::default_spinner());
         let bar = ProgressBar::hidden().with_style(style).with_message(text);
+
         let (running, ended) = mpsc::channel();
-        let drawn = bar.clone();
-        let thread = std::thread::Builder::new().spawn(move || draw(drawn, &ended));
+        let thread_bar = bar.clone();
+        let thread = std::thread::Builder::new().spawn(move || draw(thread_bar, &ended));
         Self { bar, drawing: thread.ok().map(|thread| (thread, running)) }
     }
 }
 
 /// Shows a line until its operation has ended.
 fn draw(bar: ProgressBar, ended: &mpsc::Receiver<()>) {
-    let outlasts = |time| ended.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
-    if !outlasts(SHOW_DELAY) || LINES.is_hidden() {
+    if !is_running_after(SHOW_DELAY, ended) || LINES.is_hidden() {
         return;
     }
+
     let mut visible = VISIBLE.lock();
     if *visible == 0 {
         move_to_empty_line();
@@ -66,17 +67,24 @@ fn draw(bar: ProgressBar, ended: &mpsc::Receiver<()>) {
     *visible += 1;
     let bar = LINES.add(bar);
     drop(visible);
+
     bar.tick();
-    while outlasts(TICK_INTERVAL) {
+    while is_running_after(TICK_INTERVAL, ended) {
         bar.tick();
     }
+
     bar.finish_and_clear();
     LINES.remove(&bar);
     *VISIBLE.lock() -= 1;
 }
 
-/// Moves the cursor to the next line unless it is in the first column, as it is not after `^C` or
-/// after output without a final newline. A full line of spaces wraps only then.
+/// Waits for `time`, and returns `false` as soon as the operation ends.
+fn is_running_after(time: Duration, ended: &mpsc::Receiver<()>) -> bool {
+    ended.recv_timeout(time) == Err(RecvTimeoutError::Timeout)
+}
+
+/// Moves the cursor to the next line unless it is in the first column. It may be further right after
+/// `^C`, or after output without a final newline. A full line of spaces wraps only in that case.
 fn move_to_empty_line() {
     if let Ok(size) = rustix::termios::tcgetwinsize(io::stderr()) {
         let _ = io::stderr().write_all((" ".repeat(size.ws_col.into()) + "\r").as_bytes());

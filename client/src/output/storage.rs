@@ -25,6 +25,7 @@ pub(crate) fn lines(sandbox: &v1::Sandbox) -> Vec<String> {
     let spec = sandbox.spec.clone().unwrap_or_default();
     let mut lines = Vec::from_iter(relocation::describe(sandbox));
     lines.extend(problem(sandbox).map(|problem| format!("storage problem: {problem}")));
+
     if spec.checkpoint_every_s() != 0 {
         let interval = human::timeout(spec.checkpoint_every_s());
         lines.push(format!("it gets a checkpoint every {interval}"));
@@ -33,6 +34,7 @@ pub(crate) fn lines(sandbox: &v1::Sandbox) -> Vec<String> {
     if spec.on_node_loss() == v1::OnNodeLoss::Restore {
         lines.push("if its node is lost, it is restored from a checkpoint on another node".into());
     }
+
     if let Some(restored) = sandbox.storage.as_ref().and_then(|status| status.restored.as_ref()) {
         let ago = human::age(restored.restored_ms);
         let checkpoint = &restored.checkpoint;
@@ -43,8 +45,11 @@ pub(crate) fn lines(sandbox: &v1::Sandbox) -> Vec<String> {
         let line = format!("it was restored from checkpoint {checkpoint} {ago} ago{cause}");
         lines.push(human::printable(&line));
     }
+
     let mounts: Vec<String> = spec.disk_mounts().iter().map(disks::format_mount).collect();
-    lines.extend((!mounts.is_empty()).then(|| format!("named disks: {}", mounts.join(", "))));
+    if !mounts.is_empty() {
+        lines.push(format!("named disks: {}", mounts.join(", ")));
+    }
     lines
 }
 

@@ -37,8 +37,12 @@ pub fn is_interactive() -> bool {
 pub fn size() -> (u32, u32) {
     fn of(fd: impl AsFd) -> Option<(u32, u32)> {
         let size = tcgetwinsize(fd).ok()?;
-        (size.ws_row > 0 && size.ws_col > 0).then(|| (size.ws_row.into(), size.ws_col.into()))
+        if size.ws_row == 0 || size.ws_col == 0 {
+            return None;
+        }
+        Some((size.ws_row.into(), size.ws_col.into()))
     }
+
     of(io::stdout())
         .or_else(|| of(io::stdin()))
         .or_else(|| of(io::stderr()))
@@ -58,6 +62,7 @@ impl RawMode {
         if !stdin.is_terminal() {
             return Ok(None);
         }
+
         let before = tcgetattr(&stdin)?;
         restore_on_panic();
         SAVED.lock().get_or_insert(before);

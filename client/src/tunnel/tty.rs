@@ -49,11 +49,13 @@ impl TtyArgs {
 
     /// Returns the terminal to allocate for the command, if any.
     pub fn terminal(&self) -> Option<v1::Terminal> {
-        self.wanted().then(|| {
-            let (rows, columns) = terminal::size();
-            let term = env_vars::get("TERM").map(|term| term.to_string_lossy().into_owned());
-            v1::Terminal { rows, columns, term: term.unwrap_or_else(|| "xterm-256color".into()) }
-        })
+        if !self.wanted() {
+            return None;
+        }
+
+        let (rows, columns) = terminal::size();
+        let term = env_vars::get("TERM").map(|term| term.to_string_lossy().into_owned());
+        Some(v1::Terminal { rows, columns, term: term.unwrap_or_else(|| "xterm-256color".into()) })
     }
 
     /// Returns the IO options for a foreground command.

@@ -73,10 +73,12 @@ impl<'a> Download<'a> {
                 self.verifier.push(entry).map_err(damaged)?;
                 each(entry)?;
             }
+
             let after_sequence = self.verifier.position();
             if self.page.is_empty() || after_sequence == last {
                 return Ok(self.verifier.finish().map_err(damaged)?);
             }
+
             progress.set(format!("reading the audit log: entry {after_sequence} of {last}"));
             let before_sequence = last.saturating_add(1);
             let next =
@@ -103,6 +105,7 @@ pub(super) async fn run(args: AuditExportArgs, env: &Env) -> Outcome {
     let file = args.output.as_deref().map(create).transpose()?;
     let admin = args.operator.connect(env).await?;
     let download = Download::start(&admin, args.after.unwrap_or(0)).await?;
+
     let first = download.checkpoint.first_sequence;
     let last = download.checkpoint.last_sequence;
     match args.after {
@@ -116,15 +119,14 @@ pub(super) async fn run(args: AuditExportArgs, env: &Env) -> Outcome {
         }
         _ => {}
     }
-    match file.zip(args.output) {
-        Some((file, path)) => {
-            write(download, args.format, file.as_file(), env).await?;
-            let failed = || format!("could not write `{}`", path.display());
-            file.as_file().sync_all().with_context(failed)?;
-            file.persist_noclobber(&path).map_err(|error| error.error).with_context(failed)?;
-        }
-        None => write(download, args.format, std::io::stdout(), env).await?,
+
+    if let (Some(file), Some(path)) = (file, args.output) {
+        write(download, args.format, file.as_file(), env).await?;
+        persist(file, &path).with_context(|| format!("could not write `{}`", path.display()))?;
+    } else {
+        write(download, args.format, std::io::stdout(), env).await?;
     }
+
     env.printer
         .hint(format!("exported entries: {}; continue with --after {last}", range(first, last)));
     Ok(Exit::OK)
@@ -141,6 +143,13 @@ fn create(path: &Path) -> anyhow::Result<tempfile::NamedTempFile> {
         .with_context(|| format!("could not create `{}`", path.display()))
 }
 
+/// Gives a complete export its name, once it is on the disk.
+fn persist(file: tempfile::NamedTempFile, path: &Path) -> std::io::Result<()> {
+    file.as_file().sync_all()?;
+    file.persist_noclobber(path).map_err(|error| error.error)?;
+    Ok(())
+}
+
 async fn write(
     download: Download<'_>,
     format: Format,
@@ -152,10 +161,12 @@ async fn write(
         Format::Jsonl => writeln!(out, "{}", checkpoint_line(&download.checkpoint))?,
         Format::Csv => writeln!(out, "{}", csv::HEADING)?,
     }
-    let each = |entry: &v1::AuditEntry| match format {
-        Format::Jsonl => writeln!(out, "{}", entry_line(entry)),
-        Format::Csv => writeln!(out, "{}", csv::row(entry, &time::rfc3339(entry.time_ms))),
-    };
-    download.finish(env, each).await?;
+
+    download
+        .finish(env, |entry| match format {
+            Format::Jsonl => writeln!(out, "{}", entry_line(entry)),
+            Format::Csv => writeln!(out, "{}", csv::row(entry, &time::rfc3339(entry.time_ms))),
+        })
+        .await?;
     Ok(out.flush()?)
 }

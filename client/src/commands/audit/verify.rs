@@ -60,31 +60,39 @@ pub(super) async fn run(args: AuditVerifyArgs, env: &Env) -> Outcome {
 /// the first.
 fn verify_files(paths: &[PathBuf], key: &[u8], env: &Env) -> anyhow::Result<AuditCheckpoint> {
     let progress = env.printer.progress("verifying");
-    let mut all = Vec::new();
+    let mut exports = Vec::new();
     for path in paths {
         progress.set(format!("verifying {}", name(path)));
-        all.push((verify_file(path, key)?, path));
+        exports.push((verify_file(path, key)?, path));
     }
-    all.sort_by_key(|(export, _)| export.checkpoint().first_sequence);
-    let mut all = all.into_iter();
-    let (mut newest, mut newest_path) = all.next().context("no file was given")?;
+
+    // Exports may overlap, so each must continue the one that reaches furthest so far.
+    exports.sort_by_key(|(export, _)| export.checkpoint().first_sequence);
+    let mut exports = exports.into_iter();
+    let (mut newest, mut newest_path) = exports.next().context("no file was given")?;
     let first_sequence = newest.checkpoint().first_sequence;
-    for (export, path) in all {
-        let apart = || format!("{} does not continue {}", name(path), name(newest_path));
-        newest.check_continued_by(&export).with_context(apart)?;
+    for (export, path) in exports {
+        newest
+            .check_continued_by(&export)
+            .with_context(|| format!("{} does not continue {}", name(path), name(newest_path)))?;
         if export.checkpoint().last_sequence >= newest.checkpoint().last_sequence {
-            (newest, newest_path) = (export, path);
+            newest = export;
+            newest_path = path;
         }
     }
     Ok(AuditCheckpoint { first_sequence, ..newest.checkpoint().clone() })
 }
 
 fn verify_file(path: &Path, key: &[u8]) -> anyhow::Result<Verified> {
-    let unreadable = || format!("could not read {}", name(path));
-    match export::verify(BufReader::new(File::open(path).with_context(unreadable)?), key) {
-        Err(export::ExportError::Io(error)) => Err(error).with_context(unreadable),
+    let file = File::open(path).with_context(|| unreadable(path))?;
+    match export::verify(BufReader::new(file), key) {
+        Err(export::ExportError::Io(error)) => Err(error).with_context(|| unreadable(path)),
         result => result.with_context(|| format!("{} is not an intact export", name(path))),
     }
+}
+
+fn unreadable(path: &Path) -> String {
+    format!("could not read {}", name(path))
 }
 
 fn name(path: &Path) -> String {
@@ -100,9 +108,10 @@ async fn compare(admin: &Admin, exported: &AuditCheckpoint) -> anyhow::Result<bo
         before_sequence: last.saturating_add(1),
         ..Default::default()
     };
-    let found = admin.list_audit(request).await?;
-    let end = found.status.unwrap_or_default().last_sequence;
-    let flaw = match found.entries.first() {
+    let page = admin.list_audit(request).await?;
+
+    let end = page.status.unwrap_or_default().last_sequence;
+    let flaw = match page.entries.first() {
         _ if end < last => Flaw::Missing(end + 1, last),
         Some(entry) if entry.hash != exported.last_hash => Flaw::Forked(last),
         entry => return Ok(entry.is_some()),
@@ -124,7 +133,7 @@ fn report(verified: &AuditCheckpoint, compared: bool, env: &Env) -> Outcome {
             "first_sequence": verified.first_sequence,
             "last_sequence": verified.last_sequence,
             "signed_ms": verified.time_ms,
-            "matches_cluster": compared.then_some(true),
+            "matches_cluster": if compared { Some(true) } else { None },
         }))?;
         return Ok(Exit::OK);
     }

@@ -39,21 +39,27 @@ impl Endpoint {
         stable: bool,
         printer: Printer,
     ) -> anyhow::Result<(Self, UnixListener)> {
-        let stem = match stable {
-            true => format!("docker-{}", &blake3::hash(sandbox.as_bytes()).to_hex()[..10]),
-            false => format!("docker-{}", std::process::id()),
+        let stem = if stable {
+            format!("docker-{}", &blake3::hash(sandbox.as_bytes()).to_hex()[..10])
+        } else {
+            format!("docker-{}", std::process::id())
         };
         let socket = RuntimeDir::discover()?.socket_named(&format!("{stem}.sock"))?;
-        let busy = || {
-            Failure::new(format!("another `tow docker` is serving sandbox {sandbox}"))
-                .hint(format!("use DOCKER_HOST=unix://{}", socket.display()))
+
+        // Every `tow docker` of a sandbox has the same stable path. The lock keeps one from replacing
+        // the socket of another that still runs.
+        let lock = if stable {
+            let lock = lock::try_take(&stem)?.ok_or_else(|| {
+                Failure::new(format!("another `tow docker` is serving sandbox {sandbox}"))
+                    .hint(format!("use DOCKER_HOST=unix://{}", socket.display()))
+            })?;
+            Some(lock)
+        } else {
+            None
         };
-        let lock = if stable { Some(lock::try_take(&stem)?.ok_or_else(busy)?) } else { None };
-        // A killed `tow` leaves its socket behind.
-        let _ = fs::remove_file(&socket);
-        let failed = || format!("could not listen on `{}`", socket.display());
-        let listener = UnixListener::bind(&socket).with_context(failed)?;
-        fs::set_permissions(&socket, fs::Permissions::from_mode(0o600)).with_context(failed)?;
+        let listener = listen(&socket)
+            .with_context(|| format!("could not listen on `{}`", socket.display()))?;
+
         let mut endpoint = Self { socket, context: None, printer, _lock: lock };
         if stable && let Err(error) = endpoint.add_context(format!("tow-{sandbox}")) {
             printer.warning(format!("no Docker context was created: {error:#}"));
@@ -82,11 +88,12 @@ impl Endpoint {
         let docker =
             docker.or_else(|| Some(user::home()?.join(".docker"))).context("HOME is not set")?;
         let path = context_directory(&docker, &name).join("meta.json");
-        let is_ours = |it: Value| it["Metadata"]["Description"] == DESCRIPTION;
-        anyhow::ensure!(
-            !path.exists() || read(&path).is_some_and(is_ours),
-            "`{name}` already exists"
-        );
+
+        // Never replace a context that the user or another program has made.
+        let is_free = !path.exists()
+            || read(&path).is_some_and(|meta| meta["Metadata"]["Description"] == DESCRIPTION);
+        anyhow::ensure!(is_free, "`{name}` already exists");
+
         let meta = json!({
             "Name": name,
             "Metadata": { "Description": DESCRIPTION },
@@ -103,6 +110,7 @@ impl Drop for Endpoint {
     fn drop(&mut self) {
         // The next `tow docker` replaces whatever remains.
         let _ = fs::remove_file(&self.socket);
+
         let Some((name, docker)) = &self.context else { return };
         // Docker's CLI fails if its current context does not exist.
         if read(&docker.join("config.json")).is_some_and(|it| it["currentContext"] == name.as_str())
@@ -114,6 +122,16 @@ impl Drop for Endpoint {
             let _ = fs::remove_dir_all(context_directory(docker, name));
         }
     }
+}
+
+/// Binds a socket that only the user can connect to.
+fn listen(socket: &Path) -> std::io::Result<UnixListener> {
+    // A killed `tow` leaves its socket behind.
+    let _ = fs::remove_file(socket);
+
+    let listener = UnixListener::bind(socket)?;
+    fs::set_permissions(socket, fs::Permissions::from_mode(0o600))?;
+    Ok(listener)
 }
 
 fn context_directory(docker: &Path, name: &str) -> PathBuf {

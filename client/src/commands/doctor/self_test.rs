@@ -33,6 +33,7 @@ struct CheckView<'a> {
 
 pub(super) async fn run(printer: &Printer) -> Outcome {
     print_platform(printer)?;
+
     let mut signals = Termination::listen()?;
     let scratch = tempfile::Builder::new().prefix("tow-self-test-").tempdir();
     let scratch = scratch.context("could not create a scratch folder; check TMPDIR")?;
@@ -41,6 +42,7 @@ pub(super) async fn run(printer: &Printer) -> Outcome {
         Err(signal) => return Ok(Exit::of_signal(signal)),
     };
     scratch.close().context("could not remove the scratch folder")?;
+
     if failures > 0 {
         printer.note(format!("{failures} of the checks failed; put this output in a bug report"));
     }
@@ -64,13 +66,13 @@ fn print_platform(printer: &Printer) -> std::io::Result<()> {
 /// Prints each check as it ends, and returns the number of failures.
 async fn check_all(scratch: &Path, printer: &Printer) -> anyhow::Result<usize> {
     let mut failures = 0;
-    let report = |Check { name, outcome }| {
+    towline_diagnosis::self_test::run(scratch, |Check { name, outcome }| {
         let (Ok(found) | Err(found)) = &outcome;
         let passed = outcome.is_ok();
         failures += usize::from(!passed);
         let mark = if passed { "ok    " } else { "FAILED" };
         printer.result(&CheckView { name, passed, found }, format!("{mark} {name}: {found}"))
-    };
-    towline_diagnosis::self_test::run(scratch, report).await?;
+    })
+    .await?;
     Ok(failures)
 }

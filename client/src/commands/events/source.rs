@@ -67,18 +67,20 @@ impl Source {
             }
             (None, None) => None,
         };
-        if let Some(found) = live {
-            return Ok(Self::Live(Box::new(found)));
+        if let Some(sandbox) = live {
+            return Ok(Self::Live(Box::new(sandbox)));
         }
+
         if which != RemovedSandboxesOpen::default()
-            && let Some(found) = search(cluster, &which, node, env).await?.into_iter().next()
+            && let Some(removed) = search(cluster, &which, node, env).await?.into_iter().next()
         {
-            let name = human::printable(&found.sandbox.name);
-            let ago = events::ago(found.sandbox.removed_ms);
+            let name = human::printable(&removed.sandbox.name);
+            let ago = events::ago(removed.sandbox.removed_ms);
             env.printer.hint(format!("sandbox {name} was removed {ago}"));
-            return Ok(Self::Removed(Box::new(found)));
+            return Ok(Self::Removed(Box::new(removed)));
         }
-        // This fails as other commands do for a missing sandbox.
+
+        // Nothing was found. Repeat the ordinary lookup, to fail with the same error as other commands.
         Ok(Self::Live(Box::new(named_or_current(cluster, name).await?)))
     }
 
@@ -90,12 +92,12 @@ impl Source {
         env: &Env,
     ) -> anyhow::Result<Vec<FeedEntry>> {
         Ok(match self {
-            Self::Live(found) => {
-                feed::read_filtered(&Guest::of(env, cluster.clone(), found)?, filter).await?
+            Self::Live(sandbox) => {
+                feed::read_filtered(&Guest::of(env, cluster.clone(), sandbox)?, filter).await?
             }
-            Self::Removed(found) => {
-                let node = Guest::image_store_of(env, cluster.context(), found.node.id.clone())?;
-                feed::read_removed(&node, &found.sandbox.id, filter).await?
+            Self::Removed(removed) => {
+                let node = Guest::image_store_of(env, cluster.context(), removed.node.id.clone())?;
+                feed::read_removed(&node, &removed.sandbox.id, filter).await?
             }
         })
     }
@@ -122,13 +124,14 @@ pub(super) async fn print_removed(
             env.printer.view(&RemovedView { id, name, project, owner, node, removed_ms })?;
         }
     }
+
     if !env.printer.json() {
-        human::table(&rows).into_iter().try_for_each(|line| env.printer.answer(line))?;
+        env.printer.answer_lines(&human::table(&rows))?;
     }
     Ok(())
 }
 
-/// Asks one node, or all that are ready. Returns the sandbox that was removed last first.
+/// Asks one node, or all that are ready. Returns the most recently removed sandbox first.
 async fn search(
     cluster: &Cluster,
     which: &RemovedSandboxesOpen,
@@ -138,7 +141,9 @@ async fn search(
     let mut nodes = cluster.list_nodes().await?;
     nodes
         .retain(|node| only.map_or(node.state() == v1::NodeState::Ready, |name| node.name == name));
-    if let Some(name) = only.filter(|_| nodes.is_empty()) {
+    if nodes.is_empty()
+        && let Some(name) = only
+    {
         let text = format!("there is no node `{}`", human::excerpt(name));
         return Err(Failure::new(text).hint("`tow node ls` lists nodes").into());
     }
@@ -146,31 +151,37 @@ async fn search(
         let text = format!("removed sandboxes are not searched on more than {NODES_MAX} nodes");
         return Err(Failure::new(text).hint("name the sandbox's node with `--node`").into());
     }
-    let ask = |node: v1::Node| async move {
-        let list = async {
-            let store = Guest::image_store_of(env, cluster.context(), node.id.clone())?;
-            match tokio::time::timeout(NODE_TIMEOUT, feed::list_removed(&store, which.clone()))
-                .await?
-            {
-                // An older node keeps nothing.
-                Err(error)
-                    if error.kind() == ErrorKind::Stream(v1::StreamErrorCode::Unsupported) =>
-                {
-                    Ok(Vec::new())
-                }
-                listed => anyhow::Ok(listed?),
-            }
-        };
-        let list = list.await.unwrap_or_else(|error| {
-            let node = human::printable(&node.name);
-            env.printer
-                .warning(format!("node {node} was not searched for removed sandboxes: {error}"));
-            Vec::new()
-        });
-        list.into_iter().map(|sandbox| Removed { sandbox, node: node.clone() }).collect::<Vec<_>>()
-    };
+
     let _progress = env.printer.progress("looking for removed sandboxes");
-    let mut all = stream::iter(nodes).map(ask).buffer_unordered(AT_ONCE).concat().await;
-    all.sort_by_key(|found| Reverse(found.sandbox.removed_ms));
+    let answers = stream::iter(nodes).map(|node| search_node(cluster, which, node, env));
+    let mut all = answers.buffer_unordered(AT_ONCE).concat().await;
+    all.sort_by_key(|removed| Reverse(removed.sandbox.removed_ms));
     Ok(all)
+}
+
+/// Asks one node. A failure is only a warning, because another node may have the sandbox.
+async fn search_node(
+    cluster: &Cluster,
+    which: &RemovedSandboxesOpen,
+    node: v1::Node,
+    env: &Env,
+) -> Vec<Removed> {
+    let listing = async {
+        let store = Guest::image_store_of(env, cluster.context(), node.id.clone())?;
+        let request = feed::list_removed(&store, which.clone());
+        match tokio::time::timeout(NODE_TIMEOUT, request).await? {
+            // An older node keeps no feeds of removed sandboxes.
+            Err(error) if error.kind() == ErrorKind::Stream(v1::StreamErrorCode::Unsupported) => {
+                Ok(Vec::new())
+            }
+            result => anyhow::Ok(result?),
+        }
+    };
+
+    let sandboxes = listing.await.unwrap_or_else(|error| {
+        let node = human::printable(&node.name);
+        env.printer.warning(format!("node {node} was not searched for removed sandboxes: {error}"));
+        Vec::new()
+    });
+    sandboxes.into_iter().map(|sandbox| Removed { sandbox, node: node.clone() }).collect()
 }

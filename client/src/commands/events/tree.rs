@@ -49,6 +49,7 @@ impl Line<'_> {
             _ => None,
         };
         let exit = exit.map(|text| format!("  ({})", printable(&text))).unwrap_or_default();
+
         if self.parent.is_none() {
             return format!(
                 "{} {}{exit}",
@@ -56,6 +57,7 @@ impl Line<'_> {
                 events::line(self.entry)
             );
         }
+
         let text = printable(&summary(self.entry));
         let own = actor(self.entry).and_then(|pid| text.strip_prefix(&format!("process {pid} ")));
         format!("{}{}{exit}", self.branches, own.unwrap_or(&text))
@@ -89,14 +91,21 @@ struct Tree<'a> {
 
 /// Returns the lines of the tree, in the order in which they are printed.
 pub(super) fn lines(entries: &[FeedEntry]) -> Vec<Line<'_>> {
+    // Most entries name their parent. The others are placed by time, once all exits are known.
     let mut tree = Tree::default();
-    let unplaced: Vec<usize> =
-        (0..entries.len()).filter(|at| !tree.place(*at, &entries[*at])).collect();
+    let mut unplaced = Vec::new();
+    for (at, entry) in entries.iter().enumerate() {
+        if !tree.place(at, entry) {
+            unplaced.push(at);
+        }
+    }
     for at in unplaced {
         let parent = tree.parent_by_time(entries, &entries[at]);
         tree.children.entry(parent).or_default().push(at);
     }
-    // A guest decides the depth, so this must not recurse.
+
+    // Walk the tree depth first. The guest decides how deep it is, so use a stack instead of recursion.
+    // An item is an entry, its parent, whether it is the last child, and its indentation.
     let mut stack: Vec<(usize, Option<usize>, bool, String)> = Vec::new();
     let mut lines = Vec::new();
     let mut parent = None;
@@ -106,6 +115,7 @@ pub(super) fn lines(entries: &[FeedEntry]) -> Vec<Line<'_>> {
         children.sort_unstable();
         let from_last = children.into_iter().rev().enumerate();
         stack.extend(from_last.map(|(index, at)| (at, parent, index == 0, indent.clone())));
+
         let Some((at, above, is_last, before)) = stack.pop() else { return lines };
         let (branch, below) = match (above, is_last) {
             (None, _) => ("", ""),
@@ -118,8 +128,10 @@ pub(super) fn lines(entries: &[FeedEntry]) -> Vec<Line<'_>> {
             parent: above.map(|above| entries[above].sequence),
             branches: format!("{before}{branch}"),
         });
+
         let is_deep = before.chars().count() >= 3 * INDENT_MAX;
-        (parent, indent) = (Some(at), if is_deep { before } else { before + below });
+        parent = Some(at);
+        indent = if is_deep { before } else { before + below };
     }
 }
 
@@ -139,16 +151,18 @@ impl<'a> Tree<'a> {
                 }
             },
             Some(What::Process(it)) => {
-                let of =
-                    |pid| self.processes.get(&pid).filter(|(_, exec_id)| *exec_id == it.exec_id);
-                let running =
-                    of(it.pid).map(|own| own.0).filter(|own| !self.exits.contains_key(own));
+                let running = self
+                    .latest_program(it.pid, &it.exec_id)
+                    .filter(|start| !self.exits.contains_key(start));
                 if it.exit.is_some() {
                     self.exits.extend(running.map(|start| (start, at)));
                     return true;
                 }
+
+                // A process that executes another program appears below its previous one.
                 let command = self.commands.get(&it.exec_id[..]).copied();
-                let parent = running.or(of(it.parent_pid).map(|parent| parent.0)).or(command);
+                let parent =
+                    running.or(self.latest_program(it.parent_pid, &it.exec_id)).or(command);
                 self.processes.insert(it.pid, (at, &it.exec_id[..]));
                 parent
             }
@@ -167,10 +181,19 @@ impl<'a> Tree<'a> {
                 actor(entry).and_then(|pid| Some(self.processes.get(&pid)?.0))
             }
         };
+
         self.children.entry(parent).or_default().push(at);
         true
     }
 
+    /// Returns the entry of a process's latest program, if the process belongs to this command.
+    fn latest_program(&self, pid: u32, exec_id: &[u8]) -> Option<usize> {
+        let (at, command) = self.processes.get(&pid)?;
+        if *command == exec_id { Some(*at) } else { None }
+    }
+
+    /// Finds the parent of an entry that names no process: the connection to the same destination that
+    /// is nearest in time, or else the only command that was running.
     fn parent_by_time(&self, entries: &'a [FeedEntry], entry: &'a FeedEntry) -> Option<usize> {
         let now = entry.unix_ms;
         if let Some(What::Egress(it)) = &entry.what
@@ -184,13 +207,15 @@ impl<'a> Tree<'a> {
                 return nearest;
             }
         }
+
         let mut running = self.commands.values().copied().filter(|at| {
             let start = entries[*at].unix_ms;
-            let stop = || self.stops_ms.iter().copied().find(|stop| *stop >= start);
-            let end = self.exits.get(at).map(|exit| entries[*exit].unix_ms).or_else(stop);
+            let exit = self.exits.get(at).map(|exit| entries[*exit].unix_ms);
+            let end = exit.or_else(|| self.stops_ms.iter().copied().find(|stop| *stop >= start));
             start <= now && end.is_none_or(|end| now <= end.saturating_add(SLACK_MS))
         });
-        running.next().filter(|_| running.next().is_none())
+        let first = running.next()?;
+        if running.next().is_none() { Some(first) } else { None }
     }
 }
 

@@ -83,16 +83,19 @@ fn wait_s(text: &str) -> Result<u64, String> {
 
 pub(super) async fn run(args: NewRunSetArgs, env: &Env) -> Outcome {
     let spec = args.to_spec()?;
+
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let source = sandbox::find(&cluster, args.source.as_deref().unwrap_or_default()).await?;
     let name = args.name.as_deref();
     let set = run_set::create(&cluster, source, spec, name, &args.allow_secret, env).await?;
+
     let name = &run_sets::name(&set);
     if !args.detach {
         env.printer
             .hint(format!("run set {name} continues without this command: `tow fan show {name}`"));
         return Ok(show::verdict(&show::show(&cluster, set, true, env).await?));
     }
+
     run_set::wait_for_snapshot(&cluster, &set, env).await?;
     second_copy::wait_for_run_set(&cluster, &set, env).await;
     env.printer.result(&RunSetView::from(&set), name)?;
@@ -114,16 +117,21 @@ impl NewRunSetArgs {
                 Failure::usage(format!("`{}` is not absolute", human::excerpt(path))).into()
             );
         }
+
         let argv = shell_line("--cmd", self.cmd.as_ref())?;
         let plain = v1::RunSetItem { label: String::new(), argv, env: self.variables.collect()? };
-        let mut kinds: Vec<_> =
+        let mut distinct_items: Vec<_> =
             self.each.iter().map(|file| item_for(file, &plain)).collect::<Result<_, _>>()?;
-        if kinds.is_empty() {
-            kinds.push(plain);
+        if distinct_items.is_empty() {
+            distinct_items.push(plain);
         }
+
         let stop_on = self.stop_on.map_or(v1::StopOn::Unspecified, |_| v1::StopOn::FirstPass);
         let spec = v1::RunSetSpec {
-            items: kinds.into_iter().flat_map(|item| std::iter::repeat_n(item, count)).collect(),
+            items: distinct_items
+                .into_iter()
+                .flat_map(|item| std::iter::repeat_n(item, count))
+                .collect(),
             check: shell_line("--check", self.check.as_ref())?,
             parallel: self.parallel.unwrap_or(0),
             timeout_s: self.timeout.unwrap_or(0),
@@ -131,6 +139,7 @@ impl NewRunSetArgs {
             wait_s: self.wait.unwrap_or(0),
             ..v1::RunSetSpec::default()
         };
+
         if prost::Message::encoded_len(&spec) > RUN_SET_BYTES_MAX {
             let limit = human::bytes(RUN_SET_BYTES_MAX as u64);
             let text =
@@ -156,15 +165,17 @@ fn shell_line(flag: &str, line: Option<&OsString>) -> Result<Vec<Vec<u8>>, Failu
 /// never interprets them.
 fn item_for(file: &Path, plain: &v1::RunSetItem) -> Result<v1::RunSetItem, Failure> {
     let shown = human::printable(&file.to_string_lossy());
-    let read = || {
-        let text = towline_proto::text::decode(&small_file::read(file, PROMPT_BYTES_MAX)?)?;
-        anyhow::ensure!(!text.contains('\0'), "it contains a NUL byte");
-        Ok(text)
-    };
-    let text = read()
+    let text = read_prompt(file)
         .map_err(|error| Failure::usage(format!("could not read `{shown}`")).because(error))?;
+
     let mut item = v1::RunSetItem { label: human::shortened(&shown, LABEL_MAX), ..plain.clone() };
     item.env.push([b"TOWLINE_ITEM=", file.as_os_str().as_bytes()].concat());
     item.env.push(format!("TOWLINE_PROMPT={text}").into_bytes());
     Ok(item)
+}
+
+fn read_prompt(file: &Path) -> anyhow::Result<String> {
+    let text = towline_proto::text::decode(&small_file::read(file, PROMPT_BYTES_MAX)?)?;
+    anyhow::ensure!(!text.contains('\0'), "it contains a NUL byte");
+    Ok(text)
 }

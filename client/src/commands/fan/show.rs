@@ -45,10 +45,12 @@ pub(super) async fn next(cluster: &Cluster, set: &v1::RunSet) -> anyhow::Result<
         tokio::time::sleep(POLL_INTERVAL).await;
         match cluster.find_run_set(&id).await {
             Err(error) if error.is_retryable() && began.elapsed() < OUTAGE_TIMEOUT => {}
-            found => {
-                let removed =
-                    || Failure::new(format!("run set {} was removed", run_sets::name(set)));
-                return Ok(found?.ok_or_else(removed)?);
+            Err(error) => return Err(error.into()),
+            Ok(Some(set)) => return Ok(set),
+            Ok(None) => {
+                return Err(
+                    Failure::new(format!("run set {} was removed", run_sets::name(set))).into()
+                );
             }
         }
     }
@@ -65,7 +67,8 @@ pub(super) async fn show(
     let mut screen = Screen::default();
     // The live table replaces the progress line.
     let quiet = env.without_progress();
-    let reading = if is_live { &quiet } else { env };
+    let reading_env = if is_live { &quiet } else { env };
+
     let has_base = of_run_set(&set).is_some();
     let mut summaries = Summaries::new();
     let mut tried = BTreeSet::new();
@@ -75,21 +78,24 @@ pub(super) async fn show(
         if is_live {
             screen.draw(&table::attempts(&set, &summaries), env)?;
         }
+
         let is_final = set.state().is_final();
-        // Reading starts a sandbox, which must not take the place of an attempt that waits. A read that
-        // fails while the set runs is repeated after its end.
+
+        // Read the changes of one finished attempt in each pass. Reading starts a sandbox, which must
+        // not take the place of an attempt that waits. A read that fails while the set runs is
+        // repeated after its end.
         let may_read =
             has_base && set.attempts.iter().all(|it| it.state() != AttemptState::Pending);
-        let is_unread = |it: &&v1::Attempt| {
-            it.state().is_final()
-                && !it.sandbox_id.is_empty()
-                && !summaries.contains_key(&it.number)
-                && !tried.contains(&(it.number, is_final))
-        };
-        if let Some(attempt) = set.attempts.iter().find(is_unread).filter(|_| may_read) {
+        let unread = set.attempts.iter().find(|attempt| {
+            attempt.state().is_final()
+                && !attempt.sandbox_id.is_empty()
+                && !summaries.contains_key(&attempt.number)
+                && !tried.contains(&(attempt.number, is_final))
+        });
+        if may_read && let Some(attempt) = unread {
             drop(progress.take());
             tried.insert((attempt.number, is_final));
-            match changes::of(cluster, &set, attempt, reading).await {
+            match changes::of(cluster, &set, attempt, reading_env).await {
                 Ok((_, changes)) => table::add(&mut summaries, attempt.number, &changes),
                 Err(error) if error.find::<Interrupted>().is_some() => return Err(error.into()),
                 Err(error) if is_final || !follow => errors.push(error),
@@ -101,18 +107,20 @@ pub(super) async fn show(
         } else if is_final || !follow {
             break;
         }
-        progress.get_or_insert_with(|| reading.printer.progress("")).set(table::headline(&set));
+
+        progress.get_or_insert_with(|| reading_env.printer.progress("")).set(table::headline(&set));
         set = next(cluster, &set).await?;
     }
+
     drop(progress);
     screen.clear(env)?;
-    match env.printer.json() {
-        true => {
-            let changes = summaries.values().collect();
-            env.printer.view(&ShownView { set: RunSetView::from(&set), changes })?;
-        }
-        false => env.printer.answer(table::attempts(&set, &summaries).join("\n"))?,
+    if env.printer.json() {
+        let changes = summaries.values().collect();
+        env.printer.view(&ShownView { set: RunSetView::from(&set), changes })?;
+    } else {
+        env.printer.answer(table::attempts(&set, &summaries).join("\n"))?;
     }
+
     errors.iter().for_each(|error| env.printer.warning(format!("{error:#}")));
     if !summaries.is_empty() {
         let name = run_sets::name(&set);
@@ -133,8 +141,11 @@ impl Screen {
         let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
         let size = size.filter(|it| it.ws_row > 1 && it.ws_col > 1);
         let (rows, columns) = size.map_or((24, 80), |it| (it.ws_row, it.ws_col));
-        let cut = |line: &String| towline_sdk::human::shortened(line, usize::from(columns) - 1);
-        let lines: Vec<_> = lines.iter().take(usize::from(rows) - 1).map(cut).collect();
+        let visible = lines.iter().take(usize::from(rows) - 1);
+        let lines: Vec<_> = visible
+            .map(|line| towline_sdk::human::shortened(line, usize::from(columns) - 1))
+            .collect();
+
         if lines != self.0 {
             self.clear(env)?;
             env.printer.answer(lines.join("\n"))?;

@@ -64,30 +64,47 @@ pub(super) fn sets(sets: &[v1::RunSet]) -> Vec<String> {
     human::table(&rows)
 }
 
+/// Returns the number of the first attempt that has the same changes as this one. Attempts without
+/// changes do not count as alike.
+fn first_alike(attempt: &v1::Attempt, summaries: &Summaries) -> u32 {
+    let own = summaries.get(&attempt.number).filter(|summary| summary.files > 0);
+    let first = own.and_then(|own| summaries.values().find(|other| other.digest == own.digest));
+    first.map_or(attempt.number, |summary| summary.attempt)
+}
+
 /// Returns the headline and the table of attempts. Those with identical changes are adjacent.
 pub(super) fn attempts(set: &v1::RunSet, summaries: &Summaries) -> Vec<String> {
-    let first_alike = |attempt: &v1::Attempt| {
-        let own = summaries.get(&attempt.number).filter(|it| it.files > 0);
-        let first = own.and_then(|own| summaries.values().find(|it| it.digest == own.digest));
-        first.map_or(attempt.number, |it| it.attempt)
-    };
-    let mut attempts: Vec<_> = set.attempts.iter().map(|it| (first_alike(it), it)).collect();
+    let mut attempts: Vec<_> =
+        set.attempts.iter().map(|attempt| (first_alike(attempt, summaries), attempt)).collect();
     attempts.sort_by_key(|(first, _)| *first);
+
     let heading = ["#", "STATUS", "CHECK", "TIME", "CHANGES", "NODE", "ITEM", "DETAILS"];
     let mut rows = vec![heading.map(String::from).to_vec()];
-    rows.extend(attempts.into_iter().map(|(first, it)| {
-        let changes = match summaries.get(&it.number) {
-            Some(_) if first != it.number => format!("same as {first}"),
+    rows.extend(attempts.into_iter().map(|(first, attempt)| {
+        let changes = match summaries.get(&attempt.number) {
+            Some(_) if first != attempt.number => format!("same as {first}"),
             Some(summary) => summary.text.clone(),
             None => "-".to_owned(),
         };
-        let number = it.number.to_string();
-        let node = it.node.clone();
-        let label = it.label.clone();
-        vec![number, status(it), check(it), time(it), changes, node, label, details(it)]
+        let number = attempt.number.to_string();
+        let node = attempt.node.clone();
+        let label = attempt.label.clone();
+        vec![
+            number,
+            status(attempt),
+            check(attempt),
+            time(attempt),
+            changes,
+            node,
+            label,
+            details(attempt),
+        ]
     }));
-    let is_used = |column: &usize| rows[1..].iter().any(|row| !row[*column].is_empty());
-    let used: Vec<usize> = (0..heading.len()).filter(is_used).collect();
+
+    // Leave out the columns that are empty for every attempt.
+    let used: Vec<usize> = (0..heading.len())
+        .filter(|column| rows[1..].iter().any(|row| !row[*column].is_empty()))
+        .collect();
     let rows: Vec<_> =
         rows.iter().map(|row| used.iter().map(|at| row[*at].clone()).collect()).collect();
     [vec![headline(set)], human::table(&rows)].concat()

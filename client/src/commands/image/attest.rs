@@ -75,6 +75,7 @@ pub(super) async fn run(args: AttestArgs, env: &Env) -> Outcome {
         #[serde(flatten)]
         attested: AttestedView<'a>,
     }
+
     let (cluster, images) = connect_and_list(env).await?;
     let image = pick(&images, &args.name)?;
     let request = v1::AttestImage {
@@ -86,6 +87,7 @@ pub(super) async fn run(args: AttestArgs, env: &Env) -> Outcome {
         results: Vec::new(),
     };
     let attested = attach(&cluster, &image.digest, None, &request, env).await?;
+
     let name = &image.name[..];
     let digest = &image.digest[..];
     env.printer.result(&View { name, digest, attested: (&attested).into() }, digest)?;
@@ -112,13 +114,20 @@ async fn print(name: &str, predicate_type: &str, hint: &str, env: &Env) -> Outco
     let image = pick(&images, name)?;
     let name = human::printable(name);
     let what = predicate::name(predicate_type);
-    let show = |_: &v1::ImageImportProgress| {};
+
     let read = on_node_with_image(&cluster, env, async |guest| {
-        Ok(read_attestation(guest, &image.digest, predicate_type, &show).await?)
+        Ok(read_attestation(
+            guest,
+            &image.digest,
+            predicate_type,
+            &|_: &v1::ImageImportProgress| {},
+        )
+        .await?)
     });
     let Some((checked, json)) = read.await? else {
         return Err(Failure::new(format!("{name} has no {what}")).hint(hint).into());
     };
+
     match checked.verdict() {
         AttestationVerdict::Valid => {}
         AttestationVerdict::Invalid => {
@@ -130,6 +139,7 @@ async fn print(name: &str, predicate_type: &str, hint: &str, env: &Env) -> Outco
             "the {what} is not signed by a current key of this project: see `tow image verify`"
         )),
     }
+
     let value: serde_json::Value =
         serde_json::from_slice(&json).with_context(|| format!("reading the {what}"))?;
     let text = if env.printer.json() { value.to_string() } else { format!("{value:#}") };

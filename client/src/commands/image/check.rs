@@ -31,36 +31,44 @@ pub struct CheckArgs {
 pub(super) async fn run(args: CheckArgs, env: &Env) -> Outcome {
     let (cluster, images) = connect_and_list(env).await?;
     let record = unpacked::find(&images, &args.image)?;
+
     let work = Box::pin(async {
         let copy = Unpacked::read(&cluster, record, env).await?;
-        let run = move || {
+        unpacked::compute("checking the image".into(), env, move || {
+            // Move the whole copy into the closure, so that none of it is dropped during the check.
             let copy = copy;
             check::check(&copy.image, &copy.layers, &copy.files)
-        };
-        unpacked::compute("checking the image".into(), env, run).await
+        })
+        .await
     });
-    let mut found = trial::interruptible(work).await?;
-    found.retain(|finding| !args.ignore.iter().any(|id| id == finding.id));
+    let mut findings = trial::interruptible(work).await?;
+    findings.retain(|finding| !args.ignore.iter().any(|id| id == finding.id));
+
     if env.printer.json() {
-        for Finding { id, path, detail } in &found {
+        for Finding { id, path, detail } in &findings {
             let schema = "towline.image_finding/1";
             env.printer
                 .object(&json!({"schema": schema, "id": id, "path": path, "detail": detail}))?;
         }
-    } else if found.is_empty() {
+    } else if findings.is_empty() {
         env.printer.answer("no findings")?;
     } else {
-        human::table(&rows(&found)).iter().try_for_each(|line| env.printer.answer(line))?;
+        env.printer.answer_lines(&human::table(&rows(&findings)))?;
         env.printer.hint("`tow image harden` removes the files that a test does not use");
     }
-    Ok(if found.is_empty() { Exit::OK } else { Exit::NO })
+    Ok(if findings.is_empty() { Exit::OK } else { Exit::NO })
 }
 
-fn rows(found: &[Finding]) -> Vec<Vec<String>> {
+fn rows(findings: &[Finding]) -> Vec<Vec<String>> {
     let mut rows = vec![["ID", "PATH", "DETAIL"].map(str::to_owned).to_vec()];
-    for group in found.chunk_by(|a, b| a.id == b.id) {
-        let row = |it: &Finding| vec![it.id.into(), human::excerpt(&it.path), it.detail.clone()];
-        rows.extend(group.iter().take(ROWS_MAX).map(row));
+    for group in findings.chunk_by(|a, b| a.id == b.id) {
+        for finding in group.iter().take(ROWS_MAX) {
+            rows.push(vec![
+                finding.id.into(),
+                human::excerpt(&finding.path),
+                finding.detail.clone(),
+            ]);
+        }
         if group.len() > ROWS_MAX {
             let more = format!("and {} more", group.len() - ROWS_MAX);
             rows.push(vec![group[0].id.into(), more, "`--json` lists all".into()]);

@@ -92,30 +92,36 @@ pub(super) async fn run(verb: DatabaseVerb, env: &Env) -> Outcome {
 /// Returns the cluster's database and whether it is stale. Fails if there is none.
 pub(super) async fn current(cluster: &Cluster) -> anyhow::Result<(v1::ScanDatabase, bool)> {
     let status = cluster.scan_database().await?;
-    let missing = || Failure::new("the cluster has no vulnerability database").hint(IMPORT_HINT);
-    Ok((status.database.ok_or_else(missing)?, status.stale))
+    let database = status.database.ok_or_else(|| {
+        Failure::new("the cluster has no vulnerability database").hint(IMPORT_HINT)
+    })?;
+    Ok((database, status.stale))
 }
 
 async fn import(args: &DatabaseImportArgs, env: &Env) -> Outcome {
+    // Reject an unusable file before starting the cluster.
     let path = &args.file;
     open(path)?;
     let cluster = Cluster::open(env, Start::Always).await?;
     if cluster.context() != EMBEDDED && !cluster.is_operator() {
         return Err(Failure::new("only an operator may import a vulnerability database").into());
     }
+
     let progress = env.printer.progress("importing the database");
     let on_step = |step: &_| progress.set(describe("importing", "the database", step));
-    let imported = on_scanning_node(&cluster, &[], env, async |guest| {
+    let import = on_scanning_node(&cluster, &[], env, async |guest| {
         Ok(scan::import_database(guest, open(path).map_err(to_failure)?, &on_step).await?)
     });
-    let database = imported.await?;
+    let database = import.await?;
     drop(progress);
+
     let current = cluster.scan_database().await?.database.unwrap_or_default();
     if database.built_ms < current.built_ms && !args.allow_older {
         let [new, current] = [database.built_ms, current.built_ms].map(time::local);
         let text = format!("this database was built on {new}, before the cluster's ({current})");
         return Err(Failure::new(text).hint("--allow-older imports it anyway").into());
     }
+
     operator_admin(&cluster, env).await?.set_scan_database(database, args.allow_older).await?;
     show(&cluster, env).await?;
     env.printer.hint("nodes now rescan their images; `tow image ls --overdue` shows what is late");
@@ -125,8 +131,7 @@ async fn import(args: &DatabaseImportArgs, env: &Env) -> Outcome {
 /// Opens a regular file within the size limit.
 fn open(path: &Path) -> anyhow::Result<File> {
     let shown = human::printable(&path.to_string_lossy());
-    let unreadable = |error| Failure::new(format!("could not read `{shown}`")).because(error);
-    let meta = fs::metadata(path).map_err(unreadable)?;
+    let meta = fs::metadata(path).map_err(|error| unreadable(&shown, error))?;
     if !meta.is_file() {
         let failure = Failure::usage(format!("`{shown}` is not a file"));
         return Err(failure.hint("specify a Grype database archive or a vulnerability.db").into());
@@ -135,7 +140,16 @@ fn open(path: &Path) -> anyhow::Result<File> {
         let limit = human::bytes(SCAN_DATABASE_MAX);
         return Err(Failure::usage(format!("`{shown}` is larger than the limit of {limit}")).into());
     }
-    Ok(File::open(path).map_err(unreadable)?)
+
+    Ok(File::open(path).map_err(|error| unreadable(&shown, error))?)
+}
+
+fn unreadable(name: &str, error: std::io::Error) -> Failure {
+    Failure::new(format!("could not read `{name}`")).because(error)
+}
+
+fn time_and_age(unix_ms: u64) -> String {
+    format!("{} ({} ago)", time::local(unix_ms), human::age(unix_ms))
 }
 
 /// Prints the current database, and returns whether it is stale.
@@ -144,16 +158,15 @@ async fn show(cluster: &Cluster, env: &Env) -> anyhow::Result<bool> {
     if env.printer.json() {
         env.printer.view(&DatabaseView::new(&database, stale))?;
     } else {
-        let when = |ms| format!("{} ({} ago)", time::local(ms), human::age(ms));
         let rows = [
             ("digest", database.digest.clone()),
             ("format", database.schema.clone()),
             ("size", human::bytes(database.bytes)),
-            ("built", when(database.built_ms)),
-            ("imported", when(database.imported_ms)),
+            ("built", time_and_age(database.built_ms)),
+            ("imported", time_and_age(database.imported_ms)),
         ];
         let rows = rows.map(|(name, value)| vec![name.to_owned(), value]);
-        human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+        env.printer.answer_lines(&human::table(&rows))?;
     }
     if stale {
         env.printer.warning(describe_stale(&database));

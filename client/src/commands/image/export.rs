@@ -32,12 +32,14 @@ pub(super) async fn run(args: ExportArgs, env: &Env) -> Outcome {
         let failure = Failure::usage("cannot write both the archive and JSON to stdout");
         return Err(failure.hint("specify a file, or omit --json").into());
     }
+
     let to = Destination::at(&args.path)?;
     let (cluster, images) = connect_and_list(env).await?;
     let image = pick(&images, &args.name)?;
     let attestations =
         if args.no_attestations { Attestations::Omit } else { Attestations::Include };
     let bytes = export::write(&cluster, image, &to, attestations, env).await?;
+
     let shown = args.path.display();
     match (to, env.printer.json()) {
         (Destination::Stdout, _) => {}

@@ -48,18 +48,24 @@ pub struct HardenArgs {
 }
 
 fn absolute(text: &str) -> Result<PathBuf, &'static str> {
-    text.starts_with('/').then(|| text.into()).ok_or("expected an absolute path in the image")
+    if text.starts_with('/') {
+        Ok(text.into())
+    } else {
+        Err("expected an absolute path in the image")
+    }
 }
 
 pub(super) async fn run(args: HardenArgs, env: &Env) -> Outcome {
     check_name(&args.new)?;
     let (cluster, images) = connect_and_list(env).await?;
     let source = unpacked::find(&images, &args.image)?;
+
     let test = args.testing.to_test();
     let mut trial = Trial::new(&cluster, &test, env)?;
-    let done = trial::interruptible(Box::pin(work(&args, source, &cluster, &mut trial, env))).await;
+    let outcome =
+        trial::interruptible(Box::pin(work(&args, source, &cluster, &mut trial, env))).await;
     trial.finish().await;
-    done
+    outcome
 }
 
 async fn work(
@@ -73,11 +79,14 @@ async fn work(
     let options =
         Options { keep: args.keep.clone(), chown: args.chown.clone(), user: args.user.clone() };
     options.check(&copy.files, &copy.image.settings).map_err(unpacked::printable)?;
+
+    // A traced run on the original image shows which files the test uses.
     let mut before = trial.test(source, &copy.image.settings, true).await?;
     if let Some(why) = &before.failure {
         let text = format!("the test fails on the original image: {why}; nothing was tagged");
         return Err(Failure::new(text).into());
     }
+
     let used = std::mem::take(&mut before.paths);
     let (copy, hardened, image, findings) = unpacked::compute("hardening".into(), env, move || {
         let hardened = harden(&copy.files, &copy.image.settings, &used, &options)?;
@@ -87,6 +96,8 @@ async fn work(
         Ok((copy, hardened, image, findings))
     })
     .await?;
+
+    // The hardened image gets its name only if it passes the same test.
     let candidate = trial.upload(&copy, &args.new).await?;
     let after = trial.test(&candidate, &image.settings, false).await?;
     if let Some(why) = &after.failure {
@@ -98,11 +109,11 @@ async fn work(
         );
         return Err(Failure::new(text).hint(hint).into());
     }
-    let size = |files: &Files, packages: usize| json!({"bytes": files.bytes(), "entries": files.iter().count(), "packages": packages});
+
     let mut result = json!({
         "source": {"name": source.name, "digest": source.digest},
-        "before": size(&copy.files, hardened.packages.0),
-        "after": size(&hardened.files, hardened.packages.1),
+        "before": measurements(&copy.files, hardened.packages.0),
+        "after": measurements(&hardened.files, hardened.packages.1),
         "user": hardened.user,
         "keep": args.keep,
         "chown": args.chown,
@@ -110,11 +121,13 @@ async fn work(
         "findings": findings.iter().take(LISTED_MAX).collect::<Vec<_>>(),
         "tests": [before, after],
     });
-    let accepted = trial.accept(&candidate, &args.new, v1::ClientResultKind::Hardening, &result);
-    let (named, is_attested) = accepted.await?;
+
+    let acceptance = trial.accept(&candidate, &args.new, v1::ClientResultKind::Hardening, &result);
+    let (named_image, is_attested) = acceptance.await?;
+
     if env.printer.json() {
         result["schema"] = json!("towline.hardened/1");
-        result["image"] = crate::output::json::image_record(&named);
+        result["image"] = crate::output::json::image_record(&named_image);
         result["attested"] = json!(is_attested);
         env.printer.object(&result)?;
         return Ok(Exit::OK);
@@ -133,6 +146,11 @@ async fn work(
         env.printer
             .warning(format!("{id} remains: {path}; `tow image check {}` lists all", args.new));
     }
-    env.printer.answer(&named.digest)?;
+    env.printer.answer(&named_image.digest)?;
     Ok(Exit::OK)
+}
+
+/// Returns the size of an image, for the result.
+fn measurements(files: &Files, packages: usize) -> serde_json::Value {
+    json!({"bytes": files.bytes(), "entries": files.iter().count(), "packages": packages})
 }

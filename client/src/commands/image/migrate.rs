@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::json;
-use towline_harden::needs::System;
+use towline_harden::needs::{Missing, System};
 use towline_proto::v1;
 use towline_sdk::{human, small_file};
 use towline_supply_chain::trial::{self, Run, Trial};
@@ -56,9 +56,12 @@ pub struct MigrateArgs {
 
 /// Reads a Dockerfile as it is stored, with any byte order mark, so that the patch applies.
 fn read(path: &Path) -> Result<String, Failure> {
-    let failed = || Failure::usage(format!("could not read `{}`", shown(path)));
-    let bytes = small_file::read(path, TEXT_MAX as u64).map_err(|error| failed().because(error))?;
-    String::from_utf8(bytes).map_err(|_| failed().hint("save it as UTF-8, which a patch needs"))
+    let failure = Failure::usage(format!("could not read `{}`", shown(path)));
+    match small_file::read(path, TEXT_MAX as u64) {
+        Ok(bytes) => String::from_utf8(bytes)
+            .map_err(|_| failure.hint("save it as UTF-8, which a patch needs")),
+        Err(error) => Err(failure.because(error)),
+    }
 }
 
 pub(super) async fn run(args: MigrateArgs, env: &Env) -> Outcome {
@@ -69,13 +72,14 @@ pub(super) async fn run(args: MigrateArgs, env: &Env) -> Outcome {
         Migration::new(&text, &values, args.target.as_deref(), &args.onto).map_err(|why| {
             Failure::usage(format!("`{}`: {}", shown(&args.dockerfile), human::excerpt(&why)))
         })?;
+
     let (cluster, images) = connect_and_list(env).await?;
     let test = args.testing.to_test();
     let mut trial = Trial::new(&cluster, &test, env)?;
     let work = work(&args, (&text, &migration), &images, &cluster, &mut trial, env);
-    let done = trial::interruptible(Box::pin(work)).await;
+    let outcome = trial::interruptible(Box::pin(work)).await;
     trial.finish().await;
-    done
+    outcome
 }
 
 async fn work(
@@ -93,44 +97,46 @@ async fn work(
         .map_err(|error| Failure::usage(error.to_string()).hint("name a project's Dockerfile"))?;
     let template = args.testing.to_test().spec(&base.digest)?;
     let build = Build::read(cluster, &folder, &recipe, &template, env).await?;
+
+    // Find what the new base lacks. The old base takes part only if the project has that image.
     let new = Unpacked::read(cluster, base, env).await?;
     let old = match unpacked::find(images, &migration.from) {
         Ok(old) => Some(Unpacked::read(cluster, old, env).await?),
         Err(_) => None,
     };
-    let missing = || {
-        let old =
-            old.as_ref().map(|old| System::new(&old.files, &old.image.settings)).transpose()?;
-        migration.missing(
-            &build.inputs,
-            &mut System::new(&new.files, &new.image.settings)?,
-            old.as_ref(),
-        )
-    };
-    let missing = missing().map_err(unpacked::printable)?;
+    let missing = find_missing(migration, &build, &new, old.as_ref())?;
+
     let patch = patch(&args.dockerfile, text, &migration.patched);
     let user = &new.image.settings.user;
     let is_root = System::new(&new.files, &new.image.settings).is_ok_and(|it| it.is_root(user));
-    let notes = Vec::from_iter(migration.first_run_as_base_user().filter(|_| !is_root).map(|line| {
-        format!("line {line} now runs as the base's user {user}: precede it with `USER 0` if it needs root")
-    }));
+    let mut notes = Vec::new();
+    if !is_root && let Some(line) = migration.first_run_as_base_user() {
+        notes.push(format!(
+            "line {line} now runs as the base's user {user}: precede it with `USER 0` if it needs \
+             root"
+        ));
+    }
     if !env.printer.json() {
         notes.iter().for_each(|note| env.printer.note(human::excerpt(note)));
         unpacked::show_missing(&missing, env);
         print_patch(&patch, env)?;
     }
+
     let is_complete = missing.is_empty() || args.allow_missing;
-    let run = match is_complete && !args.testing.to_test().commands.is_empty() {
-        true => Some(build_and_test(&build, cluster, trial, env).await),
-        false => None,
+    let run = if is_complete && !args.testing.to_test().commands.is_empty() {
+        Some(build_and_test(&build, cluster, trial, env).await)
+    } else {
+        None
     };
     let failure = match &run {
         Some(Ok(run)) => {
             run.failure.as_ref().map(|why| format!("the test fails on the new base: {why}"))
         }
         Some(Err(error)) => Some(format!("{error:#}")),
-        None => (!is_complete).then(|| format!("{} lacks what the Dockerfile needs", args.onto)),
+        None if is_complete => None,
+        None => Some(format!("{} lacks what the Dockerfile needs", args.onto)),
     };
+
     if env.printer.json() {
         env.printer.object(&json!({
             "schema": "towline.migration/1",
@@ -144,8 +150,25 @@ async fn work(
             "failure": failure,
         }))?;
     }
+
+    // An error of the build is returned only now, so that the JSON result is printed in any case.
     run.transpose()?;
     failure.map_or(Ok(Exit::OK), |text| Err(Failure::new(text).into()))
+}
+
+/// Returns the requirements of the Dockerfile that the new base does not meet.
+fn find_missing(
+    migration: &Migration,
+    build: &Build<'_>,
+    new: &Unpacked,
+    old: Option<&Unpacked>,
+) -> Result<Vec<Missing>, Failure> {
+    let old = old
+        .map(|old| System::new(&old.files, &old.image.settings))
+        .transpose()
+        .map_err(unpacked::printable)?;
+    let mut new = System::new(&new.files, &new.image.settings).map_err(unpacked::printable)?;
+    migration.missing(&build.inputs, &mut new, old.as_ref()).map_err(unpacked::printable)
 }
 
 /// Writes the patched Dockerfile into `folder`, and returns its build.
@@ -157,11 +180,14 @@ fn patched_recipe(
     let original = std::path::absolute(&args.dockerfile)?;
     let dockerfile = folder.join("Dockerfile");
     std::fs::write(&dockerfile, &migration.patched)?;
+
+    // A Dockerfile may have an ignore file of its own, which has to be next to the patched copy too.
     let mut ignore = original.clone().into_os_string();
     ignore.push(".dockerignore");
     if Path::new(&ignore).is_file() {
         std::os::unix::fs::symlink(ignore, folder.join("Dockerfile.dockerignore"))?;
     }
+
     let context = args.build_context.as_deref().or(original.parent()).unwrap_or(folder);
     let mut recipe = Recipe::new(std::path::absolute(context)?, Some(dockerfile));
     recipe.target.clone_from(&args.target);
@@ -175,11 +201,12 @@ async fn build_and_test(
     trial: &mut Trial<'_>,
     env: &Env,
 ) -> anyhow::Result<Run> {
-    let built = build.run(cluster, "migration", Wait::default(), env).await?;
-    let candidate = trial.nominate(&built).await?;
-    let settings = match trial.needs_settings() {
-        true => Unpacked::read(cluster, &candidate, env).await?.image.settings,
-        false => towline_images::ImageConfig::default(),
+    let image = build.run(cluster, "migration", Wait::default(), env).await?;
+    let candidate = trial.nominate(&image).await?;
+    let settings = if trial.needs_settings() {
+        Unpacked::read(cluster, &candidate, env).await?.image.settings
+    } else {
+        towline_images::ImageConfig::default()
     };
     Ok(trial.test(&candidate, &settings, false).await?)
 }
@@ -200,11 +227,16 @@ fn print_patch(patch: &str, env: &Env) -> std::io::Result<()> {
     if patch.is_empty() {
         env.printer.note("the Dockerfile already has this base");
     }
+
+    // A terminal gets text that is safe to show. Anything else gets the exact patch.
     let is_terminal = std::io::stdout().is_terminal();
-    patch.split_terminator('\n').try_for_each(|line| match is_terminal {
-        true => {
-            env.printer.answer(human::printable(&line.trim_end_matches('\r').replace('\t', "    ")))
+    for line in patch.split_terminator('\n') {
+        if is_terminal {
+            env.printer
+                .answer(human::printable(&line.trim_end_matches('\r').replace('\t', "    ")))?;
+        } else {
+            env.printer.answer(line)?;
         }
-        false => env.printer.answer(line),
-    })
+    }
+    Ok(())
 }

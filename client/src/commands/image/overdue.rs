@@ -14,28 +14,36 @@ const NAMES_MAX: usize = 3;
 
 pub(super) async fn run(all_projects: bool, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let listed = match all_projects {
-        true => operator_admin(&cluster, env).await?.list_image_trust().await?,
-        false => cluster.list_image_trust(false, false).await?,
+    let trust = if all_projects {
+        operator_admin(&cluster, env).await?.list_image_trust().await?
+    } else {
+        cluster.list_image_trust(false, false).await?
     };
-    if listed.database.is_none() {
+    if trust.database.is_none() {
         let message = "the cluster has no vulnerability database, so no image has been scanned";
         return Err(Failure::new(message)
             .hint("an operator can run `tow image db import FILE`")
             .into());
     }
-    let (overdue, others): (Vec<_>, Vec<_>) = listed.images.iter().partition(|it| it.overdue > 0);
+
+    let (overdue, others): (Vec<_>, Vec<_>) = trust.images.iter().partition(|it| it.overdue > 0);
     let unknown: Vec<_> = others.into_iter().filter(|image| !is_scanned(image)).collect();
     if env.printer.json() {
         let mut views = overdue.iter().chain(&unknown).map(|image| ImageTrustView::from(*image));
         views.try_for_each(|view| env.printer.view(&view))?;
         return Ok(Exit::OK);
     }
+
     let mut header = vec!["NAME", "DIGEST", "OVERDUE", "WORST", "PACKAGE", "FIXED IN", "LATE"];
-    header.extend(all_projects.then_some("PROJECT").into_iter().chain(["RUNNING SANDBOXES"]));
+    if all_projects {
+        header.push("PROJECT");
+    }
+    header.push("RUNNING SANDBOXES");
     let mut rows = vec![header.into_iter().map(str::to_owned).collect()];
     rows.extend(overdue.iter().map(|image| row(image, all_projects)));
-    human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+    env.printer.answer_lines(&human::table(&rows))?;
+
+    // An image without a current scan may be overdue too, so name those as well.
     for (state, text) in [
         (v1::ScanState::Unspecified, "not scanned yet"),
         (v1::ScanState::Stale, "scanned only with a stale database"),
@@ -46,10 +54,13 @@ pub(super) async fn run(all_projects: bool, env: &Env) -> Outcome {
             .map(|image| image.names.first().cloned().unwrap_or_else(|| short(&image.digest)))
             .collect();
         if !names.is_empty() {
-            env.printer
-                .warning(format!("{text}, so possibly overdue: {}", some(&names, names.len())));
+            env.printer.warning(format!(
+                "{text}, so possibly overdue: {}",
+                first_names(&names, names.len())
+            ));
         }
     }
+
     if !unknown.is_empty() {
         env.printer.hint("`tow image scan NAME` scans an image, or says why it cannot");
     }
@@ -70,11 +81,12 @@ fn row(image: &v1::ImageTrust, all_projects: bool) -> Vec<String> {
             |it| if all_projects { format!("{}/{}", it.project, it.name) } else { it.name.clone() },
         )
         .collect();
+
     let mut cells = vec![
         if image.names.is_empty() {
             "<none>".into()
         } else {
-            some(&image.names, image.names.len())
+            first_names(&image.names, image.names.len())
         },
         short(&image.digest),
         image.overdue.to_string(),
@@ -83,14 +95,16 @@ fn row(image: &v1::ImageTrust, all_projects: bool) -> Vec<String> {
         if worst.fixed_in.is_empty() { "-".into() } else { human::excerpt(&worst.fixed_in) },
         human::age(worst.due_ms),
     ];
-    let project = if image.project.is_empty() { "(shared)" } else { &image.project };
-    cells.extend(all_projects.then(|| human::printable(project)));
-    cells.push(some(&sandboxes, image.running as usize));
+    if all_projects {
+        let project = if image.project.is_empty() { "(shared)" } else { &image.project };
+        cells.push(human::printable(project));
+    }
+    cells.push(first_names(&sandboxes, image.running as usize));
     cells
 }
 
 /// Lists the first of `total` names, and counts the rest.
-fn some(names: &[String], total: usize) -> String {
+fn first_names(names: &[String], total: usize) -> String {
     let shown: Vec<_> = names.iter().take(NAMES_MAX).map(|name| human::printable(name)).collect();
     match (shown.join(", "), total.saturating_sub(shown.len())) {
         (_, 0) if shown.is_empty() => "-".into(),

@@ -33,6 +33,7 @@ pub(super) async fn run(args: PullArgs, env: &Env) -> Outcome {
     check_name(&args.name)?;
     let context = cluster::ensure(env, Start::Always).await?;
     let imported = fetch(&args.name, args.insecure, &context, env).await?;
+
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let image =
         names::put(&cluster, &args.name, names::Scope::shared_if(args.shared), &imported, env)

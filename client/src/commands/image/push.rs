@@ -30,9 +30,11 @@ pub struct PushArgs {
 pub(super) async fn run(args: PushArgs, env: &Env) -> Outcome {
     let target = args.target.as_deref().unwrap_or(&args.name);
     let reference = destination(target)?;
+
     let (cluster, images) = connect_and_list(env).await?;
     let image = pick(&images, &args.name)?;
     let pushed = send(&cluster, image, &images, target, &reference, args.insecure, env).await?;
+
     if env.printer.json() {
         env.printer.object(&json::image_pushed(&image.name, &pushed))?;
     } else {

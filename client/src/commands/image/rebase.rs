@@ -49,12 +49,13 @@ pub struct RebaseArgs {
 pub(super) async fn run(args: RebaseArgs, env: &Env) -> Outcome {
     check_name(&args.new)?;
     let (cluster, images) = connect_and_list(env).await?;
+
     let test = args.testing.to_test();
     let mut trial = Trial::new(&cluster, &test, env)?;
-    let done =
+    let outcome =
         trial::interruptible(Box::pin(work(&args, &images, &cluster, &mut trial, env))).await;
     trial.finish().await;
-    done
+    outcome
 }
 
 async fn work(
@@ -74,16 +75,18 @@ async fn work(
     };
     let own = Unpacked::read(cluster, source, env).await?;
     let new = Unpacked::read(cluster, base, env).await?;
+
     let name = base.name.clone();
-    let count = documents::base_layers(&own.image, old.as_ref(), (&name, &new.image));
-    let count = count.map_err(unpacked::printable)?.min(own.layers.len());
-    let moved = own.layers.len() - count;
+    let base_layers = documents::base_layers(&own.image, old.as_ref(), (&name, &new.image));
+    let base_layers = base_layers.map_err(unpacked::printable)?.min(own.layers.len());
+    let moved_layers = own.layers.len() - base_layers;
     if !env.printer.quiet() && !env.printer.json() {
-        env.printer.note(format!("moving the top {moved} of {} layers", own.layers.len()));
+        env.printer.note(format!("moving the top {moved_layers} of {} layers", own.layers.len()));
     }
+
     let (new, rebased, image, missing) = unpacked::compute("rebasing".into(), env, move || {
         let own = own;
-        let below = Files::of(&own.layers[..count])?;
+        let below = Files::of(&own.layers[..base_layers])?;
         let rebased = Trees { old: &below, image: &own.files, new: &new.files }.rebase()?;
         let from = (&own.image, old.as_ref());
         let onto = (name.as_str(), &new.image, &new.files);
@@ -92,10 +95,11 @@ async fn work(
         Ok((new, rebased, image, missing))
     })
     .await?;
+
     let mut result = json!({
         "source": {"name": source.name, "digest": source.digest},
         "base": {"name": base.name, "digest": base.digest},
-        "moved_layers": moved,
+        "moved_layers": moved_layers,
         "missing": missing.iter().take(LISTED_MAX).collect::<Vec<_>>(),
         "packages": rebased.packages.iter().take(LISTED_MAX).collect::<Vec<_>>(),
         "hidden": rebased.hidden.iter().take(LISTED_MAX).collect::<Vec<_>>(),
@@ -105,6 +109,7 @@ async fn work(
         show(&rebased, env);
         unpacked::show_missing(&missing, env);
     }
+
     if !missing.is_empty() && !args.allow_missing {
         report(result, None, env)?;
         let text = format!("{} lacks what the saved layers need; nothing was tagged", args.onto);
@@ -112,6 +117,8 @@ async fn work(
             .hint("choose another base, or let the test decide with --allow-missing")
             .into());
     }
+
+    // The rebased image gets its name only if it passes the test.
     let candidate = trial.upload(&new, &args.new).await?;
     let run = trial.test(&candidate, &image.settings, false).await?;
     result["tests"] = json!([run]);
@@ -122,9 +129,10 @@ async fn work(
         ))
         .into());
     }
-    let accepted = trial.accept(&candidate, &args.new, v1::ClientResultKind::Rebase, &result);
-    let accepted = accepted.await?;
-    report(result, Some(accepted), env)?;
+
+    let acceptance =
+        trial.accept(&candidate, &args.new, v1::ClientResultKind::Rebase, &result).await?;
+    report(result, Some(acceptance), env)?;
     Ok(Exit::OK)
 }
 
@@ -136,12 +144,13 @@ fn show(rebased: &Rebased, env: &Env) {
         let text = format!("{}: the new base's {theirs} replaces {mine}", package.name);
         env.printer.note(human::excerpt(&text));
     }
+
     if !rebased.hidden.is_empty() {
-        let named: Vec<_> =
+        let paths: Vec<_> =
             rebased.hidden.iter().take(HIDDEN_MAX).map(|it| human::excerpt(it)).collect();
         let more = if rebased.hidden.len() > HIDDEN_MAX { ", …" } else { "" };
         env.printer
-            .warning(format!("the saved layers hide the new base's {}{more}", named.join(", ")));
+            .warning(format!("the saved layers hide the new base's {}{more}", paths.join(", ")));
     }
 }
 
@@ -154,6 +163,7 @@ fn report(
     if !env.printer.json() {
         return accepted.map_or(Ok(()), |(image, _)| env.printer.answer(image.digest));
     }
+
     result["schema"] = json!("towline.rebased/1");
     result["attested"] = json!(accepted.as_ref().is_some_and(|it| it.1));
     result["image"] = json!(accepted.map(|it| crate::output::json::image_record(&it.0)));

@@ -110,11 +110,13 @@ pub(super) async fn run(args: ScanArgs, env: &Env) -> Outcome {
     let vex = read_vex(&args.vex)?;
     let (cluster, images) = connect_and_list(env).await?;
     let image = pick(&images, &args.image)?;
+
     let (current, stale) = database::current(&cluster).await?;
     if stale && !args.allow_stale {
         let hint = format!("{}. --allow-stale scans with this one", database::IMPORT_HINT);
         return Err(Failure::new(describe_stale(&current)).hint(hint).into());
     }
+
     let name = human::printable(&image.name);
     let progress = env.printer.progress(format!("scanning {name}"));
     let on_step = |step: &_| progress.set(describe("scanning", &image.name, step));
@@ -129,11 +131,13 @@ pub(super) async fn run(args: ScanArgs, env: &Env) -> Outcome {
     let mut scan = Scan::new(image, &report.scanned, &current);
     scan.is_stale = stale;
     scan.add_findings(&report.matches, &recorded, &vex);
+
     match args.format {
         _ if args.json() => env.printer.view(&output::view(&scan))?,
         Format::Sarif => env.printer.answer(serde_json::to_string_pretty(&sarif::log(&scan))?)?,
-        _ => output::table(&scan).iter().try_for_each(|line| env.printer.answer(line))?,
+        _ => env.printer.answer_lines(&output::table(&scan))?,
     }
+
     for warning in scan.warnings() {
         env.printer.warning(warning);
     }
@@ -143,6 +147,7 @@ pub(super) async fn run(args: ScanArgs, env: &Env) -> Outcome {
     {
         env.printer.note("no VEX statement suppresses a finding of this image");
     }
+
     let Some(threshold) = args.fail_on.map(Threshold::severity) else { return Ok(Exit::OK) };
     match scan.count_at_least(threshold) {
         0 => Ok(Exit::OK),

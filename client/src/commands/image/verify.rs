@@ -1,6 +1,6 @@
 //! `tow image verify`: checks an image's content, and the signatures of its attestations.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde::Serialize;
@@ -65,14 +65,12 @@ impl Required {
 }
 
 pub(super) async fn run(args: VerifyArgs, env: &Env) -> Outcome {
-    let keys = args.key.iter().map(|path| {
-        let invalid =
-            |why: String| Failure::usage(format!("cannot use `{}`: {why}", path.display()));
-        let text = input::read(path, KEY_FILE_MAX).map_err(|error| invalid(error.to_string()))?;
-        PublicKey::all_from_pem(&text).map_err(|error| invalid(error.to_string()))
-    });
-    let keys = keys.collect::<Result<Vec<_>, _>>()?.concat();
+    let mut keys = Vec::new();
+    for path in &args.key {
+        keys.extend(read_keys(path)?);
+    }
     let request = v1::VerifyImage { keys: keys.iter().map(PublicKey::to_der).collect() };
+
     let name = human::printable(&args.name);
     let progress = env.printer.progress(format!("verifying {name}"));
     let show = |step: &v1::ImageImportProgress| progress.set(describe("verifying", &name, step));
@@ -87,6 +85,7 @@ pub(super) async fn run(args: VerifyArgs, env: &Env) -> Outcome {
         .await?
     };
     drop(progress);
+
     let required: Vec<_> = args.require.iter().map(|kind| kind.requirement()).collect();
     let problem = verify::check(&verified.attestations, &required).err();
     print(&args.name, &verified, problem.as_ref().map(ToString::to_string).as_deref(), env)?;
@@ -102,6 +101,13 @@ pub(super) async fn run(args: VerifyArgs, env: &Env) -> Outcome {
     }
 }
 
+fn read_keys(path: &Path) -> Result<Vec<PublicKey>, Failure> {
+    let text = input::read(path, KEY_FILE_MAX).map_err(|error| error.to_string());
+    let keys =
+        text.and_then(|text| PublicKey::all_from_pem(&text).map_err(|error| error.to_string()));
+    keys.map_err(|why| Failure::usage(format!("cannot use `{}`: {why}", path.display())))
+}
+
 /// Verifies an image in a registry, by default against the project's and the shared keys.
 async fn remote(
     args: &VerifyArgs,
@@ -111,21 +117,27 @@ async fn remote(
 ) -> anyhow::Result<v1::ImageVerified> {
     let reference = pull::reference(&args.name)?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
+
     let mut retired = Vec::new();
     if request.keys.is_empty() {
         for project in [None, Some("")] {
             let keys = cluster.signing_keys(project, false).await?.keys;
             for key in keys.into_iter().take(KEYS_MAX) {
-                retired.extend((key.retired_ms != 0).then_some(key.id));
+                if key.retired_ms != 0 {
+                    retired.push(key.id);
+                }
                 request.keys.push(key.public_der);
             }
         }
     }
+
     let credentials = pull::login(&reference, env).await;
     let image =
         v1::ImagePullOpen { reference: args.name.clone(), credentials, insecure: args.insecure };
     let guest = Guest::image_store(env, cluster.context())?;
     let mut verified = verify_remote_image(&guest, image, request, show).await?;
+
+    // The node trusts every key that it was given. It cannot know which of them are retired.
     for checked in &mut verified.attestations {
         if checked.verdict() == AttestationVerdict::Valid && retired.contains(&checked.key_id) {
             checked.set_verdict(AttestationVerdict::RetiredKey);
@@ -174,6 +186,7 @@ fn print(
         key: &'a str,
         result: &'static str,
     }
+
     let digest = &verified.digest[..];
     let all = &verified.attestations;
     if env.printer.json() {
@@ -186,6 +199,7 @@ fn print(
         let attestations = rows.collect();
         return env.printer.view(&View { name, digest, verified, problem, attestations });
     }
+
     if all.is_empty() {
         return Ok(());
     }
@@ -194,5 +208,5 @@ fn print(
         let key = if it.key_id.is_empty() { "-".into() } else { short(&it.key_id) };
         vec![kind(it), human::printable(&key), verdict(it).to_owned()]
     }));
-    human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))
+    env.printer.answer_lines(&human::table(&rows))
 }

@@ -127,8 +127,11 @@ pub(super) fn run(args: CatalogArgs, env: &Env) -> Outcome {
 }
 
 fn add(file: &CatalogFile, args: AddArgs, env: &Env) -> anyhow::Result<()> {
-    let variable = |text: &String| Some(text.split_once('=')?).map(|(k, v)| (k.into(), v.into()));
-    let variables: Option<BTreeMap<String, String>> = args.env.iter().map(variable).collect();
+    let variables: Option<BTreeMap<String, String>> = args
+        .env
+        .iter()
+        .map(|text| text.split_once('=').map(|(name, value)| (name.into(), value.into())))
+        .collect();
     let entry = Entry {
         description: args.description.unwrap_or_default(),
         service: args.service,
@@ -143,13 +146,15 @@ fn add(file: &CatalogFile, args: AddArgs, env: &Env) -> anyhow::Result<()> {
         })?,
         ..Entry::default()
     };
+
     let name = args.name;
-    let refusal = |cause: String| format!("cannot add `{}`: {cause}", human::excerpt(&name));
-    entry.check(&name).map_err(|error| Failure::usage(refusal(error.to_string())))?;
+    let refusal = format!("cannot add `{}`", human::excerpt(&name));
+    entry.check(&name).map_err(|error| Failure::usage(format!("{refusal}: {error}")))?;
+
     let new = Entries::from([(name.clone(), entry)]);
     if let Some((_, conflict)) = file.add(new.clone(), args.replace)?.first() {
         let hint = "choose another name, or use `--replace`";
-        return Err(Failure::new(refusal(conflict.to_string())).hint(hint).into());
+        return Err(Failure::new(format!("{refusal}: {conflict}")).hint(hint).into());
     }
     Ok(print_changed(&new, env)?)
 }
@@ -162,16 +167,19 @@ fn import(
     env: &Env,
 ) -> Outcome {
     let Import { mut entries, mut skipped } = Import::read(path)?;
-    let is_wanted =
-        |name: &str| names.is_empty() || names.iter().any(|it| it.eq_ignore_ascii_case(name));
-    entries.retain(|name, _| is_wanted(name));
-    skipped.retain(|(name, _)| is_wanted(name));
-    let present = || entries.keys().chain(skipped.iter().map(|(name, _)| name));
-    if let Some(name) = names.iter().find(|name| !present().any(|it| it.eq_ignore_ascii_case(name)))
+    if !names.is_empty() {
+        entries.retain(|name, _| names.iter().any(|wanted| wanted.eq_ignore_ascii_case(name)));
+        skipped.retain(|(name, _)| names.iter().any(|wanted| wanted.eq_ignore_ascii_case(name)));
+    }
+    let present: Vec<&String> =
+        entries.keys().chain(skipped.iter().map(|(name, _)| name)).collect();
+    if let Some(name) =
+        names.iter().find(|wanted| !present.iter().any(|name| name.eq_ignore_ascii_case(wanted)))
     {
         let text = format!("`{}` has no entry `{}`", path.display(), human::excerpt(name));
         return Err(Failure::new(text).into());
     }
+
     let conflicts = file.add(entries.clone(), replace)?;
     for (name, reason) in &skipped {
         env.printer.warning(format!("skipped `{}`: {reason}", human::excerpt(name)));
@@ -180,6 +188,7 @@ fn import(
         env.printer.warning(format!("skipped `{name}`: {conflict}; `--replace` replaces it"));
         entries.remove(name);
     }
+
     print_changed(&entries, env)?;
     let left_out = skipped.len() + conflicts.len();
     env.printer.hint(format!(
@@ -195,11 +204,13 @@ fn list(file: &CatalogFile, query: &str, env: &Env) -> anyhow::Result<()> {
     let mut own = file.entries()?;
     let built_in: Vec<String> = all.keys().filter(|it| !own.contains_key(*it)).cloned().collect();
     all.append(&mut own);
-    let index = (!query.is_empty()).then(|| Index::new(&all));
+
+    let index = if query.is_empty() { None } else { Some(Index::new(&all)) };
     let names = match &index {
         Some(index) => index.search(query),
         None => all.keys().map(String::as_str).collect(),
     };
+
     let heading = ["NAME", "KIND", "SOURCE", "HOSTS", "SECRETS", "DESCRIPTION"];
     let mut rows = vec![heading.map(String::from).to_vec()];
     for name in names {
@@ -209,27 +220,28 @@ fn list(file: &CatalogFile, query: &str, env: &Env) -> anyhow::Result<()> {
             env.printer.view(&view(name, entry, is_built_in))?;
             continue;
         }
-        let joined = |list: &[String]| if list.is_empty() { "-".into() } else { list.join(", ") };
         rows.push(vec![
             name.to_owned(),
             entry.kind().to_owned(),
             if is_built_in { "built-in" } else { "user" }.to_owned(),
-            joined(&entry.hosts),
-            joined(&entry.secrets),
+            list_or_dash(&entry.hosts),
+            list_or_dash(&entry.secrets),
             human::shortened(entry.description.lines().next().unwrap_or(""), DESCRIPTION_WIDTH),
         ]);
     }
+
     if !env.printer.json() {
-        human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+        env.printer.answer_lines(&human::table(&rows))?;
     }
     Ok(())
 }
 
+fn list_or_dash(list: &[String]) -> String {
+    if list.is_empty() { "-".into() } else { list.join(", ") }
+}
+
 fn print_changed(entries: &Entries, env: &Env) -> std::io::Result<()> {
-    entries.iter().try_for_each(|(name, entry)| match env.printer.json() {
-        true => env.printer.view(&view(name, entry, false)),
-        false => env.printer.answer(name),
-    })
+    entries.iter().try_for_each(|(name, entry)| env.printer.result(&view(name, entry, false), name))
 }
 
 fn view<'a>(name: &'a str, entry: &'a Entry, built_in: bool) -> EntryView<'a> {

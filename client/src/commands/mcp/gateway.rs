@@ -42,6 +42,7 @@ pub(super) async fn run(args: GatewayArgs, env: &Env) -> Outcome {
         Some(0) => Duration::MAX,
         Some(seconds) => Duration::from_secs(seconds),
     };
+
     let mut settings = match (&args.sandbox, args.policy) {
         (Some(name), _) => {
             let cluster = Cluster::open(env, Start::UnlessDown).await?;
@@ -62,8 +63,11 @@ pub(super) async fn run(args: GatewayArgs, env: &Env) -> Outcome {
     };
     settings.isolation = args.isolation.unwrap_or(settings.isolation);
     settings.pool = args.pool.unwrap_or(settings.pool);
-    // A client shows a server that fails to start more clearly than a failing tool.
+
+    // Read the catalog now, because an MCP client shows a server that fails to start more clearly than
+    // a tool that fails later.
     settings.catalog.entries()?;
+
     let host = Hosting::new(env, !env.printer.quiet());
     let (handler, work) = gateway::run(&host, settings);
     mcp::serve(&args.listen, handler, work, env).await?;

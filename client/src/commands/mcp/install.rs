@@ -52,6 +52,13 @@ pub enum ClientName {
     Gemini,
 }
 
+impl InstallArgs {
+    /// Returns whether the server's flags include this one, with or without a value.
+    fn has_flag(&self, flag: &str) -> bool {
+        self.flags.iter().any(|word| word.split('=').next() == Some(flag))
+    }
+}
+
 pub(super) fn run(args: &InstallArgs, check: CheckWords, env: &Env) -> Outcome {
     let client = match args.client {
         ClientName::Claude => Client::Claude,
@@ -62,18 +69,20 @@ pub(super) fn run(args: &InstallArgs, check: CheckWords, env: &Env) -> Outcome {
     };
     let path = client.path()?;
     let mut entry = entry(args, check, env)?;
-    let failed = || format!("`{}` was not changed", path.display());
-    let before = install::read(&path).with_context(failed)?;
-    let installed = client.installed(&before, &entry.name).with_context(failed)?;
+
+    let unchanged = format!("`{}` was not changed", path.display());
+    let before = install::read(&path).context(unchanged.clone())?;
+    let installed = client.installed(&before, &entry.name).context(unchanged.clone())?;
     if args.flags.is_empty() {
         flags::inherit(&installed, &mut entry);
     }
-    let (after, words) = client.edit(&before, &entry).with_context(failed)?;
+    let (after, words) = client.edit(&before, &entry).context(unchanged.clone())?;
+
     let name = &entry.name;
     let shown = path.display();
     let line = printable(&words.join(" "));
     if args.dry_run {
-        // The rest of the file may hold the tokens of other servers.
+        // Print only this entry, because the rest of the file may contain the tokens of other servers.
         let (alone, _) = client.edit("", &Entry { args: words, ..entry.clone() })?;
         env.printer.answer(alone.trim())?;
         let verb = if after == before { "is already" } else { "would be" };
@@ -81,10 +90,11 @@ pub(super) fn run(args: &InstallArgs, check: CheckWords, env: &Env) -> Outcome {
     } else if after == before {
         env.printer.answer(format!("{name} is already in `{shown}`: tow {line}"))?;
     } else {
-        install::write(&path, &after).with_context(failed)?;
+        install::write(&path, &after).context(unchanged)?;
         env.printer.answer(format!("installed {name} in `{shown}`: tow {line}"))?;
         env.printer.hint("restart the client to load it");
     }
+
     let dropped = flags::dropped(&installed, &entry);
     if !dropped.is_empty() {
         let verb = if args.dry_run { "would no longer have" } else { "no longer has" };
@@ -100,30 +110,38 @@ pub(super) fn run(args: &InstallArgs, check: CheckWords, env: &Env) -> Outcome {
 fn entry(args: &InstallArgs, check: CheckWords, env: &Env) -> anyhow::Result<Entry> {
     let (name, verb) =
         if args.gateway { ("towline-gateway", "gateway") } else { ("towline", "serve") };
-    let has = |flag: &str| args.flags.iter().any(|word| word.split('=').next() == Some(flag));
-    if has("--listen") {
+    if args.has_flag("--listen") {
         return Err(Failure::usage("a client that starts the server cannot use `--listen`").into());
     }
+
     let mut words = vec!["mcp".to_owned(), verb.to_owned()];
     words.extend(env.context.iter().map(|context| format!("--context={context}")));
     // Cursor starts a user's servers outside the project.
-    if args.client == ClientName::Cursor && !args.gateway && !has("--folder") && !has("--no-sync") {
+    if args.client == ClientName::Cursor
+        && !args.gateway
+        && !args.has_flag("--folder")
+        && !args.has_flag("--no-sync")
+    {
         words.push("--folder=${workspaceFolder}".to_owned());
     }
     words.extend(args.flags.iter().cloned());
+
     check(&words).map_err(|error| {
         let is_help = !error.use_stderr();
         let text = if is_help { "these flags start no server".into() } else { error.to_string() };
         let cause = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
         Failure::usage(cause).hint(format!("`tow mcp {verb} --help` lists the flags"))
     })?;
+
     let tow = crate::own_path::lasting().context("finding the path of `tow`")?;
-    let variable = |name: &str| Some((name.to_owned(), env_vars::get(name)?.into_string().ok()?));
+    let variables = LOCATIONS
+        .into_iter()
+        .filter_map(|name| Some((name.to_owned(), env_vars::get(name)?.into_string().ok()?)));
     Ok(Entry {
         name: name.to_owned(),
         command: tow.to_str().context("the path of `tow` is not UTF-8")?.to_owned(),
         args: words,
         keep_args: false,
-        env: LOCATIONS.into_iter().filter_map(variable).collect(),
+        env: variables.collect(),
     })
 }

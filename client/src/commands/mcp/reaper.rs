@@ -51,19 +51,25 @@ impl Reaper {
 }
 
 pub(super) async fn run(env: &Env) -> Outcome {
-    // The user may select another context while the server runs.
+    // Connect before waiting, because the user may select another context while the server runs.
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let ids = tokio::task::spawn_blocking(|| io::read_to_string(io::stdin())).await??;
-    let reap = async |id: &str| {
-        let disposed = tokio::time::timeout(DISPOSE_TIMEOUT, removal::dispose(&cluster, id, env));
-        let disposed = disposed.await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        if let Ok(id) = id.parse::<SandboxId>() {
-            towline_mcp::server::discard_checkpoints(&cluster, &id.to_vec()).await;
-        }
-        let warn =
-            |error: &_| env.printer.warning(format!("sandbox {id} was not removed: {error:#}"));
-        disposed.inspect_err(warn).unwrap_or(false)
-    };
-    let all = join_all(ids.lines().map(&reap)).await;
-    Ok(if all.contains(&false) { Exit::NO } else { Exit::OK })
+
+    let results = join_all(ids.lines().map(|id| reap(&cluster, id, env))).await;
+    Ok(if results.contains(&false) { Exit::NO } else { Exit::OK })
+}
+
+/// Disposes of one sandbox and of its checkpoints. Returns whether that succeeded for the sandbox.
+async fn reap(cluster: &Cluster, id: &str, env: &Env) -> bool {
+    let disposal = tokio::time::timeout(DISPOSE_TIMEOUT, removal::dispose(cluster, id, env)).await;
+    let disposal = disposal.unwrap_or_else(|elapsed| Err(elapsed.into()));
+
+    if let Ok(id) = id.parse::<SandboxId>() {
+        towline_mcp::server::discard_checkpoints(cluster, &id.to_vec()).await;
+    }
+
+    disposal.unwrap_or_else(|error| {
+        env.printer.warning(format!("sandbox {id} was not removed: {error:#}"));
+        false
+    })
 }

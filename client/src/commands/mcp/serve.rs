@@ -50,6 +50,7 @@ pub(super) async fn run(args: ServeArgs, env: &Env) -> Outcome {
         let failure = Failure::usage("the agent names its sandboxes");
         return Err(failure.hint("`--sandbox NAME` gives it an existing one").into());
     }
+
     let mut options = ServerOptions::default();
     options.spec = args.spec.options();
     options.folder = args.folder;
@@ -68,13 +69,15 @@ pub(super) async fn run(args: ServeArgs, env: &Env) -> Outcome {
         }
     };
     let (workspace, rights) = LocalWorkspace::open(options, &on_created, env).await?;
-    let mut given = Vec::new();
+    let mut existing = Vec::new();
     for name in &args.sandbox {
-        given.push(workspace.find(name).await?);
+        existing.push(workspace.find(name).await?);
     }
-    let server = Server::new(workspace, rights, &given);
+
+    let server = Server::new(workspace, rights, &existing);
     let (handler, calls) = server.handler();
     mcp::serve(&args.listen, handler, Box::pin(server.run(calls)), env).await?;
+
     // This unpublishes the ports.
     drop(server);
     let is_clean = match reaper.into_inner() {

@@ -12,6 +12,7 @@ use clap::Args;
 use serde::Serialize;
 use towline_proto::v1;
 use towline_sdk::admin::DrainOptions;
+use towline_sdk::views::stranded_copies;
 use towline_sdk::{Admin, human, sandboxes};
 use towline_workspace::parse;
 
@@ -20,7 +21,6 @@ use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
 use crate::output::json as output;
 use plan::{Plan, Staying};
-use towline_sdk::views::stranded_copies;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -66,6 +66,7 @@ pub(super) async fn run(args: NodeDrainArgs, env: &Env) -> Outcome {
     if args.dry_run {
         return dry_run(&admin, &args, env).await;
     }
+
     let options = DrainOptions {
         names: args.names.clone(),
         pool: args.pool.clone(),
@@ -73,6 +74,7 @@ pub(super) async fn run(args: NodeDrainArgs, env: &Env) -> Outcome {
         stop_after_s: args.stop_after,
     };
     admin.drain_nodes(options).await?;
+
     let mut nodes = nodes(&admin, |node| match &args.pool {
         Some(pool) => node.pool == *pool && node.drain.is_some(),
         None => args.names.contains(&node.name),
@@ -99,6 +101,7 @@ async fn dry_run(admin: &Admin, args: &NodeDrainArgs, env: &Env) -> Outcome {
         let text = format!("there is no node `{}`", human::printable(name));
         return Err(Failure::new(text).hint("`tow node ls` lists them").into());
     }
+
     let all = admin.list_sandboxes().await?;
     let plans = plan::of_nodes(&nodes, &others, &all);
     for (node, Plan { moving, stays }) in nodes.iter().zip(plans) {
@@ -109,6 +112,7 @@ async fn dry_run(admin: &Admin, args: &NodeDrainArgs, env: &Env) -> Outcome {
             env.printer.view(&PlanView { name: &node.name, moves, waits_for, stays: &stays })?;
             continue;
         }
+
         let waits = match waits_for.as_slice() {
             [] => String::new(),
             names => format!("; waits for {}", names.join(", ")),
@@ -128,28 +132,34 @@ async fn until_drained(
 ) -> anyhow::Result<Vec<v1::Node>> {
     let mut progress = env.printer.progress("draining");
     let mut may_hint = args.stop_after.is_none();
-    let mut told = BTreeSet::new();
+    let mut printed_lines = BTreeSet::new();
     // A node may be uncordoned again while others are still draining.
     let mut drained = BTreeSet::new();
     loop {
-        // Listed first, so that a sandbox whose move ends meanwhile does not seem to stay.
+        // List the nodes before the sandboxes. In the other order, a sandbox whose move ends between
+        // the two requests would seem to stay on a node that has finished.
         let (nodes, others): (Vec<_>, Vec<_>) = (admin.list_nodes().await?.into_iter())
             .partition(|node| which.iter().any(|it| it.id == node.id));
-        let mut left = nodes.clone();
-        left.retain(|node| !drained.contains(&node.id));
-        if !left.is_empty() && left.iter().all(|node| node.drain.is_none()) {
-            let names = left.iter().map(|node| human::printable(&node.name)).collect::<Vec<_>>();
+        let mut remaining = nodes.clone();
+        remaining.retain(|node| !drained.contains(&node.id));
+        if !remaining.is_empty() && remaining.iter().all(|node| node.drain.is_none()) {
+            let names =
+                remaining.iter().map(|node| human::printable(&node.name)).collect::<Vec<_>>();
             let text = format!("uncordoned before the drain finished: {}", names.join(", "));
             return Err(Failure::new(text).hint("`tow node drain` restarts the drain").into());
         }
+
         let all = admin.list_sandboxes().await?;
-        let plans = plan::of_nodes(&left, &others, &all);
+        let plans = plan::of_nodes(&remaining, &others, &all);
         let moving: Vec<_> = plans.iter().flat_map(|plan| &plan.moving).collect();
         let stays: Vec<_> = plans.iter().flat_map(|plan| &plan.stays).collect();
         let waited_for = stays.iter().filter(|staying| staying.running).count();
-        let mut news: Vec<String> = moving.iter().filter_map(|one| plan::news(one)).collect();
+
+        // Print each piece of news once, above the progress line.
+        let mut news: Vec<String> =
+            moving.iter().filter_map(|sandbox| plan::news(sandbox)).collect();
         news.extend(stays.iter().map(ToString::to_string));
-        news.retain(|line| !env.printer.quiet() && told.insert(line.clone()));
+        news.retain(|line| !env.printer.quiet() && printed_lines.insert(line.clone()));
         let hints = may_hint && waited_for > 0;
         if hints || !news.is_empty() {
             // The progress line must not be overwritten.
@@ -163,18 +173,22 @@ async fn until_drained(
             }
             progress = env.printer.progress("draining");
         }
+
+        // With no sandbox left to wait for, data that has no other copy can still block the drain.
         let is_quiet = moving.is_empty() && waited_for == 0;
-        if let Some(text) = left.iter().find_map(stranded_copies).filter(|_| is_quiet) {
+        if is_quiet && let Some(text) = remaining.iter().find_map(stranded_copies) {
             let hint = "the drain continues once another node has room; to give them up, remove \
                         them, or stop the node agent and run `tow node lost`";
             return Err(Failure::new(text).hint(hint).into());
         }
-        drained.extend(left.into_iter().filter(output::is_drained).map(|node| node.id));
+
+        drained.extend(remaining.into_iter().filter(output::is_drained).map(|node| node.id));
         if nodes.iter().all(|node| drained.contains(&node.id)) {
             return Ok(nodes);
         }
-        let current = moving.iter().find(|one| one.relocation().is_some());
-        let current = current.map(|one| format!("; {}", sandboxes::describe(one)));
+
+        let current = moving.iter().find(|sandbox| sandbox.relocation().is_some());
+        let current = current.map(|sandbox| format!("; {}", sandboxes::describe(sandbox)));
         let counts = format!("{} to move, {waited_for} to stop", moving.len());
         progress.set(format!("draining: {counts}{}", current.unwrap_or_default()));
         tokio::time::sleep(POLL_INTERVAL).await;

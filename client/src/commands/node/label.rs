@@ -52,6 +52,7 @@ pub(super) async fn run(args: NodeLabelArgs, env: &Env) -> Outcome {
             Change::Gone(key) => removed_keys.push(key),
         }
     }
+
     let node = admin.label_node(&args.name, set, removed_keys).await?;
     if args.json {
         env.printer.object(&json::node(&node))?;
@@ -61,13 +62,17 @@ pub(super) async fn run(args: NodeLabelArgs, env: &Env) -> Outcome {
 
 /// Formats a node's labels, marking those that an operator or the pool set.
 pub(super) fn describe(node: &v1::Node) -> String {
-    let describe = |label: &str| match node.operator_labels.iter().any(|given| given == label) {
-        true => format!("{label} (operator)"),
-        false if node.pool_labels.iter().any(|given| given == label) => format!("{label} (pool)"),
-        false => label.to_owned(),
-    };
-    let all: Vec<String> = labels::of(node).map(describe).collect();
-    if all.is_empty() { "-".to_owned() } else { all.join(", ") }
+    let mut descriptions = Vec::new();
+    for label in labels::of(node) {
+        if node.operator_labels.iter().any(|other| other == label) {
+            descriptions.push(format!("{label} (operator)"));
+        } else if node.pool_labels.iter().any(|other| other == label) {
+            descriptions.push(format!("{label} (pool)"));
+        } else {
+            descriptions.push(label.to_owned());
+        }
+    }
+    if descriptions.is_empty() { "-".to_owned() } else { descriptions.join(", ") }
 }
 
 #[cfg(test)]

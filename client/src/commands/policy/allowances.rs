@@ -41,22 +41,25 @@ pub(super) async fn allow(args: AllowArgs, env: &Env) -> anyhow::Result<()> {
             Failure::usage(format!("`{host}` is a sandbox, and the destination is missing"));
         return Err(failure.hint(format!("`tow policy allow {host} HOST`")).into());
     }
-    let found = sandbox::find(&cluster, &args.sandbox).await?;
-    grant(&cluster, &found, &args.host, args.ttl.unwrap_or(0), env).await
+
+    let sandbox = sandbox::find(&cluster, &args.sandbox).await?;
+    grant(&cluster, &sandbox, &args.host, args.ttl.unwrap_or(0), env).await
 }
 
 pub(super) async fn revoke(args: RevokeArgs, env: &Env) -> anyhow::Result<()> {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = sandbox::find(&cluster, &args.sandbox).await?;
+    let sandbox = sandbox::find(&cluster, &args.sandbox).await?;
     let pattern = args.host.to_string();
-    let current: Vec<String> = access::allowances(&found).map(|it| it.pattern).collect();
+    let current: Vec<String> = access::allowances(&sandbox).map(|it| it.pattern).collect();
     if !current.contains(&pattern) {
-        let hint = match current.is_empty() {
-            true => "it has none; `tow policy apply` changes its policy".into(),
-            false => format!("it has {}", human::excerpt(&current.join(", "))),
+        let hint = if current.is_empty() {
+            "it has none; `tow policy apply` changes its policy".into()
+        } else {
+            format!("it has {}", human::excerpt(&current.join(", ")))
         };
-        let text = format!("sandbox {} has no allowance for {pattern}", sandbox::name(&found));
+        let text = format!("sandbox {} has no allowance for {pattern}", sandbox::name(&sandbox));
         return Err(Failure::new(text).hint(hint).into());
     }
-    print(&cluster.remove_allowance(&found, &pattern).await?, &format!("revoked {pattern}"), env)
+
+    print(&cluster.remove_allowance(&sandbox, &pattern).await?, &format!("revoked {pattern}"), env)
 }

@@ -50,6 +50,7 @@ pub(super) async fn run(args: CeilingArgs, env: &Env) -> anyhow::Result<()> {
         Some(project) => format!("project `{}`", human::excerpt(project)),
         None => "the cluster".into(),
     };
+
     let admin = scope.operator.connect(env).await?;
     let ceiling = match (new, admin.get::<CeilingSpec>(name).await?) {
         (Some((file, document)), current) => {
@@ -70,6 +71,7 @@ pub(super) async fn run(args: CeilingArgs, env: &Env) -> anyhow::Result<()> {
     if matches!(args.verb, CeilingVerb::Rm(_)) {
         admin.delete::<CeilingSpec>(name, Expect::Any).await?;
     }
+
     match args.verb {
         _ if env.printer.json() => env.printer.view(&CeilingView::from(&ceiling))?,
         CeilingVerb::Show(_) => print_document(&ceiling.spec.document, &env.printer)?,

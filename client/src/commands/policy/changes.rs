@@ -23,14 +23,19 @@ fn entries(document: &str) -> BTreeSet<String> {
 }
 
 fn collect(key: &str, value: &Value, all: &mut BTreeSet<String>) {
-    let entry = |value: &Value| human::printable(&format!("{key}: {value}"));
     match value {
         Value::Table(table) => {
             table.iter().for_each(|(name, value)| collect(&format!("{key}.{name}"), value, all));
         }
-        Value::Array(items) => all.extend(items.iter().map(entry)),
-        other => all.extend([entry(other)]),
+        Value::Array(items) => all.extend(items.iter().map(|item| entry(key, item))),
+        other => {
+            all.insert(entry(key, other));
+        }
     }
+}
+
+fn entry(key: &str, value: &Value) -> String {
+    human::printable(&format!("{key}: {value}"))
 }
 
 #[cfg(test)]

@@ -55,15 +55,17 @@ pub(super) async fn run(args: CheckArgs, env: &Env) -> Outcome {
         }
     };
     let destination = destination.map_err(|error| Failure::usage(error.to_string()))?;
+
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let (access, name) = match &args.sandbox {
         Some(name) => {
-            let found = sandbox::find(&cluster, name).await?;
-            (cluster.sandbox_access(&found).await?, sandbox::name(&found))
+            let sandbox = sandbox::find(&cluster, name).await?;
+            (cluster.sandbox_access(&sandbox).await?, sandbox::name(&sandbox))
         }
         None => (cluster.policy_access("", policy).await?, "SANDBOX".into()),
     };
     let decision = destination.decide(&Rules::new(&access)?);
+
     let (method, path) = destination.request.unzip();
     let view = DecisionView {
         decision: decision.verdict.as_str(),
@@ -76,14 +78,9 @@ pub(super) async fn run(args: CheckArgs, env: &Env) -> Outcome {
         method,
         path,
     };
-    match env.printer.json() {
-        true => env.printer.view(&view)?,
-        false => {
-            let hint =
-                if view.hint.is_empty() { String::new() } else { format!("; {}", view.hint) };
-            let line = format!("{} by rule `{}`{hint}", view.decision, view.rule);
-            env.printer.answer(human::printable(&line))?;
-        }
-    }
+    let hint = if view.hint.is_empty() { String::new() } else { format!("; {}", view.hint) };
+    let line = format!("{} by rule `{}`{hint}", view.decision, view.rule);
+    env.printer.result(&view, human::printable(&line))?;
+
     Ok(if decision.is_allowed() { Exit::OK } else { Exit::NO })
 }

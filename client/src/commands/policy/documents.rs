@@ -58,9 +58,10 @@ pub(super) struct FileArgs {
 impl FileArgs {
     /// Reads and validates the document.
     pub(super) fn read(&self) -> Result<String, Failure> {
-        let source = match self.is_stdin() {
-            true => "standard input".into(),
-            false => format!("`{}`", self.file.display()),
+        let source = if self.is_stdin() {
+            "standard input".into()
+        } else {
+            format!("`{}`", self.file.display())
         };
         let text = input::read(&self.file, DOCUMENT_MAX)
             .map_err(|error| Failure::usage(format!("could not read {source}")).because(error))?;
@@ -68,6 +69,7 @@ impl FileArgs {
             let hint = "`tow policy show dev` prints an example";
             return Err(Failure::usage(format!("{source} is empty")).hint(hint));
         }
+
         let stored = Document::admit(&text);
         Ok(stored.map_err(|error| Failure::usage(format!("{source}: {error}")))?.into_owned())
     }
@@ -76,8 +78,8 @@ impl FileArgs {
         self.file == Path::new("-")
     }
 
-    /// Shows the changed rules, and on a terminal asks for confirmation. The file may be in a
-    /// folder that a sandbox can write.
+    /// Shows the changed rules, and on a terminal asks for confirmation. The file may be in a folder
+    /// that a sandbox can write to, so it may contain rules that the user has not seen.
     pub(super) fn review(
         &self,
         before: &str,
@@ -104,10 +106,7 @@ pub(super) fn print_document(document: &str, printer: &Printer) -> io::Result<()
 }
 
 fn print(policy: &Object<v1::PolicySpec>, printer: &Printer) -> io::Result<()> {
-    match printer.json() {
-        true => printer.view(&PolicyView::from(policy)),
-        false => printer.answer(human::printable(&policy.name)),
-    }
+    printer.result(&PolicyView::from(policy), human::printable(&policy.name))
 }
 
 fn check_name(name: &str) -> Result<(), Failure> {
@@ -122,12 +121,14 @@ pub(super) async fn apply(args: ApplyArgs, env: &Env) -> anyhow::Result<()> {
             .hint("choose another name; `tow policy show dev` prints a document to start from")
             .into());
     }
+
     let document = args.file.read()?;
     let admin = project_admin(env, Start::Always).await?;
     if let Some(current) = admin.get::<v1::PolicySpec>(name).await? {
         args.file.review(&current.spec.document, &document, &env.printer)?;
     }
     let stored = admin.put(name, v1::PolicySpec { document }, Expect::Any).await?;
+
     print(&stored, &env.printer)?;
     env.printer.hint(match stored.status.sandboxes {
         0 => format!("`tow run --policy {name}` gives it to a new sandbox"),
@@ -142,6 +143,7 @@ pub(super) async fn list(env: &Env) -> anyhow::Result<()> {
     if env.printer.json() {
         return Ok(all.iter().try_for_each(|policy| print(policy, &env.printer))?);
     }
+
     let mut rows = vec![["NAME", "RULES", "SANDBOXES", "AGE"].map(String::from).to_vec()];
     rows.extend(all.into_iter().map(|Object { name, spec, status, .. }| {
         let rules = Document::parse(&spec.document);
@@ -152,32 +154,33 @@ pub(super) async fn list(env: &Env) -> anyhow::Result<()> {
         };
         vec![name, rules, status.sandboxes.to_string(), age]
     }));
-    Ok(human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?)
+    Ok(env.printer.answer_lines(&human::table(&rows))?)
 }
 
 async fn find(name: &str, env: &Env) -> anyhow::Result<(Admin, Object<v1::PolicySpec>)> {
     check_name(name)?;
     let admin = project_admin(env, Start::UnlessDown).await?;
-    let found = admin.get::<v1::PolicySpec>(name).await?.ok_or_else(|| {
+    let policy = admin.get::<v1::PolicySpec>(name).await?.ok_or_else(|| {
         Failure::new(format!("there is no policy `{name}`")).hint("`tow policy ls` lists them")
     })?;
-    Ok((admin, found))
+    Ok((admin, policy))
 }
 
 pub(super) async fn show(args: ShowArgs, env: &Env) -> anyhow::Result<()> {
-    let (_, mut found) = find(&args.name, env).await?;
+    let (_, mut policy) = find(&args.name, env).await?;
     if args.expand {
-        found.spec.document = Document::expand(&found.spec.document).into_owned();
+        policy.spec.document = Document::expand(&policy.spec.document).into_owned();
     }
-    match env.printer.json() {
-        true => print(&found, &env.printer)?,
-        false => print_document(&found.spec.document, &env.printer)?,
+    if env.printer.json() {
+        print(&policy, &env.printer)?;
+    } else {
+        print_document(&policy.spec.document, &env.printer)?;
     }
     Ok(())
 }
 
 pub(super) async fn remove(args: NameArgs, env: &Env) -> anyhow::Result<()> {
-    let (admin, found) = find(&args.name, env).await?;
+    let (admin, policy) = find(&args.name, env).await?;
     admin.delete::<v1::PolicySpec>(&args.name, Expect::Any).await?;
-    Ok(print(&found, &env.printer)?)
+    Ok(print(&policy, &env.printer)?)
 }

@@ -37,7 +37,7 @@ pub(super) fn run(args: &ListsArgs, env: &Env) -> anyhow::Result<()> {
     } else {
         let mut rows = vec![vec!["NAME".into(), "COVERS".into()]];
         rows.extend(HOST_LISTS.iter().map(|list| vec![list.name.into(), list.description.into()]));
-        human::table(&rows).iter().try_for_each(|line| printer.answer(line))?;
+        printer.answer_lines(&human::table(&rows))?;
         printer.hint("a policy names them under `[egress]`, as in `include = [\"git\", \"go\"]`");
     }
     Ok(())

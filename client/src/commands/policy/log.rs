@@ -43,32 +43,35 @@ struct Suggestion {
 
 pub(super) async fn run(args: LogArgs, env: &Env) -> anyhow::Result<()> {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = named_or_current(&cluster, args.which.sandbox.as_deref()).await?;
-    let guest = Guest::of(env, cluster.clone(), &found)?;
+    let sandbox = named_or_current(&cluster, args.which.sandbox.as_deref()).await?;
+    let guest = Guest::of(env, cluster.clone(), &sandbox)?;
     let print = |entry: &v1::FeedEntry| match egress(entry) {
         Some(decision) if !(args.denied && decision.allowed) => print_entry(&env.printer, entry),
         _ => Ok(()),
     };
+
     if !args.follow {
         return feed::read(&guest, 0).await?.iter().try_for_each(print);
     }
     tokio::select! {
-        removed = cluster.watch_sandbox(&found, |_| anyhow::Ok(())) => removed,
+        removed = cluster.watch_sandbox(&sandbox, |_| anyhow::Ok(())) => removed,
         broken = feed::follow(&guest, print) => broken,
     }
 }
 
 pub(super) async fn suggest(args: SandboxArgs, env: &Env) -> anyhow::Result<()> {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = named_or_current(&cluster, args.sandbox.as_deref()).await?;
-    let entries = feed::read(&Guest::of(env, cluster, &found)?, 0).await?;
+    let sandbox = named_or_current(&cluster, args.sandbox.as_deref()).await?;
+    let entries = feed::read(&Guest::of(env, cluster, &sandbox)?, 0).await?;
     let document = towline_policy::suggest(entries.iter().filter_map(egress));
     if entries.first().is_some_and(|oldest| oldest.sequence > 1) {
         env.printer.warning("the node has dropped older events, so the draft may be incomplete");
     }
-    match env.printer.json() {
-        true => env.printer.view(&Suggestion { sandbox: (&found).into(), document })?,
-        false => print_document(&document, &env.printer)?,
+
+    if env.printer.json() {
+        env.printer.view(&Suggestion { sandbox: (&sandbox).into(), document })?;
+    } else {
+        print_document(&document, &env.printer)?;
     }
     env.printer.hint("the sandbox chose these destinations: review them before `tow policy apply`");
     Ok(())

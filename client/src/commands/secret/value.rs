@@ -36,20 +36,22 @@ fn unreadable(error: io::Error) -> Failure {
 
 /// Runs a shell command, which keeps the terminal because a password manager may prompt.
 fn output_of(command: &OsStr) -> anyhow::Result<String> {
-    let spawned = Command::new("/bin/sh").arg("-c").arg(command).stdout(Stdio::piped()).spawn();
-    let mut child = spawned.context("could not run `--from-command`")?;
+    let child = Command::new("/bin/sh").arg("-c").arg(command).stdout(Stdio::piped()).spawn();
+    let mut child = child.context("could not run `--from-command`")?;
     let stdout = child.stdout.take().context("`--from-command` has no output")?;
+
     let text = input::read_from(stdout, SECRET_VALUE_MAX);
     if text.is_err() {
-        // It may have exited already.
+        // Nobody reads its output any more. The kill fails only if it has already exited.
         let _ = child.kill();
     }
+
     let status = child.wait()?;
     let text = text.map_err(unreadable)?;
-    match status.success() {
-        true => Ok(text),
-        false => Err(Failure::new(format!("`--from-command` failed ({status})")).into()),
+    if !status.success() {
+        return Err(Failure::new(format!("`--from-command` failed ({status})")).into());
     }
+    Ok(text)
 }
 
 async fn prompt(name: &str) -> anyhow::Result<String> {

@@ -50,14 +50,17 @@ async fn connect(operator: &OperatorArgs, env: &Env) -> anyhow::Result<(Admin, O
 
 pub(super) async fn create(args: super::TokenCreateArgs, env: &Env) -> Outcome {
     let (admin, cluster) = connect(&args.operator, env).await?;
-    let mut given = Vec::new();
+    let mut sandbox_ids = Vec::new();
     for name in &args.scope.rights.sandbox {
-        let needs_login = || Failure::usage("--sandbox cannot be used with --admin-socket");
-        given.push(sandbox::find(cluster.as_ref().ok_or_else(needs_login)?, name).await?.id);
+        let cluster = cluster
+            .as_ref()
+            .ok_or_else(|| Failure::usage("--sandbox cannot be used with --admin-socket"))?;
+        sandbox_ids.push(sandbox::find(cluster, name).await?.id);
     }
+
     let options = ScopedTokenOptions {
-        scope: args.scope.rights.scope(given, 1),
-        // The default lets a derived token end with its parent.
+        scope: args.scope.rights.scope(sandbox_ids, 1),
+        // Sending 0 for the default lets a token that is derived from another end with its parent.
         ttl_s: if args.ttl == super::DEFAULT_TTL_S { 0 } else { args.ttl },
         description: args.scope.rights.description.unwrap_or_default(),
         user: args.name,
@@ -65,10 +68,12 @@ pub(super) async fn create(args: super::TokenCreateArgs, env: &Env) -> Outcome {
     if args.ttl == 0 {
         return Err(Failure::usage("--ttl: a token needs a lifetime, such as 2h").into());
     }
+
     let mut token = admin.create_scoped_token(&options).await?;
     if let Some(cluster) = &cluster {
         token = token.via(&cluster.session().context().endpoint);
     }
+
     if env.printer.json() {
         let token_id = token.id().to_vec();
         let token = token.to_string();
@@ -87,6 +92,7 @@ pub(super) async fn list(operator: &OperatorArgs, env: &Env) -> Outcome {
         tokens.try_for_each(|token| env.printer.view(&token))?;
         return Ok(Exit::OK);
     }
+
     let heading = ["ID", "USER", "VERBS", "CREATED", "GIVEN", "POLICY", "EXPIRES", "DESCRIPTION"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     rows.extend(tokens.map(|token| {
@@ -101,25 +107,32 @@ pub(super) async fn list(operator: &OperatorArgs, env: &Env) -> Outcome {
             human::printable(&token.description),
         ]
     }));
-    human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+    env.printer.answer_lines(&human::table(&rows))?;
     Ok(Exit::OK)
 }
 
 /// Revokes a token of either kind.
 pub(super) async fn revoke(id: TokenId, operator: &OperatorArgs, env: &Env) -> anyhow::Result<()> {
-    let is = |error: &towline_sdk::Error, reason| error.kind() == ErrorKind::Refused(reason);
-    let Err(as_join) = operator.connect(env).await?.revoke_token(id).await else { return Ok(()) };
-    if !is(&as_join, Reason::NotFound) && !is(&as_join, Reason::Forbidden) {
-        return Err(as_join.into());
+    // The id does not tell the kind. Try it as a join token first, which only operators may revoke.
+    let Err(join_error) = operator.connect(env).await?.revoke_token(id).await else {
+        return Ok(());
+    };
+    if !is_refused(&join_error, Reason::NotFound) && !is_refused(&join_error, Reason::Forbidden) {
+        return Err(join_error.into());
     }
+
     match connect(operator, env).await?.0.revoke_scoped_token(id).await {
         // An older control plane has no scoped tokens.
-        Err(error) if is(&as_join, Reason::NotFound) && !error.is_retryable() => {
-            Err(as_join.into())
+        Err(error) if is_refused(&join_error, Reason::NotFound) && !error.is_retryable() => {
+            Err(join_error.into())
         }
-        Err(error) if is(&error, Reason::NotFound) => {
-            Err(Failure::new(error.to_string()).because(as_join).into())
+        Err(error) if is_refused(&error, Reason::NotFound) => {
+            Err(Failure::new(error.to_string()).because(join_error).into())
         }
-        revoked => Ok(revoked?),
+        result => Ok(result?),
     }
+}
+
+fn is_refused(error: &towline_sdk::Error, reason: Reason) -> bool {
+    error.kind() == ErrorKind::Refused(reason)
 }

@@ -22,10 +22,12 @@ pub(super) async fn run(args: &SpecArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     options.apply_origin(&cluster, &config, &mut spec).await?;
     default::complete(&cluster, &mut spec).await?;
+
     let placement = cluster.explain_placement(spec).await?;
-    match env.printer.json() {
-        true => env.printer.view(&PlacementView::from(&placement))?,
-        false => lines(&placement).iter().try_for_each(|line| env.printer.answer(line))?,
+    if env.printer.json() {
+        env.printer.view(&PlacementView::from(&placement))?;
+    } else {
+        env.printer.answer_lines(&lines(&placement))?;
     }
     Ok(Exit::OK)
 }
@@ -35,12 +37,14 @@ fn lines(placement: &v1::ExplainPlacementResponse) -> Vec<String> {
         ("", Some(node)) => format!("it would be placed on node {}", human::printable(&node.name)),
         (refusal, _) => human::printable(refusal),
     }];
+
     for node in &placement.nodes {
         let name = human::printable(&node.name);
-        all.push(match node.fits {
-            true => format!("  {name} has room"),
-            false => format!("  {name} {}", human::printable(&node.reason)),
-        });
+        if node.fits {
+            all.push(format!("  {name} has room"));
+        } else {
+            all.push(format!("  {name} {}", human::printable(&node.reason)));
+        }
         if !node.hint.is_empty() {
             all.push(format!("    {}", human::printable(&node.hint)));
         }

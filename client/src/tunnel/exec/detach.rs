@@ -1,6 +1,6 @@
 //! Detects the detach key sequence in terminal input.
 //!
-//! A prefix of the sequence is held back until it is complete or broken, so no input is lost.
+//! A prefix of the sequence is buffered until it is complete or broken, so no input is lost.
 
 /// The result of scanning input.
 #[derive(Debug, PartialEq, Eq)]
@@ -38,11 +38,14 @@ impl DetachKeys {
                 }
                 continue;
             }
+
+            // The sequence is broken, so pass on its prefix. This key may begin it again.
             pass.extend_from_slice(&self.keys[..self.matched]);
-            self.matched = 0;
-            match self.keys.first() == Some(&byte) {
-                true => self.matched = 1,
-                false => pass.push(byte),
+            if self.keys.first() == Some(&byte) {
+                self.matched = 1;
+            } else {
+                self.matched = 0;
+                pass.push(byte);
             }
         }
         Typed { pass, detach: false }

@@ -126,6 +126,7 @@ impl<'a, D: Dialer> Session<'a, D> {
         if !io.stdin {
             client.on_input_end();
         }
+
         Ok(Self {
             dialer,
             client,
@@ -157,6 +158,7 @@ impl<'a, D: Dialer> Session<'a, D> {
                 Err(stop) => stop,
             };
             self.client.broken();
+
             let (cause, refused) = match stop {
                 Stop::Ended(ended) => {
                     self.return_type_ahead();
@@ -166,6 +168,7 @@ impl<'a, D: Dialer> Session<'a, D> {
                 Stop::Broken(cause) => (cause, false),
                 Stop::Refused(cause) => (cause, true),
             };
+
             if let Some(ended) = self.on_unreachable() {
                 return Ok(ended);
             }
@@ -177,12 +180,15 @@ impl<'a, D: Dialer> Session<'a, D> {
 
     /// Returns the keys that a command has not read to the user.
     fn return_type_ahead(&mut self) {
-        let Some((mut typed, read)) = self.typed.take().zip(self.input_read) else { return };
+        let (Some(mut typed), Some(read)) = (self.typed.take(), self.input_read) else { return };
+
+        // Include the keys that the input thread has read, but that were never sent.
         if let Some(mut input) = self.input.take() {
             while let Ok(keys) = input.try_recv() {
                 typed.record(&keys);
             }
         }
+
         if let Some(notice) = type_ahead::give_back(&typed.unread(read)) {
             self.dialer.notice(&notice);
         }
@@ -199,10 +205,7 @@ impl<'a, D: Dialer> Session<'a, D> {
 
     /// Ends the session, leaving a started command running.
     fn leave(&self, signal: i32) -> Ended {
-        match self.client.started() {
-            true => Ended::GaveUp(signal),
-            false => Ended::Signalled(signal),
-        }
+        if self.client.started() { Ended::GaveUp(signal) } else { Ended::Signalled(signal) }
     }
 
     /// Transfers data over one stream until it ends.
@@ -212,10 +215,13 @@ impl<'a, D: Dialer> Session<'a, D> {
         let mut writing = std::pin::pin!(write_queue(writer, queue));
         let mut writer_failed = false;
         let mut probe = None;
+
         let stop = loop {
+            // After forwarding a termination signal, check that the guest can have received it.
             if self.unconfirmed.is_some() && probe.is_none() {
                 probe = Some(Box::pin(is_reachable(self.dialer)));
             }
+
             let sigpipe_deadline = self.output_closed_at.map(|since| since + SIGPIPE_TIMEOUT);
             // Reopening the stream does not end the outage; STARTED does.
             let next_notice_at = self.outage.as_ref().map(Outage::next_notice_at);
@@ -236,9 +242,10 @@ impl<'a, D: Dialer> Session<'a, D> {
                 bytes = next_input(&mut self.input),
                     if self.client.input_room() >= DATA_CHUNK_MAX =>
                 {
-                    let ended = match self.outage.is_some() && self.raw.is_some() {
-                        true => self.on_keys_in_outage(bytes),
-                        false => self.on_input(bytes),
+                    let ended = if self.outage.is_some() && self.raw.is_some() {
+                        self.on_keys_in_outage(bytes)
+                    } else {
+                        self.on_input(bytes)
                     };
                     ended.map(Stop::Ended)
                 }
@@ -247,9 +254,10 @@ impl<'a, D: Dialer> Session<'a, D> {
                     None
                 }
                 received = self.signals.next() => {
-                    let ended = match self.outage.is_some() || self.signalled {
-                        true => self.on_signal_in_outage(received),
-                        false => self.on_signal(received),
+                    let ended = if self.outage.is_some() || self.signalled {
+                        self.on_signal_in_outage(received)
+                    } else {
+                        self.on_signal(received)
                     };
                     ended.map(Stop::Ended)
                 }
@@ -263,13 +271,16 @@ impl<'a, D: Dialer> Session<'a, D> {
                 }
                 reachable = or_pending(probe.as_mut()) => {
                     probe = None;
-                    self.unconfirmed.take_if(|_| reachable);
+                    if reachable {
+                        self.unconfirmed = None;
+                    }
                     self.on_unreachable().map(Stop::Ended)
                 }
                 () = sleep_until(sigpipe_deadline), if sigpipe_deadline.is_some() => {
                     Some(Stop::Ended(Ended::OutputClosed))
                 }
             };
+
             if let Some(stop) = stop {
                 break stop;
             }
@@ -279,7 +290,10 @@ impl<'a, D: Dialer> Session<'a, D> {
 
     fn on_read(&mut self, frame: std::io::Result<Option<Frame>>) -> Option<Stop> {
         // Once the guest responds again, the next ctrl-c is forwarded to it.
-        self.signalled &= self.outage.is_some() || !matches!(frame, Ok(Some(_)));
+        if self.outage.is_none() && matches!(frame, Ok(Some(_))) {
+            self.signalled = false;
+        }
+
         match frame {
             Ok(Some(frame)) if frame.is(FrameKind::Stopped) => {
                 self.on_command_stopped();
@@ -301,9 +315,11 @@ impl<'a, D: Dialer> Session<'a, D> {
         match event {
             Event::Started(started) => self.on_started(&started),
             Event::Output(stream, bytes) => {
-                match self.closed[index(stream)] {
-                    true => self.client.consumed(stream, bytes.len()),
-                    false => self.output.write(stream, bytes),
+                if self.closed[index(stream)] {
+                    // Nobody reads this output any more. Acknowledge it, or the command would block.
+                    self.client.consumed(stream, bytes.len());
+                } else {
+                    self.output.write(stream, bytes);
                 }
                 None
             }
@@ -322,23 +338,24 @@ impl<'a, D: Dialer> Session<'a, D> {
     }
 
     fn on_started(&mut self, started: &v1::ExecStarted) -> Option<Stop> {
-        let first = !std::mem::replace(&mut self.begun, true);
+        let is_first = !std::mem::replace(&mut self.begun, true);
         self.signalled = false;
-        let reported = self.outage.take().filter(Outage::is_reported);
-        if let Some(outage) = &reported {
+        let reported_outage = self.outage.take().filter(Outage::is_reported);
+        if let Some(outage) = &reported_outage {
             let elapsed_text = outage.elapsed_text(Instant::now());
             self.dialer.notice(&format!("the link is back after {elapsed_text}"));
         }
+
         if self.io.only_start {
             return Some(Stop::Ended(Ended::Left));
         }
-        if first {
+        if is_first {
             self.io.terminal |= started.terminal;
             let is_typed = self.io.stdin && std::io::stdin().is_terminal();
-            self.typed = is_typed.then(|| TypeAhead::at(started.stdin_received));
+            self.typed = if is_typed { Some(TypeAhead::at(started.stdin_received)) } else { None };
             return self.begin().err().map(Stop::Failed);
         }
-        if reported.is_some() && self.io.terminal {
+        if reported_outage.is_some() && self.io.terminal {
             // The notices were printed over the command's screen. A resize makes it redraw.
             self.resize();
         }
@@ -375,13 +392,14 @@ impl<'a, D: Dialer> Session<'a, D> {
             self.client.on_input_end();
             return None;
         };
+
         if self.raw.is_none() || self.detach.is_off() {
             self.pass_input(bytes);
             return None;
         }
         let typed = self.detach.on_typed(&bytes);
         self.pass_input(typed.pass.into());
-        typed.detach.then_some(Ended::Left)
+        if typed.detach { Some(Ended::Left) } else { None }
     }
 
     fn pass_input(&mut self, bytes: Bytes) {
@@ -466,6 +484,7 @@ impl<'a, D: Dialer> Session<'a, D> {
             Stop::Ended(ended @ (Ended::Exited(_) | Ended::Left)) if !self.io.only_start => ended,
             other => return other,
         };
+
         while self.client.output_pending() {
             tokio::select! {
                 Some(written) = self.output.written() => self.on_written(written),
@@ -477,9 +496,12 @@ impl<'a, D: Dialer> Session<'a, D> {
                 },
             }
         }
+
         if !writer_failed {
             close_queue(&mut self.client, send, writing).await;
         }
+
+        // If this session has sent the fatal SIGPIPE, the real cause is that its stdout was closed.
         let own_pipe =
             self.closed[0] && matches!(&ended, Ended::Exited(status) if by_sigpipe(status));
         Stop::Ended(if own_pipe { Ended::OutputClosed } else { ended })

@@ -56,9 +56,10 @@ impl Dialer for Fake {
     }
 
     async fn verdict(&self) -> Verdict {
-        match self.gone {
-            true => Verdict::Gone(anyhow::anyhow!("the sandbox stopped")),
-            false => Verdict::MayComeBack,
+        if self.gone {
+            Verdict::Gone(anyhow::anyhow!("the sandbox stopped"))
+        } else {
+            Verdict::MayComeBack
         }
     }
 

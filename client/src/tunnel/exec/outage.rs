@@ -76,10 +76,7 @@ impl Outage {
     }
 
     fn timeout(&self) -> Duration {
-        match self.runs {
-            true => reconnect_timeout(self.is_interactive),
-            false => REFUSAL_TIMEOUT,
-        }
+        if self.runs { reconnect_timeout(self.is_interactive) } else { REFUSAL_TIMEOUT }
     }
 
     /// Records a failed attempt; `refused` means that a peer answered with an error. Returns the
@@ -91,13 +88,15 @@ impl Outage {
         last_error: &str,
     ) -> Option<Duration> {
         self.last_error = human::printable(last_error);
-        self.refused_since = refused.then_some(self.refused_since.unwrap_or(now));
+        self.refused_since = if refused { Some(self.refused_since.unwrap_or(now)) } else { None };
+
+        // A peer that answers with errors gets much less time than a link that is down.
         let (since, max) = match (self.runs, self.refused_since) {
             (true, Some(refused)) => (refused, REFUSAL_TIMEOUT),
             (true, None) | (false, _) => (self.since, self.timeout()),
         };
         let delay = self.backoff.next_delay();
-        (now.duration_since(since) < max).then_some(delay)
+        if now.duration_since(since) < max { Some(delay) } else { None }
     }
 
     /// Returns the duration of the outage, formatted for display.
@@ -124,11 +123,13 @@ impl Outage {
     pub(super) fn notify(&mut self, now: Instant) -> String {
         self.is_reported = true;
         self.next_notice_at = now + now.duration_since(self.since).max(MIN_NOTICE_INTERVAL);
+
         let elapsed_text = self.elapsed_text(now);
         let last_error = &self.last_error;
-        let until = match self.is_interactive {
-            true => "press ctrl-c twice to cancel".to_owned(),
-            false => format!("for {} at most", human::duration(self.timeout())),
+        let until = if self.is_interactive {
+            "press ctrl-c twice to cancel".to_owned()
+        } else {
+            format!("for {} at most", human::duration(self.timeout()))
         };
         format!("no link to the sandbox for {elapsed_text} ({last_error}): waiting, {until}")
     }

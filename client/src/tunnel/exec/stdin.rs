@@ -25,18 +25,21 @@ pub(super) fn spawn() -> io::Result<mpsc::Receiver<Bytes>> {
 }
 
 fn read_all(send: &mpsc::Sender<Bytes>) {
-    // In the background, a read of the terminal then fails instead of stopping `tow`.
+    // With SIGTTIN blocked, a read of the terminal in the background fails instead of stopping `tow`.
     towline_workspace::signal::block(rustix::process::Signal::TTIN);
     let stdin = io::stdin();
     let is_terminal = stdin.is_terminal();
+
     loop {
-        // Keys that are typed while the changes sync back belong to the user's shell.
+        // Wait for keys without taking them. If the command has ended meanwhile, they belong to the
+        // user's shell, even though `tow` still runs to sync the changes back.
         if is_terminal
             && descriptors::wait(&stdin, Operation::Read, None).is_ok()
             && send.is_closed()
         {
             return;
         }
+
         match read_some(stdin.as_fd()) {
             Ok(bytes) if bytes.is_empty() => return,
             Ok(bytes) => {
@@ -57,6 +60,7 @@ fn read_all(send: &mpsc::Sender<Bytes>) {
 fn read_some(fd: impl AsFd) -> Result<Vec<u8>, Errno> {
     let mut buffer = vec![0; DATA_CHUNK_MAX];
     let mut is_retry = false;
+
     loop {
         match rustix::io::read(&fd, &mut buffer[..]) {
             Ok(len) => {

@@ -14,7 +14,7 @@ const ERASE_LINE: u8 = 0x15;
 /// Ctrl-c, ctrl-z and ctrl-\, which discard a terminal's input.
 const SIGNAL_KEYS: [u8; 3] = [0x03, 0x1a, 0x1c];
 
-/// The latest keys, as a terminal holds them after line editing.
+/// The latest keys, as a terminal keeps them after line editing.
 #[derive(Debug)]
 pub(super) struct TypeAhead {
     edited: Vec<u8>,
@@ -62,8 +62,8 @@ impl TypeAhead {
         let unread = &self.edited[self.edited.len().saturating_sub(count)..];
         let lines =
             unread.split(|byte| *byte == b'\n').filter_map(|line| str::from_utf8(line).ok());
-        let is_text = |line: &&str| !line.trim().is_empty() && !line.contains(char::is_control);
-        lines.filter(is_text).map(str::to_owned).collect()
+        let text = lines.filter(|line| !line.trim().is_empty() && !line.contains(char::is_control));
+        text.map(str::to_owned).collect()
     }
 }
 

@@ -4,7 +4,6 @@ use serde::Serialize;
 use towline_policy::severity_name;
 use towline_sdk::human;
 use towline_supply_chain::scan::{Finding, Scan};
-use towline_supply_chain::vex::Statement;
 
 use crate::commands::image::database::DatabaseView;
 
@@ -49,8 +48,8 @@ struct VexView<'a> {
     justification: &'a str,
 }
 
-fn given(text: &str) -> Option<&str> {
-    (!text.is_empty()).then_some(text)
+fn non_empty(text: &str) -> Option<&str> {
+    if text.is_empty() { None } else { Some(text) }
 }
 
 pub(super) fn view<'a>(scan: &Scan<'a>) -> ScanView<'a> {
@@ -62,7 +61,7 @@ pub(super) fn view<'a>(scan: &Scan<'a>) -> ScanView<'a> {
         database: DatabaseView::new(scan.database, scan.is_stale),
         syft_version: &scan.scanned.syft_version,
         grype_version: &scan.scanned.grype_version,
-        distribution: given(&scan.scanned.distribution),
+        distribution: non_empty(&scan.scanned.distribution),
         packages: scan.scanned.packages,
         findings,
         suppressed,
@@ -71,26 +70,27 @@ pub(super) fn view<'a>(scan: &Scan<'a>) -> ScanView<'a> {
 }
 
 fn finding_view<'a>(finding: &Finding<'a>) -> FindingView<'a> {
-    let found = finding.found;
+    let vulnerability = finding.found;
     let recorded = finding.recorded;
-    let vex =
-        |it: &'a Statement| VexView { status: it.status(), justification: it.justification() };
     FindingView {
-        id: &found.id,
-        aliases: &found.aliases,
-        severity: severity_name(found.severity()),
-        description: &found.description,
-        url: given(&found.url),
-        package: &found.package,
-        version: &found.version,
-        package_type: &found.package_type,
-        purl: given(&found.purl),
-        path: given(&found.path),
-        fixed_in: given(&found.fixed_in),
+        id: &vulnerability.id,
+        aliases: &vulnerability.aliases,
+        severity: severity_name(vulnerability.severity()),
+        description: &vulnerability.description,
+        url: non_empty(&vulnerability.url),
+        package: &vulnerability.package,
+        version: &vulnerability.version,
+        package_type: &vulnerability.package_type,
+        purl: non_empty(&vulnerability.purl),
+        path: non_empty(&vulnerability.path),
+        fixed_in: non_empty(&vulnerability.fixed_in),
         first_seen_ms: recorded.map(|it| it.first_seen_ms),
         due_ms: recorded.map(|it| it.due_ms).filter(|due_ms| *due_ms != 0),
         overdue: recorded.map(|it| it.overdue),
-        vex: finding.suppressed_by.map(vex),
+        vex: finding.suppressed_by.map(|statement| VexView {
+            status: statement.status(),
+            justification: statement.justification(),
+        }),
     }
 }
 
@@ -99,23 +99,24 @@ pub(super) fn table(scan: &Scan<'_>) -> Vec<String> {
     let heading = ["SEVERITY", "ID", "PACKAGE", "TYPE", "VERSION", "FIXED IN", "DUE"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     rows.extend(scan.open().map(|finding| {
-        let found = finding.found;
+        let vulnerability = finding.found;
         let due = match finding.recorded {
             Some(recorded) if recorded.overdue => "overdue".into(),
             Some(recorded) if recorded.due_ms != 0 => human::until(recorded.due_ms),
             _ => "-".into(),
         };
         let cells: [&str; 7] = [
-            severity_name(found.severity()),
-            &found.id,
-            &found.package,
-            &found.package_type,
-            &found.version,
-            given(&found.fixed_in).unwrap_or("-"),
+            severity_name(vulnerability.severity()),
+            &vulnerability.id,
+            &vulnerability.package,
+            &vulnerability.package_type,
+            &vulnerability.version,
+            non_empty(&vulnerability.fixed_in).unwrap_or("-"),
             &due,
         ];
         cells.iter().map(|cell| human::shortened(cell, 60)).collect()
     }));
+
     let mut lines = if rows.len() > 1 { human::table(&rows) } else { Vec::new() };
     lines.push(summary(scan));
     lines
@@ -127,6 +128,7 @@ fn summary(scan: &Scan<'_>) -> String {
     let counts = severities.chunk_by(|one, next| one == next);
     let counts: Vec<_> =
         counts.map(|run| format!("{} {}", run.len(), severity_name(run[0]))).collect();
+
     let result = match (severities.len(), scan.warnings().is_empty()) {
         (0, true) => findings(0),
         (0, false) => "inconclusive".into(),
@@ -137,6 +139,7 @@ fn summary(scan: &Scan<'_>) -> String {
         0 => String::new(),
         count => format!(", {count} suppressed by VEX"),
     };
+
     let name = human::printable(&scan.image.name);
     let packages = scan.scanned.packages;
     let plural = if packages == 1 { "" } else { "s" };

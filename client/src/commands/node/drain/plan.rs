@@ -32,9 +32,10 @@ pub(super) struct Staying {
 impl fmt::Display for Staying {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { name, reason, .. } = self;
-        match self.running {
-            true => write!(f, "{name} must stop: {reason}"),
-            false => write!(f, "{name} stays on its node with its disk: {reason}"),
+        if self.running {
+            write!(f, "{name} must stop: {reason}")
+        } else {
+            write!(f, "{name} stays on its node with its disk: {reason}")
         }
     }
 }
@@ -48,49 +49,51 @@ pub(super) fn of_nodes<'a>(
     let positions: BTreeMap<&[u8], usize> =
         nodes.iter().enumerate().map(|(at, node)| (node.id.as_slice(), at)).collect();
     let mut plans: Vec<Plan<'a>> = nodes.iter().map(|_| Plan::default()).collect();
-    for found in sandboxes.iter().filter(|found| !found.is_deleted()) {
-        let Some(&at) = positions.get(found.node_id.as_slice()) else { continue };
-        let running = found.desired().is_up() && !sandbox::has_stopped(found);
-        match obstacle(found, running, &nodes[at], others) {
-            None => plans[at].moving.push(found),
+    for sandbox in sandboxes.iter().filter(|sandbox| !sandbox.is_deleted()) {
+        let Some(&at) = positions.get(sandbox.node_id.as_slice()) else { continue };
+        let running = sandbox.desired().is_up() && !sandbox::has_stopped(sandbox);
+        match obstacle(sandbox, running, &nodes[at], others) {
+            None => plans[at].moving.push(sandbox),
             Some(reason) => {
-                plans[at].stays.push(Staying { name: sandbox::name(found), running, reason });
+                plans[at].stays.push(Staying { name: sandbox::name(sandbox), running, reason });
             }
         }
     }
     plans
 }
 
+/// Returns the reason why a sandbox does not move, or `None` if it does.
 fn obstacle(
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     is_running: bool,
     node: &v1::Node,
     others: &[v1::Node],
 ) -> Option<&'static str> {
-    let spec = found.spec.as_ref()?;
-    let is_open = |other: &v1::Node| {
+    let spec = sandbox.spec.as_ref()?;
+    let has_open_node = others.iter().any(|other| {
         other.state() == v1::NodeState::Ready
             && !other.cordoned
             && !other.disk_pressure
             && other.pool == spec.pool
-    };
-    // Such a sandbox can also restart from its image.
-    let is_replaced = spec.on_node_loss() == OnNodeLoss::Replace && found.should_run();
+    });
+    // A sandbox that is replaced on node loss can restart from its image, without its disks.
+    let is_replaced = spec.on_node_loss() == OnNodeLoss::Replace && sandbox.should_run();
     let is_temporary = (spec.remove_on_exit || spec.remove_on_timeout) && !spec.needs_lease();
     let has_feature = node.features().any(|feature| feature == NodeFeature::Checkpoints);
     // A sandbox that is still starting may be paused as soon as it runs.
-    let holds_memory = found.permits(Action::Move) == Err(Obstacle::HoldsMemory)
-        || Target::of(found) == Some(Target::Paused);
-    Some(match found.node_binding() {
-        _ if found.relocation().is_some() => return None,
+    let has_live_memory = sandbox.permits(Action::Move) == Err(Obstacle::HoldsMemory)
+        || Target::of(sandbox) == Some(Target::Paused);
+
+    Some(match sandbox.node_binding() {
+        _ if sandbox.relocation().is_some() => return None,
         Some(NodeBinding::LocalImage) => "it uses the local image",
         Some(NodeBinding::IsService) => "it is a service",
         Some(NodeBinding::HasServices) => "it has services",
         Some(NodeBinding::RunSet) => "it belongs to a run set",
-        _ if found.transit().is_some() => "it is moving between clusters",
-        _ if holds_memory => Obstacle::HoldsMemory.cause(),
+        _ if sandbox.transit().is_some() => "it is moving between clusters",
+        _ if has_live_memory => Obstacle::HoldsMemory.cause(),
         _ if is_running && is_temporary => "it is temporary, and a move would end its command",
-        _ if !others.iter().any(is_open) => "its pool has no other open node",
+        _ if !has_open_node => "its pool has no other open node",
         _ if is_replaced && !has_feature => return None,
         _ if !has_feature => "its node agent is too old to move disks",
         _ if node.state() != v1::NodeState::Ready => "its node does not respond",
@@ -102,13 +105,13 @@ fn obstacle(
 }
 
 /// Describes a move that has begun, or the failure of the latest attempt.
-pub(super) fn news(found: &v1::Sandbox) -> Option<String> {
-    let name = sandbox::name(found);
-    match found.relocation() {
+pub(super) fn news(sandbox: &v1::Sandbox) -> Option<String> {
+    let name = sandbox::name(sandbox);
+    match sandbox.relocation() {
         Some(moving) if moving.restore_id.is_empty() => {
             Some(format!("moving {name} to node {}", human::printable(&moving.node_name)))
         }
-        _ => storage::problem(found).map(|problem| format!("{name}: {problem}")),
+        _ => storage::problem(sandbox).map(|problem| format!("{name}: {problem}")),
     }
 }
 

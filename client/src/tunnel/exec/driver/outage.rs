@@ -1,20 +1,22 @@
 //! The behaviour of a command's session while it has no stream to its sandbox.
 
-use crate::error::Failure;
-use crate::tunnel::exec::dialer::{Dialer, ExecStream, Verdict};
-use crate::tunnel::exec::driver::{Session, Stop, next_input, sleep_until};
-use crate::tunnel::exec::outage::{Outage, interrupts};
-use crate::tunnel::exec::signals::Received;
-use crate::tunnel::terminal;
-use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
+
+use bytes::Bytes;
 use tokio::time::Instant;
 use towline_proto::limits::DATA_CHUNK_MAX;
 use towline_proto::signal;
 use towline_sdk::network;
 use towline_workspace::command::outcome::Ended;
 use towline_workspace::signal::Termination;
+
+use crate::error::Failure;
+use crate::tunnel::exec::dialer::{Dialer, ExecStream, Verdict};
+use crate::tunnel::exec::driver::{Session, Stop, next_input, sleep_until};
+use crate::tunnel::exec::outage::{Outage, interrupts};
+use crate::tunnel::exec::signals::Received;
+use crate::tunnel::terminal;
 
 /// Timeout for one attempt to open the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,6 +31,8 @@ impl<D: Dialer> Session<'_, D> {
         let dialer = self.dialer;
         let dialing = tokio::time::timeout(OPEN_TIMEOUT, dialer.dial(self.client.open()));
         let began = Instant::now();
+
+        // After an unanswered attempt, `wait` has skipped the check of the sandbox. Do it meanwhile.
         let check_sandbox = self.was_unanswered;
         let dialing = async {
             tokio::select! {
@@ -37,6 +41,7 @@ impl<D: Dialer> Session<'_, D> {
             }
         };
         let dialled = self.meanwhile(Box::pin(dialing)).await.map_err(Stop::Ended)??;
+
         self.was_unanswered = !matches!(dialled, Ok(Ok(_))) && began.elapsed() > UNANSWERED_AFTER;
         match dialled {
             Ok(Ok(stream)) => {
@@ -62,14 +67,16 @@ impl<D: Dialer> Session<'_, D> {
         tracing::debug!(%cause, "link lost");
         let now = Instant::now();
         let runs = self.client.started();
-        let new = || Outage::new(now, runs, terminal::is_interactive());
-        let outage = self.outage.get_or_insert_with(new);
-        // Start the delay now: the check below is slow without a network, which may be back by
-        // then.
+        let outage =
+            self.outage.get_or_insert_with(|| Outage::new(now, runs, terminal::is_interactive()));
+
+        // Let the delay run from now. Without a network, the check of the sandbox below is slow, and
+        // the network may be back by the time that it fails.
         let pause = outage.failed(now, refused, &cause.to_string()).map(network::pause);
         if self.was_unanswered && pause.is_some() {
             return Ok(None);
         }
+
         let dialer = self.dialer;
         match self.meanwhile(Box::pin(dialer.verdict())).await {
             Ok(Verdict::Asleep(_)) if runs => return self.outlast_sleep().await,
@@ -78,6 +85,7 @@ impl<D: Dialer> Session<'_, D> {
             Ok(Verdict::Gone(error)) => return Err(error),
             Err(ended) => return Ok(Some(ended)),
         }
+
         match pause {
             Some(pause) => Ok(self.meanwhile(pause).await.err()),
             None => Err(self.timeout_error(cause)),
@@ -91,6 +99,7 @@ impl<D: Dialer> Session<'_, D> {
         self.outage = None;
         self.has_input = Arc::default();
         let has_input = Arc::clone(&self.has_input);
+
         let awake = async {
             loop {
                 dialer.outlast_sleep().await;
@@ -106,9 +115,10 @@ impl<D: Dialer> Session<'_, D> {
                 verdict = awake => verdict,
             }
         };
+
         match self.meanwhile(Box::pin(waiting)).await {
             Ok(Verdict::Gone(error)) => Err(error),
-            waited => Ok(waited.err()),
+            result => Ok(result.err()),
         }
     }
 

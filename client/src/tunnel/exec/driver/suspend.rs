@@ -42,9 +42,10 @@ impl<D: Dialer> Session<'_, D> {
     /// Enters raw mode, now or once `tow` is in the foreground.
     pub(super) fn take_terminal(&mut self) -> io::Result<()> {
         self.job.awaits_foreground = !terminal::is_foreground();
-        match self.job.awaits_foreground {
-            true => self.job.poll_at = Some(Instant::now() + FOREGROUND_POLL_INTERVAL),
-            false => self.raw = RawMode::enter()?,
+        if self.job.awaits_foreground {
+            self.job.poll_at = Some(Instant::now() + FOREGROUND_POLL_INTERVAL);
+        } else {
+            self.raw = RawMode::enter()?;
         }
         Ok(())
     }
@@ -81,7 +82,9 @@ impl<D: Dialer> Session<'_, D> {
     pub(super) fn poll_job_control(&mut self, is_sent: bool) {
         self.job.poll_at = None;
         let uses_terminal = self.uses_terminal();
+
         if let Some((cause, deadline)) = self.job.suspension {
+            // Flush the pending output and frames first, because nothing moves while `tow` is stopped.
             let now = Instant::now();
             let is_flushed =
                 is_sent && !self.client.wants_to_send() && !self.client.output_pending();
@@ -89,6 +92,8 @@ impl<D: Dialer> Session<'_, D> {
                 self.job.poll_at = Some(now + FLUSH_POLL_INTERVAL);
                 return;
             }
+
+            // Give the terminal back, and stop until the shell continues the job.
             self.job.suspension = None;
             self.raw = None;
             // Outside raw mode, ctrl-z would have stopped the whole job, such as a calling script.
@@ -97,6 +102,7 @@ impl<D: Dialer> Session<'_, D> {
                 self.client.signal(CONT);
             }
         }
+
         if uses_terminal && self.raw.is_none() {
             // A failure means that the terminal is gone, which ends the input.
             let _ = self.take_terminal();
