@@ -26,7 +26,7 @@ pub struct Destination {
     pub request: Option<(String, String)>,
 }
 
-/// The error for text that is not a destination. It omits the text, because a URL may hold a token.
+/// The error for text that is not a destination. It omits the text, because a URL may contain a token.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DestinationError {
@@ -49,9 +49,13 @@ impl Destination {
             None if method.is_some() || text.contains('/') => ("https".into(), text),
             None => (String::new(), text),
         };
+
+        // Keep only the authority and the path: drop the query, the fragment and any user info.
         let rest = rest.split(['?', '#']).next().unwrap_or_default();
         let (authority, path) = rest.find('/').map_or((rest, "/"), |at| rest.split_at(at));
         let authority = authority.rsplit('@').next().unwrap_or_default();
+
+        // An IPv6 address has colons of its own, so a port can follow it only after brackets.
         let (host, port) = match authority.rsplit_once(':') {
             Some((host, port)) if host.ends_with(']') || !host.contains(':') => {
                 let port = port.parse().ok().filter(|port| *port != 0);
@@ -59,17 +63,18 @@ impl Destination {
             }
             _ => (authority, None),
         };
+
         let (default_port, is_http) = match scheme.as_str() {
             "https" | "wss" => (Some(443), true),
             "http" | "ws" => (Some(80), true),
             "ssh" => (Some(22), false),
             _ => (None, false),
         };
-        let is_word =
-            |word: &str| !word.is_empty() && word.bytes().all(|b| b.is_ascii_alphabetic());
-        if method.is_some_and(|method| !is_http || !is_word(method)) {
+        if method.is_some_and(|method| !is_http || !is_method(method)) {
             return Err(DestinationError::Method);
         }
+
+        // Rules can match a method and a path, so a URL without a method is decided as a `GET`.
         let request = is_http.then(|| (method.unwrap_or("GET").to_ascii_uppercase(), path.into()));
         Ok(Self { host: Host::parse(host)?, port: port.or(default_port), request })
     }
@@ -86,19 +91,28 @@ impl Destination {
     }
 }
 
+/// Returns whether `word` has the form of an HTTP method.
+fn is_method(word: &str) -> bool {
+    !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_alphabetic())
+}
+
 /// Adds an allowance, and warns if a rule still denies it. A `ttl_s` of 0 means permanent.
 pub async fn allow(
     cluster: &Cluster,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     pattern: &Pattern,
     ttl_s: u64,
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
     let pattern = pattern.to_string();
     let ttl = (ttl_s != 0).then(|| Duration::from_secs(ttl_s));
-    let changed = cluster.set_allowance(found, &pattern, ttl).await?;
+    let changed = cluster.set_allowance(sandbox, &pattern, ttl).await?;
+
+    // An allowance does not override a denial or a ceiling. The user would otherwise learn that only
+    // from the first blocked connection.
     let access = cluster.sandbox_access(&changed).await?;
-    let name = sandbox::name(found);
+
+    let name = sandbox::name(sandbox);
     if let Some(denial) = denial(&Rules::new(&access).map_err(Failure::other)?, &pattern, &name) {
         reporter.warning(denial);
     }
@@ -108,17 +122,17 @@ pub async fn allow(
 /// Applies `--allow` to an existing sandbox.
 pub(crate) async fn extend(
     cluster: &Cluster,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     patterns: &[Pattern],
     reporter: &dyn Reporter,
 ) -> Result<()> {
     for pattern in patterns {
         let text = pattern.to_string();
-        if !allowances(found)
+        if !allowances(sandbox)
             .any(|allowance| allowance.pattern == text && allowance.expires_ms == 0)
         {
-            allow(cluster, found, pattern, 0, reporter).await?;
-            let name = sandbox::name(found);
+            allow(cluster, sandbox, pattern, 0, reporter).await?;
+            let name = sandbox::name(sandbox);
             reporter
                 .hint(format!("{name} may reach {text} until `tow policy revoke {name} '{text}'`"));
         }
@@ -127,13 +141,12 @@ pub(crate) async fn extend(
 }
 
 /// Returns the destinations that extend a sandbox's policy and have not expired.
-pub fn allowances(found: &v1::Sandbox) -> impl Iterator<Item = v1::Allowance> {
-    let created_with = found.spec.iter().flat_map(|spec| spec.allow.clone());
+pub fn allowances(sandbox: &v1::Sandbox) -> impl Iterator<Item = v1::Allowance> {
+    let created_with = sandbox.spec.iter().flat_map(|spec| spec.allow.clone());
     let created_with = created_with.map(|pattern| v1::Allowance { pattern, expires_ms: 0 });
-    let is_current = |allowance: &v1::Allowance| {
-        allowance.expires_ms == 0 || allowance.expires_ms > human::now_ms()
-    };
-    created_with.chain(found.allowances.clone()).filter(is_current)
+    created_with
+        .chain(sandbox.allowances.clone())
+        .filter(|allowance| allowance.expires_ms == 0 || allowance.expires_ms > human::now_ms())
 }
 
 /// Warns if a new sandbox is emulated, and about each of its `--allow` and `--secret` that has no effect.
@@ -155,9 +168,9 @@ pub async fn review(cluster: &Cluster, created: &v1::Sandbox, reporter: &dyn Rep
     }
     match cluster.sandbox_access(created).await {
         Ok(access) => {
-            mistakes(&access, &sandbox::name(created))
-                .iter()
-                .for_each(|mistake| reporter.warning(mistake));
+            for mistake in mistakes(&access, &sandbox::name(created)) {
+                reporter.warning(mistake);
+            }
         }
         Err(error) => tracing::debug!(%error, "could not read the sandbox's rules"),
     }
@@ -165,24 +178,27 @@ pub async fn review(cluster: &Cluster, created: &v1::Sandbox, reporter: &dyn Rep
 
 fn mistakes(access: &v1::SandboxAccess, name: &str) -> Vec<String> {
     let Ok(rules) = Rules::new(access) else { return Vec::new() };
-    let mut all: Vec<String> = access
+    let mut mistakes: Vec<String> = access
         .allowances
         .iter()
         .filter_map(|allowance| denial(&rules, &allowance.pattern, name))
         .collect();
+
     if access.policy == "public" && !access.allowances.is_empty() {
         let text = "`--allow` only adds to a policy, and `public` already allows the public \
                     internet; `--policy` selects a narrower one";
-        all.push(text.into());
+        mistakes.push(text.into());
     }
+
+    // A secret is of no use if the sandbox cannot reach the hosts that it is bound to.
     for secret in &access.secrets {
         let hosts = secret.spec.iter().flat_map(|spec| &spec.hosts);
         let denials = hosts.filter_map(|host| denial(&rules, host, name));
-        all.extend(
+        mistakes.extend(
             denials.map(|denial| format!("secret {}: {denial}", human::printable(&secret.name))),
         );
     }
-    all
+    mistakes
 }
 
 /// Describes the denial of a pattern that names one host. Other patterns are not checked.
@@ -193,8 +209,10 @@ fn denial(rules: &Rules, pattern: &str, sandbox: &str) -> Option<String> {
     let decision = destination.decide(rules);
     let rule = &decision.rule;
     let hint = decision.hint(sandbox);
-    (decision.verdict == Verdict::Deny)
-        .then(|| human::printable(&format!("{pattern} is denied by rule `{rule}`; {hint}")))
+    if decision.verdict != Verdict::Deny {
+        return None;
+    }
+    Some(human::printable(&format!("{pattern} is denied by rule `{rule}`; {hint}")))
 }
 
 #[cfg(test)]

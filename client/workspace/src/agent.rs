@@ -38,6 +38,7 @@ pub(crate) async fn default_policy(cluster: &Cluster) -> Result<String> {
     if admin.get::<v1::PolicySpec>(POLICY).await?.is_none() {
         let spec = v1::PolicySpec { document: POLICY_DOCUMENT.into() };
         match admin.put(POLICY, spec, Expect::Absent).await {
+            // Another command has created the policy since the lookup.
             Err(error) if error.kind() == ErrorKind::Refused(Reason::AlreadyExists) => {}
             stored => drop(stored?),
         }

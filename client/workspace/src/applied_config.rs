@@ -29,19 +29,19 @@ struct Record {
     config: FolderConfig,
 }
 
-fn path(found: &v1::Sandbox) -> Result<PathBuf> {
-    Ok(state::directory(&found.id)?.join(FILE))
+fn path(sandbox: &v1::Sandbox) -> Result<PathBuf> {
+    Ok(state::directory(&sandbox.id)?.join(FILE))
 }
 
 /// Records the settings that were applied to a sandbox.
-pub fn store(found: &v1::Sandbox, config: &FolderConfig) -> Result<()> {
-    let path = path(found)?;
+pub fn store(sandbox: &v1::Sandbox, config: &FolderConfig) -> Result<()> {
+    let path = path(sandbox)?;
     let text = toml::to_string(&Record { version: VERSION, config: config.clone() })?;
     state::write_hint(&path, text.as_bytes())
 }
 
-fn load(found: &v1::Sandbox) -> Option<FolderConfig> {
-    let text = std::fs::read_to_string(path(found).ok()?).ok()?;
+fn load(sandbox: &v1::Sandbox) -> Option<FolderConfig> {
+    let text = std::fs::read_to_string(path(sandbox).ok()?).ok()?;
     let record: Record = toml::from_str(&text).ok()?;
     (record.version == VERSION).then_some(record.config)
 }
@@ -49,11 +49,11 @@ fn load(found: &v1::Sandbox) -> Option<FolderConfig> {
 /// Infers the applied settings of a sandbox without a record, such as one created by an older
 /// version. A file that has not changed since the sandbox's creation was applied; otherwise every
 /// key counts as edited.
-fn assume(found: &v1::Sandbox, folder: &ProjectFolder, now: &FolderConfig) -> FolderConfig {
+fn assume(sandbox: &v1::Sandbox, folder: &ProjectFolder, now: &FolderConfig) -> FolderConfig {
     let changed_ms = std::fs::metadata(folder.path.join(folder::FILE))
         .ok()
         .and_then(|meta| u64::try_from(meta.ctime() * 1000 + meta.ctime_nsec() / 1_000_000).ok());
-    if changed_ms.is_some_and(|changed| changed <= found.created_ms) {
+    if changed_ms.is_some_and(|changed| changed <= sandbox.created_ms) {
         now.clone()
     } else {
         FolderConfig::default()
@@ -65,73 +65,86 @@ fn assume(found: &v1::Sandbox, folder: &ProjectFolder, now: &FolderConfig) -> Fo
 /// itself.
 pub(crate) async fn check(
     guest: &Guest<'_>,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     folder: &ProjectFolder,
     now: &FolderConfig,
     run_flags: Option<&SpecOptions>,
     frontend: &dyn Frontend,
 ) -> Result<()> {
-    let stored = load(found);
+    let stored = load(sandbox);
     if stored.as_ref() == Some(now) {
         return Ok(());
     }
-    let applied = stored.unwrap_or_else(|| assume(found, folder, now));
-    let mut spec = found.spec.clone().unwrap_or_default();
-    crate::devcontainer::remove_container_env(found, &mut spec.env)?;
+
+    let applied = stored.unwrap_or_else(|| assume(sandbox, folder, now));
+    // Compare the edit with the sandbox. The variables of a dev container are not from this file.
+    let mut spec = sandbox.spec.clone().unwrap_or_default();
+    crate::devcontainer::remove_container_env(sandbox, &mut spec.env)?;
     let no_flags = SpecOptions::default();
     let mismatches = edits::mismatches(&applied, now, &spec, run_flags.unwrap_or(&no_flags))?;
     let refused: Vec<&Mismatch> =
         mismatches.iter().filter(|mismatch| !mismatch.is_overridden).collect();
     if !refused.is_empty() {
-        return Err(refusal(&sandbox::name(found), &refused));
+        return Err(refusal(&sandbox::name(sandbox), &refused));
     }
+
     if run_flags.is_none_or(|flags| flags.idle.is_none()) {
-        update_idle(guest, found, &applied, now).await?;
+        update_idle(guest, sandbox, &applied, now).await?;
     }
-    let unpublished = update_ports(guest.daemon(), found, &applied, now).await?;
+
+    // Only `tow run` publishes the file's ports, so any other command warns about the added ones.
+    let unpublished = update_ports(guest.daemon(), sandbox, &applied, now).await?;
     let lacks_ports = run_flags.is_none() && unpublished > 0;
-    let warning = lacks_ports.then(|| {
-        format!(
+    let warning = if lacks_ports {
+        Some(format!(
             "`{}`: ports: {unpublished} added and not published; `tow run` or `tow ports \
-             --publish` publishes them",
+         --publish` publishes them",
             folder::FILE
-        )
-    });
-    crate::reported::warn_once(found, "ports", warning, frontend.reporter());
-    // A flag overrides an edit for one command only.
-    if mismatches.is_empty() && !lacks_ports { store(found, now) } else { Ok(()) }
+        ))
+    } else {
+        None
+    };
+    crate::reported::warn_once(sandbox, "ports", warning, frontend.reporter());
+
+    // A flag overrides an edit for one command only. The file is therefore recorded only once all of
+    // it applies; until then, each command checks it again.
+    if mismatches.is_empty() && !lacks_ports { store(sandbox, now) } else { Ok(()) }
 }
 
 /// Applies an edit of `idle`. Without the key, a sandbox that followed it gets the project's default.
 async fn update_idle(
     guest: &Guest<'_>,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     applied: &FolderConfig,
     now: &FolderConfig,
 ) -> Result<()> {
     let before = SpecOptions::default().idle_s(applied)?;
     let wanted = SpecOptions::default().idle_s(now)?;
-    let actual = found.spec.as_ref().map(v1::SandboxSpec::idle_s);
+    let actual = sandbox.spec.as_ref().map(v1::SandboxSpec::idle_s);
+
+    // Nothing changes if the key was not edited, or if it was removed and the sandbox has another
+    // value, as from a flag.
     if before == wanted || wanted.is_none() && before != actual {
         return Ok(());
     }
+
     let cluster = guest.cluster().await?;
     let idle_s = match wanted {
         Some(idle_s) => idle_s,
         None => {
             // A scoped token may not list projects.
             let projects = cluster.list_projects().await.unwrap_or_default();
-            let project = projects.iter().find(|project| project.name == found.project);
+            let project = projects.iter().find(|project| project.name == sandbox.project);
             project.map_or(0, |project| project.default_idle_s)
         }
     };
-    sandbox::sleep::set_idle(cluster, found, idle_s, guest.reporter()).await
+    sandbox::sleep::set_idle(cluster, sandbox, idle_s, guest.reporter()).await
 }
 
 /// Unpublishes the ports that were removed, and counts those that were added and are not published.
 async fn update_ports(
     daemon: &DaemonClient,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     applied: &FolderConfig,
     now: &FolderConfig,
 ) -> Result<usize> {
@@ -140,22 +153,27 @@ async fn update_ports(
     }
     let before = ports::wanted(applied, &[])?;
     let wanted = ports::wanted(now, &[])?;
-    let list = v1::ListPorts { sandbox_id: found.id.clone() };
+
+    let list = v1::ListPorts { sandbox_id: sandbox.id.clone() };
     let published = daemon.list_ports(list).await?;
-    let removed = published.iter().filter_map(|port| {
-        let asked = port
-            .asked
-            .as_ref()
-            .filter(|asked| before.contains(asked) && !wanted.contains(asked))?;
-        Some(v1::PortMapping { host_port: port.host_port, ..asked.clone() })
-    });
-    let ports: Vec<v1::PortMapping> = removed.collect();
+    let mut ports = Vec::new();
+    for port in &published {
+        if let Some(asked) = &port.asked
+            && before.contains(asked)
+            && !wanted.contains(asked)
+        {
+            ports.push(v1::PortMapping { host_port: port.host_port, ..asked.clone() });
+        }
+    }
     if !ports.is_empty() {
-        let request = v1::UnpublishPorts { sandbox_id: found.id.clone(), ports };
+        let request = v1::UnpublishPorts { sandbox_id: sandbox.id.clone(), ports };
         daemon.unpublish(request).await?;
     }
-    let is_published = |port| published.iter().any(|shown| shown.asked.as_ref() == Some(port));
-    Ok(wanted.iter().filter(|port| !before.contains(port) && !is_published(*port)).count())
+
+    let added = wanted.iter().filter(|port| !before.contains(port));
+    let unpublished =
+        added.filter(|port| !published.iter().any(|shown| shown.asked.as_ref() == Some(*port)));
+    Ok(unpublished.count())
 }
 
 fn refusal(name: &str, mismatches: &[&Mismatch]) -> Failure {
@@ -166,19 +184,25 @@ fn refusal(name: &str, mismatches: &[&Mismatch]) -> Failure {
         let wanted = wanted.as_deref().unwrap_or("removed");
         text.push_str(&format!("\n  {key}: {actual} in the sandbox, {wanted} in the file"));
     }
-    let in_place = |mismatch: &&Mismatch| match mismatch.key.as_str() {
+
+    let mut hint = "`tow run --new` creates a sandbox with these settings".to_owned();
+    let commands = mismatches.iter().map(|mismatch| command_for(&mismatch.key, name));
+    if let Some(mut commands) = commands.collect::<Option<Vec<_>>>() {
+        commands.dedup();
+        hint.push_str(&format!("; {} can change this one", commands.join(" and ")));
+    }
+    Failure::new(text).hint(format!("{hint}; or undo the edit")).code(TOWLINE_FAILED)
+}
+
+/// Returns the commands that change the setting `key` of the existing sandbox `name`, if any can.
+fn command_for(key: &str, name: &str) -> Option<String> {
+    match key {
         "shape.cpus" | "shape.memory" | "gpus" => {
             Some(format!("`tow stop {name}` and `tow resize {name}`"))
         }
         "timeout" => Some(format!("`tow ttl {name}`")),
         _ => None,
-    };
-    let mut hint = "`tow run --new` creates a sandbox with these settings".to_owned();
-    if let Some(mut commands) = mismatches.iter().map(in_place).collect::<Option<Vec<_>>>() {
-        commands.dedup();
-        hint.push_str(&format!("; {} can change this one", commands.join(" and ")));
     }
-    Failure::new(text).hint(format!("{hint}; or undo the edit")).code(TOWLINE_FAILED)
 }
 
 #[cfg(test)]

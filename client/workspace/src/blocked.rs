@@ -1,4 +1,4 @@
-//! Reports the connections that the egress policy held or blocked while a command ran.
+//! Reports the connections that the egress policy paused for approval or blocked while a command ran.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -50,11 +50,15 @@ async fn watch<T>(
     if !reporter.shows_hints() {
         return (command.await, None);
     }
+
+    // The sender is dropped when the command ends, which stops the follower below.
     let (running, ended) = oneshot::channel::<()>();
     let command = async move {
         let _running = running;
         command.await
     };
+
+    // Announce each destination once for as long as it waits.
     let mut waiting = BTreeSet::new();
     let mut show = |decision: &EgressDecision| {
         let destination = (decision.target.clone(), decision.port);
@@ -64,10 +68,13 @@ async fn watch<T>(
             reporter.notice(events::held_line(decision));
         }
     };
+
     let follow = Box::pin(async {
+        // Connections from before the command may still be waiting.
         let before = read(guest, 0).await?;
         connections::held(&before, human::now_ms()).iter().for_each(|(_, decision)| show(decision));
         let start = before.last().map_or(0, |entry| entry.sequence);
+
         let follow = feed::follow_after(guest, start, |entry| {
             events::egress(entry).into_iter().for_each(&mut show);
             Ok::<_, towline_sdk::Error>(())
@@ -79,5 +86,6 @@ async fn watch<T>(
         }
         Some(start)
     });
+
     tokio::join!(command, follow)
 }

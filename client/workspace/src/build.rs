@@ -52,6 +52,9 @@ impl<'a> Build<'a> {
         frontend: &dyn Frontend,
     ) -> Result<Self> {
         let _progress = frontend.reporter().progress("reading the build context");
+
+        // A generated context is outside the workspace folder, so the folder's file rules do not
+        // apply to it.
         let (path, rules) = if recipe.is_generated {
             (recipe.context.clone(), Restrictions::default())
         } else {
@@ -59,6 +62,9 @@ impl<'a> Build<'a> {
         };
         let owned = recipe.clone();
         let inputs = spawn_blocking(move || owned.read(&path, &rules)).await??;
+
+        // Only an image whose name is known in advance can be loaded from the project into the
+        // builder.
         for word in inputs.unresolved_images().take(LISTED_MAX) {
             frontend.reporter().warning(format!(
                 "cannot tell which image `{}` names, so the builder pulls it and ignores the \
@@ -66,6 +72,7 @@ impl<'a> Build<'a> {
                 towline_sdk::human::excerpt(word)
             ));
         }
+
         let images = cluster.list_images().await?;
         Ok(Self { folder, recipe, template, inputs, images, no_cache: false })
     }
@@ -102,6 +109,7 @@ impl<'a> Build<'a> {
                 listed.join(", ")
             ));
         }
+
         builder::build(cluster, self, name, wait, frontend).await
     }
 }

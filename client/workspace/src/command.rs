@@ -21,16 +21,17 @@ use crate::{applied_config, spec};
 /// has changed in a way that the sandbox does not satisfy.
 pub async fn apply_config(
     guest: &Guest<'_>,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     folder: &ProjectFolder,
     start: &mut v1::ExecStart,
     frontend: &dyn Frontend,
 ) -> Result<()> {
     let config = folder.config()?;
-    applied_config::check(guest, found, folder, &config, None, frontend).await?;
-    SyncOptions::default().resolve(folder, &config)?.apply(found)?;
+    applied_config::check(guest, sandbox, folder, &config, None, frontend).await?;
+    SyncOptions::default().resolve(folder, &config)?.apply(sandbox)?;
+
     // Flags come later in the list and take precedence.
-    start.env.splice(..0, [spec::host::for_command(found), config.variables()].concat());
+    start.env.splice(..0, [spec::host::for_command(sandbox), config.variables()].concat());
     check(start)
 }
 
@@ -66,8 +67,8 @@ pub async fn report_failure_cause(
 }
 
 /// Returns the user's own shell for the local image, and otherwise bash with a fallback to sh.
-pub fn shell(found: &v1::Sandbox, login: bool) -> Vec<Vec<u8>> {
-    let user = found.spec.as_ref().and_then(|spec| spec.user.as_ref());
+pub fn shell(sandbox: &v1::Sandbox, login: bool) -> Vec<Vec<u8>> {
+    let user = sandbox.spec.as_ref().and_then(|spec| spec.user.as_ref());
     let mut argv = match user.map(|user| user.shell.clone()).filter(|shell| !shell.is_empty()) {
         Some(shell) => vec![shell],
         None => {
@@ -75,6 +76,8 @@ pub fn shell(found: &v1::Sandbox, login: bool) -> Vec<Vec<u8>> {
             ["/bin/sh", "-c", best, "sh"].map(Vec::from).into()
         }
     };
-    argv.extend(login.then(|| b"-l".to_vec()));
+    if login {
+        argv.push(b"-l".to_vec());
+    }
     argv
 }

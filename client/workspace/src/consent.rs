@@ -96,14 +96,21 @@ impl Consent {
             let sandbox_policy = PUBLIC.into();
             (folder, Record { version: VERSION, policy, sandbox_policy })
         });
+
+        // A folder without a record inherits that of the folder around it. The sandbox of the outer
+        // folder can write here, so it must not gain more than the policy that it runs under.
         let is_nested = owner != folder;
         if is_nested && record.policy == PUBLIC {
             record.policy.clone_from(&record.sandbox_policy);
         }
+
+        // Sync guards the file itself, but not a link's target, nor a new `.git` that turns a
+        // subdirectory into a folder without the file.
         let is_guarded = match folder.join(folder::FILE).symlink_metadata() {
             Ok(file) => !file.is_symlink(),
             Err(_) => !is_nested || folder.join(".git").symlink_metadata().is_err(),
         };
+
         let change = format!(
             "a new sandbox here gets the policy `{in_folder}`, but earlier ones of `{}` had `{}`",
             human::printable(&owner.to_string_lossy()),
@@ -135,6 +142,8 @@ impl Consent {
         if spec.folder.is_some() && !(spec.remove_on_exit && policy == PUBLIC) {
             self.record.sandbox_policy = policy.into();
         }
+
+        // A folder that has only ever had the default policy needs no record.
         if self.is_first && self.record.policy == PUBLIC && self.record.sandbox_policy == PUBLIC {
             return Ok(());
         }
@@ -160,6 +169,8 @@ fn nearest<'a>(records: &Path, folder: &'a Path) -> Result<Option<(&'a Path, Rec
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             text => text.ok().and_then(|text| toml::from_str::<Record>(&text).ok()),
         };
+
+        // An unreadable record is an error. Skipping it would silently allow any policy.
         let record = record.filter(|record| record.version == VERSION).ok_or_else(|| {
             Failure::new(format!("could not read the accepted policy in `{}`", path.display()))
                 .hint(format!("review `{}`, then remove that record", folder::FILE))

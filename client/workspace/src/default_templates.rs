@@ -48,6 +48,7 @@ pub async fn build(
         let source = v1::ImageSource::Saved.into();
         let imported = v1::ImageImported { digest, bytes, layers, source, ..Default::default() };
         built.push(names::put(cluster, name, names::Scope::Project, &imported, frontend).await?);
+        // Each template is built on top of the one before it.
         spec.image = sandboxes::spec(&imported.digest).image;
     }
     Ok(built)
@@ -61,12 +62,16 @@ async fn build_one(
 ) -> Result<v1::Saved> {
     let wait = Wait::default();
     wait.pull(cluster, &spec, frontend).await?;
+
+    // Catch signals before the sandbox exists, so that it is removed after an interruption too.
     let mut signals = Termination::listen().context("installing signal handlers")?;
     let created = wait.create(cluster, spec, frontend).await?;
+
     let work = Box::pin(async {
         let running = sandbox::wait_running(cluster, &created, frontend.reporter()).await?;
         let guest = Guest::of(frontend, cluster.clone(), &running)?;
         install(&guest, name).await?;
+
         let _progress = frontend.reporter().progress(format!("saving {name}"));
         // Everything in the sandbox comes from public packages.
         let open = v1::SaveOpen {
@@ -84,6 +89,7 @@ async fn build_one(
         }
     });
     let saved = signals.or(work).await;
+
     if let Err(error) = cluster.remove_sandbox(&created, &()).await {
         frontend
             .reporter()
@@ -96,9 +102,16 @@ async fn build_one(
 
 async fn install(guest: &Guest<'_>, name: &str) -> Result<()> {
     run(guest, &[INSTALL, "install.sh", name], "").await?;
-    for (file, content) in FILES.iter().filter(|_| name == INTERPRETER) {
-        run(guest, &[r#"umask 022 && mkdir -p "$1" && cat >"$1/$2""#, "sh", FOLDER, file], content)
+
+    if name == INTERPRETER {
+        for (file, content) in FILES {
+            run(
+                guest,
+                &[r#"umask 022 && mkdir -p "$1" && cat >"$1/$2""#, "sh", FOLDER, file],
+                content,
+            )
             .await?;
+        }
     }
     Ok(())
 }

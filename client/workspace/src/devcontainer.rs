@@ -36,7 +36,7 @@ use variables::Variables;
 pub(crate) use lifecycle::resume;
 pub use lifecycle::{Lifecycle, Occasion};
 pub(crate) use parse::Devcontainer;
-pub(crate) use record::{RECORD, Record, made, remove_container_env};
+pub(crate) use record::{RECORD, Record, has_record, remove_container_env};
 pub use record::{add_env, with_ports};
 
 /// The user's choice of a devcontainer.json.
@@ -71,6 +71,9 @@ impl DevcontainerOptions {
         let folder = &folder
             .ok_or_else(|| Failure::usage("`--devcontainer` needs a workspace folder"))?
             .path;
+
+        // A file that the user names may be anywhere. One that was found in the folder must not be a
+        // link that leads out of it.
         let path = match (&self.file, &candidates(folder)[..]) {
             (Some(path), _) => std::path::absolute(path)?,
             (None, [path]) => inside(folder, path, "the file").map(|_| path.clone())?,
@@ -80,16 +83,21 @@ impl DevcontainerOptions {
                 return Err(Failure::usage(text).hint("`--devcontainer=FILE` selects a file"));
             }
         };
+
         let text = input::read(&path, FILE_MAX).map_err(|error| {
             Failure::usage(format!("could not read `{}`", shown(&path))).because(error)
         })?;
+
         if self.local_env.iter().any(|name| name.contains('=')) {
             return Err(Failure::usage("`--local-env` takes a variable's name, without a value"));
         }
+
+        // The file sees only the local variables that the user has named.
         let local = self.local_env.iter().map(|name| (name.clone(), std::env::var(name).ok()));
         let variables = Variables::new(folder, local.collect());
         let parsed = parse::parse(&text, path.parent().unwrap_or(folder), variables);
         let mut file = parsed.map_err(|error| error.in_file(&path))?;
+
         // The template for an existing Dockerfile names it relative to the context instead.
         if let Source::Image(Image::Built(recipe)) = &mut file.source
             && !recipe.dockerfile.exists()

@@ -22,16 +22,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const BUFFERED_MAX: usize = 1 << 20;
 
 /// Fails unless a daemon answers. Only a sandbox with `--docker` is given time to start one.
-pub async fn wait(guest: &Guest<'_>, found: &v1::Sandbox, frontend: &dyn Frontend) -> Result<()> {
+pub async fn wait(guest: &Guest<'_>, sandbox: &v1::Sandbox, frontend: &dyn Frontend) -> Result<()> {
     let _progress = frontend.reporter().progress("waiting for the Docker daemon");
-    let has_docker = found.spec.as_ref().is_some_and(|spec| spec.docker.is_some());
+    let has_docker = sandbox.spec.as_ref().is_some_and(|spec| spec.docker.is_some());
     let deadline = Instant::now() + READY_TIMEOUT;
+
     let mut reported = None;
     let why = loop {
         let Ok(answer) = timeout_at(deadline, ping(guest)).await else {
             break format!("it did not answer within {}", human::duration(READY_TIMEOUT));
         };
         let Some(ended) = answer? else { return Ok(()) };
+
+        // A daemon that is still starting refuses or closes connections. Anything else is not worth
+        // waiting for.
         let may_be_starting = match &ended {
             Ended::Refused(error) => error.code() == StreamErrorCode::ConnectionRefused,
             Ended::Closed => true,
@@ -40,13 +44,18 @@ pub async fn wait(guest: &Guest<'_>, found: &v1::Sandbox, frontend: &dyn Fronten
         if !has_docker || !may_be_starting {
             break problem(ended).unwrap_or_else(|| "it closed the connection".into());
         }
-        let reason = guest.changed_reason(found).await;
-        if let Some(text) = reason.as_ref().filter(|_| reason != reported) {
+
+        // The sandbox's status may say why the daemon is late. Show each new reason once.
+        let reason = guest.changed_reason(sandbox).await;
+        if reason != reported
+            && let Some(text) = &reason
+        {
             frontend.reporter().warning(text);
             reported = reason;
         }
         sleep(POLL_INTERVAL).await;
     };
+
     let name = guest.name();
     let hint = if has_docker {
         format!("`tow inspect {name}` shows its state")
@@ -65,7 +74,7 @@ async fn ping(guest: &Guest<'_>) -> std::io::Result<Option<Ended>> {
     let target = Target::Unix(SOCKET.into());
     let forwarding = Box::pin(tcp::forward(&opener, ids::random(), &target, theirs, &memory));
     let (ended, answered) = tokio::join!(forwarding, async move { ours.read_u8().await.is_ok() });
-    Ok((!answered).then_some(ended))
+    Ok(if answered { None } else { Some(ended) })
 }
 
 /// Describes a connection that failed.

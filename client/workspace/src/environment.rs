@@ -65,7 +65,11 @@ impl Environment {
             let failure = Failure::usage("`--from` and `--devcontainer` both choose the image");
             return Err(failure.hint("omit one of them"));
         }
-        folder.into_iter().try_for_each(|folder| flags.check_disk_consent(folder, config))?;
+
+        if let Some(folder) = folder {
+            flags.check_disk_consent(folder, config)?;
+        }
+
         let devcontainer = devcontainer.map(|options| options.read(folder)).transpose()?;
         let has_flag = flags.chooses_image();
         if let Some(name) = devcontainer.as_ref().and_then(Devcontainer::image_name)
@@ -73,13 +77,20 @@ impl Environment {
         {
             check_name(&human::excerpt(name))?;
         }
-        let build = config.build.as_ref().filter(|_| !has_flag && devcontainer.is_none());
+
+        // An image flag and a dev container both take precedence over `[build]`.
+        let recipe = match (folder, &config.build) {
+            (Some(folder), Some(build)) if !has_flag && devcontainer.is_none() => {
+                Some(build.recipe(&folder.path))
+            }
+            _ => None,
+        };
         Ok(Self {
             folder: folder.cloned(),
             config: config.clone(),
             flags: flags.clone(),
             devcontainer,
-            recipe: folder.zip(build).map(|(folder, build)| build.recipe(&folder.path)),
+            recipe,
         })
     }
 
@@ -87,11 +98,18 @@ impl Environment {
     pub fn to_spec(&self, folder: Option<&ProjectFolder>) -> Result<v1::SandboxSpec> {
         let mut config = self.config.clone();
         if self.recipe.is_some() || self.devcontainer.is_some() {
+            // The real image is not known yet. This placeholder keeps the spec from getting the
+            // default or the local image.
             config.image = Some(format!("{REGISTRY}/unbuilt"));
         }
-        self.devcontainer.iter().for_each(|file| file.configure(&mut config));
+        if let Some(file) = &self.devcontainer {
+            file.configure(&mut config);
+        }
+
         let mut spec = self.flags.to_spec(folder, &config)?;
-        self.devcontainer.iter().for_each(|file| file.size(&mut spec, &self.flags));
+        if let Some(file) = &self.devcontainer {
+            file.size(&mut spec, &self.flags);
+        }
         Ok(spec)
     }
 
@@ -111,11 +129,10 @@ impl Environment {
     pub(crate) fn without_pull(&self, spec: &v1::SandboxSpec) -> Option<Provided> {
         let is_plain =
             self.flags.from.is_none() && self.recipe.is_none() && self.devcontainer.is_none();
-        (is_plain && pull::may_need(spec)).then(|| Provided {
-            spec: spec.clone(),
-            record: None,
-            default: None,
-        })
+        if !is_plain || !pull::may_need(spec) {
+            return None;
+        }
+        Some(Provided { spec: spec.clone(), record: None, default: None })
     }
 
     /// Provides the images of a new sandbox, and completes its spec.
@@ -126,6 +143,7 @@ impl Environment {
         wait: Wait,
         frontend: &dyn Frontend,
     ) -> Result<Provided> {
+        // A sandbox that starts from a checkpoint gets its image from there.
         let mut spec = template.clone();
         if let Some(origin) = self.flags.apply_origin(cluster, &self.config, &mut spec).await? {
             let origin =
@@ -141,8 +159,11 @@ impl Environment {
             let default = state::has_general_image(&origin).then_some(DefaultImage::General);
             return Ok(Provided { spec, record: None, default });
         }
+
+        // With nothing to build, the image is a named one or the default, and needs at most a pull.
         let may_build = self.recipe.is_some() || self.devcontainer.is_some();
-        let Some(folder) = self.folder.as_ref().filter(|_| may_build) else {
+        let build_folder = if may_build { self.folder.as_ref() } else { None };
+        let Some(folder) = build_folder else {
             let chosen = default::complete(cluster, &mut spec).await?;
             match &chosen {
                 Some(chosen) => {
@@ -153,6 +174,7 @@ impl Environment {
             }
             return Ok(Provided { spec, record: None, default: chosen });
         };
+
         // The builder gets the sandbox's policy, so it needs the same consent.
         drop(Consent::check(folder, &self.config, &self.flags, frontend.reporter())?);
         let builds = Builds { cluster, folder, template, wait, frontend };
@@ -169,8 +191,11 @@ impl Environment {
     }
 
     fn ignores_devcontainer(&self) -> bool {
-        let has_file = |folder: &ProjectFolder| !devcontainer::candidates(&folder.path).is_empty();
-        self.devcontainer.is_none() && self.folder.as_ref().is_some_and(has_file)
+        self.devcontainer.is_none()
+            && self
+                .folder
+                .as_ref()
+                .is_some_and(|folder| !devcontainer::candidates(&folder.path).is_empty())
     }
 
     /// Mentions a devcontainer.json that a new sandbox does not use, unless the announcement of its
@@ -188,33 +213,41 @@ impl Environment {
     pub(crate) async fn check(
         &self,
         cluster: &Cluster,
-        found: &v1::Sandbox,
+        sandbox: &v1::Sandbox,
         frontend: &dyn Frontend,
     ) -> Result<()> {
         let Some(folder) = &self.folder else { return Ok(()) };
-        let spec = found.spec.clone().unwrap_or_default();
+        let spec = sandbox.spec.clone().unwrap_or_default();
         let builds = Builds { cluster, folder, template: &spec, wait: Wait::default(), frontend };
+
+        // A sandbox that was created from a dev container has nothing to do with `[build]`, even if
+        // this command lacks the flag.
         let recipe = match &self.devcontainer {
-            Some(file) => file.update(found, builds).await?,
-            None if devcontainer::made(found) => None,
+            Some(file) => file.update(sandbox, builds).await?,
+            None if devcontainer::has_record(sandbox) => None,
             None => self.recipe.clone(),
         };
-        let has_flag = self.flags.chooses_image();
-        let Some(recipe) = recipe.filter(|_| !has_flag) else { return Ok(()) };
+
+        let Some(recipe) = recipe else { return Ok(()) };
+        if self.flags.chooses_image() {
+            return Ok(());
+        }
+
         // The sandbox does not need the build, so a broken Dockerfile must not lock the user out.
         let problem = match builds.is_current(&recipe, &views::image_name(&spec)).await {
             Ok(true) => None,
             Ok(false) => Some("the build's inputs have changed".to_owned()),
             Err(error) => Some(format!("{error:#}")),
         };
+
         let flag = if self.devcontainer.is_some() { " --devcontainer" } else { "" };
         let warning = problem.map(|problem| {
             format!(
                 "{problem}; sandbox {} keeps its image, and `tow run --new{flag}` builds a new one",
-                sandbox::name(found)
+                sandbox::name(sandbox)
             )
         });
-        crate::reported::warn_once(found, "image", warning, frontend.reporter());
+        crate::reported::warn_once(sandbox, "image", warning, frontend.reporter());
         Ok(())
     }
 }

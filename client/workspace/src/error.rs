@@ -107,7 +107,11 @@ impl Failure {
     /// Returns the wrapped error if it has type `E` and nothing was added to it.
     pub fn into_inner<E: StdError + 'static>(mut self) -> Result<E> {
         let is_plain = self.message.is_none() && self.hint.is_none() && self.code.is_none();
-        match self.cause.take_if(|_| is_plain).map(|cause| cause.downcast()) {
+        if !is_plain {
+            return Err(self);
+        }
+
+        match self.cause.take().map(|cause| cause.downcast()) {
             Some(Ok(inner)) => Ok(*inner),
             Some(Err(cause)) => match cause.downcast::<Self>() {
                 Ok(nested) => nested.into_inner(),
@@ -118,7 +122,10 @@ impl Failure {
     }
 
     fn wrapped(&self) -> Option<&(dyn StdError + 'static)> {
-        Some(self.cause.as_deref().filter(|_| self.message.is_none())?)
+        if self.message.is_some() {
+            return None;
+        }
+        Some(self.cause.as_deref()?)
     }
 }
 
@@ -221,15 +228,18 @@ fn causes<'a>(
 
 /// Returns the exit code that an error specifies, if any.
 pub fn wanted_code(error: &(dyn StdError + 'static)) -> Option<u8> {
-    // An unknown policy is a usage error, although only the control plane can detect it.
-    let is_usage = |error: &towline_sdk::Error| {
-        let remedy = error.details().and_then(|details| Remedy::from_metadata(&details.metadata));
-        error.kind() == ErrorKind::InvalidInput || remedy == Some(Remedy::CreatePolicy)
-    };
     causes(error).find_map(|cause| match cause.downcast_ref::<Failure>() {
         Some(failure) => failure.code,
-        None => cause.downcast_ref().is_some_and(is_usage).then_some(USAGE),
+        None if cause.downcast_ref().is_some_and(is_usage) => Some(USAGE),
+        None => None,
     })
+}
+
+/// Returns whether an error of the SDK is a mistake in the user's arguments. An unknown policy is one,
+/// although only the control plane can detect it.
+fn is_usage(error: &towline_sdk::Error) -> bool {
+    let remedy = error.details().and_then(|details| Remedy::from_metadata(&details.metadata));
+    error.kind() == ErrorKind::InvalidInput || remedy == Some(Remedy::CreatePolicy)
 }
 
 /// Returns whether an error is a broken pipe, as when the reader of the output has exited.
@@ -260,8 +270,11 @@ pub fn describe(error: &(dyn StdError + 'static)) -> String {
         text.push_str(line.trim_end());
         last = line;
     }
-    let sdk_hint = || causes(error).find_map(|cause| hints::for_error(cause.downcast_ref()?));
-    if let Some(hint) = hint(error).map(str::to_owned).or_else(sdk_hint) {
+
+    let own_hint = hint(error).map(str::to_owned);
+    let hint = own_hint
+        .or_else(|| causes(error).find_map(|cause| hints::for_error(cause.downcast_ref()?)));
+    if let Some(hint) = hint {
         text.push_str("\nhint: ");
         text.push_str(&hint);
     }

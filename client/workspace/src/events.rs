@@ -37,10 +37,10 @@ pub fn mcp_line(call: &v1::McpCall) -> String {
     line(&FeedEntry { what: Some(What::Mcp(call.clone())), ..FeedEntry::default() })
 }
 
-/// Formats a held connection as a line, with the command that approves it.
+/// Formats a connection that waits for approval as a line, with the command that approves it.
 pub fn held_line(decision: &EgressDecision) -> String {
-    let held = EgressDecision { held: true, ..decision.clone() };
-    line(&FeedEntry { what: Some(What::Egress(held)), ..FeedEntry::default() })
+    let waiting = EgressDecision { held: true, ..decision.clone() };
+    line(&FeedEntry { what: Some(What::Egress(waiting)), ..FeedEntry::default() })
 }
 
 fn times(count: u32) -> String {
@@ -49,11 +49,12 @@ fn times(count: u32) -> String {
 
 /// Formats each distinct blocked connection as a line, with a hint on allowing it.
 pub fn blocked_lines(entries: &[FeedEntry]) -> Vec<String> {
-    let line = |(_, decision): &(u64, EgressDecision)| {
+    let mut lines = Vec::new();
+    for (_, decision) in &blocked(entries) {
         let rule = printable(&decision.rule);
         let hint = printable(&decision.hint);
         let count = times(decision.count);
-        format!("blocked: {} by rule `{rule}`{count}; {hint}", what(decision))
-    };
-    blocked(entries).iter().map(line).collect()
+        lines.push(format!("blocked: {} by rule `{rule}`{count}; {hint}", what(decision)));
+    }
+    lines
 }

@@ -104,6 +104,7 @@ impl FolderConfig {
 
     /// Returns the first key with a string over [`VALUE_MAX`].
     fn too_long(&self) -> Option<&'static str> {
+        // The pattern names every field, so that a new one cannot be forgotten here.
         let Self {
             image,
             build: _,
@@ -127,6 +128,7 @@ impl FolderConfig {
             dependencies: _,
             services,
         } = self;
+
         let names: Vec<String> = env.keys().cloned().collect();
         let of_services = services.iter().flat_map(|(name, service)| {
             [&service.kind, &service.image, &service.memory, &service.disk]
@@ -135,6 +137,7 @@ impl FolderConfig {
                 .chain([name])
         });
         let of_services: Vec<String> = of_services.cloned().collect();
+
         let strings = [
             ("services", of_services.as_slice()),
             ("image", image.as_slice()),
@@ -155,8 +158,9 @@ impl FolderConfig {
             ("ports", ports.as_slice()),
             ("volumes", volumes.as_slice()),
         ];
-        let found = strings.iter().find(|(_, all)| all.iter().any(|text| text.len() > VALUE_MAX));
-        found.map(|(key, _)| *key)
+        let too_long =
+            strings.iter().find(|(_, all)| all.iter().any(|text| text.len() > VALUE_MAX));
+        too_long.map(|(key, _)| *key)
     }
 }
 
@@ -240,9 +244,12 @@ impl ProjectFolder {
 
     fn of_proto(folder: &v1::Folder) -> Option<Self> {
         let path = Path::new(std::ffi::OsStr::from_bytes(&folder.path));
+        let local = Self::at(path).ok()?;
+
         // A symlink to the folder's new place may have been left at the old one.
-        let is_canonical = || fs::canonicalize(path).is_ok_and(|real| real == path);
-        Self::at(path).ok().filter(|local| local.to_proto() == *folder && is_canonical())
+        let is_same =
+            local.to_proto() == *folder && fs::canonicalize(path).is_ok_and(|real| real == path);
+        is_same.then_some(local)
     }
 
     /// Converts the folder to its wire representation.
@@ -266,8 +273,9 @@ impl ProjectFolder {
     /// Returns the repository that contains `directory`, if the folder lies above that repository.
     pub(crate) fn repository_below(&self, directory: &Path) -> Option<PathBuf> {
         let directory = fs::canonicalize(directory).ok()?;
-        let is_below = |above: &&Path| above.starts_with(&self.path) && *above != self.path;
-        let mut between = directory.ancestors().take_while(is_below);
+        let mut between = directory
+            .ancestors()
+            .take_while(|above| above.starts_with(&self.path) && *above != self.path);
         between.find(|above| has_entry(above, ".git")).map(Path::to_owned)
     }
 
@@ -296,28 +304,41 @@ impl ProjectFolder {
                 return Err(Failure::new(text).because(error));
             }
         };
-        let invalid = |why: String| Failure::usage(format!("`{}`: {why}", path.display()));
+
         let config = scalars::parse(&text).map_err(|error| {
-            let failure = invalid(suggest::explain_toml(&error));
+            let failure = invalid_config(&path, &suggest::explain_toml(&error));
             match scalars::paste_advice(&text, &error) {
                 Some(advice) => failure.hint(advice),
                 None => failure,
             }
         })?;
+
         match config.too_long() {
-            Some(key) => Err(invalid(format!("{key}: longer than {VALUE_MAX} bytes"))),
+            Some(key) => {
+                Err(invalid_config(&path, &format!("{key}: longer than {VALUE_MAX} bytes")))
+            }
             None => Ok(config),
         }
     }
 }
 
+fn invalid_config(path: &Path, why: &str) -> Failure {
+    Failure::usage(format!("`{}`: {why}", path.display()))
+}
+
 /// Returns the nearest ancestor with a `towline.toml`, else with `.git`, else `cwd` itself. An ancestor
 /// that is too broad does not count, such as a home directory that is a repository of dotfiles.
 fn find_root(cwd: &Path, home: Option<&Path>) -> PathBuf {
-    let is_allowed =
-        |directory: &&Path| reject_too_broad(directory, home, Platform::current()).is_ok();
-    let with = |name| cwd.ancestors().take_while(is_allowed).find(|above| has_entry(above, name));
-    with(FILE).or_else(|| with(".git")).unwrap_or(cwd).to_owned()
+    // Each marker gets a search of its own, so a `towline.toml` further up wins over a nearer `.git`.
+    for marker in [FILE, ".git"] {
+        let mut allowed = cwd
+            .ancestors()
+            .take_while(|above| reject_too_broad(above, home, Platform::current()).is_ok());
+        if let Some(root) = allowed.find(|above| has_entry(above, marker)) {
+            return root.to_owned();
+        }
+    }
+    cwd.to_owned()
 }
 
 fn has_entry(directory: &Path, name: &str) -> bool {

@@ -23,6 +23,8 @@ pub(crate) async fn sandboxes_of(
 ) -> Result<Vec<v1::Sandbox>> {
     let followed = follow(client, folder).await;
     folder.remember(client.context());
+
+    // A failure to follow the move matters only if the folder would otherwise seem to have no sandbox.
     let all = client.list_sandboxes(Some(folder.to_proto())).await?;
     if all.is_empty() {
         followed?;
@@ -52,19 +54,21 @@ async fn rename(client: &Client, from: v1::Folder, folder: &ProjectFolder) -> Re
     let old = PathBuf::from(OsStr::from_bytes(&from.path));
     copy_records(&old, &folder.path).context("could not copy the state of the moved folder")?;
     let mut sandboxes = client.list_sandboxes(Some(from.clone())).await?;
-    sandboxes.retain(|found| found.owner == client.user());
+    sandboxes.retain(|sandbox| sandbox.owner == client.user());
+
     // The local changes come first, because they can be repeated after an interruption.
-    for found in &sandboxes {
-        let has_guest = !found.is_down();
-        if (has_guest || found.sleep.is_some()) && old != folder.path {
-            state::mark_moved(found, &folder.path)?;
+    for sandbox in &sandboxes {
+        let has_guest = !sandbox.is_down();
+        if (has_guest || sandbox.sleep.is_some()) && old != folder.path {
+            state::mark_moved(sandbox, &folder.path)?;
         }
         volumes::follow_move(
-            &state::directory(&found.id)?.join(volumes::RECORD),
+            &state::directory(&sandbox.id)?.join(volumes::RECORD),
             &old,
             &folder.path,
         )?;
     }
+
     if !sandboxes.is_empty() {
         match client
             .rename_folder(from, folder.to_proto())
@@ -85,6 +89,7 @@ async fn rename(client: &Client, from: v1::Folder, folder: &ProjectFolder) -> Re
             }
         }
     }
+
     folder.remember_move(client.context());
     Ok(())
 }

@@ -40,9 +40,11 @@ impl<'a> Source<'a> {
         // The control plane rejects a source that is not running, with the reason.
         let is_running = sandbox.lifecycle().is_running();
         let folder = sandbox.spec.as_ref().and_then(ProjectFolder::of_sandbox);
-        let Some(folder) = folder.filter(|_| is_running) else {
+        let syncable = if is_running { folder } else { None };
+        let Some(folder) = syncable else {
             return Self::unsynced(cluster, sandbox, frontend);
         };
+
         let guest = Guest::of(frontend, cluster.clone(), sandbox)?;
         let inheritance = Inheritance::after_sync(&guest, sandbox, &folder, frontend).await?;
         Ok(Self { cluster, sandbox, folder: Some(folder), inheritance, frontend })
@@ -63,6 +65,9 @@ impl<'a> Source<'a> {
     ) -> Result<Vec<v1::Sandbox>> {
         let copies = self.cluster.fork_sandbox(self.sandbox, count, name).await?;
         on_created(&copies);
+
+        // A copy without its inherited state could not be merged with the folder, so either all
+        // copies get it or all are removed.
         let Some(folder) = &self.folder else { return Ok(copies) };
         if let Err(error) = copies.iter().try_for_each(|copy| self.inheritance.pass_to(copy)) {
             for copy in &copies {

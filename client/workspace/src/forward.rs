@@ -69,15 +69,18 @@ pub struct Reverse {
 /// Parses `PORT` or `LOCAL:PORT`, with an optional `/udp` or `/tcp`. As with `-p`, the local port
 /// comes first.
 pub fn parse_reverse(text: &str) -> Result<Reverse, String> {
-    let port = |text: &str| text.parse::<u16>().ok().filter(|port| *port > 0);
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let (local, remote) = ports.split_once(':').unwrap_or((ports, ports));
-    match (port(local), port(remote), protocol) {
+    match (parse_port(local), parse_port(remote), protocol) {
         (Some(local), Some(remote), "tcp" | "udp") => {
             Ok(Reverse { local, remote, is_udp: protocol == "udp" })
         }
         _ => Err(format!("`{text}` is not a port: use for example 5432, 5432:15432 or 53/udp")),
     }
+}
+
+fn parse_port(text: &str) -> Option<u16> {
+    text.parse().ok().filter(|port| *port > 0)
 }
 
 /// A local destination for connections from the sandbox.
@@ -183,6 +186,8 @@ pub async fn expose(
     let mut tasks = JoinSet::new();
     if let Err(error) = start_listener(guest.opener(), service.clone(), &mut tasks).await {
         reporter.warning(format!("{error:#}; retrying in the background"));
+
+        // The task goes on asking for the port, and serves it once that succeeds.
         let forward_id = ids::random::<16>().to_vec();
         let open = ForwardOpen { forward_id, listener: Some(service.listener()) };
         let opener = guest.opener();
@@ -214,9 +219,10 @@ async fn agent() -> Result<UnixStream> {
         return Err(Failure::new("there is no ssh agent to forward: SSH_AUTH_SOCK is not set")
             .hint("start one with `eval \"$(ssh-agent)\"` and add your keys with `ssh-add`"));
     };
+
     let connected = timeout(OPEN_TIMEOUT, UnixStream::connect(&path)).await;
-    let late = |_| std::io::Error::from(std::io::ErrorKind::TimedOut);
-    connected.map_err(late).and_then(|connected| connected).map_err(|error| {
+    let connected = connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
+    connected.map_err(|error| {
         Failure::new(format!(
             "could not connect to the ssh agent at `{}` (SSH_AUTH_SOCK)",
             path.display()
@@ -265,27 +271,32 @@ async fn listen(
         let first = reader.next().await.map_err(Failure::other)?;
         Ok::<_, Failure>((first, ListenerStream { reader, writer }))
     };
-    let failed = |what: &str| Failure::new(format!("{name}: {what}"));
-    let late = |_| failed("timed out opening the listener in the sandbox");
-    let (first, stream) = timeout(OPEN_TIMEOUT, opening).await.map_err(late)??;
+    let Ok(opened) = timeout(OPEN_TIMEOUT, opening).await else {
+        return Err(Failure::new(format!("{name}: timed out opening the listener in the sandbox")));
+    };
+    let (first, stream) = opened?;
+
     match first {
         Some(frame) if frame.is(FrameKind::ForwardListening) => {
+            // The path comes from the untrusted guest, and ends up in a command's environment.
             let path = frame.decode::<v1::ForwardListening>().map_err(Failure::other)?.path;
             let is_socket = path.starts_with(b"/")
                 && path.len() <= PATH_MAX
                 && !path.iter().any(u8::is_ascii_control);
             let wants_socket = matches!(open.listener, Some(Listener::SshAgent(_)));
-            let sane = if wants_socket { is_socket } else { path.is_empty() };
-            if !sane {
-                return Err(failed("the sandbox returned an invalid socket path"));
+            let is_valid = if wants_socket { is_socket } else { path.is_empty() };
+            if !is_valid {
+                return Err(Failure::new(format!(
+                    "{name}: the sandbox returned an invalid socket path"
+                )));
             }
             Ok((stream, path))
         }
         Some(frame) if frame.is(FrameKind::Error) => {
             let error: v1::StreamError = frame.decode().map_err(Failure::other)?;
-            Err(failed(&human::printable(&error.message)))
+            Err(Failure::new(format!("{name}: {}", human::printable(&error.message))))
         }
-        _ => Err(failed("the sandbox did not open the listener")),
+        _ => Err(Failure::new(format!("{name}: the sandbox did not open the listener"))),
     }
 }
 
@@ -294,13 +305,15 @@ async fn serve(opener: Opener, open: ForwardOpen, service: Service, mut stream: 
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let memory = MemoryBudget::new(BUFFERED_MAX);
     let mut connections = JoinSet::new();
+
     loop {
         while let Ok(Some(frame)) = stream.reader.next().await {
+            // Collect the tasks that have ended, which the set would otherwise keep.
             while connections.try_join_next().is_some() {}
-            let accepted = frame.is(FrameKind::ForwardAccepted);
-            let accepted = accepted.then(|| frame.decode::<v1::ForwardAccepted>().ok()).flatten();
+
             // At the limit, wait until another connection has ended.
-            if let Some(accepted) = accepted
+            if frame.is(FrameKind::ForwardAccepted)
+                && let Ok(accepted) = frame.decode::<v1::ForwardAccepted>()
                 && let Ok(slot) = Arc::clone(&slots).acquire_owned().await
             {
                 let opener = opener.clone();
@@ -312,6 +325,7 @@ async fn serve(opener: Opener, open: ForwardOpen, service: Service, mut stream: 
                 });
             }
         }
+
         stream = reopen_listener(&opener, &open, &service.name()).await;
     }
 }
@@ -337,7 +351,7 @@ async fn reopen_listener(opener: &Opener, open: &ForwardOpen, name: &str) -> Lis
         tokio::join!(backoff.after(began), opener.outlast_sleep());
         began = Instant::now();
         match listen(opener, open, name).await {
-            Ok((again, _)) => return again,
+            Ok((stream, _)) => return stream,
             Err(error) => tracing::debug!(%error, "could not reopen the listener"),
         }
     }
@@ -351,13 +365,9 @@ async fn carry(
 ) {
     let id = ids::random();
     let target = Target::Announced(connection);
-    let refused = |error: &dyn std::fmt::Display| {
-        tracing::debug!(%error, service = service.name(), "could not connect to the local service");
-        // Forward to a closed socket, so that the peer in the sandbox sees EOF instead of hanging.
-        UnixStream::pair().map(|(ours, _)| ours)
-    };
+
     let ended = match service {
-        Service::SshAgent => match agent().await.or_else(|error| refused(&error)) {
+        Service::SshAgent => match agent().await.or_else(|error| closed_socket(service, &error)) {
             Ok(agent) => tcp::forward(opener, id, &target, agent, memory).await,
             Err(_) => return,
         },
@@ -369,12 +379,13 @@ async fn carry(
         }
         Service::Port(port) => match self::service(port.local).await {
             Ok(stream) => tcp::forward(opener, id, &target, stream, memory).await,
-            Err(error) => match refused(&error) {
-                Ok(ended) => tcp::forward(opener, id, &target, ended, memory).await,
+            Err(error) => match closed_socket(service, &error) {
+                Ok(closed) => tcp::forward(opener, id, &target, closed, memory).await,
                 Err(_) => return,
             },
         },
     };
+
     match ended {
         Ended::Closed => {}
         Ended::Refused(error) => {
@@ -382,6 +393,13 @@ async fn carry(
         }
         Ended::Lost(reason) => tracing::debug!(reason, "forwarded connection lost"),
     }
+}
+
+/// Returns a socket whose peer is closed, in place of a local service that cannot be reached. The client
+/// in the sandbox then sees EOF instead of hanging.
+fn closed_socket(service: &Service, error: &dyn std::fmt::Display) -> std::io::Result<UnixStream> {
+    tracing::debug!(%error, service = service.name(), "could not connect to the local service");
+    UnixStream::pair().map(|(ours, _)| ours)
 }
 
 impl Dialer for Opener {

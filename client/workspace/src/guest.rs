@@ -47,6 +47,12 @@ pub struct Absence {
     /// Whether it sleeps with its memory, so that its commands continue when it wakes.
     pub is_suspended: bool,
 }
+impl Absence {
+    /// Returns the state of a sandbox whose commands have ended for good.
+    fn permanent(reason: Failure) -> Self {
+        Self { reason, is_suspended: false }
+    }
+}
 
 /// A handle for opening streams to one sandbox.
 #[derive(Debug)]
@@ -57,7 +63,7 @@ pub struct Guest<'a> {
     sandbox: v1::OpenSandboxStream,
     /// The id that the name resolved to for the first stream. Later streams need no lookup, and
     /// never reach another sandbox that has since taken the name.
-    found: OnceCell<SandboxId>,
+    resolved_id: OnceCell<SandboxId>,
     cluster: OnceCell<Cluster>,
     /// The dependency directories that the sandbox lacked at the latest barrier.
     missing_dependencies: Mutex<Vec<Vec<u8>>>,
@@ -73,9 +79,10 @@ impl<'a> Guest<'a> {
         // The daemon resolves a name only in the user's own project.
         if text == select::CURRENT || frontend.project().is_some() {
             let cluster = Cluster::open(frontend, Start::UnlessDown).await?;
-            let found = sandbox::find(&cluster, text).await?;
-            return Self::of(frontend, cluster, &found);
+            let record = sandbox::find(&cluster, text).await?;
+            return Self::of(frontend, cluster, &record);
         }
+
         let sandbox = match towline_sdk::sandboxes::selector(text).which {
             Some(Which::Id(sandbox_id)) => {
                 v1::OpenSandboxStream { sandbox_id, ..Default::default() }
@@ -87,12 +94,12 @@ impl<'a> Guest<'a> {
     }
 
     /// Creates a handle from a sandbox's record.
-    pub fn of(frontend: &'a dyn Frontend, cluster: Cluster, found: &v1::Sandbox) -> Result<Self> {
-        let sandbox_id = found.id.clone();
-        let sandbox_name = sandbox::name(found);
+    pub fn of(frontend: &'a dyn Frontend, cluster: Cluster, record: &v1::Sandbox) -> Result<Self> {
+        let sandbox_id = record.id.clone();
+        let sandbox_name = sandbox::name(record);
         let sandbox = v1::OpenSandboxStream { sandbox_id, sandbox_name, ..Default::default() };
         let guest = Self::new(frontend, cluster.context(), sandbox)?;
-        guest.note_running(found);
+        guest.note_running(record);
         Ok(Self { cluster: OnceCell::new_with(Some(cluster)), ..guest })
     }
 
@@ -121,7 +128,7 @@ impl<'a> Guest<'a> {
             context: context.to_owned(),
             daemon,
             sandbox,
-            found: OnceCell::new(),
+            resolved_id: OnceCell::new(),
             cluster: OnceCell::new(),
             missing_dependencies: Mutex::default(),
             downloading: Mutex::default(),
@@ -175,7 +182,7 @@ impl<'a> Guest<'a> {
     pub async fn open(&self, kind: Kind) -> Result<OpenedStream, OpenError> {
         let opened = open(&self.daemon, &self.which(), kind).await?;
         if let Some(id) = opened.sandbox_id {
-            let _ = self.found.set(id);
+            let _ = self.resolved_id.set(id);
         }
         Ok(opened)
     }
@@ -195,7 +202,7 @@ impl<'a> Guest<'a> {
 
     fn which(&self) -> v1::OpenSandboxStream {
         let mut which = self.sandbox.clone();
-        if let Some(id) = self.found.get() {
+        if let Some(id) = self.resolved_id.get() {
             which.sandbox_id = id.to_vec();
         }
         which
@@ -237,6 +244,7 @@ impl<'a> Guest<'a> {
         // Restart the embedded cluster's supervisor if it was killed; nothing else would.
         cluster::ensure(self.frontend, Start::UnlessDown).await?;
         let cluster = self.cluster().await?;
+
         let fetch = async {
             let which = self.which();
             if !which.sandbox_id.is_empty() {
@@ -251,26 +259,29 @@ impl<'a> Guest<'a> {
     /// Explains why a sandbox is not running. Prefers the reason in its record, and falls back to
     /// the node's error, since the node learns of the change first.
     pub async fn not_running(&self, refused: TransportError) -> Failure {
+        // The node has refused the stream, but its report may not have reached the control plane yet.
+        // Poll the record briefly.
         let mut name = self.name();
         for _ in 0..REPORT_POLLS {
             match self.record().await {
-                Ok(Some(found)) => match why_gone(&found) {
+                Ok(Some(sandbox)) => match why_gone(&sandbox) {
                     Some(error) => return error,
-                    None => name = sandbox::name(&found),
+                    None => name = sandbox::name(&sandbox),
                 },
                 Ok(None) => return Failure::new("the sandbox was removed"),
                 Err(_) => break,
             }
             tokio::time::sleep(REPORT_POLL_INTERVAL).await;
         }
+
         Failure::new(human::printable(&refused.message))
             .hint(format!("`tow inspect {name}` shows its state, `tow start {name}` starts it"))
     }
 
     /// Returns whether the sandbox is between two runs because of a move, a restore or a recovery.
     pub(crate) async fn is_switching_disks(&self) -> bool {
-        let found = self.record_within(VERDICT_TIMEOUT).await;
-        found.is_ok_and(|found| found.as_ref().is_some_and(is_switching_disks))
+        let record = self.record_within(VERDICT_TIMEOUT).await;
+        matches!(record, Ok(Some(sandbox)) if is_switching_disks(&sandbox))
     }
 
     /// Returns the reason why no command can be running in the sandbox now, if there is one.
@@ -280,13 +291,12 @@ impl<'a> Guest<'a> {
 
     /// Like [`Self::why_gone`], and also tells whether its commands may continue.
     pub async fn absence(&self) -> Option<Absence> {
-        let gone = |reason| Absence { reason, is_suspended: false };
         match self.record_within(VERDICT_TIMEOUT).await {
-            Ok(Some(found)) => {
-                Some(Absence { reason: why_gone(&found)?, is_suspended: is_suspended(&found) })
+            Ok(Some(sandbox)) => {
+                Some(Absence { reason: why_gone(&sandbox)?, is_suspended: is_suspended(&sandbox) })
             }
-            Ok(None) => Some(gone(Failure::new("the sandbox was removed"))),
-            Err(error) if cluster::was_taken_down(self.frontend) => Some(gone(error)),
+            Ok(None) => Some(Absence::permanent(Failure::new("the sandbox was removed"))),
+            Err(error) if cluster::was_taken_down(self.frontend) => Some(Absence::permanent(error)),
             Err(error) => {
                 tracing::debug!(%error, "could not fetch the sandbox's record");
                 None
@@ -296,15 +306,15 @@ impl<'a> Guest<'a> {
 
     /// Waits, without waking it, for as long as the sandbox sleeps with its memory.
     pub async fn outlast_suspension(&self) {
-        if let (Ok(cluster), Ok(Some(found))) = (self.cluster().await, self.record().await) {
-            cluster.outlast_sleep(&found.id, is_suspended).await;
+        if let (Ok(cluster), Ok(Some(sandbox))) = (self.cluster().await, self.record().await) {
+            cluster.outlast_sleep(&sandbox.id, is_suspended).await;
         }
     }
 
     /// Wakes the sandbox if it is known to sleep. Any other problem is left to the next stream.
     pub async fn wake(&self) -> Result<()> {
-        if let Ok(Some(found)) = self.record_within(VERDICT_TIMEOUT).await {
-            sandbox::wake(self.cluster().await?, found, self.reporter()).await?;
+        if let Ok(Some(sandbox)) = self.record_within(VERDICT_TIMEOUT).await {
+            sandbox::wake(self.cluster().await?, sandbox, self.reporter()).await?;
         }
         Ok(())
     }
@@ -313,13 +323,16 @@ impl<'a> Guest<'a> {
     pub async fn announcing_wake<T>(&self, command: impl Future<Output = T>) -> T {
         let announce = async {
             tokio::time::sleep(ANNOUNCE_DELAY).await;
-            let is_waking = |found: v1::Sandbox| sleep::is_starting(&found) && !found.guest_runs();
-            if self.record().await.ok().flatten().is_some_and(is_waking) {
+            if let Ok(Some(sandbox)) = self.record().await
+                && sleep::is_starting(&sandbox)
+                && !sandbox.guest_runs()
+            {
                 self.reporter().notice(format!("waiting for sandbox {} to start", self.name()));
             }
             std::future::pending().await
         };
         tokio::select! {
+            // `announce` never completes, so only the command ends this.
             done = command => done,
             never = announce, if self.reporter().shows_hints() => never,
         }
@@ -360,7 +373,7 @@ impl Opener {
         let Ok(client) = Client::open(Some(&self.context)).await else { return };
         let id = match &self.sandbox.sandbox_id[..] {
             [] => match client.find_sandbox(&self.sandbox.sandbox_name).await {
-                Ok(Some(found)) => found.id,
+                Ok(Some(sandbox)) => sandbox.id,
                 _ => return,
             },
             id => id.to_vec(),
@@ -380,7 +393,9 @@ async fn open(
 
 impl Transport for Guest<'_> {
     async fn open_stream(&self, kind: Kind) -> towline_sdk::Result<OpenedStream> {
-        if let Some(project) = self.frontend.project().filter(|_| needs_project(&kind)) {
+        if let Some(project) = self.frontend.project()
+            && needs_project(&kind)
+        {
             return self.open_in_project(project, kind).await;
         }
         Ok(self.open(kind).await?)
@@ -388,28 +403,29 @@ impl Transport for Guest<'_> {
 }
 
 /// Returns whether a sandbox sleeps with its memory, or is about to.
-fn is_suspended(found: &v1::Sandbox) -> bool {
+fn is_suspended(sandbox: &v1::Sandbox) -> bool {
     let is_falling =
-        matches!(found.lifecycle(), Lifecycle::FallingAsleep(_)) && found.memory_id != 0;
-    is_falling || sleep::has_memory(found)
+        matches!(sandbox.lifecycle(), Lifecycle::FallingAsleep(_)) && sandbox.memory_id != 0;
+    is_falling || sleep::has_memory(sandbox)
 }
 
-fn why_gone(found: &v1::Sandbox) -> Option<Failure> {
-    let name = sandbox::name(found);
-    let reason = found.observed.as_ref().map_or("", |observed| &observed.reason);
+fn why_gone(sandbox: &v1::Sandbox) -> Option<Failure> {
+    let name = sandbox::name(sandbox);
+    let reason = sandbox.observed.as_ref().map_or("", |observed| &observed.reason);
     let because = match reason {
         "" | "stopped" => String::new(),
         reason => format!(": {}", human::printable(reason)),
     };
-    let again = || format!("`tow start {name}` starts it again; its disk is kept");
-    match found.lifecycle() {
+    let restart_hint = format!("`tow start {name}` starts it again; its disk is kept");
+
+    match sandbox.lifecycle() {
         Lifecycle::Deleting => Some(Failure::new(format!("sandbox {name} was removed"))),
-        _ if is_switching_disks(found) => {
-            let activity = towline_sdk::relocation::describe(found);
+        _ if is_switching_disks(sandbox) => {
+            let activity = towline_sdk::relocation::describe(sandbox);
             let activity = activity.unwrap_or_else(|| "starting from a checkpoint".to_owned());
             Some(Failure::new(format!("sandbox {name} is not running at the moment ({activity})")))
         }
-        _ if is_suspended(found) => Some(
+        _ if is_suspended(sandbox) => Some(
             Failure::new(format!("sandbox {name} is asleep"))
                 .hint(format!("`tow start {name}` wakes it")),
         ),
@@ -418,21 +434,21 @@ fn why_gone(found: &v1::Sandbox) -> Option<Failure> {
                 .hint(format!("`tow start {name}` wakes it; its disk is kept")),
         ),
         // Its node has yet to report the wake.
-        Lifecycle::Starting if found.memory_id != 0 => None,
+        Lifecycle::Starting if sandbox.memory_id != 0 => None,
         Lifecycle::Paused(_) => {
             let text = format!("sandbox {name} is paused{because}");
             let hint = format!("`tow resume {name}` resumes it");
             Some(Failure::new(text).hint(hint))
         }
-        _ if found.is_lost() => Some(
+        _ if sandbox.is_lost() => Some(
             Failure::new(format!("sandbox {name} is lost with its node{because}"))
                 .hint(format!("`tow rm {name}` removes its record")),
         ),
         Lifecycle::Failed => {
-            Some(Failure::new(format!("sandbox {name} failed{because}")).hint(again()))
+            Some(Failure::new(format!("sandbox {name} failed{because}")).hint(restart_hint))
         }
-        _ if found.is_down() => {
-            Some(Failure::new(format!("sandbox {name} is stopped{because}")).hint(again()))
+        _ if sandbox.is_down() => {
+            Some(Failure::new(format!("sandbox {name} is stopped{because}")).hint(restart_hint))
         }
         _ => None,
     }

@@ -16,15 +16,20 @@ const STATUS: &str = "`tow status` shows the cluster's health";
 
 /// Returns the hint for `error`, if there is one.
 pub(crate) fn for_error(error: &Error) -> Option<String> {
+    // A cause that has a hint of its own is the most specific.
     if let Some(transport) = error.source().and_then(|e| e.downcast_ref::<TransportError>()) {
         let hint = human::printable(&transport.hint);
+        if hint.is_empty() {
+            return None;
+        }
         let is_command = hint.starts_with("tow ");
-        return (!hint.is_empty()).then(|| if is_command { format!("`{hint}`") } else { hint });
+        return Some(if is_command { format!("`{hint}`") } else { hint });
     }
     if let Some(SessionError::NotTakenBack(renewal)) = error.source().and_then(|e| e.downcast_ref())
     {
         return Some(renewal.hint());
     }
+
     match error.kind() {
         ErrorKind::Unreachable if error.is_from_admin_socket() => {
             return Some(
@@ -38,11 +43,14 @@ pub(crate) fn for_error(error: &Error) -> Option<String> {
         }
         _ => {}
     }
+
+    // The control plane's remedy takes precedence over the general advice for the error's kind.
     if let Some(remedy) =
         error.details().and_then(|details| Remedy::from_metadata(&details.metadata))
     {
         return Some(advice(&remedy));
     }
+
     Some(match (error.kind(), error.sandbox()) {
         (ErrorKind::Unreachable, _) if is_untrusted(error) => {
             "if the cluster's keys were rotated or it was created again, `tow login` joins it".into()

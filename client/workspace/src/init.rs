@@ -43,13 +43,15 @@ impl Proposal {
     }
 
     fn new(folder: &Path, is_local: bool, is_installed: impl Fn(&str) -> bool) -> Self {
-        let has = |name: &&str| folder.join(name).is_file();
-        let dockerfile = ["Dockerfile", "Containerfile"].into_iter().find(has);
+        let dockerfile =
+            ["Dockerfile", "Containerfile"].into_iter().find(|name| folder.join(name).is_file());
         let has_devcontainer = !devcontainer::candidates(folder).is_empty();
-        let programs = match (has_devcontainer, is_local) {
-            (true, _) => Programs::DevContainer,
-            (false, true) => Programs::Local(&is_installed),
-            (false, false) => Programs::Image,
+        let programs = if has_devcontainer {
+            Programs::DevContainer
+        } else if is_local {
+            Programs::Local(&is_installed)
+        } else {
+            Programs::Image
         };
         let languages = Project { folder, programs }.toolchains();
         let language = languages.first();
@@ -57,31 +59,30 @@ impl Proposal {
         let mut text = String::from(
             "# Settings of this folder's sandboxes. A flag of `tow run` overrides each of them.\n",
         );
-        let mut section = |comment: &str, is_active: bool, lines: &str| {
-            text.push('\n');
-            comment.lines().for_each(|line| text.push_str(&format!("# {line}\n")));
-            let prefix = if is_active { "" } else { "# " };
-            lines.lines().for_each(|line| text.push_str(&format!("{prefix}{line}\n")));
-        };
         if has_devcontainer {
-            section(
+            add_section(
+                &mut text,
                 "`tow run --devcontainer` takes the image and the setup from devcontainer.json.",
                 false,
                 "",
             );
         }
+
+        // The image is set only if the sandbox would otherwise lack the project's tools.
         let image =
             format!("image = \"{}\"", language.map_or("debian:12", |language| language.image));
         match language.filter(|language| !is_installed(language.program)) {
             _ if !is_local => {
-                section(
+                add_section(
+                    &mut text,
                     "Without an image, a sandbox uses the cluster's default, which may lack your tools.",
                     language.is_some(),
                     &image,
                 );
             }
             Some(Toolchain { program, .. }) => {
-                section(
+                add_section(
+                    &mut text,
                     &format!(
                         "`{program}` is not among this machine's tools that a sandbox can use, so sandboxes use an image."
                     ),
@@ -90,30 +91,43 @@ impl Proposal {
                 );
             }
             None => {
-                section(
+                add_section(
+                    &mut text,
                     "Without an image, a sandbox uses this machine's own tools.",
                     false,
                     &image,
                 );
             }
         }
-        section(
+
+        add_section(
+            &mut text,
             "The default policy allows the public internet. `dev` allows only package registries and git\nhosts, and `none` allows nothing.",
             false,
             "policy = \"dev\"",
         );
-        section(
+        add_section(
+            &mut text,
             "An unused sandbox falls asleep and frees its memory. A command or a connection wakes it.",
             true,
             "idle = \"10m\"",
         );
+
         let memory = language.and_then(|language| language.memory);
         let shape = format!("shape.memory = \"{}\"", memory.unwrap_or("4g"));
-        section("The default size is 4 CPUs and 2 GiB of memory.", memory.is_some(), &shape);
+        add_section(
+            &mut text,
+            "The default size is 4 CPUs and 2 GiB of memory.",
+            memory.is_some(),
+            &shape,
+        );
+
         if let Some(dockerfile) = dockerfile {
-            // Beside a known language, it usually describes the deployment and lacks the tools.
+            // Beside a known language, a Dockerfile usually describes the deployment, and lacks the
+            // tools for development.
             let is_active = language.is_none() && !has_devcontainer;
-            section(
+            add_section(
+                &mut text,
                 &format!("Build the image from the {dockerfile}. This excludes `image`."),
                 is_active,
                 &format!("build.dockerfile = \"{dockerfile}\""),
@@ -123,7 +137,10 @@ impl Proposal {
         let mut detected: Vec<_> =
             languages.iter().flat_map(|language| &language.names).copied().collect();
         detected.extend(dockerfile);
-        detected.extend(has_devcontainer.then_some("dev container"));
+        if has_devcontainer {
+            detected.push("dev container");
+        }
+
         let flag = if has_devcontainer { " --devcontainer" } else { "" };
         let command = match language {
             Some(language) => format!("tow run{flag} -- {}", language.command()),
@@ -145,6 +162,19 @@ impl Proposal {
                 Ok(path)
             }
         }
+    }
+}
+
+/// Appends a comment and the settings that it explains. Inactive settings are commented out.
+fn add_section(text: &mut String, comment: &str, is_active: bool, settings: &str) {
+    text.push('\n');
+    for line in comment.lines() {
+        text.push_str(&format!("# {line}\n"));
+    }
+
+    let prefix = if is_active { "" } else { "# " };
+    for line in settings.lines() {
+        text.push_str(&format!("{prefix}{line}\n"));
     }
 }
 

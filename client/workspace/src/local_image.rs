@@ -73,14 +73,15 @@ pub fn is_exported(spec: &v1::SandboxSpec) -> bool {
 }
 
 /// Returns whether each boot gives a sandbox this machine's current system.
-pub(crate) fn follows_this_machine(cluster: &Cluster, found: &v1::Sandbox) -> bool {
-    let image = found.spec.as_ref().and_then(|spec| spec.image.as_ref()?.source.as_ref());
-    cluster.context() == EMBEDDED && matches!(image, Some(Source::Local(_))) || has_manifest(found)
+pub(crate) fn follows_this_machine(cluster: &Cluster, sandbox: &v1::Sandbox) -> bool {
+    let image = sandbox.spec.as_ref().and_then(|spec| spec.image.as_ref()?.source.as_ref());
+    cluster.context() == EMBEDDED && matches!(image, Some(Source::Local(_)))
+        || has_manifest(sandbox)
 }
 
 /// Returns whether this machine exports its system to a sandbox.
-fn has_manifest(found: &v1::Sandbox) -> bool {
-    manifest_of(&found.id).is_ok_and(|manifest| manifest.exists())
+fn has_manifest(sandbox: &v1::Sandbox) -> bool {
+    manifest_of(&sandbox.id).is_ok_and(|manifest| manifest.exists())
 }
 
 /// Offers this machine's current system to a stopped sandbox that is about to boot. The daemon falls back
@@ -93,10 +94,13 @@ pub(crate) async fn renew(
     if !has_manifest(stopped) {
         return Ok(());
     }
+
     let built = scan(reporter).await?;
     let manifest = manifest_of(&stopped.id)?;
     let in_use = stopped.observed.as_ref().map(|observed| observed.image_digest.clone());
-    let replace = move || {
+    // Retain the manifest that the node has as the previous one. If the node did not take the last
+    // renewal, the previous manifest is still the one in use, and must not be overwritten.
+    let rotate = move || {
         let previous = manifest.with_file_name(PREVIOUS_MANIFEST);
         let digest = local::open(&previous).ok().map(|opened| opened.digest().to_string());
         if digest.is_none() || digest != in_use {
@@ -104,7 +108,8 @@ pub(crate) async fn renew(
         }
         replace(&built, &manifest)
     };
-    tokio::task::spawn_blocking(replace).await?.context("could not store the new manifest")?;
+    tokio::task::spawn_blocking(rotate).await?.context("could not store the new manifest")?;
+
     // This ends the export of the old manifest, which the node would otherwise find first.
     export(cluster, std::slice::from_ref(stopped), reporter).await
 }
@@ -133,26 +138,34 @@ pub async fn export(
     if cluster.context() == EMBEDDED {
         return Ok(());
     }
-    let mut written = None;
+
+    // Scanning the system is slow, so all sandboxes of this call share one scan.
+    let mut shared_manifest = None;
     for sandbox in sandboxes {
         let image = sandbox.spec.as_ref().and_then(|spec| spec.image.as_ref());
         if !matches!(image.and_then(|image| image.source.as_ref()), Some(Source::Local(_))) {
             continue;
         }
+
         let manifest = manifest_of(&sandbox.id)?;
         if !manifest.exists() {
-            let Some(from) = prepare_manifest(cluster, sandbox, &mut written, reporter).await?
+            let Some(from) =
+                prepare_manifest(cluster, sandbox, &mut shared_manifest, reporter).await?
             else {
                 continue;
             };
             // A fork has whichever of its source's manifests the node took.
             let previous = from.with_file_name(PREVIOUS_MANIFEST);
-            let inherit = || persist(&previous, &manifest.with_file_name(PREVIOUS_MANIFEST));
-            let inherited = if previous.exists() { inherit() } else { Ok(()) };
+            let inherited = if previous.exists() {
+                persist(&previous, &manifest.with_file_name(PREVIOUS_MANIFEST))
+            } else {
+                Ok(())
+            };
             inherited
                 .and_then(|()| persist(&from, &manifest))
                 .with_context(|| format!("could not write `{}`", manifest.display()))?;
         }
+
         let sandbox_id = sandbox.id.clone();
         let manifest = manifest.into_os_string().into_vec();
         let daemon = DaemonClient::new(RuntimeDir::discover()?, cluster.context())
@@ -167,33 +180,39 @@ fn manifest_of(sandbox_id: &[u8]) -> Result<PathBuf> {
 }
 
 /// Returns the manifest for a sandbox that has none yet, or `None` if this system is not exported
-/// to it. Sandboxes that are created together share one manifest, cached in `written`.
+/// to it. Sandboxes that are created together share one manifest, cached in `shared_manifest`.
 async fn prepare_manifest(
     cluster: &Cluster,
     sandbox: &v1::Sandbox,
-    written: &mut Option<PathBuf>,
+    shared_manifest: &mut Option<PathBuf>,
     reporter: &dyn Reporter,
 ) -> Result<Option<PathBuf>> {
     if let Some(origin) = &sandbox.forked_from {
         return Ok(Some(manifest_of(&origin.sandbox_id)?).filter(|source| source.exists()));
     }
+
     // A sandbox that already has an image uses another machine's system, or runs on this machine.
     let observed = sandbox.observed.as_ref();
     let has_one = observed.is_some_and(|observed| !observed.image_digest.is_empty());
     if has_one || !state::directory(&sandbox.id)?.join(CONSENT_MARKER).exists() {
         return Ok(None);
     }
-    if written.is_none() {
-        let call =
-            |mut client: RpcClient| async move { client.list_nodes(v1::ListNodesRequest {}).await };
-        let nodes = cluster.call(call).await?.nodes;
+
+    if shared_manifest.is_none() {
+        // A node on this machine reads the files directly, and needs no export.
+        let nodes = cluster
+            .call(|mut client: RpcClient| async move {
+                client.list_nodes(v1::ListNodesRequest {}).await
+            })
+            .await?
+            .nodes;
         if nodes.iter().any(|node| node.embedded && node.id == sandbox.node_id) {
             return Ok(None);
         }
         check_node(sandbox, &nodes, architecture::of_this_machine())?;
-        *written = Some(scan(reporter).await?);
+        *shared_manifest = Some(scan(reporter).await?);
     }
-    Ok(written.clone())
+    Ok(shared_manifest.clone())
 }
 
 /// Writes a manifest of this machine's system into the cache, and returns its path.
@@ -201,8 +220,10 @@ async fn scan(reporter: &dyn Reporter) -> Result<PathBuf> {
     let _progress = reporter.progress("scanning this machine's system");
     let home = PathBuf::from(OsString::from_vec(user::current()?.home));
     let cache = env_vars::cache_dir()?;
-    let build = move || local::build(&cache, Path::new("/"), &home, &mut |_| {});
-    let built = tokio::task::spawn_blocking(build).await?;
+    let built = tokio::task::spawn_blocking(move || {
+        local::build(&cache, Path::new("/"), &home, &mut |_| {})
+    })
+    .await?;
     Ok(built.context("could not scan this machine's system")?.path)
 }
 

@@ -2,6 +2,7 @@
 
 use std::fs::{File, TryLockError};
 use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
 use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
@@ -18,13 +19,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Takes the lock of this name, unless another process has it. Dropping the file releases it.
 pub fn try_take(name: &str) -> Result<Option<File>> {
     let path = RuntimeDir::discover()?.lock().with_file_name(format!("{name}.lock"));
-    let failed = || format!("could not lock `{}`", path.display());
-    let file = File::options().create(true).append(true).open(&path).with_context(failed)?;
+    let file = File::options()
+        .create(true)
+        .append(true)
+        .open(&path)
+        .with_context(|| lock_failed(&path))?;
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
         Err(TryLockError::WouldBlock) => Ok(None),
-        Err(TryLockError::Error(error)) => Err(error).with_context(failed),
+        Err(TryLockError::Error(error)) => Err(error).with_context(|| lock_failed(&path)),
     }
+}
+
+fn lock_failed(path: &Path) -> String {
+    format!("could not lock `{}`", path.display())
 }
 
 /// Takes a lock once its holder, which is described by `other`, has finished.
@@ -51,6 +59,7 @@ pub(crate) async fn take_folder(folder: &ProjectFolder, extra: Duration) -> Resu
     let path = RuntimeDir::discover()?.lock().with_file_name(name);
     let file = File::options().create(true).append(true).open(&path);
     let file = file.with_context(|| format!("could not open `{}`", path.display()))?;
+
     let poll = Poll::new(FOLDER_TIMEOUT.saturating_add(extra), Duration::from_millis(10));
     loop {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {

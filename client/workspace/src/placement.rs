@@ -11,7 +11,7 @@ use towline_sdk::{human, sandboxes};
 pub(crate) struct Placement {
     /// `None` without a record.
     epoch: Option<u64>,
-    /// Any later restore is news.
+    /// The time of the last known restore. Only a later one can have ended the command.
     restored_ms: u64,
 }
 
@@ -59,6 +59,7 @@ impl Placement {
             }
             return format!("sandbox {name} moved to another node");
         };
+
         let age = Duration::from_millis(restored.restored_ms.saturating_sub(restored.captured_ms));
         let source = format!(
             "checkpoint {}, which was {} old",

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
@@ -58,27 +59,13 @@ pub fn wanted(config: &FolderConfig, requested: &[PortSpec]) -> Result<Vec<PortM
 /// Parses `PORT`, `HOSTPORT:PORT`, `ADDRESS:PORT` or `ADDRESS:HOSTPORT:PORT`, with Docker's syntax
 /// for ranges and `/udp`.
 pub fn parse(text: &str) -> Result<PortSpec, String> {
-    let wrong = || {
-        format!(
+    let Some(Parts { host, host_ports, inside, udp }) = split(text) else {
+        return Err(format!(
             "`{text}` is not a port: use for example 8080, 3000:8080, 127.0.0.1:3000:8080 or \
              5353:53/udp"
-        )
+        ));
     };
-    let (plain, udp) = match text.rsplit_once('/') {
-        Some((plain, "tcp")) => (plain, false),
-        Some((plain, "udp")) => (plain, true),
-        Some(_) => return Err(wrong()),
-        None => (text, false),
-    };
-    let (host, ports) = split_host(plain).ok_or_else(wrong)?;
-    let (host_ports, inside) = match ports.split_once(':') {
-        // `ADDRESS::PORT` is Docker's syntax for any free port.
-        Some(("", inside)) if host.is_some() => (None, range(inside).ok_or_else(wrong)?),
-        Some((outside, inside)) => {
-            (Some(range(outside).ok_or_else(wrong)?), range(inside).ok_or_else(wrong)?)
-        }
-        None => (range(ports), range(ports).ok_or_else(wrong)?),
-    };
+
     let count = inside.len();
     if host_ports.as_ref().is_some_and(|outside| outside.len() != count) {
         return Err(format!("`{text}`: both ranges must have the same length"));
@@ -86,17 +73,47 @@ pub fn parse(text: &str) -> Result<PortSpec, String> {
     if count > RANGE_MAX {
         return Err(format!("`{text}`: at most {RANGE_MAX} ports can be published at once"));
     }
-    let host = host.flatten().map_or_else(Vec::new, octets);
+
+    let host = host.map_or_else(Vec::new, octets);
     let first = *inside.start();
-    let mapping = |port: u16| PortMapping {
+    let mappings = inside.map(|port| PortMapping {
         host: host.clone(),
         host_port: host_ports
             .as_ref()
             .map_or(0, |outside| u32::from(*outside.start()) + u32::from(port - first)),
         port: port.into(),
         udp,
+    });
+    Ok(PortSpec(mappings.collect()))
+}
+
+/// The parts of one `-p`, before its ranges are compared.
+struct Parts {
+    /// `None` for both loopback addresses.
+    host: Option<IpAddr>,
+    /// `None` for any free ports.
+    host_ports: Option<RangeInclusive<u16>>,
+    inside: RangeInclusive<u16>,
+    udp: bool,
+}
+
+/// Splits one `-p`. Returns `None` if it is malformed.
+fn split(text: &str) -> Option<Parts> {
+    let (plain, udp) = match text.rsplit_once('/') {
+        Some((plain, "tcp")) => (plain, false),
+        Some((plain, "udp")) => (plain, true),
+        Some(_) => return None,
+        None => (text, false),
     };
-    Ok(PortSpec(inside.map(mapping).collect()))
+
+    let (host, ports) = split_host(plain)?;
+    let (host_ports, inside) = match ports.split_once(':') {
+        // `ADDRESS::PORT` is Docker's syntax for any free port.
+        Some(("", inside)) if host.is_some() => (None, range(inside)?),
+        Some((outside, inside)) => (Some(range(outside)?), range(inside)?),
+        None => (range(ports), range(ports)?),
+    };
+    Some(Parts { host: host.flatten(), host_ports, inside, udp })
 }
 
 /// Splits off the address. An inner `None` is `localhost`: both loopback addresses, as with no
@@ -124,18 +141,19 @@ fn octets(address: IpAddr) -> Vec<u8> {
     }
 }
 
-fn range(text: &str) -> Option<std::ops::RangeInclusive<u16>> {
-    let port = |text: &str| text.parse::<u16>().ok().filter(|&port| port > 0);
-    let range = match text.split_once('-') {
-        Some((first, last)) => port(first)?..=port(last)?,
-        None => port(text)?..=port(text)?,
-    };
+fn parse_port(text: &str) -> Option<u16> {
+    text.parse().ok().filter(|&port| port > 0)
+}
+
+fn range(text: &str) -> Option<RangeInclusive<u16>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let range = parse_port(first)?..=parse_port(last)?;
     (!range.is_empty()).then_some(range)
 }
 
-fn request(found: &v1::Sandbox, ports: Vec<PortMapping>, leased: bool) -> PublishPorts {
-    let sandbox_id = found.id.clone();
-    let sandbox_name = sandbox::name(found);
+fn request(sandbox: &v1::Sandbox, ports: Vec<PortMapping>, leased: bool) -> PublishPorts {
+    let sandbox_id = sandbox.id.clone();
+    let sandbox_name = sandbox::name(sandbox);
     PublishPorts { sandbox_id, sandbox_name, ports, leased }
 }
 
@@ -143,14 +161,15 @@ fn request(found: &v1::Sandbox, ports: Vec<PortMapping>, leased: bool) -> Publis
 /// addresses.
 pub async fn publish(
     daemon: &DaemonClient,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     wanted: &[PortMapping],
     frontend: &dyn Frontend,
 ) -> Result<Vec<PublishedPort>> {
     if wanted.is_empty() {
         return Ok(Vec::new());
     }
-    let answer = daemon.publish(request(found, wanted.to_vec(), false)).await;
+
+    let answer = daemon.publish(request(sandbox, wanted.to_vec(), false)).await;
     let (ports, _) = answer?;
     let ports = check_udp_support(filter_requested(ports, wanted), wanted)?;
     report(&ports, frontend);
@@ -164,11 +183,11 @@ pub struct Leased(JoinSet<()>);
 /// Publishes ports for a foreground command and prints their addresses.
 pub async fn lease(
     daemon: &DaemonClient,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     wanted: &[PortMapping],
     frontend: &dyn Frontend,
 ) -> Result<Leased> {
-    let (leased, ports) = lease_silently(daemon, found, wanted).await?;
+    let (leased, ports) = lease_silently(daemon, sandbox, wanted).await?;
     report(&ports, frontend);
     Ok(leased)
 }
@@ -176,14 +195,14 @@ pub async fn lease(
 /// Like [`lease`], for the ports that every command of a folder gets. An address is printed once.
 pub(crate) async fn lease_configured(
     daemon: &DaemonClient,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     wanted: &[PortMapping],
     frontend: &dyn Frontend,
 ) -> Result<Leased> {
-    let (leased, ports) = lease_silently(daemon, found, wanted).await?;
+    let (leased, ports) = lease_silently(daemon, sandbox, wanted).await?;
     for port in &ports {
         if port.problem.is_empty() {
-            crate::reported::hint_once(found, describe_address(port), frontend.reporter());
+            crate::reported::hint_once(sandbox, describe_address(port), frontend.reporter());
         } else {
             frontend.reporter().warning(describe_remapping(port));
         }
@@ -193,21 +212,25 @@ pub(crate) async fn lease_configured(
 
 async fn lease_silently(
     daemon: &DaemonClient,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     wanted: &[PortMapping],
 ) -> Result<(Leased, Vec<PublishedPort>)> {
     let mut tasks = JoinSet::new();
     if wanted.is_empty() {
         return Ok((Leased(tasks), Vec::new()));
     }
-    let answer = daemon.publish(request(found, wanted.to_vec(), true)).await;
+
+    let answer = daemon.publish(request(sandbox, wanted.to_vec(), true)).await;
     let (ports, lease) = answer?;
     let ports = check_udp_support(filter_requested(ports, wanted), wanted)?;
+
     // After a daemon restart, request the host ports that were actually assigned.
-    let again: Vec<PortMapping> = ports.iter().filter_map(actual_mapping).collect();
+    let assigned: Vec<PortMapping> = ports.iter().filter_map(actual_mapping).collect();
     let daemon = daemon.clone();
-    let request = request(found, again, true);
+    let request = request(sandbox, assigned, true);
     tasks.spawn(async move {
+        // The lease ends when the daemon exits. This task then publishes the ports again, until the
+        // guard aborts it.
         let mut current = Some(lease);
         loop {
             if let Some(lease) = &mut current {
@@ -298,6 +321,9 @@ impl AutoPublisher {
         listening.retain(|port| {
             (AUTO_PORT_MIN..=u16::MAX.into()).contains(port) && !self.reserved.contains(port)
         });
+
+        // Give up the ports that are no longer listened on, and forget the leases that were lost so
+        // that those ports are published again.
         self.leased.retain(|port, _| listening.contains(port));
         let mut lost = Vec::new();
         for (port, lease) in &mut self.leased {
@@ -306,7 +332,10 @@ impl AutoPublisher {
                 lost.push(*port);
             }
         }
-        lost.iter().for_each(|port| drop(self.leased.remove(port)));
+        for port in lost {
+            self.leased.remove(&port);
+        }
+
         let request_all = ListPorts { sandbox_id: sandbox.to_vec() };
         let published = guest.daemon().list_ports(request_all).await?;
         for port in listening {
@@ -320,6 +349,7 @@ impl AutoPublisher {
             if is_elsewhere || is_full || self.leased.contains_key(&port) {
                 continue;
             }
+
             // If the port is already published, its address was reported then.
             let is_known = published.iter().any(|one| one.asked.as_ref() == Some(&mapping));
             let wanted = [mapping];
@@ -337,21 +367,27 @@ impl AutoPublisher {
                 }
                 Err(error) => return Err(error.into()),
             };
+
+            // The daemon may have chosen a reserved port instead. Dropping the lease frees it again.
             let ports = filter_requested(ports, &wanted);
             if ports.iter().any(|port| self.reserved.contains(&port.host_port)) {
                 continue;
             }
-            for found in ports.iter().filter(|found| !is_known && !found.problem.is_empty()) {
+
+            for remapped in
+                ports.iter().filter(|remapped| !is_known && !remapped.problem.is_empty())
+            {
                 if self.reported.len() < REPORTED_MAX
-                    && self.reported.insert((port, found.host_port))
+                    && self.reported.insert((port, remapped.host_port))
                 {
                     if frontend.reporter().shows_hints() {
-                        frontend.reporter().notice(describe_remapping(found));
+                        frontend.reporter().notice(describe_remapping(remapped));
                     } else {
-                        frontend.reporter().warning(describe_remapping(found));
+                        frontend.reporter().warning(describe_remapping(remapped));
                     }
                 }
             }
+
             self.leased.insert(port, lease);
         }
         Ok(())
@@ -366,14 +402,13 @@ fn describe_remapping(port: &PublishedPort) -> String {
 }
 
 /// Filters the published ports down to the requested ones.
-fn filter_requested(ports: Vec<PublishedPort>, wanted: &[PortMapping]) -> Vec<PublishedPort> {
-    let is = |port: &PublishedPort| {
-        let asked = |w: &PortMapping| {
-            port.asked.as_ref() == Some(w) || actual_mapping(port).as_ref() == Some(w)
-        };
-        wanted.iter().any(asked)
-    };
-    ports.into_iter().filter(is).collect()
+fn filter_requested(mut ports: Vec<PublishedPort>, wanted: &[PortMapping]) -> Vec<PublishedPort> {
+    ports.retain(|port| {
+        wanted.iter().any(|mapping| {
+            port.asked.as_ref() == Some(mapping) || actual_mapping(port).as_ref() == Some(mapping)
+        })
+    });
+    ports
 }
 
 /// Fails if UDP ports were requested and the response has none, as with an older daemon.

@@ -33,17 +33,23 @@ const LOCALE_VARIABLES: [&str; 15] = [
 
 /// Returns the preferences of the user who runs `tow`.
 pub fn current() -> v1::Preferences {
-    let get = |name: &str| std::env::var(name).ok().filter(|value| value.len() <= VALUE_MAX);
-    let zones = get("TZDIR").map_or_else(|| ZONES.into(), PathBuf::from);
+    let zones = variable("TZDIR").map_or_else(|| ZONES.into(), PathBuf::from);
     let (time_zone, time_zone_rule) =
-        time_zone(get("TZ").as_deref(), &zones, Path::new(SYSTEM_ZONE));
-    let variable = |name: &str| locale_variable(name, &get(name)?);
+        time_zone(variable("TZ").as_deref(), &zones, Path::new(SYSTEM_ZONE));
     v1::Preferences {
-        locale: LOCALE_VARIABLES.into_iter().filter_map(variable).collect(),
+        locale: LOCALE_VARIABLES
+            .into_iter()
+            .filter_map(|name| locale_variable(name, &variable(name)?))
+            .collect(),
         time_zone,
         time_zone_rule,
-        color_term: get("COLORTERM").unwrap_or_default(),
+        color_term: variable("COLORTERM").unwrap_or_default(),
     }
+}
+
+/// Returns a variable of this process, unless it is too long to pass on.
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| value.len() <= VALUE_MAX)
 }
 
 /// Returns a locale variable as Linux spells it. Terminals on macOS set `LC_CTYPE=UTF-8`.

@@ -47,20 +47,26 @@ impl Plan {
             plan.sandboxes = cluster.list_sandboxes(None).await?;
             let user = cluster.user();
             let any_owner = scope.all_projects || cluster.project().is_some();
-            plan.sandboxes.retain(|found| is_prunable(found) && (any_owner || found.owner == user));
+            plan.sandboxes
+                .retain(|sandbox| is_prunable(sandbox) && (any_owner || sandbox.owner == user));
             // A private sandbox is removed only by name.
             plan.sandboxes
-                .retain(|found| !found.spec.as_ref().is_some_and(|spec| spec.private_folder));
+                .retain(|sandbox| !sandbox.spec.as_ref().is_some_and(|spec| spec.private_folder));
         }
+
         if scope.images {
             plan.images = names::prunable(cluster, scope.all_projects, frontend).await?;
             plan.retain_unused_images();
         }
 
+        // Colleagues share the project's images, so one that another user has saved is not this
+        // user's to prune.
         if !scope.all_projects && cluster.project().is_none() && cluster.context() != EMBEDDED {
             let user = cluster.user();
-            let is_kept = |image: &mut v1::Image| may_be_only_copy(image) && image.creator != user;
-            plan.kept_images = plan.images.extract_if(.., is_kept).collect();
+            plan.kept_images = plan
+                .images
+                .extract_if(.., |image| may_be_only_copy(image) && image.creator != user)
+                .collect();
         }
         Ok(plan)
     }
@@ -69,9 +75,11 @@ impl Plan {
     pub fn retain_unused_images(&mut self) {
         self.images.retain(|image| {
             // The count of a project's name covers only that project's sandboxes.
-            let counted =
-                |found: &&v1::Sandbox| image.project.is_empty() || found.project == image.project;
-            let removed = self.sandboxes.iter().filter(counted).map(image_of);
+            let removed = self
+                .sandboxes
+                .iter()
+                .filter(|sandbox| image.project.is_empty() || sandbox.project == image.project)
+                .map(image_of);
             is_unused(image, &removed.collect::<Vec<_>>())
         });
     }
@@ -104,9 +112,9 @@ pub async fn remove_sandbox(
 }
 
 /// Returns the name and digest of a sandbox's image.
-fn image_of(found: &v1::Sandbox) -> (String, String) {
-    let spec = found.spec.clone().unwrap_or_default();
-    let digest = found.observed.clone().unwrap_or_default().image_digest;
+fn image_of(sandbox: &v1::Sandbox) -> (String, String) {
+    let spec = sandbox.spec.clone().unwrap_or_default();
+    let digest = sandbox.observed.clone().unwrap_or_default().image_digest;
     (views::image_name(&spec), digest)
 }
 
@@ -120,9 +128,9 @@ fn is_unused(image: &v1::Image, removed: &[(String, String)]) -> bool {
 
 /// Returns whether the sandbox neither runs nor sleeps, and has no pending state change.
 #[deny(clippy::wildcard_enum_match_arm)]
-fn is_prunable(found: &v1::Sandbox) -> bool {
-    let has_ended = match found.lifecycle() {
-        Lifecycle::Stopped | Lifecycle::Failed | Lifecycle::Lost => found.is_acknowledged(),
+fn is_prunable(sandbox: &v1::Sandbox) -> bool {
+    let has_ended = match sandbox.lifecycle() {
+        Lifecycle::Stopped | Lifecycle::Failed | Lifecycle::Lost => sandbox.is_acknowledged(),
         Lifecycle::Starting
         | Lifecycle::Running
         | Lifecycle::Pausing
@@ -139,7 +147,7 @@ fn is_prunable(found: &v1::Sandbox) -> bool {
         | Lifecycle::Deleting => false,
     };
     // A service is removed with its owner.
-    has_ended && found.spec.as_ref().is_none_or(|spec| spec.service.is_none())
+    has_ended && sandbox.spec.as_ref().is_none_or(|spec| spec.service.is_none())
 }
 
 /// Garbage-collects one node's image store.
@@ -152,14 +160,7 @@ pub async fn collect_on(
     let guest = Guest::image_store(frontend, cluster.context())?;
     let kind = Kind::ImageCollect(v1::ImageCollectOpen { keep: issued.keep });
     let mut opened = guest.open_images(node.id.clone(), issued.ticket, kind).await?;
-    let broke = |error: Option<std::io::Error>| {
-        let failure = Failure::new("the connection to the node was lost while it removed images")
-            .hint("it is safe to run `tow prune --images` again");
-        match error {
-            Some(error) => failure.because(error),
-            None => failure,
-        }
-    };
+
     match opened.reader.next().await {
         Ok(Some(frame)) if frame.is(FrameKind::ImagesCollected) => {
             frame.decode().map_err(Failure::other)
@@ -168,9 +169,14 @@ pub async fn collect_on(
             let error: v1::StreamError = frame.decode().map_err(Failure::other)?;
             Err(Failure::new(human::printable(&error.message)))
         }
-        Ok(_) => Err(broke(None)),
-        Err(error) => Err(broke(Some(error))),
+        Ok(_) => Err(connection_lost()),
+        Err(error) => Err(connection_lost().because(error)),
     }
+}
+
+fn connection_lost() -> Failure {
+    Failure::new("the connection to the node was lost while it removed images")
+        .hint("it is safe to run `tow prune --images` again")
 }
 
 #[cfg(test)]

@@ -62,6 +62,7 @@ impl Wait {
             }
             return created;
         }
+
         let mut created = self.queue(cluster, &spec, 1, frontend).await?;
         created.pop().ok_or_else(|| Failure::new("the control plane returned no sandbox"))
     }
@@ -93,17 +94,18 @@ impl Wait {
         frontend: &dyn Frontend,
     ) -> Result<Vec<v1::Sandbox>> {
         let began = Instant::now();
-        let left = || self.timeout().saturating_sub(began.elapsed());
         let mut status = Status::new(frontend.reporter());
         let mut may_pull = pull::may_need(spec);
         crate::sync::file_rules::check_image(cluster, spec).await?;
+
         loop {
+            let remaining = self.remaining(began);
             let created = match count {
                 1 => cluster
-                    .create_sandbox_waiting(spec.clone(), left(), &status)
+                    .create_sandbox_waiting(spec.clone(), remaining, &status)
                     .await
                     .map(|one| vec![one]),
-                _ => cluster.create_gang_waiting(spec, count, left(), &status).await,
+                _ => cluster.create_gang_waiting(spec, count, remaining, &status).await,
             };
             let error = match created {
                 Ok(created) => {
@@ -116,7 +118,9 @@ impl Wait {
                 }
                 Err(error) => error,
             };
+
             match error.kind() {
+                // The image may be missing. Pull it once, with a progress line of its own.
                 ErrorKind::Refused(Reason::NotFound) if may_pull && has_node(cluster).await? => {
                     drop(status);
                     pull::ensure(cluster, spec, frontend).await?;
@@ -124,8 +128,9 @@ impl Wait {
                     may_pull = false;
                 }
                 ErrorKind::Refused(Reason::NotFound) if may_pull => {
+                    // Only a node can pull the image, so wait for one to become ready.
                     let reason = "the image has to be pulled, and no node is ready";
-                    if left().is_zero() {
+                    if self.remaining(began).is_zero() {
                         return Err(self.timed_out(reason));
                     }
                     status.waiting(reason);
@@ -137,6 +142,11 @@ impl Wait {
                 _ => return Err(error.into()),
             }
         }
+    }
+
+    /// Returns the rest of a wait that started at `began`.
+    fn remaining(self, began: Instant) -> Duration {
+        self.timeout().saturating_sub(began.elapsed())
     }
 
     fn timed_out(self, reason: &str) -> Failure {
@@ -190,10 +200,14 @@ fn lacks_room(failure: &Failure) -> bool {
 /// Names the stopped builders, whose disks stay reserved although the user never created them.
 async fn mention_builders(cluster: &Cluster, frontend: &dyn Frontend) {
     let sandboxes = cluster.list_sandboxes(None).await.unwrap_or_default();
-    let is_idle_builder = |found: &&v1::Sandbox| {
-        sandbox::name(found).starts_with(BUILDER_PREFIX) && found.lifecycle() == Lifecycle::Stopped
-    };
-    let builders: Vec<_> = sandboxes.iter().filter(is_idle_builder).collect();
+    let builders: Vec<_> = sandboxes
+        .iter()
+        .filter(|sandbox| {
+            sandbox::name(sandbox).starts_with(BUILDER_PREFIX)
+                && sandbox.lifecycle() == Lifecycle::Stopped
+        })
+        .collect();
+
     let shapes = builders.iter().filter_map(|builder| builder.spec.as_ref()?.shape);
     let disk_mib: u64 = shapes.map(|shape| shape.disk_mib).sum();
     if disk_mib > 0 {

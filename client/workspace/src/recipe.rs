@@ -127,6 +127,7 @@ impl Recipe {
             let text = format!("the build context `{}` is not a directory", shown(&self.context));
             return Err(Failure::usage(text));
         }
+
         let ignore = self.ignore_patterns(folder)?;
         let listed = if self.all_files {
             list_all(folder, &context, &ignore, rules)?
@@ -134,36 +135,44 @@ impl Recipe {
             Uploadable::list(folder, rules.clone()).map_err(Failure::other)?
         };
         let dockerfile = self.read_dockerfile(folder, &listed, rules)?;
-        let in_context = |path: &TreePath| {
-            TreePath::from_bytes(path.as_path().strip_prefix(&context).ok()?.as_os_str().as_bytes())
-                .ok()
-        };
+
+        // Take the files of the context that the ignore file leaves in. An exception can bring back a
+        // file in an excluded directory, so each file is accompanied by its parents.
         let all: BTreeMap<TreePath, Entry> = listed
             .entries
             .into_iter()
-            .filter_map(|(path, entry)| Some((in_context(&path)?, entry)))
+            .filter_map(|(path, entry)| Some((relative_to(&context, &path)?, entry)))
             .collect();
-        let kept = all.keys().filter(|path| !ignore.covers(path.as_path()));
-        let with_parents =
-            kept.flat_map(|path| std::iter::successors(Some(path.clone()), TreePath::parent));
-        let files = with_parents
-            .filter_map(|path| all.get(&path).cloned().map(|entry| (path, entry)))
-            .collect();
+        let mut files = BTreeMap::new();
+        for included in all.keys().filter(|path| !ignore.covers(path.as_path())) {
+            for path in std::iter::successors(Some(included.clone()), TreePath::parent) {
+                if let Some(entry) = all.get(&path) {
+                    files.insert(path, entry.clone());
+                }
+            }
+        }
+
         let references = dockerfile::references(&dockerfile, &self.args);
         if listed.left_out.iter().any(|path| context.starts_with(path.as_path())) {
             let text = format!("the build context `{}` is ignored", shown(&self.context));
             return Err(not_uploaded(text));
         }
-        let left_out = listed.left_out.iter().filter_map(in_context);
-        let left_out = left_out
-            .filter(|path| !references.sources.is_empty() && !ignore.covers(path.as_path()));
-        let left_out = left_out.collect();
+
+        // The omitted files are worth a note only if the Dockerfile copies from the context.
+        let mut left_out = Vec::new();
+        if !references.sources.is_empty() {
+            let in_context = listed.left_out.iter().filter_map(|path| relative_to(&context, path));
+            left_out.extend(in_context.filter(|path| !ignore.covers(path.as_path())));
+        }
+
+        // Hash the parts that are not files. `Inputs::fingerprint` continues from here.
         let mut recipe = blake3::Hasher::new();
         let target = self.target.clone().unwrap_or_default();
         let args = self.args.iter().flat_map(|(name, value)| [name, value]);
         for text in [&dockerfile, &target].into_iter().chain(args) {
             add(&mut recipe, text.as_bytes());
         }
+
         Ok(Inputs {
             context: folder.join(context),
             dockerfile,
@@ -208,6 +217,9 @@ impl Recipe {
         else {
             return Ok(Patterns::default());
         };
+
+        // Unless the user typed its path, the file could be a link that a sandbox has made, so it
+        // must resolve inside the folder.
         if !is_explicit_path {
             inside(folder, &path, "the ignore file")?;
         }
@@ -230,9 +242,12 @@ impl Inputs {
     /// Hashes the recipe, the digests of its base images and the files that it copies. Blocks.
     pub(crate) fn fingerprint(&self, bases: &[&str], extent: Extent) -> Result<String> {
         let mut hash = self.recipe.clone();
-        bases.iter().for_each(|digest| add(&mut hash, digest.as_bytes()));
-        let unread = || format!("could not read the build context `{}`", shown(&self.context));
-        let root = Root::open_canonical(&self.context).with_context(unread)?;
+        for digest in bases {
+            add(&mut hash, digest.as_bytes());
+        }
+
+        let root = Root::open_canonical(&self.context).with_context(|| self.unreadable())?;
+
         // A source that cannot be interpreted stands for the whole context.
         let sources = Patterns::of_sources(&self.references.sources).ok();
         for (path, entry) in &self.files {
@@ -248,19 +263,31 @@ impl Inputs {
             if !is_input {
                 continue;
             }
+
             add(&mut hash, path.as_bytes());
             add(&mut hash, &entry.mode.to_le_bytes());
             add(&mut hash, entry.target());
             if entry.kind == Kind::File {
-                let content = content_of(&root, path).with_context(unread)?;
-                let changed = || {
-                    Failure::new(format!("`{}` is being written; try again", shown(path.as_path())))
+                let Some(content) = content_of(&root, path).with_context(|| self.unreadable())?
+                else {
+                    let text = format!("`{}` is being written; try again", shown(path.as_path()));
+                    return Err(Failure::new(text));
                 };
-                add(&mut hash, &content.ok_or_else(changed)?.to_wire());
+                add(&mut hash, &content.to_wire());
             }
         }
         Ok(hash.finalize().to_hex()[..12].to_owned())
     }
+
+    fn unreadable(&self) -> String {
+        format!("could not read the build context `{}`", shown(&self.context))
+    }
+}
+
+/// Returns a path of the folder relative to the build context, unless it is outside.
+fn relative_to(context: &Path, path: &TreePath) -> Option<TreePath> {
+    let relative = path.as_path().strip_prefix(context).ok()?;
+    TreePath::from_bytes(relative.as_os_str().as_bytes()).ok()
 }
 
 fn add(hash: &mut blake3::Hasher, bytes: &[u8]) {
@@ -305,29 +332,44 @@ fn list_all(
     let mut entries = BTreeMap::new();
     let mut pending = vec![context.to_owned()];
     while let Some(directory) = pending.pop() {
-        let mut list = || {
-            for found in fs::read_dir(folder.join(&directory))? {
-                let relative = directory.join(found?.file_name());
-                let path = TreePath::from_bytes(relative.as_os_str().as_bytes())
-                    .map_err(io::Error::other)?;
-                let Some(entry) = root.stat(&path)?.filter(|_| !rules.hides(&path)) else {
-                    continue;
-                };
-                if entry.kind == Kind::Directory
-                    && !ignore.prunes(relative.strip_prefix(context).unwrap_or(&relative))
-                {
-                    pending.push(relative);
-                }
-                entries.insert(path, entry);
-                if entries.len() > ENTRIES_MAX {
-                    return Err(io::Error::other(format!(
-                        "there are more than {ENTRIES_MAX} files"
-                    )));
-                }
+        let listed = list_directory(&root, folder, &directory, rules, &mut entries);
+        let subdirectories = listed
+            .with_context(|| format!("could not list `{}`", shown(&folder.join(&directory))))?;
+
+        for path in subdirectories {
+            if !ignore.prunes(path.strip_prefix(context).unwrap_or(&path)) {
+                pending.push(path);
             }
-            Ok(())
-        };
-        list().with_context(|| format!("could not list `{}`", shown(&folder.join(&directory))))?;
+        }
     }
     Ok(Uploadable { entries, left_out: Vec::new() })
+}
+
+/// Adds the entries of one directory of `folder` to `entries`, and returns its subdirectories.
+fn list_directory(
+    root: &Root,
+    folder: &Path,
+    directory: &Path,
+    rules: &Restrictions,
+    entries: &mut BTreeMap<TreePath, Entry>,
+) -> io::Result<Vec<PathBuf>> {
+    let mut subdirectories = Vec::new();
+    for child in fs::read_dir(folder.join(directory))? {
+        let relative = directory.join(child?.file_name());
+        let path =
+            TreePath::from_bytes(relative.as_os_str().as_bytes()).map_err(io::Error::other)?;
+        let Some(entry) = root.stat(&path)? else { continue };
+        if rules.hides(&path) {
+            continue;
+        }
+
+        if entry.kind == Kind::Directory {
+            subdirectories.push(relative);
+        }
+        entries.insert(path, entry);
+        if entries.len() > ENTRIES_MAX {
+            return Err(io::Error::other(format!("there are more than {ENTRIES_MAX} files")));
+        }
+    }
+    Ok(subdirectories)
 }

@@ -33,6 +33,8 @@ const HELPER_NAME_MAX: usize = 200;
 /// Docker Hub's registry name, and its legacy key in configuration files.
 const HUB: &str = "docker.io";
 const HUB_KEY: &str = "https://index.docker.io/v1/";
+/// The path of Podman's file in the runtime and configuration directories.
+const PODMAN_FILE: &str = "containers/auth.json";
 /// The user name by which a helper marks its secret as an identity token.
 const TOKEN_USER: &str = "<token>";
 
@@ -71,14 +73,15 @@ pub async fn find(
     let mut warnings = Vec::new();
     if let Some(value) = env_vars::get(env_vars::DOCKER_AUTH_CONFIG) {
         match in_variable(value.as_encoded_bytes(), registry, repository) {
-            Ok(Some(found)) => return (Some(found), warnings),
+            Ok(Some(credentials)) => return (Some(credentials), warnings),
             Ok(None) => {}
             Err(error) => warnings.push(error),
         }
     }
+
     for path in config_files() {
         match in_file(path, registry, repository).await {
-            Ok(Some(found)) => return (Some(found), warnings),
+            Ok(Some(credentials)) => return (Some(credentials), warnings),
             Ok(None) => {}
             Err(error) => warnings.push(error),
         }
@@ -92,8 +95,8 @@ fn in_variable(
     registry: &str,
     repository: &str,
 ) -> Result<Option<RegistryCredentials>, LoginError> {
-    let found = Config::parse(value).and_then(|config| config.stored(registry, repository));
-    found.map_err(|error| match error {
+    let credentials = Config::parse(value).and_then(|config| config.stored(registry, repository));
+    credentials.map_err(|error| match error {
         LoginError::Config(why) => {
             LoginError::Config(format!("{}: {why}", env_vars::DOCKER_AUTH_CONFIG))
         }
@@ -109,16 +112,19 @@ fn config_files() -> Vec<PathBuf> {
         Some(folder) => Some(PathBuf::from(folder)),
         None => home.as_ref().map(|home| home.join(".docker")),
     };
-    let below = |name: &str| env_vars::get(name).map(PathBuf::from);
-    let config = below(env_vars::XDG_CONFIG_HOME).or_else(|| Some(home?.join(".config")));
-    let podman = |folder: PathBuf| folder.join("containers/auth.json");
+    let config = path_variable(env_vars::XDG_CONFIG_HOME).or_else(|| Some(home?.join(".config")));
+
     let files = [
         docker.map(|folder| folder.join("config.json")),
-        below(env_vars::REGISTRY_AUTH_FILE),
-        below(env_vars::XDG_RUNTIME_DIR).map(podman),
-        config.map(podman),
+        path_variable(env_vars::REGISTRY_AUTH_FILE),
+        path_variable(env_vars::XDG_RUNTIME_DIR).map(|folder| folder.join(PODMAN_FILE)),
+        config.map(|folder| folder.join(PODMAN_FILE)),
     ];
     files.into_iter().flatten().collect()
+}
+
+fn path_variable(name: &str) -> Option<PathBuf> {
+    env_vars::get(name).map(PathBuf::from)
 }
 
 async fn in_file(
@@ -126,21 +132,23 @@ async fn in_file(
     registry: &str,
     repository: &str,
 ) -> Result<Option<RegistryCredentials>, LoginError> {
-    let failed = |source| LoginError::Read { path: path.clone(), source };
     let reading = tokio::task::spawn_blocking({
         let path = path.clone();
         move || small_file::read(&path, CONFIG_MAX)
     });
-    let bytes = match reading.await.map_err(|error| failed(error.into()))? {
+    let bytes = match reading.await.unwrap_or_else(|error| Err(error.into())) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(failed(error)),
+        Err(source) => return Err(LoginError::Read { path, source }),
     };
+
     let config = Config::parse(&bytes)?;
+
+    // A helper takes precedence. If it has nothing, the file's own entries apply.
     if let Some(helper) = config.helper(registry)
-        && let Some(found) = run_helper(&helper, registry).await?
+        && let Some(credentials) = run_helper(&helper, registry).await?
     {
-        return Ok(Some(found));
+        return Ok(Some(credentials));
     }
     config.stored(registry, repository)
 }
@@ -199,9 +207,11 @@ impl Config {
 
         // The name becomes part of a program name that is looked up in `PATH`, so it must not be a
         // path.
-        let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-        ((1..=HELPER_NAME_MAX).contains(&name.len()) && name.chars().all(plain))
-            .then(|| format!("docker-credential-{name}"))
+        let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+        if !is_plain || !(1..=HELPER_NAME_MAX).contains(&name.len()) {
+            return None;
+        }
+        Some(format!("docker-credential-{name}"))
     }
 
     /// Returns the credentials stored in the file itself. The key that matches best wins.
@@ -228,22 +238,29 @@ impl Entry {
     }
 
     fn credentials(&self, registry: &str) -> Result<RegistryCredentials, LoginError> {
-        let mut found = RegistryCredentials {
+        let mut credentials = RegistryCredentials {
             username: self.username.clone(),
             password: self.password.clone(),
             identity_token: self.identitytoken.clone(),
         };
         if !self.auth.is_empty() {
-            let bad = || LoginError::Config(format!("invalid `auth` for {registry}"));
-            let text = self.auth.trim();
-            let decoded = STANDARD.decode(text).or_else(|_| STANDARD_NO_PAD.decode(text));
-            let decoded = String::from_utf8(decoded.map_err(|_| bad())?).map_err(|_| bad())?;
-            let (name, password) = decoded.split_once(':').ok_or_else(bad)?;
-            found.username = name.to_owned();
-            found.password = password.trim_end_matches('\0').to_owned();
+            let Some((name, password)) = decode_auth(&self.auth) else {
+                return Err(LoginError::Config(format!("invalid `auth` for {registry}")));
+            };
+            credentials.username = name;
+            credentials.password = password;
         }
-        Ok(found)
+        Ok(credentials)
     }
+}
+
+/// Decodes `USER:PASSWORD` from Base64, with or without padding.
+fn decode_auth(auth: &str) -> Option<(String, String)> {
+    let text = auth.trim();
+    let decoded = STANDARD.decode(text).or_else(|_| STANDARD_NO_PAD.decode(text)).ok()?;
+    let decoded = String::from_utf8(decoded).ok()?;
+    let (name, password) = decoded.split_once(':')?;
+    Some((name.to_owned(), password.trim_end_matches('\0').to_owned()))
 }
 
 /// How closely a key of a configuration file matches an image, from the worst match to the best.
@@ -302,13 +319,18 @@ async fn run_helper(
     program: &str,
     registry: &str,
 ) -> Result<Option<RegistryCredentials>, LoginError> {
-    let failed = |why: String| LoginError::Helper {
+    ask_helper(program, registry).await.map_err(|why| LoginError::Helper {
         program: program.to_owned(),
         registry: registry.to_owned(),
         why,
-    };
+    })
+}
+
+/// Like [`run_helper`], with only the reason as the error.
+async fn ask_helper(program: &str, registry: &str) -> Result<Option<RegistryCredentials>, String> {
     let running = async {
-        // Not a pipe, which an agent that the helper starts could keep open.
+        // The errors go to a file. A helper may start an agent that inherits its standard error, and
+        // the end of a pipe would then never be reached.
         let errors = tempfile::tempfile()?;
         let mut child = Command::new(program)
             .arg("get")
@@ -317,11 +339,13 @@ async fn run_helper(
             .stderr(Stdio::from(errors.try_clone()?))
             .kill_on_drop(true)
             .spawn()?;
+
         if let Some(mut stdin) = child.stdin.take() {
             let server = if registry == HUB { HUB_KEY } else { registry };
             // Ignore write errors: if the helper reads nothing, its exit status gives the reason.
             let _ = stdin.write_all(server.as_bytes()).await;
         }
+
         let mut output = Vec::new();
         if let Some(stdout) = child.stdout.take() {
             stdout.take(HELPER_OUTPUT_MAX).read_to_end(&mut output).await?;
@@ -332,20 +356,24 @@ async fn run_helper(
         stderr.truncate(length);
         std::io::Result::Ok((status, output, stderr))
     };
+
     let (status, output, stderr) = match tokio::time::timeout(HELPER_TIMEOUT, running).await {
         Ok(Ok(response)) => response,
-        Ok(Err(error)) => return Err(failed(error.to_string())),
-        Err(_) => return Err(failed(format!("timed out after {} s", HELPER_TIMEOUT.as_secs()))),
+        Ok(Err(error)) => return Err(error.to_string()),
+        Err(_) => return Err(format!("timed out after {} s", HELPER_TIMEOUT.as_secs())),
     };
+
     if !status.success() {
         // The protocol reports missing credentials as an error with this text.
-        let nothing = String::from_utf8_lossy(&output).contains("credentials not found");
+        if String::from_utf8_lossy(&output).contains("credentials not found") {
+            return Ok(None);
+        }
         let why = helper_message(&output).or_else(|| helper_message(&stderr));
-        let why = why.unwrap_or_else(|| format!("it failed with {status}"));
-        return if nothing { Ok(None) } else { Err(failed(why)) };
+        return Err(why.unwrap_or_else(|| format!("it failed with {status}")));
     }
+
     let response: HelperResponse = serde_json::from_slice(&output)
-        .map_err(|_| failed("its output is not a valid credential helper response".into()))?;
+        .map_err(|_| "its output is not a valid credential helper response")?;
     Ok(match response {
         HelperResponse { secret, .. } if secret.is_empty() => None,
         HelperResponse { username, secret } if username == TOKEN_USER => {
@@ -357,7 +385,7 @@ async fn run_helper(
     })
 }
 
-/// Returns a failed helper's output as one short line, unless it is empty or holds credentials.
+/// Returns a failed helper's output as one short line, unless it is empty or has credentials.
 fn helper_message(output: &[u8]) -> Option<String> {
     let text = String::from_utf8_lossy(output);
     let words = text.split(|c: char| c.is_whitespace() || c.is_control());

@@ -29,7 +29,7 @@ pub use fetched::note_fetched;
 /// The result of an attempt to remove a sandbox.
 #[derive(Debug)]
 pub enum Outcome {
-    /// The sandbox is gone. Holds the freed bytes, if they are known. A disk that is kept frees none.
+    /// The sandbox is gone. Has the freed bytes, if they are known. A disk that is kept frees none.
     Removed(Option<u64>),
     /// The sandbox stays, because it has work that exists nowhere else.
     Kept(Refusal),
@@ -88,10 +88,13 @@ impl Refusal {
 }
 
 /// Refuses a move to another cluster that would delete a checkpoint with the only copy of some work.
-pub(crate) async fn check_move_loses_nothing(cluster: &Cluster, found: &v1::Sandbox) -> Result<()> {
-    let (facts, _) = known(found.clone());
+pub(crate) async fn check_move_loses_nothing(
+    cluster: &Cluster,
+    sandbox: &v1::Sandbox,
+) -> Result<()> {
+    let (facts, _) = known(sandbox.clone());
     let losses = examine::replaced_work(cluster, &facts).await?;
-    let name = sandbox::name(found);
+    let name = sandbox::name(sandbox);
     let Some(hint) = losses.first().and_then(|loss| remedy(loss, &name)) else { return Ok(()) };
     let text = format!("sandbox {name} has {}, which a move would delete", describe(&losses));
     Err(Failure::new(text).hint(hint))
@@ -209,10 +212,10 @@ pub async fn remove(
 /// Removes a sandbox without examining it.
 pub async fn discard(
     cluster: &Cluster,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     frontend: &dyn Frontend,
 ) -> Result<()> {
-    remove_examined(cluster, &Facts::of(found.clone()), Intent::Forced, frontend).await.map(drop)
+    remove_examined(cluster, &Facts::of(sandbox.clone()), Intent::Forced, frontend).await.map(drop)
 }
 
 /// Tells the user what is lost with a sandbox, and whether it can be recovered. `facts` has the record
@@ -228,7 +231,8 @@ fn warn_of_losses(facts: &Facts, frontend: &dyn Frontend) {
     let kind = if facts.folder == FolderKind::Fork { "the fork" } else { "sandbox" };
     let name = sandbox::name(&facts.sandbox);
 
-    // A long list is cut short, which must hide neither a service nor results.
+    // `describe` cuts a long list short. Services and results get warnings of their own, so that
+    // they are never cut off.
     let (separate, work): (Vec<Loss>, Vec<Loss>) = facts
         .losses
         .iter()
@@ -247,12 +251,15 @@ pub fn changed(name: &str) -> String {
 /// Removes a sandbox, or stops it if that might lose changes to its folder. Returns false if it is kept
 /// because it could not be examined.
 pub async fn dispose(cluster: &Cluster, id: &str, frontend: &dyn Frontend) -> Result<bool> {
-    let found = cluster.find_sandbox(id).await?;
-    let Some(found) = found.filter(|found| !found.is_deleted()) else {
+    let sandbox = cluster.find_sandbox(id).await?;
+    let Some(sandbox) = sandbox.filter(|sandbox| !sandbox.is_deleted()) else {
         return Ok(true);
     };
-    let name = sandbox::name(&found);
-    let facts = examine(cluster, found, frontend).await?;
+
+    let name = sandbox::name(&sandbox);
+    let facts = examine(cluster, sandbox, frontend).await?;
+
+    // Decide this now, because `remove` consumes the facts.
     let is_unknown =
         facts.losses.iter().any(|loss| matches!(loss, Loss::Unknown(_) | Loss::Unavailable(_)));
     let message = match remove(cluster, facts, Intent::Automatic, frontend).await? {
@@ -260,9 +267,11 @@ pub async fn dispose(cluster: &Cluster, id: &str, frontend: &dyn Frontend) -> Re
         Outcome::Kept(refusal) => refusal.warning(),
         Outcome::Changed => changed(&name),
     };
+
+    // The sandbox stays, but must not go on running.
     let current = cluster.find_sandbox(id).await?;
-    let may_run = |current: &v1::Sandbox| current.should_run() || current.sleep.is_some();
-    if let Some(running) = current.filter(may_run) {
+    if let Some(running) = current.filter(|current| current.should_run() || current.sleep.is_some())
+    {
         cluster.set_desired(&running, Desired::Stopped).await?;
     }
     frontend.reporter().note(message);

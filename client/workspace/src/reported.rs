@@ -23,14 +23,14 @@ type Topics = BTreeMap<String, BTreeSet<String>>;
 pub(crate) struct Reported(Option<PathBuf>);
 
 impl Reported {
-    pub(crate) fn of(found: &v1::Sandbox, reporter: &dyn Reporter) -> Self {
+    pub(crate) fn of(sandbox: &v1::Sandbox, reporter: &dyn Reporter) -> Self {
         // Never create the directory: its existence shows that this machine knows the sandbox.
-        let directory = state::directory(&found.id).ok().filter(|directory| directory.exists());
+        let directory = state::directory(&sandbox.id).ok().filter(|directory| directory.exists());
         let name = if reporter.is_terminal() { "reported.json" } else { "logged.json" };
         Self(directory.map(|directory| directory.join(name)))
     }
 
-    /// Records the conditions of a topic that hold now, and returns those that no topic had. A
+    /// Records the conditions of a topic that apply now, and returns those that no topic had. A
     /// condition that has ended is new again when it returns.
     pub(crate) fn conditions<T: AsRef<[u8]>>(&self, topic: &str, now: Vec<T>) -> Vec<T> {
         self.update(topic, now, BTreeSet::clear)
@@ -57,7 +57,8 @@ impl Reported {
         let Some(path) = &self.0 else { return items };
         let text = small_file::read_config(path).unwrap_or_default();
         let before: Topics = serde_json::from_str(&text).unwrap_or_default();
-        let digest = |item: &T| blake3::hash(item.as_ref()).to_hex()[..16].to_owned();
+
+        // Store the new state of the topic, and then return the items that the old state lacked.
         let mut after = before.clone();
         let known = after.entry(topic.to_owned()).or_default();
         forget(known);
@@ -69,28 +70,33 @@ impl Reported {
         {
             tracing::debug!(%error, "could not record the reported messages");
         }
+
         items.retain(|item| !before.values().any(|known| known.contains(&digest(item))));
         items
     }
 }
 
+fn digest(item: &impl AsRef<[u8]>) -> String {
+    blake3::hash(item.as_ref()).to_hex()[..16].to_owned()
+}
+
 /// Prints the warnings of a topic that are new. Call it with none once their causes have ended.
 pub(crate) fn warn_once(
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     topic: &str,
     warnings: impl IntoIterator<Item = String>,
     reporter: &dyn Reporter,
 ) {
     let now = warnings.into_iter().collect();
-    for warning in Reported::of(found, reporter).conditions(topic, now) {
+    for warning in Reported::of(sandbox, reporter).conditions(topic, now) {
         reporter.warning(warning);
     }
 }
 
 /// Prints a hint, unless it was printed for this sandbox before.
-pub(crate) fn hint_once(found: &v1::Sandbox, hint: String, reporter: &dyn Reporter) {
+pub(crate) fn hint_once(sandbox: &v1::Sandbox, hint: String, reporter: &dyn Reporter) {
     if reporter.shows_hints() {
-        for hint in Reported::of(found, reporter).unmentioned("hints", vec![hint]) {
+        for hint in Reported::of(sandbox, reporter).unmentioned("hints", vec![hint]) {
             reporter.hint(hint);
         }
     }

@@ -32,21 +32,23 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 pub struct Interrupted(i32);
 
 /// Returns a sandbox's review, or explains why it has none.
-pub(crate) fn of(found: &v1::Sandbox) -> Result<Review> {
-    let name = sandbox::name(found);
-    let Some(folder) = found.spec.as_ref().and_then(ProjectFolder::of_sandbox) else {
+pub(crate) fn of(sandbox: &v1::Sandbox) -> Result<Review> {
+    let name = sandbox::name(sandbox);
+    let Some(folder) = sandbox.spec.as_ref().and_then(ProjectFolder::of_sandbox) else {
         let text = format!("sandbox {name} has no workspace folder on this machine");
         return Err(Failure::new(text).hint(format!("`tow cp {name}:PATH .` copies files")));
     };
-    let review = state::review(&folder, &found.id)?;
-    let failure = if review.has_base() {
+    let review = state::review(&folder, &sandbox.id)?;
+    if review.has_base() {
         return Ok(review);
-    } else if !state::is_fork(found) {
+    }
+
+    let failure = if !state::is_fork(sandbox) {
         Failure::new(format!(
             "sandbox {name} syncs with its folder, so its changes are already here"
         ))
         .hint("`git diff` shows them; `tow run --private` and `tow fork` make private copies")
-    } else if state::awaits_upload(found) {
+    } else if state::awaits_upload(sandbox) {
         Failure::new(format!("sandbox {name} has not received the folder yet"))
             .hint(format!("`tow run --name {name} -- CMD` uploads it"))
     } else {
@@ -59,93 +61,106 @@ pub(crate) fn of(found: &v1::Sandbox) -> Result<Review> {
 }
 
 /// Returns the file rules of a sandbox's policy.
-pub(crate) async fn rules(cluster: &Cluster, found: &v1::Sandbox) -> Result<Restrictions> {
-    let policy = found.spec.as_ref().map_or("", |spec| &spec.policy);
-    let rules = cluster.file_rules(&found.project, policy).await?;
-    Ok(found.spec.iter().fold(rules, Restrictions::with_disks_of))
+pub(crate) async fn rules(cluster: &Cluster, sandbox: &v1::Sandbox) -> Result<Restrictions> {
+    let policy = sandbox.spec.as_ref().map_or("", |spec| &spec.policy);
+    let rules = cluster.file_rules(&sandbox.project, policy).await?;
+    Ok(sandbox.spec.iter().fold(rules, Restrictions::with_disks_of))
 }
 
 /// Reads a sandbox's changes. A stopped sandbox is started for that, and stopped again.
 pub async fn changes(
     cluster: &Cluster,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     frontend: &dyn Frontend,
 ) -> Result<Changes> {
-    check_base(cluster, found).await?;
-    let name = sandbox::name(found);
-    let rules = rules(cluster, found).await?;
-    let read = async |running: &v1::Sandbox| {
+    check_base(cluster, sandbox).await?;
+    let name = sandbox::name(sandbox);
+    let rules = rules(cluster, sandbox).await?;
+
+    let mut record = sandbox.clone();
+    let changes = while_running(cluster, &mut record, frontend, async |running| {
         let provide = tokio::time::timeout(READ_TIMEOUT, base::provide(cluster, running, frontend));
         provide.await.context("the sandbox did not finish listing its files")??;
+
         let review = of(running)?;
         let guest = Guest::of(frontend, cluster.clone(), running)?;
-        let shown =
-            Arc::new(frontend.reporter().progress(format!("reading the changes of {name}")));
+        let line = Arc::new(frontend.reporter().progress(format!("reading the changes of {name}")));
         let prefix = name.clone();
-        let progress = Arc::new(move |doing: String| shown.set(format!("{prefix}: {doing}")));
+        let progress = Arc::new(move |doing: String| line.set(format!("{prefix}: {doing}")));
+
         let read =
             tokio::time::timeout(READ_TIMEOUT, review.changes(&guest, rules.clone(), progress));
         let read = read.await.context("the sandbox did not finish listing its changes")?;
         read.map_err(|error| explain(error, &name))
-    };
-    let changes = while_running(cluster, &mut found.clone(), frontend, read).await;
+    })
+    .await;
     changes.with_context(|| format!("could not read the changes of sandbox {name}"))
 }
 
 /// Runs `work` on a running sandbox. A stopped sandbox is started for that, and stopped again unless
-/// somebody else has begun to use it. Only after that stop is `found` replaced by the new record, so a
+/// somebody else has begun to use it. Only after that stop is `sandbox` replaced by the new record, so a
 /// request that is conditional on it fails if anybody else has changed or used the sandbox.
 /// A sleeping one is woken, and then treated as if it had been running.
 pub(crate) async fn while_running<T>(
     cluster: &Cluster,
-    found: &mut v1::Sandbox,
+    sandbox: &mut v1::Sandbox,
     frontend: &dyn Frontend,
     work: impl AsyncFnOnce(&v1::Sandbox) -> Result<T>,
 ) -> Result<T> {
-    if found.sleep.is_some() {
+    if sandbox.sleep.is_some() {
         // A stop afterwards would discard its memory, so it stays awake.
-        *found = sandbox::ensure_running(cluster, found.clone(), frontend.reporter()).await?;
-        return work(found).await;
+        *sandbox = sandbox::ensure_running(cluster, sandbox.clone(), frontend.reporter()).await?;
+        return work(sandbox).await;
     }
-    if found.has_requested(Action::Pause) {
-        sandbox::must_run(found, "read")?;
-        return Err(Failure::new(format!("sandbox {} is being paused", sandbox::name(found))));
+    if sandbox.has_requested(Action::Pause) {
+        sandbox::must_run(sandbox, "read")?;
+        return Err(Failure::new(format!("sandbox {} is being paused", sandbox::name(sandbox))));
     }
-    let is_down = matches!(found.lifecycle(), Lifecycle::Stopped | Lifecycle::Failed);
-    if !found.has_requested(Action::Stop) && !is_down {
-        return work(&sandbox::ensure_running(cluster, found.clone(), frontend.reporter()).await?)
-            .await;
+
+    let is_down = matches!(sandbox.lifecycle(), Lifecycle::Stopped | Lifecycle::Failed);
+    if !sandbox.has_requested(Action::Stop) && !is_down {
+        return work(
+            &sandbox::ensure_running(cluster, sandbox.clone(), frontend.reporter()).await?,
+        )
+        .await;
     }
-    if found.lifecycle() == Lifecycle::Stopping {
-        sandbox::wait_stopped(cluster, found, frontend.reporter()).await?;
+
+    // Start the sandbox. Signals are caught from here on, so that it is stopped again after one.
+    if sandbox.lifecycle() == Lifecycle::Stopping {
+        sandbox::wait_stopped(cluster, sandbox, frontend.reporter()).await?;
     }
     let mut signals = Termination::listen().context("installing signal handlers")?;
-    let starting = cluster.set_desired_if_unchanged(found, Desired::Running).await?;
+    let starting = cluster.set_desired_if_unchanged(sandbox, Desired::Running).await?;
     let mut is_used = false;
     let run = async {
         let running = sandbox::wait_running(cluster, &starting, frontend.reporter()).await?;
         let guest = Guest::of(frontend, cluster.clone(), &running)?;
-        // These have restarted with the boot, and do so again at the next.
+        // Detached commands that run now were restarted by the boot. They do not show that somebody
+        // uses the sandbox, and the next boot restarts them again.
         let mut restarted = running_commands(&guest).await;
         restarted.retain(|command| command.detached);
+
         let done = work(&running).await;
-        let is_new =
-            |command: &v1::ExecInfo| restarted.iter().all(|it| it.exec_id != command.exec_id);
-        is_used = running_commands(&guest).await.iter().any(is_new);
+        is_used = running_commands(&guest)
+            .await
+            .iter()
+            .any(|command| restarted.iter().all(|earlier| earlier.exec_id != command.exec_id));
         done
     };
     let done = signals.or(Box::pin(run)).await;
     drop(signals);
     let done = done.unwrap_or_else(|signal| Err(Failure::other(Interrupted(signal))));
+
+    // Stop it again, unless somebody has run a command in it or changed its state meanwhile.
     if is_used {
         return done;
     }
     let stop = async {
         match cluster.set_desired_if_unchanged(&starting, Desired::Stopped).await {
             Err(error) if error.kind() == ErrorKind::SandboxChanged => return Ok(()),
-            stopping => *found = stopping?,
+            stopping => *sandbox = stopping?,
         }
-        sandbox::wait_stopped(cluster, found, frontend.reporter()).await
+        sandbox::wait_stopped(cluster, sandbox, frontend.reporter()).await
     };
     let stopped = stop.await;
     done.and_then(|done| stopped.map(|()| done))
@@ -212,20 +227,21 @@ pub struct ApplyOptions {
 /// Applies a sandbox's changes to its folder. Returns `None` if a branch would get no changes.
 pub async fn apply(
     cluster: &Cluster,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     changes: &Changes,
     options: ApplyOptions,
     reporter: &dyn Reporter,
 ) -> Result<Option<Applied>> {
     let ApplyOptions { selection, branch, expected_digest } = options;
-    let name = sandbox::name(found);
+    let name = sandbox::name(sandbox);
     if expected_digest.is_some_and(|expected| expected != changes.digest()) {
         let text = format!("the changes of sandbox {name} do not have the expected digest");
         let hint = format!("nothing was changed; `tow diff {name} --folder` shows them");
         return Err(Failure::new(text).hint(hint));
     }
-    let review = of(found)?;
-    let rules = rules(cluster, found).await?;
+
+    let review = of(sandbox)?;
+    let rules = rules(cluster, sandbox).await?;
     let _progress = reporter.progress("applying the changes");
     let applied = match branch {
         None => review.apply(changes.clone(), rules, selection).await,

@@ -32,10 +32,14 @@ pub async fn create(
                     this machine";
         return Err(Failure::new(text).hint("create the sandbox with another `--image`"));
     }
+
     spec.name = choose_name(cluster, name, &source).await?;
     spec.source_id = source.id.clone();
     let source = sandbox::ensure_running(cluster, source, frontend.reporter()).await?;
     let guest = Guest::of(frontend, cluster.clone(), &source)?;
+
+    // Record the base for reviews before the set exists. It is forgotten again below if the set is
+    // certainly not created.
     let state_id = review::base::run_set_state_id(&spec);
     if let Some(folder) = source.spec.as_ref().and_then(ProjectFolder::of_sandbox) {
         let synced = Inheritance::after_sync(&guest, &source, &folder, frontend).await?;
@@ -44,10 +48,16 @@ pub async fn create(
         synced.write_state(&state_id)?;
         synced.write_base(&folder, &state_id).await?;
     }
+
+    // With the local image, each attempt needs this machine's `PATH`. Its own variables come later,
+    // and take precedence.
     if spec::host::is_local(&source) {
         let toolchains = spec::host::for_command(&source);
-        spec.items.iter_mut().for_each(|item| item.env = [&toolchains[..], &item.env].concat());
+        for item in &mut spec.items {
+            item.env = [&toolchains[..], &item.env].concat();
+        }
     }
+
     match image_for_copies(cluster, &guest, &source, allowed_secrets, frontend).await {
         Ok(digest) => spec.image_digest = digest,
         Err(error) => return state::forget(&state_id).and(Err(error)),
@@ -76,21 +86,31 @@ async fn choose_name(
         let hint = format!("choose another `--name`, or remove it: `tow fan rm {name}`");
         return Err(Failure::new(format!("run set {name} already exists")).hint(hint));
     }
+
     let sets = cluster.list_run_sets().await?;
     let sandboxes = cluster.list_sandboxes(None).await?;
-    let is_free = |name: &String| {
-        let is_own = |rest: &str| rest == "base" || rest.parse::<u32>().is_ok();
-        let mut taken =
-            sandboxes.iter().filter_map(|found| Some(found.spec.as_ref()?.name.as_str()));
-        !sets.iter().filter_map(|spec| spec.spec.as_ref()).any(|spec| spec.name == *name)
-            && !taken.any(|taken| taken.strip_prefix(&format!("{name}-")).is_some_and(is_own))
-    };
+
     let stem: String =
         sandbox::name(source).chars().take(RUN_SET_NAME_MAX - "-fan999".len()).collect();
     let stem = stem.trim_end_matches(|letter: char| !letter.is_ascii_alphanumeric());
     let numbered = (2..1000).map(|number| format!("{stem}-fan{number}"));
-    let name = std::iter::once(stem.to_owned()).chain(numbered).find(is_free);
+    let name = std::iter::once(stem.to_owned())
+        .chain(numbered)
+        .find(|name| is_free(name, &sets, &sandboxes));
     name.context("no default name is free; choose one with `--name`")
+}
+
+/// Returns whether a new run set can have this name. Its sandboxes will be called `NAME-base` and
+/// `NAME-NUMBER`, so no existing sandbox may have such a name.
+fn is_free(name: &str, sets: &[v1::RunSet], sandboxes: &[v1::Sandbox]) -> bool {
+    if sets.iter().filter_map(|set| set.spec.as_ref()).any(|spec| spec.name == name) {
+        return false;
+    }
+
+    let prefix = format!("{name}-");
+    let mut suffixes =
+        sandboxes.iter().filter_map(|sandbox| sandbox.spec.as_ref()?.name.strip_prefix(&prefix));
+    !suffixes.any(|suffix| suffix == "base" || suffix.parse::<u32>().is_ok())
 }
 
 /// Saves the source as an image if attempts may have to start from one, and returns its digest. It is
@@ -105,11 +125,12 @@ async fn image_for_copies(
     let is_process =
         source.spec.as_ref().is_some_and(|spec| spec.isolation() == v1::Isolation::Process);
     let can_fork = !is_process && source.gpus.is_empty();
-    // A user who may not list nodes may still have several.
-    let is_alone = async || cluster.list_nodes().await.is_ok_and(|nodes| nodes.len() < 2);
-    if can_fork && (spec::host::is_local(source) || is_alone().await) {
+
+    // A fork stays on its source's node. An image is worth saving only if other nodes could use it.
+    if can_fork && (spec::host::is_local(source) || has_single_node(cluster).await) {
         return Ok(String::new());
     }
+
     let name = sandbox::name(source);
     match save(guest, source, allowed_secrets, frontend).await {
         Err(error) if can_fork => {
@@ -122,27 +143,36 @@ async fn image_for_copies(
     }
 }
 
+/// Returns whether the cluster is known to have at most one node. A user who may not list nodes may
+/// still have several.
+async fn has_single_node(cluster: &Cluster) -> bool {
+    cluster.list_nodes().await.is_ok_and(|nodes| nodes.len() < 2)
+}
+
 async fn save(
     guest: &Guest<'_>,
     source: &v1::Sandbox,
     allowed_secrets: &[String],
     frontend: &dyn Frontend,
 ) -> Result<String> {
-    let allow =
-        |path: &String| AllowedSecret { path: path.clone().into(), reason: "run set".into() };
     let folder = source.spec.as_ref().and_then(|spec| spec.folder.as_ref());
     if folder.is_some_and(|folder| folder.path.starts_with(b"/tmp/")) {
         return Err(Failure::new(
             "its folder is in /tmp, which images exclude; move the folder elsewhere",
         ));
     }
+
     let open = SaveOpen {
         keep_times: true,
         compression: LayerCompression::ZstdFrames.into(),
         with_folder: folder.is_some(),
-        allowed_secrets: allowed_secrets.iter().map(allow).collect(),
+        allowed_secrets: allowed_secrets
+            .iter()
+            .map(|path| AllowedSecret { path: path.clone().into(), reason: "run set".into() })
+            .collect(),
         ..SaveOpen::default()
     };
+
     let name = sandbox::name(source);
     let progress = frontend.reporter().progress(format!("saving {name}"));
     let show = |step: &v1::ImageImportProgress| progress.set(describe("saving", &name, step));
@@ -150,6 +180,7 @@ async fn save(
         SaveOutcome::Saved(saved) => return Ok(saved.digest),
         SaveOutcome::Secrets(secrets) => secrets,
     };
+
     let places = secrets.findings.iter().take(5);
     let places: Vec<_> =
         places.map(|finding| human::excerpt(&String::from_utf8_lossy(&finding.place))).collect();

@@ -14,7 +14,7 @@ use towline_sdk::human;
 use towline_sdk::sandboxes::{describe, lost};
 
 use crate::cluster::Cluster;
-use crate::error::{Failure, Result};
+use crate::error::{Context as _, Failure, Result};
 use crate::folder::ProjectFolder;
 use crate::frontend::Reporter;
 use crate::local_image::{allow, export, follows_this_machine, renew};
@@ -32,6 +32,7 @@ pub fn must_run(sandbox: &v1::Sandbox, action: &str) -> Result<(), Failure> {
         let text = format!("sandbox {name} is asleep: only a running sandbox can be {action}");
         return Err(Failure::new(text).hint(format!("`tow start {name}` wakes it")));
     }
+
     let state = sandbox.lifecycle();
     let hint = match state.permits(Action::Use).map_err(|obstacle| obstacle.remedy(&name)) {
         // If the state is unknown, the operation itself finds out.
@@ -91,6 +92,7 @@ pub async fn create(
     if let Some(folder) = ProjectFolder::of_sandbox(&spec) {
         folder.remember(cluster.context());
     }
+
     let created = cluster.create_sandbox(spec.clone()).await?;
     allow(cluster, &spec, from_ref(&created))?;
     sleep::report_dropped(&spec, &created, reporter);
@@ -119,15 +121,19 @@ pub async fn wake(
     if sandbox.wakes_on_use() {
         sandbox = settle(cluster, sandbox, reporter).await?;
     }
+
+    // Check again, because the move or restore may have changed the state.
     if sandbox.wakes_on_use() && !sandbox.is_deleted() {
         prepare_boot(cluster, &sandbox, reporter).await?;
         let waking = cluster.wake_sandbox(&sandbox).await;
-        let asleep = || format!("sandbox {} is asleep and could not be woken", name(&sandbox));
-        let waking = Box::new(waking.map_err(|error| Failure::from(error).context(asleep()))?);
+        let waking = Box::new(waking.with_context(|| {
+            format!("sandbox {} is asleep and could not be woken", name(&sandbox))
+        })?);
         let running = wait_running(cluster, &waking, reporter).await?;
         sleep::report_lost_memory(Some(&sandbox), &running, reporter);
         return Ok(running);
     }
+
     if towline_sdk::sleep::is_starting(&sandbox) && !sandbox.guest_runs() {
         sandbox = wait_running(cluster, &sandbox, reporter).await?;
     }
@@ -193,6 +199,7 @@ pub async fn ensure_running(
         | Lifecycle::Unreachable(_)
         | Lifecycle::Deleting => start(cluster, sandbox, reporter).await?,
     };
+
     let running = wait_running(cluster, &sandbox, reporter).await?;
     // The reason of a sandbox that has just started is a notice, such as that of a disk repair.
     let notice = reason(&running);
@@ -204,7 +211,7 @@ pub async fn ensure_running(
 
 /// Waits until a sandbox that was listed as running is reported as ended, and returns that record. After a
 /// reboot of a node, its sandboxes are listed as running until it has reported them.
-pub(crate) async fn until_found_ended(cluster: &Cluster, listed: &v1::Sandbox) -> v1::Sandbox {
+pub(crate) async fn until_reported_ended(cluster: &Cluster, listed: &v1::Sandbox) -> v1::Sandbox {
     loop {
         tokio::time::sleep(ENDED_POLL_INTERVAL).await;
         if listed.guest_runs()
@@ -229,6 +236,8 @@ pub async fn settle(
     while sandbox.relocation().is_some() {
         sandbox = match wait_relocated(cluster, &sandbox, reporter).await {
             Err(error) if error.sdk_kind() == Some(towline_sdk::ErrorKind::RelocationFailed) => {
+                // A failed move or restore leaves the sandbox usable, so carry on with its current
+                // record.
                 let now = cluster.sandbox_by_id(&sandbox.id).await?;
                 match now.filter(|now| !now.is_deleted()) {
                     Some(now) if now.should_run() => wait_running(cluster, &now, reporter).await?,
@@ -284,19 +293,21 @@ pub(crate) async fn request_start(
 /// folder's current path.
 async fn prepare_boot(
     cluster: &Cluster,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     reporter: &dyn Reporter,
 ) -> Result<()> {
-    let has_guest = found.is_lost() || !(found.is_down() || found.guest_shuts_down());
-    if has_guest || found.memory_id != 0 {
+    // A guest that still exists, or that resumes from its memory, does not boot.
+    let has_guest = sandbox.is_lost() || !(sandbox.is_down() || sandbox.guest_shuts_down());
+    if has_guest || sandbox.memory_id != 0 {
         return Ok(());
     }
-    if follows_this_machine(cluster, found) {
+
+    if follows_this_machine(cluster, sandbox) {
         let began = SystemTime::now();
-        renew(cluster, found, reporter).await?;
-        state::mark_boot(found, began)?;
+        renew(cluster, sandbox, reporter).await?;
+        state::mark_boot(sandbox, began)?;
     }
-    state::unmark_moved(found)
+    state::unmark_moved(sandbox)
 }
 
 /// Stops a sandbox, waits until it has stopped, and returns its new record.
@@ -378,8 +389,9 @@ pub async fn checkpoint(
     reporter: &dyn Reporter,
 ) -> Result<v1::Checkpoint> {
     let status = Status::new(format!("{}: taking a checkpoint", name(sandbox)), reporter);
-    let taken = status.during(cluster.create_checkpoint(sandbox, checkpoint_name, &status)).await?;
-    inherit_privacy(sandbox, taken)
+    let checkpoint =
+        status.during(cluster.create_checkpoint(sandbox, checkpoint_name, &status)).await?;
+    inherit_privacy(sandbox, checkpoint)
 }
 
 /// Like [`checkpoint`], for the disk that `node` has set aside when the sandbox continued elsewhere.
@@ -393,8 +405,8 @@ pub async fn checkpoint_displaced(
 ) -> Result<v1::Checkpoint> {
     let pending = cluster.request_displaced_checkpoint(sandbox, node, checkpoint_name).await?;
     let status = Status::new(format!("{}: capturing the displaced disk", name(sandbox)), reporter);
-    let taken = status.during(cluster.wait_checkpoint(&pending, &status)).await?;
-    inherit_privacy(sandbox, taken)
+    let checkpoint = status.during(cluster.wait_checkpoint(&pending, &status)).await?;
+    inherit_privacy(sandbox, checkpoint)
 }
 
 /// Makes a checkpoint usable if it stands for the disk of a removed sandbox.
@@ -412,11 +424,11 @@ pub(crate) async fn capture_removed_disk(
     Ok(status.during(cluster.capture_removed_disk(checkpoint, &status)).await?)
 }
 
-fn inherit_privacy(sandbox: &v1::Sandbox, taken: v1::Checkpoint) -> Result<v1::Checkpoint> {
+fn inherit_privacy(sandbox: &v1::Sandbox, checkpoint: v1::Checkpoint) -> Result<v1::Checkpoint> {
     if crate::state::is_fork(sandbox) {
-        crate::state::mark_private_checkpoint(&taken)?;
+        crate::state::mark_private_checkpoint(&checkpoint)?;
     }
-    Ok(taken)
+    Ok(checkpoint)
 }
 
 /// Waits until a sandbox is paused.

@@ -22,11 +22,11 @@ pub async fn folder_sandbox(
 ) -> Result<Option<v1::Sandbox>> {
     let all = sandboxes_of(cluster, folder).await?;
     // A fork is selected only by name.
-    let named = |found: &v1::Sandbox| match name {
-        Some(name) => found.spec.as_ref().is_some_and(|spec| spec.name == name),
-        None => !state::is_fork(found) && !is_colleagues(cluster, found),
-    };
-    Ok(all.into_iter().filter(usable).filter(named).max_by_key(rank))
+    let candidates = all.into_iter().filter(usable).filter(|sandbox| match name {
+        Some(name) => sandbox.spec.as_ref().is_some_and(|spec| spec.name == name),
+        None => !state::is_fork(sandbox) && !is_colleagues(cluster, sandbox),
+    });
+    Ok(candidates.max_by_key(rank))
 }
 
 /// Returns whether the user sees a sandbox only as an operator. It is never selected without its name,
@@ -37,34 +37,38 @@ pub(crate) fn is_colleagues(cluster: &Cluster, sandbox: &v1::Sandbox) -> bool {
 
 /// Orders a folder's sandboxes, of which the highest is its default. That is the newest, except that a
 /// coding agent's does not displace the user's own, nor a named one that of a plain `tow run`.
-pub(crate) fn rank(found: &v1::Sandbox) -> impl Ord + use<> {
-    let is_own = state::agent(found).is_none();
-    (is_own, is_own && state::was_made_default(found), found.created_ms, found.id.clone())
+pub(crate) fn rank(sandbox: &v1::Sandbox) -> impl Ord + use<> {
+    let is_own = state::agent(sandbox).is_none();
+    (is_own, is_own && state::was_made_default(sandbox), sandbox.created_ms, sandbox.id.clone())
 }
 
 /// Returns whether a sandbox is a candidate for the default of the user's own commands.
-pub(crate) fn can_be_default(found: &v1::Sandbox) -> bool {
-    usable(found) && !state::is_fork(found) && state::agent(found).is_none()
+pub(crate) fn can_be_default(sandbox: &v1::Sandbox) -> bool {
+    usable(sandbox) && !state::is_fork(sandbox) && state::agent(sandbox).is_none()
 }
 
 /// Returns the ids of the sandboxes that [`folder_sandbox`] selects, one for each folder in `all`.
 #[doc(hidden)] // internal
 pub fn folder_defaults(all: &[v1::Sandbox]) -> BTreeSet<Vec<u8>> {
     let mut candidates: Vec<_> =
-        all.iter().filter(|found| usable(found) && !state::is_fork(found)).collect();
-    candidates.sort_by_cached_key(|found| rank(found));
-    let by_folder = candidates.into_iter().filter_map(|found| {
-        let folder = found.spec.as_ref()?.folder.as_ref()?;
-        Some(((&folder.path, folder.device, folder.inode), found.id.clone()))
-    });
-    by_folder.collect::<BTreeMap<_, _>>().into_values().collect()
+        all.iter().filter(|sandbox| usable(sandbox) && !state::is_fork(sandbox)).collect();
+    candidates.sort_by_cached_key(|sandbox| rank(sandbox));
+
+    // A sandbox of a higher rank comes later, and replaces its folder's entry.
+    let mut by_folder = BTreeMap::new();
+    for sandbox in candidates {
+        if let Some(folder) = sandbox.spec.as_ref().and_then(|spec| spec.folder.as_ref()) {
+            by_folder.insert((&folder.path, folder.device, folder.inode), sandbox.id.clone());
+        }
+    }
+    by_folder.into_values().collect()
 }
 
 /// Returns whether `tow run` can reuse the sandbox: it is neither being removed nor created by
 /// `--rm`.
-pub(crate) fn usable(found: &v1::Sandbox) -> bool {
-    let throwaway = found.spec.as_ref().is_some_and(|spec| spec.remove_on_exit);
-    !found.is_deleted() && !throwaway
+pub(crate) fn usable(sandbox: &v1::Sandbox) -> bool {
+    let throwaway = sandbox.spec.as_ref().is_some_and(|spec| spec.remove_on_exit);
+    !sandbox.is_deleted() && !throwaway
 }
 
 /// Returns the named sandbox, or the folder's only one that runs or sleeps.
@@ -74,25 +78,26 @@ pub async fn running_for_sync(
     name: Option<&str>,
 ) -> Result<v1::Sandbox> {
     if let Some(name) = name {
-        let found = sandbox::find(cluster, name).await?;
-        if found.spec.as_ref().and_then(ProjectFolder::of_sandbox).as_ref() != Some(folder) {
+        let sandbox = sandbox::find(cluster, name).await?;
+        if sandbox.spec.as_ref().and_then(ProjectFolder::of_sandbox).as_ref() != Some(folder) {
             let text = format!("sandbox {name} belongs to another folder");
             return Err(Failure::new(text).hint("`tow ls` shows each sandbox's folder"));
         }
-        if !found.wakes_on_use() {
-            sandbox::must_run(&found, "synchronised")?;
+        if !sandbox.wakes_on_use() {
+            sandbox::must_run(&sandbox, "synchronised")?;
         }
-        return Ok(found);
+        return Ok(sandbox);
     }
+
     let mut running = sandboxes_of(cluster, folder).await?;
-    running.retain(|found| found.lifecycle().is_running() || found.wakes_on_use());
-    running.retain(|found| !state::is_fork(found) && !is_colleagues(cluster, found));
+    running.retain(|sandbox| sandbox.lifecycle().is_running() || sandbox.wakes_on_use());
+    running.retain(|sandbox| !state::is_fork(sandbox) && !is_colleagues(cluster, sandbox));
     match &running[..] {
         [] => {
             Err(Failure::new("this folder has no running sandbox")
                 .hint("`tow run -- CMD…` starts one"))
         }
-        [found] => Ok(found.clone()),
+        [sandbox] => Ok(sandbox.clone()),
         several => {
             let text = format!("this folder has several running sandboxes: {}", names(several));
             Err(Failure::usage(text).hint("name one with `--sandbox`"))
@@ -115,20 +120,20 @@ pub(crate) async fn own_current(cluster: &Cluster) -> Result<v1::Sandbox> {
 
 /// Refuses another user's sandbox. An operator sees every user's sandboxes for a folder, and must
 /// not stop or change one without naming it.
-fn require_own(cluster: &Cluster, found: v1::Sandbox) -> Result<v1::Sandbox> {
-    if found.owner == cluster.user() {
-        return Ok(found);
+fn require_own(cluster: &Cluster, sandbox: v1::Sandbox) -> Result<v1::Sandbox> {
+    if sandbox.owner == cluster.user() {
+        return Ok(sandbox);
     }
-    let text = format!("this folder's sandbox belongs to the user {}", found.owner);
-    let hint = format!("name it to use it: {}/{}", found.project, sandbox::name(&found));
+    let text = format!("this folder's sandbox belongs to the user {}", sandbox.owner);
+    let hint = format!("name it to use it: {}/{}", sandbox.project, sandbox::name(&sandbox));
     Err(Failure::usage(text).hint(hint))
 }
 
 /// Returns the sandbox that `tow run` would use in the current folder.
 async fn current(cluster: &Cluster) -> Result<v1::Sandbox> {
     let folder = current_folder()?;
-    if let Some(found) = folder_sandbox(cluster, &folder, None).await? {
-        return Ok(found);
+    if let Some(sandbox) = folder_sandbox(cluster, &folder, None).await? {
+        return Ok(sandbox);
     }
 
     // If only a colleague has a sandbox here, the error says how to name it.
@@ -167,7 +172,7 @@ pub async fn for_review(cluster: &Cluster, name: &str) -> Result<v1::Sandbox> {
 /// asks this before it takes the word for its next argument.
 pub async fn is_sandbox(cluster: &Cluster, word: &str) -> Result<bool> {
     match cluster.find_own_sandbox(word).await {
-        Ok(found) => Ok(found.is_some()),
+        Ok(sandbox) => Ok(sandbox.is_some()),
         Err(error) if error.kind() == ErrorKind::InvalidInput => Ok(false),
         Err(error) => Err(error.into()),
     }
@@ -183,7 +188,7 @@ fn current_folder() -> Result<ProjectFolder> {
 
 async fn private_copies(cluster: &Cluster, folder: &ProjectFolder) -> Result<Vec<v1::Sandbox>> {
     let mut all = sandboxes_of(cluster, folder).await?;
-    all.retain(|found| !found.is_deleted() && state::is_fork(found));
+    all.retain(|sandbox| !sandbox.is_deleted() && state::is_fork(sandbox));
     Ok(all)
 }
 

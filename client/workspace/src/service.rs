@@ -39,11 +39,13 @@ pub async fn ensure_all(
     wanted: &BTreeMap<String, ServiceConfig>,
     frontend: &dyn Frontend,
 ) -> Result<()> {
+    // An existing service is never replaced, because that would delete its data. A difference from
+    // the file gets a warning.
     for service in &owner.services {
-        let found = find(cluster, service).await?;
+        let sandbox = find(cluster, service).await?;
         if let Some(config) = wanted.get(&service.name) {
             let name = &service.name;
-            let warning = differs(&config.to_spec(name, owner, "")?, &found).then(|| {
+            let warning = differs(&config.to_spec(name, owner, "")?, &sandbox).then(|| {
                 format!(
                     "the service {name} differs from `{}`; `tow service rm {name}` removes it with \
                      its data, and the next run creates it again",
@@ -53,8 +55,9 @@ pub async fn ensure_all(
             let topic = format!("service {name}");
             crate::reported::warn_once(owner, &topic, warning, frontend.reporter());
         }
-        until_ready(cluster, found, frontend).await?;
+        until_ready(cluster, sandbox, frontend).await?;
     }
+
     for (name, config) in wanted {
         if owner.services.iter().all(|service| service.name != *name) {
             add(cluster, owner, name, config, frontend).await?;
@@ -64,11 +67,12 @@ pub async fn ensure_all(
 }
 
 /// Returns whether a service has another image, port or command than `wanted`.
-fn differs(wanted: &v1::SandboxSpec, found: &v1::Sandbox) -> bool {
-    let settings = |spec: &v1::SandboxSpec| {
-        (spec.image.clone(), spec.service.clone().map(|service| (service.ports, service.argv)))
-    };
-    found.spec.as_ref().map(settings) != Some(settings(wanted))
+fn differs(wanted: &v1::SandboxSpec, sandbox: &v1::Sandbox) -> bool {
+    sandbox.spec.as_ref().map(compared_settings) != Some(compared_settings(wanted))
+}
+
+fn compared_settings(spec: &v1::SandboxSpec) -> impl PartialEq + use<> {
+    (spec.image.clone(), spec.service.clone().map(|service| (service.ports, service.argv)))
 }
 
 /// Creates a service unless the owner has one of that name, waits until it is ready and returns its
@@ -80,11 +84,13 @@ pub async fn add(
     config: &ServiceConfig,
     frontend: &dyn Frontend,
 ) -> Result<String> {
+    // Build the spec first, so that an invalid description fails even if the service exists.
     let password = blake3::hash(&ids::random::<32>()).to_hex();
     let spec = config.to_spec(name, owner, &password[..32])?;
     if let Some(url) = existing(cluster, owner, name, frontend).await? {
         return Ok(url);
     }
+
     pull::ensure(cluster, &spec, frontend).await?;
     let created = match cluster.create_sandbox(spec.clone()).await {
         // Another command may have added it in the meantime.
@@ -93,6 +99,7 @@ pub async fn add(
         }
         created => created?,
     };
+
     if let Err(error) = until_ready(cluster, created.clone(), frontend).await {
         // If this fails too, the service still ends with its owner.
         let _ = cluster.delete_sandbox(&created, Intent::Forced).await;
@@ -153,13 +160,13 @@ pub async fn remove(
 
 /// Returns the sandbox of a service.
 pub async fn find(cluster: &Cluster, service: &v1::ServiceRef) -> Result<v1::Sandbox> {
-    let found = cluster.sandbox_by_id(&service.sandbox_id).await?;
-    found.with_context(|| format!("the service {} was removed", service.name))
+    let sandbox = cluster.sandbox_by_id(&service.sandbox_id).await?;
+    sandbox.with_context(|| format!("the service {} was removed", service.name))
 }
 
 async fn current(cluster: &Cluster, sandbox: &v1::Sandbox) -> Result<v1::Sandbox> {
-    let found = cluster.sandbox_by_id(&sandbox.id).await?;
-    found.with_context(|| format!("sandbox {} was removed", sandbox::name(sandbox)))
+    let current = cluster.sandbox_by_id(&sandbox.id).await?;
+    current.with_context(|| format!("sandbox {} was removed", sandbox::name(sandbox)))
 }
 
 /// Starts a service's sandbox if necessary, and waits until its server accepts connections.
@@ -174,6 +181,7 @@ async fn until_ready(
     if spec.owner_env.is_empty() {
         return Ok(());
     }
+
     let guest = Guest::of(frontend, cluster.clone(), &running)?;
     let _progress = frontend.reporter().progress(format!("waiting for the service {}", spec.name));
     let deadline = Instant::now() + READY_TIMEOUT;
@@ -193,6 +201,7 @@ async fn until_ready(
                 READY_TIMEOUT.as_secs()
             ),
         };
+
         let text = format!("the service {} {problem}{}", spec.name, last_output(&guest).await);
         let hint =
             "check its image, port and variables; stopping and starting its owner restarts it";
@@ -211,6 +220,7 @@ async fn is_ready(guest: &Guest<'_>, spec: &v1::ServiceSpec) -> Result<bool> {
     if !spec.ports.iter().all(|port| listeners.iter().any(|listener| listener.port == *port)) {
         return Ok(false);
     }
+
     if spec.ports != [u32::from(plan::POSTGRES_PORT)] {
         return Ok(true);
     }

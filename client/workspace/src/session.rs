@@ -53,32 +53,45 @@ pub struct Finished {
     /// The ports that stay published for a detached command.
     pub published: Vec<v1::PublishedPort>,
 }
+impl Finished {
+    fn signalled(signal: i32) -> Self {
+        Self { ended: Ended::Signalled(signal), published: Vec::new() }
+    }
+}
 
 /// Runs a command in a sandbox of `workspace`. A termination signal ends the session, but not before
 /// a temporary sandbox has been removed or reported.
 pub async fn run(
     workspace: &Workspace<'_>,
     cluster: &Cluster,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     command: &Command,
     relay: &impl Relay,
 ) -> Result<Finished> {
     let frontend = workspace.frontend;
     let session = Session { workspace, cluster, command, frontend };
-    // This may ask a question, which ctrl-c must be able to end.
-    let found = system_update::follow(cluster, found.clone(), &command.start.argv, frontend);
-    let found = &Box::new(found.await?);
+
+    // This may ask a question, which ctrl-c must be able to end. The signal handlers are therefore
+    // installed only afterwards.
+    let sandbox = system_update::follow(cluster, sandbox.clone(), &command.start.argv, frontend);
+    let sandbox = &Box::new(sandbox.await?);
+
     let mut signals = Termination::listen().context("installing signal handlers")?;
+
+    // The findings are an out-parameter, so that a temporary sandbox is dealt with after an error
+    // too.
     let mut findings = Findings::default();
-    let finished = session.run(found, relay, &mut signals, &mut findings).await;
+    let finished = session.run(sandbox, relay, &mut signals, &mut findings).await;
+
     if workspace.options.remove {
         let received = match finished {
             Ok(Finished { ended: Ended::Signalled(signal), .. }) => Some(signal),
             _ => None,
         };
-        findings.apply(cluster, found, frontend, &mut signals, received).await;
+        findings.apply(cluster, sandbox, frontend, &mut signals, received).await;
     }
     drop(signals);
+
     if let Some(installer) = workspace.agent.as_ref().and_then(|agent| agent.installer.as_ref()) {
         installer.clean_up(cluster, frontend).await;
     }
@@ -89,10 +102,11 @@ pub async fn run(
 async fn check_restart(cluster: &Cluster, running: &v1::Sandbox) -> Result<()> {
     // A scoped token may not list nodes.
     let nodes = cluster.list_nodes().await.unwrap_or_default();
-    let is_too_old = |node: &v1::Node| {
-        node.id == running.node_id && !node.features().any(|it| it == v1::NodeFeature::Checkpoints)
-    };
-    if !nodes.iter().any(is_too_old) {
+    let is_too_old = nodes.iter().any(|node| {
+        node.id == running.node_id
+            && !node.features().any(|feature| feature == v1::NodeFeature::Checkpoints)
+    });
+    if !is_too_old {
         return Ok(());
     }
     let text = format!("the node of sandbox {} is too old for `--restart`", sandbox::name(running));
@@ -120,7 +134,7 @@ impl Session<'_> {
     /// temporary sandbox in `findings`.
     async fn run(
         &self,
-        found: &v1::Sandbox,
+        sandbox: &v1::Sandbox,
         relay: &impl Relay,
         signals: &mut Termination,
         findings: &mut Findings,
@@ -128,31 +142,34 @@ impl Session<'_> {
         let Self { workspace, command, frontend, .. } = *self;
         let reporter = frontend.reporter();
         if let Some(settings) = &workspace.settings {
-            settings.apply(found)?;
+            settings.apply(sandbox)?;
         }
-        let guest = Guest::of(frontend, self.cluster.clone(), found)?;
-        let signalled =
-            |signal| Finished { ended: Ended::Signalled(signal), published: Vec::new() };
+        let guest = Guest::of(frontend, self.cluster.clone(), sandbox)?;
+
+        // Start the sandbox and sync the folder. After a reboot of its node, the record may wrongly
+        // say that the sandbox runs; the preparation then begins again with the corrected record.
         let preparing = async {
             let ended = tokio::select! {
-                prepared = self.prepare(&guest, found) => return prepared,
-                ended = sandbox::until_found_ended(self.cluster, found) => ended,
-            };
+                            prepared = self.prepare(&guest, sandbox) => return prepared,
+            ended = sandbox::until_reported_ended(self.cluster, sandbox) => ended,
+                        };
             self.prepare(&guest, &ended).await
         };
         let prepared = match signals.or(Box::pin(preparing)).await {
             Ok(prepared) => prepared?,
-            Err(signal) => return Ok(signalled(signal)),
+            Err(signal) => return Ok(Finished::signalled(signal)),
         };
         let Prepared { running, lifecycle, published, sync_lease, port_lease } = prepared;
         let _leases = (sync_lease, port_lease);
+
         lifecycle.run(&guest, &running, Occasion::Start, relay).await?;
         let (start, forwarding) = match signals.or(Box::pin(self.complete(&guest, &running))).await
         {
             Ok(completed) => completed?,
-            Err(signal) => return Ok(signalled(signal)),
+            Err(signal) => return Ok(Finished::signalled(signal)),
         };
 
+        // Run the command, surrounded by everything that lasts as long as it does.
         let follow = forwarding.during(async {
             let followed = relay.follow(&guest, start).await;
             // Discard earlier signals, which were forwarded to the command.
@@ -168,7 +185,8 @@ impl Session<'_> {
         let (followed, blocked) = blocked::during(&guest, reporter, follow).await;
         let (ended, state) = followed?;
 
-        // The command is abandoned if a signal terminated this process or its output was closed.
+        // Set the findings before the last sync, which replaces them only if it finishes. The command
+        // is abandoned if a signal terminated this process or its output was closed.
         let is_abandoned = matches!(ended, Ok(Ended::Signalled(_) | Ended::OutputClosed));
         let has_folder = workspace.synced_folder().is_some();
         *findings = findings_without_sync(state, is_abandoned, has_folder);
@@ -192,29 +210,36 @@ impl Session<'_> {
             }
             ended => ended,
         };
+
         let argv = &command.start.argv;
+
+        // Explain a failure: first with what the sandbox lacks, then with what happened to it, and
+        // last with its blocked connections.
         let ended = missing::explain(&guest, &running, argv, ended, frontend).await;
         if let Ok(ended) = &ended {
             report_failure_cause(&guest, &running, ended, frontend).await;
         }
-        blocked.iter().for_each(|line| reporter.hint(line));
+        for line in &blocked {
+            reporter.hint(line);
+        }
         Ok(Finished { ended: ended?, published })
     }
 
     /// Starts the sandbox and its services, syncs the folder and publishes ports. Cancel-safe.
-    async fn prepare(&self, guest: &Guest<'_>, found: &v1::Sandbox) -> Result<Prepared> {
+    async fn prepare(&self, guest: &Guest<'_>, sandbox: &v1::Sandbox) -> Result<Prepared> {
         let Self { workspace, cluster, command, frontend } = *self;
         let reporter = frontend.reporter();
         let starting = Box::pin(async {
-            let running = sandbox::ensure_running(cluster, found.clone(), reporter).await?;
+            let running = sandbox::ensure_running(cluster, sandbox.clone(), reporter).await?;
             guest.note_running(&running);
             service::ensure_all(cluster, &running, &workspace.config.services, frontend).await?;
             Ok(running)
         });
-        let synced = workspace.synced_folder().map(|folder| (found, folder));
+        let synced = workspace.synced_folder().map(|folder| (sandbox, folder));
         let (running, sync_lease) =
             hooks::start_and_sync(starting, guest, synced, frontend).await?;
 
+        // Publish the ports: for good if the command is detached, and otherwise for as long as it runs.
         let lifecycle = Lifecycle::lock(guest, &running, reporter).await?;
         let wanted = devcontainer::with_ports(&running, &workspace.ports)?;
         let mut published = Vec::new();
@@ -242,14 +267,19 @@ impl Session<'_> {
         if start.restart {
             check_restart(cluster, running).await?;
         }
+
         let other = start.argv.first().and_then(|name| spec::host::other_program(running, name));
         if other.is_some() {
             reported::warn_once(running, "other-program", other, frontend.reporter());
         }
+
+        // Later variables win, so those of this machine and of the dev container go in front of the
+        // command's own.
         start.env.splice(..0, spec::host::for_command(running));
-        // That image's entrypoint would pass a missing command to Node.js as a script.
+        // The general-purpose image's entrypoint would pass a missing command to Node.js as a script.
         start.no_entrypoint |= !start.argv.is_empty() && state::has_general_image(running);
         devcontainer::add_env(running, &mut start)?;
+
         if let Some(agent) = &workspace.agent {
             agent.prepare(cluster, running, guest, &mut start, frontend).await?;
         }
@@ -267,6 +297,7 @@ impl Session<'_> {
     ) -> Result<bool> {
         let Self { workspace, cluster, frontend, .. } = *self;
         let Some(folder) = workspace.synced_folder() else { return Ok(true) };
+
         let is_private = running.spec.as_ref().is_some_and(|spec| spec.private_folder);
         if !workspace.options.remove {
             if !is_private {

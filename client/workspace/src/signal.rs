@@ -87,16 +87,20 @@ pub fn suspend(with_group: bool) {
     let number = Signal::TSTP.as_raw();
     let _listeners = actions();
     let Ok(before) = sigaction(number, None) else { return };
-    let set =
-        |handler| sigaction(number, Some(&libc::sigaction { sa_sigaction: handler, ..before }));
-    // Only `raise` stops this thread before it returns, so ignore the group's signal.
-    if with_group && set(libc::SIG_IGN).is_ok() {
+
+    // Only `raise` is sure to stop this thread before it returns. This process therefore ignores
+    // the signal that it sends to its group, and then raises one for itself.
+    let ignore = libc::sigaction { sa_sigaction: libc::SIG_IGN, ..before };
+    if with_group && sigaction(number, Some(&ignore)).is_ok() {
         let _ = rustix::process::kill_current_process_group(Signal::TSTP);
     }
-    if set(libc::SIG_DFL).is_ok() {
+
+    let stop = libc::sigaction { sa_sigaction: libc::SIG_DFL, ..before };
+    if sigaction(number, Some(&stop)).is_ok() {
         // SAFETY: raise has no memory effects.
         unsafe { libc::raise(number) };
     }
+
     let _ = sigaction(number, Some(&before));
 }
 
@@ -125,6 +129,9 @@ impl Listener {
     pub fn new(signal: Signal) -> io::Result<Self> {
         let number = signal.as_raw();
         let on_wire = HOST.to_wire(number).ok_or(io::ErrorKind::Unsupported)?;
+
+        // tokio installs its handler only the first time. Remember it, so that a later listener can
+        // put it back after the original action was restored.
         let mut all = actions();
         let original = sigaction(number, None)?;
         let stream = unix::signal(SignalKind::from_raw(number))?;
@@ -134,6 +141,7 @@ impl Listener {
                 new.insert(Actions { listeners: 0, original, tokio: sigaction(number, None)? })
             }
         };
+
         sigaction(number, Some(&actions.tokio))?;
         actions.listeners += 1;
         Ok(Self { number, on_wire, stream })

@@ -140,10 +140,12 @@ impl SpecOptions {
         config: &FolderConfig,
     ) -> Result<v1::SandboxSpec> {
         self.check_private(folder, config)?;
+
         let gpus = self.gpus(config)?;
         let idle_s = self.gpu_idle_s(config)?;
         // The control plane refuses an idle time without GPUs, so the key is then ignored.
         let gpu_idle_s = if gpus.is_some() || self.gpu_idle.is_some() { idle_s } else { 0 };
+
         let mut spec = v1::SandboxSpec {
             name: self.name.clone().unwrap_or_default(),
             shape: Some(self.shape(config)?),
@@ -172,11 +174,13 @@ impl SpecOptions {
             metadata: self.metadata(config)?,
             ..Default::default()
         };
+
         if let Some(idle_s) = self.idle_s(config)? {
             sleep::set_idle(&mut spec, idle_s);
         }
         let storage = self.storage(config)?;
         storage.apply(&mut spec).map_err(|error| Failure::usage(error.to_string()))?;
+
         if self.from.is_some() {
             // The checkpoint has the image and the disks.
             spec.docker = None;
@@ -217,9 +221,9 @@ impl SpecOptions {
 
     /// Returns the image from `--image` or `TOWLINE_IMAGE`, ignoring the folder's configuration.
     fn explicit_image(&self) -> Option<String> {
-        let from_env =
-            || Some(env_vars::get(env_vars::TOWLINE_IMAGE)?.to_string_lossy().into_owned());
-        self.image.clone().or_else(from_env)
+        self.image.clone().or_else(|| {
+            Some(env_vars::get(env_vars::TOWLINE_IMAGE)?.to_string_lossy().into_owned())
+        })
     }
 
     /// Returns the policy from the flag or the folder. An empty string selects the control plane's
@@ -249,12 +253,12 @@ impl SpecOptions {
 
     /// Validates the names here, because clap would repeat a value that was given by mistake.
     fn secrets(&self) -> Result<Vec<String>, Failure> {
-        self.secret.iter().try_for_each(|name| towline_policy::check_secret_name(name)).map_err(
-            |error| {
+        for name in &self.secret {
+            towline_policy::check_secret_name(name).map_err(|error| {
                 Failure::usage(format!("--secret: {error}"))
                     .hint("`tow secret set NAME --host HOST` stores a value under a name")
-            },
-        )?;
+            })?;
+        }
         Ok(distinct(self.secret.iter().cloned()))
     }
 
@@ -279,17 +283,10 @@ impl SpecOptions {
     }
 
     fn shape(&self, config: &FolderConfig) -> Result<v1::Shape> {
-        let size = |flag: Option<u64>, text: &Option<String>, key: &str| match (flag, text) {
-            (Some(mib), _) => Ok(mib),
-            (None, Some(text)) => parse::size_mib(text).map_err(|error| {
-                Failure::usage(format!("`{}`: shape.{key}: {error}", crate::folder::FILE))
-            }),
-            (None, None) => Ok(0),
-        };
         Ok(v1::Shape {
             cpus: self.cpus.or(config.shape.cpus).unwrap_or(0),
-            memory_mib: size(self.memory, &config.shape.memory, "memory")?,
-            disk_mib: size(self.disk, &config.shape.disk, "disk")?,
+            memory_mib: size_mib(self.memory, config.shape.memory.as_deref(), "memory")?,
+            disk_mib: size_mib(self.disk, config.shape.disk.as_deref(), "disk")?,
             processes_max: 0,
         })
     }
@@ -345,86 +342,157 @@ impl SpecOptions {
     /// Describes the first flag that an existing sandbox does not satisfy, as a phrase that follows
     /// "has": `1 GiB of memory; 2 GiB requested`.
     pub fn contradicts(&self, spec: &v1::SandboxSpec) -> Option<String> {
+        self.contradicts_kind(spec)
+            .or_else(|| self.contradicts_content(spec))
+            .or_else(|| self.contradicts_resources(spec))
+    }
+
+    /// Compares the image, the policy, the isolation, the storage and the priority.
+    fn contradicts_kind(&self, spec: &v1::SandboxSpec) -> Option<String> {
+        let image = views::image_name(spec);
+        if let Some(wanted) = &self.image
+            && *wanted != image
+        {
+            return Some(difference("image", &image, wanted));
+        }
+        if let Some(wanted) = &self.policy
+            && *wanted != spec.policy
+        {
+            return Some(difference("policy", &spec.policy, wanted));
+        }
+        if let Some(wanted) = self.isolation
+            && wanted != spec.isolation()
+        {
+            return Some(difference(
+                "isolation",
+                &isolation_name(spec.isolation()),
+                &isolation_name(wanted),
+            ));
+        }
+
+        let on_node_loss = views::on_node_loss(spec.on_node_loss());
+        if let Some(wanted) = self.on_node_loss.map(views::on_node_loss)
+            && wanted != on_node_loss
+        {
+            return Some(difference("on-node-loss", on_node_loss, wanted));
+        }
+        let interval = human::timeout(spec.checkpoint_every_s());
+        if let Some(wanted) = self.checkpoint_every.map(human::timeout)
+            && wanted != interval
+        {
+            return Some(difference("checkpoint-every", &interval, &wanted));
+        }
+        let mounts: Vec<String> = spec.disk_mounts().iter().map(disks::format_mount).collect();
+        if let Some(missing) =
+            self.disk_mounts.iter().map(disks::format_mount).find(|mount| !mounts.contains(mount))
+        {
+            return Some(format!("no disk mount {missing}"));
+        }
+
+        let priority = views::priority(spec.priority());
+        if let Some(wanted) = self.priority.map(views::priority)
+            && wanted != priority
+        {
+            return Some(difference("priority", priority, wanted));
+        }
+        None
+    }
+
+    /// Compares the secrets, the folder, the metadata and Docker.
+    fn contradicts_content(&self, spec: &v1::SandboxSpec) -> Option<String> {
+        if let Some(missing) = self.secret.iter().find(|name| !spec.secrets.contains(name)) {
+            return Some(format!("no secret {missing}"));
+        }
+        if self.private && !spec.private_folder {
+            return Some("a folder that is not private; `--private` requested".to_owned());
+        }
+
+        let metadata: BTreeMap<_, _> = self.metadata.iter().cloned().collect();
+        for (key, value) in &metadata {
+            if spec.metadata.get(key) != Some(value) {
+                return Some(format!("no metadata {}", human::excerpt(&format!("{key}={value}"))));
+            }
+        }
+
+        if self.docker && spec.docker.is_none() {
+            return Some("no Docker".to_owned());
+        }
+        None
+    }
+
+    /// Compares the placement, the size, the GPUs and the timeouts.
+    fn contradicts_resources(&self, spec: &v1::SandboxSpec) -> Option<String> {
+        if let Some(wanted) = &self.pool
+            && *wanted != spec.pool
+        {
+            return Some(difference("pool", &spec.pool, wanted));
+        }
+        if let Some(missing) =
+            self.node_label.iter().find(|label| !spec.node_labels.contains(label))
+        {
+            return Some(format!("no node label {missing}"));
+        }
+
         let shape = spec.shape.unwrap_or_default();
-        let has = views::image_name(spec);
-        let differs = |what: &str, wanted: String, has: String| {
-            (wanted != has).then(|| format!("{what} {has}; {wanted} requested"))
-        };
-        let size = |what: &str, wanted: Option<u64>, has: u64| {
-            let wanted = exact_size(wanted.filter(|wanted| *wanted != has)?);
-            Some(format!("{} of {what}; {wanted} requested", exact_size(has)))
-        };
-        self.image
-            .clone()
-            .and_then(|wanted| differs("image", wanted, has))
-            .or_else(|| {
-                let wanted = self.policy.clone();
-                wanted.and_then(|wanted| differs("policy", wanted, spec.policy.clone()))
-            })
-            .or_else(|| {
-                let word = |isolation: v1::Isolation| {
-                    isolation.as_str_name().trim_start_matches("ISOLATION_").to_lowercase()
-                };
-                let wanted = self.isolation?;
-                differs("isolation", word(wanted), word(spec.isolation()))
-            })
-            .or_else(|| {
-                let wanted = views::on_node_loss(self.on_node_loss?);
-                let has = views::on_node_loss(spec.on_node_loss());
-                differs("on-node-loss", wanted.into(), has.into())
-            })
-            .or_else(|| {
-                let wanted = human::timeout(self.checkpoint_every?);
-                differs("checkpoint-every", wanted, human::timeout(spec.checkpoint_every_s()))
-            })
-            .or_else(|| {
-                let has: Vec<String> = spec.disk_mounts().iter().map(disks::format_mount).collect();
-                let mut wanted = self.disk_mounts.iter().map(disks::format_mount);
-                Some(format!("no disk mount {}", wanted.find(|mount| !has.contains(mount))?))
-            })
-            .or_else(|| {
-                let wanted = views::priority(self.priority?);
-                let has = views::priority(spec.priority());
-                differs("priority", wanted.into(), has.into())
-            })
-            .or_else(|| {
-                let missing = self.secret.iter().find(|name| !spec.secrets.contains(name))?;
-                Some(format!("no secret {missing}"))
-            })
-            .or_else(|| {
-                let text = "a folder that is not private; `--private` requested";
-                (self.private && !spec.private_folder).then(|| text.to_owned())
-            })
-            .or_else(|| {
-                let wanted: BTreeMap<_, _> = self.metadata.iter().cloned().collect();
-                let (key, value) =
-                    wanted.iter().find(|(key, value)| spec.metadata.get(*key) != Some(value))?;
-                Some(format!("no metadata {}", human::excerpt(&format!("{key}={value}"))))
-            })
-            .or_else(|| (self.docker && spec.docker.is_none()).then(|| "no Docker".to_owned()))
-            .or_else(|| differs("pool", self.pool.clone()?, spec.pool.clone()))
-            .or_else(|| {
-                let missing =
-                    self.node_label.iter().find(|label| !spec.node_labels.contains(label))?;
-                Some(format!("no node label {missing}"))
-            })
-            .or_else(|| {
-                let wanted = self.cpus.filter(|wanted| *wanted != shape.cpus)?;
-                let unit = if shape.cpus == 1 { "CPU" } else { "CPUs" };
-                Some(format!("{} {unit}; {wanted} requested", shape.cpus))
-            })
-            .or_else(|| size("memory", self.memory, shape.memory_mib))
-            .or_else(|| size("disk", self.disk, own_disk_mib(spec)))
-            .or_else(|| {
-                let wanted = gpus::format(gpus::for_spec(self.gpus.clone()?).as_ref());
-                differs("gpus", wanted, gpus::format(spec.gpus.as_ref()))
-            })
-            .or_else(|| {
-                differs("gpu-idle", human::timeout(self.gpu_idle?), human::timeout(spec.gpu_idle_s))
-            })
-            .or_else(|| {
-                differs("timeout", human::timeout(self.timeout?), human::timeout(spec.timeout_s))
-            })
+        if let Some(wanted) = self.cpus
+            && wanted != shape.cpus
+        {
+            let unit = if shape.cpus == 1 { "CPU" } else { "CPUs" };
+            return Some(format!("{} {unit}; {wanted} requested", shape.cpus));
+        }
+        for (what, wanted, actual) in
+            [("memory", self.memory, shape.memory_mib), ("disk", self.disk, own_disk_mib(spec))]
+        {
+            if let Some(wanted) = wanted
+                && wanted != actual
+            {
+                return Some(format!(
+                    "{} of {what}; {} requested",
+                    exact_size(actual),
+                    exact_size(wanted)
+                ));
+            }
+        }
+
+        if let Some(request) = self.gpus.clone() {
+            let wanted = gpus::format(gpus::for_spec(request).as_ref());
+            let actual = gpus::format(spec.gpus.as_ref());
+            if wanted != actual {
+                return Some(difference("gpus", &actual, &wanted));
+            }
+        }
+
+        for (what, wanted, actual_s) in [
+            ("gpu-idle", self.gpu_idle, spec.gpu_idle_s),
+            ("timeout", self.timeout, spec.timeout_s),
+        ] {
+            let actual = human::timeout(actual_s);
+            if let Some(wanted) = wanted.map(human::timeout)
+                && wanted != actual
+            {
+                return Some(difference(what, &actual, &wanted));
+            }
+        }
+        None
+    }
+}
+
+fn difference(what: &str, actual: &str, wanted: &str) -> String {
+    format!("{what} {actual}; {wanted} requested")
+}
+
+fn isolation_name(isolation: v1::Isolation) -> String {
+    isolation.as_str_name().trim_start_matches("ISOLATION_").to_lowercase()
+}
+
+/// Returns the size from a flag, or else from `shape.KEY` in the file. 0 selects the default.
+fn size_mib(flag: Option<u64>, in_file: Option<&str>, key: &str) -> Result<u64> {
+    match (flag, in_file) {
+        (Some(mib), _) => Ok(mib),
+        (None, Some(text)) => parse::size_mib(text).map_err(|error| {
+            Failure::usage(format!("`{}`: shape.{key}: {error}", crate::folder::FILE))
+        }),
+        (None, None) => Ok(0),
     }
 }
 

@@ -19,10 +19,10 @@ pub(crate) const UPLOAD_MARKER: &str = towline_sync::UPLOAD_MARKER;
 
 /// Whether a sandbox's folder is a private copy. The marker also covers a fork whose origin was lost
 /// in a recovery.
-pub fn is_fork(found: &v1::Sandbox) -> bool {
-    found.forked_from.is_some()
-        || found.spec.as_ref().is_some_and(|spec| spec.private_folder)
-        || directory(&found.id).is_ok_and(|state| towline_sync::is_fork(&state))
+pub fn is_fork(sandbox: &v1::Sandbox) -> bool {
+    sandbox.forked_from.is_some()
+        || sandbox.spec.as_ref().is_some_and(|spec| spec.private_folder)
+        || directory(&sandbox.id).is_ok_and(|state| towline_sync::is_fork(&state))
 }
 
 /// Makes the first command in a new private sandbox upload the folder.
@@ -34,36 +34,36 @@ pub(crate) fn mark_if_private(created: &v1::Sandbox) -> Result<()> {
 }
 
 /// Whether a private sandbox has yet to receive the folder.
-pub(crate) fn awaits_upload(found: &v1::Sandbox) -> bool {
-    directory(&found.id).is_ok_and(|state| state.join(UPLOAD_MARKER).exists())
+pub(crate) fn awaits_upload(sandbox: &v1::Sandbox) -> bool {
+    directory(&sandbox.id).is_ok_and(|state| state.join(UPLOAD_MARKER).exists())
 }
 
 /// Whether a sandbox has its private copy, so that commands upload nothing more.
-pub(crate) fn is_detached(found: &v1::Sandbox) -> bool {
-    is_fork(found) && !awaits_upload(found)
+pub(crate) fn is_detached(sandbox: &v1::Sandbox) -> bool {
+    is_fork(sandbox) && !awaits_upload(sandbox)
 }
 
 /// Records that a sandbox was created without the folder's files, so that forking it uploads none.
-pub(crate) fn mark_no_sync(found: &v1::Sandbox) -> Result<()> {
-    write(&directory(&found.id)?.join(NO_SYNC_MARKER), b"")
+pub(crate) fn mark_no_sync(sandbox: &v1::Sandbox) -> Result<()> {
+    write(&directory(&sandbox.id)?.join(NO_SYNC_MARKER), b"")
 }
 
 /// An empty marker file whose time is that at which a sandbox with the local image last began to boot.
 const BOOT_MARKER: &str = "booted";
 
 /// Records that a sandbox got its local image at this time.
-pub(crate) fn mark_boot(found: &v1::Sandbox, began: SystemTime) -> Result<()> {
-    let marker = directory(&found.id)?.join(BOOT_MARKER);
+pub(crate) fn mark_boot(sandbox: &v1::Sandbox, began: SystemTime) -> Result<()> {
+    let marker = directory(&sandbox.id)?.join(BOOT_MARKER);
     write(&marker, b"")?;
     let stamped = std::fs::File::open(&marker).and_then(|file| file.set_modified(began));
     stamped.with_context(|| format!("could not write `{}`", marker.display()))
 }
 
 /// Returns the time at which a sandbox got its local image, as far as this machine knows.
-pub(crate) fn boot_time(found: &v1::Sandbox) -> SystemTime {
-    let marker = directory(&found.id).ok().map(|state| state.join(BOOT_MARKER));
+pub(crate) fn boot_time(sandbox: &v1::Sandbox) -> SystemTime {
+    let marker = directory(&sandbox.id).ok().map(|state| state.join(BOOT_MARKER));
     let marked = marker.and_then(|marker| marker.metadata().ok()?.modified().ok());
-    marked.unwrap_or(UNIX_EPOCH + Duration::from_millis(found.created_ms))
+    marked.unwrap_or(UNIX_EPOCH + Duration::from_millis(sandbox.created_ms))
 }
 
 /// A file with the new path of a moved folder, in the state directory of a sandbox whose guest still has
@@ -71,21 +71,23 @@ pub(crate) fn boot_time(found: &v1::Sandbox) -> SystemTime {
 const MOVED_MARKER: &str = "moved";
 
 /// Records that a sandbox must boot to have its folder at `path`.
-pub(crate) fn mark_moved(found: &v1::Sandbox, path: &Path) -> Result<()> {
-    write(&directory(&found.id)?.join(MOVED_MARKER), path.as_os_str().as_encoded_bytes())
+pub(crate) fn mark_moved(sandbox: &v1::Sandbox, path: &Path) -> Result<()> {
+    write(&directory(&sandbox.id)?.join(MOVED_MARKER), path.as_os_str().as_encoded_bytes())
 }
 
 /// Returns whether a sandbox must boot to have its folder at the path in its spec.
-pub(crate) fn has_moved(found: &v1::Sandbox) -> bool {
-    let marked = || std::fs::read(directory(&found.id).ok()?.join(MOVED_MARKER)).ok();
-    let folder = found.spec.as_ref().and_then(|spec| spec.folder.as_ref());
-    folder.is_some_and(|folder| marked().is_some_and(|path| path == folder.path))
+pub(crate) fn has_moved(sandbox: &v1::Sandbox) -> bool {
+    let Some(folder) = sandbox.spec.as_ref().and_then(|spec| spec.folder.as_ref()) else {
+        return false;
+    };
+    let Ok(state) = directory(&sandbox.id) else { return false };
+    std::fs::read(state.join(MOVED_MARKER)).is_ok_and(|path| path == folder.path)
 }
 
 /// Records that a sandbox boots with its folder at the current path.
-pub(crate) fn unmark_moved(found: &v1::Sandbox) -> Result<()> {
-    if has_moved(found) {
-        write(&directory(&found.id)?.join(MOVED_MARKER), b"")?;
+pub(crate) fn unmark_moved(sandbox: &v1::Sandbox) -> Result<()> {
+    if has_moved(sandbox) {
+        write(&directory(&sandbox.id)?.join(MOVED_MARKER), b"")?;
     }
     Ok(())
 }
@@ -107,9 +109,9 @@ pub(crate) fn mark_general_image(created: &v1::Sandbox) -> Result<()> {
 }
 
 /// Whether [`mark_general_image`] has marked a sandbox, or the one that it was forked from.
-pub(crate) fn has_general_image(found: &v1::Sandbox) -> bool {
-    let origin = found.forked_from.iter().map(|origin| &origin.sandbox_id);
-    let mut states = origin.chain([&found.id]).flat_map(|id| directory(id));
+pub(crate) fn has_general_image(sandbox: &v1::Sandbox) -> bool {
+    let origin = sandbox.forked_from.iter().map(|origin| &origin.sandbox_id);
+    let mut states = origin.chain([&sandbox.id]).flat_map(|id| directory(id));
     states.any(|state| state.join(GENERAL_IMAGE_MARKER).exists())
 }
 
@@ -123,8 +125,8 @@ pub(crate) fn mark_default(created: &v1::Sandbox) -> Result<()> {
 }
 
 /// Whether [`mark_default`] has marked a sandbox.
-pub(crate) fn was_made_default(found: &v1::Sandbox) -> bool {
-    directory(&found.id).is_ok_and(|state| state.join(DEFAULT_MARKER).exists())
+pub(crate) fn was_made_default(sandbox: &v1::Sandbox) -> bool {
+    directory(&sandbox.id).is_ok_and(|state| state.join(DEFAULT_MARKER).exists())
 }
 
 /// Writes a file that only the user can read.
@@ -135,14 +137,16 @@ pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<()> {
 /// Like [`write()`], without a flush. The reader must have a fallback for a file that a power failure has
 /// emptied or removed.
 pub(crate) fn write_hint(path: &Path, bytes: &[u8]) -> Result<()> {
-    let replace = || {
-        let directory = path.parent().ok_or(std::io::ErrorKind::InvalidInput)?;
-        ensure_private_dir(directory)?;
-        let file = tempfile::Builder::new().prefix(".new-").tempfile_in(directory)?;
-        std::fs::write(&file, bytes)?;
-        file.persist(path).map(drop).map_err(|error| error.error)
-    };
-    replace().with_context(|| format!("could not write `{}`", path.display()))
+    replace_without_flush(path, bytes)
+        .with_context(|| format!("could not write `{}`", path.display()))
+}
+
+fn replace_without_flush(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    let directory = path.parent().ok_or(std::io::ErrorKind::InvalidInput)?;
+    ensure_private_dir(directory)?;
+    let file = tempfile::Builder::new().prefix(".new-").tempfile_in(directory)?;
+    std::fs::write(&file, bytes)?;
+    file.persist(path).map(drop).map_err(|error| error.error)
 }
 
 /// Returns the path of the empty file which says that the folder has all work of a checkpoint.
@@ -200,6 +204,6 @@ pub(crate) fn review(folder: &ProjectFolder, id: &[u8]) -> Result<Review> {
 pub(crate) const AGENT_MARKER: &str = "agent";
 
 /// Returns the agent that a sandbox was created for on this machine.
-pub(crate) fn agent(found: &v1::Sandbox) -> Option<String> {
-    std::fs::read_to_string(directory(&found.id).ok()?.join(AGENT_MARKER)).ok()
+pub(crate) fn agent(sandbox: &v1::Sandbox) -> Option<String> {
+    std::fs::read_to_string(directory(&sandbox.id).ok()?.join(AGENT_MARKER)).ok()
 }

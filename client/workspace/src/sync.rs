@@ -51,19 +51,22 @@ const STATE_LOCK: &str = "lock";
 /// file system, so that `tow exec` in other directories makes no RPC.
 pub fn known_folder() -> Option<ProjectFolder> {
     let folder = ProjectFolder::current()?;
-    let is_known = |path: &Path| state::folder_mark(path).is_ok_and(|mark| mark.exists());
-    let was_known =
-        |place: &v1::Folder| is_known(Path::new(std::ffi::OsStr::from_bytes(&place.path)));
-    (is_known(&folder.path) || folder.moved_from().values().any(was_known)).then_some(folder)
+    let is_known = is_marked(folder.path.as_os_str().as_bytes())
+        || folder.moved_from().values().any(|place| is_marked(&place.path));
+    is_known.then_some(folder)
+}
+
+/// Returns whether [`set_mark`] was called for the folder at `path`.
+fn is_marked(path: &[u8]) -> bool {
+    let path = Path::new(std::ffi::OsStr::from_bytes(path));
+    state::folder_mark(path).is_ok_and(|mark| mark.exists())
 }
 
 /// Returns whether a sandbox's folder was on this machine, and has been deleted, moved or replaced.
 #[doc(hidden)] // internal
-pub fn is_folder_gone(found: &v1::Sandbox) -> bool {
-    let Some(spec) = &found.spec else { return false };
-    let path = spec.folder.as_ref().map(|folder| std::ffi::OsStr::from_bytes(&folder.path));
-    let was_here = path
-        .is_some_and(|path| state::folder_mark(Path::new(path)).is_ok_and(|mark| mark.exists()));
+pub fn is_folder_gone(sandbox: &v1::Sandbox) -> bool {
+    let Some(spec) = &sandbox.spec else { return false };
+    let was_here = spec.folder.as_ref().is_some_and(|folder| is_marked(&folder.path));
     was_here && ProjectFolder::of_sandbox(spec).is_none()
 }
 
@@ -122,31 +125,33 @@ async fn keep_syncing(daemon: DaemonClient, request: v1::SyncFolder) {
 /// Runs the barrier before a command, then syncs continuously until the returned guard is dropped.
 pub async fn before(
     guest: &Guest<'_>,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     folder: &ProjectFolder,
     frontend: &dyn Frontend,
 ) -> Result<Leased> {
-    if state::is_fork(found) {
-        if state::awaits_upload(found) {
+    // A private copy gets the folder once, before its first command, and never syncs by itself.
+    if state::is_fork(sandbox) {
+        if state::awaits_upload(sandbox) {
             set_mark(&folder.path)?;
-            let once = fork::merge(guest, found, folder, frontend, v1::SyncFolder::default());
-            messages::before(found, &once.await?, frontend.reporter());
+            let once = fork::merge(guest, sandbox, folder, frontend, v1::SyncFolder::default());
+            messages::before(sandbox, &once.await?, frontend.reporter());
         }
         return Ok(Leased::default());
     }
+
     set_mark(&folder.path)?;
-    if is_paused(found)? {
+    if is_paused(sandbox)? {
         frontend.reporter().warning("this folder's sync is paused: `tow sync resume` resumes it");
         return Ok(Leased::default());
     }
 
     // A large file that is on its way now is another command's output, so this one need not wait.
     let options = v1::SyncFolder { is_for_command: true, ..v1::SyncFolder::default() };
-    let synced = sync_once(guest, found, folder, frontend, options).await?;
+    let synced = sync_once(guest, sandbox, folder, frontend, options).await?;
     guest.set_downloading(&synced.downloading);
 
-    messages::before(found, &synced, frontend.reporter());
-    lease(guest, found, folder)
+    messages::before(sandbox, &synced, frontend.reporter());
+    lease(guest, sandbox, folder)
 }
 
 /// Like [`before`], but only warns if the sandbox's disk is full, because the command may free it. If
@@ -154,13 +159,13 @@ pub async fn before(
 #[doc(hidden)] // internal
 pub async fn before_command(
     guest: &Guest<'_>,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     folder: &ProjectFolder,
     frontend: &dyn Frontend,
 ) -> Result<Leased> {
     // A sandbox that never had the folder is too small for it, and has nothing to delete.
-    let has_folder = !state::is_fork(found) && has_synced(&state::directory(&found.id)?);
-    match before(guest, found, folder, frontend).await {
+    let has_folder = !state::is_fork(sandbox) && has_synced(&state::directory(&sandbox.id)?);
+    match before(guest, sandbox, folder, frontend).await {
         Err(error) if has_folder && is_disk_full(&error) => {
             tracing::debug!(error = format!("{error:#}"), "the barrier before a command failed");
             let problem = format!(
@@ -169,14 +174,14 @@ pub async fn before_command(
                 guest.name()
             );
             frontend.reporter().warning(&problem);
-            Ok(Leased { problem: Some(problem), ..lease(guest, found, folder)? })
+            Ok(Leased { problem: Some(problem), ..lease(guest, sandbox, folder)? })
         }
         synced => synced,
     }
 }
 
-fn lease(guest: &Guest<'_>, found: &v1::Sandbox, folder: &ProjectFolder) -> Result<Leased> {
-    let keep = request(found, folder, v1::SyncFolder { keep: true, ..Default::default() })?;
+fn lease(guest: &Guest<'_>, sandbox: &v1::Sandbox, folder: &ProjectFolder) -> Result<Leased> {
+    let keep = request(sandbox, folder, v1::SyncFolder { keep: true, ..Default::default() })?;
     Leased::new(guest.daemon(), &keep)
 }
 
@@ -188,44 +193,44 @@ fn is_disk_full(error: &Failure) -> bool {
 /// Builds a request to the daemon. Every sync except [`fork::merge`] passes through this function,
 /// so that no command syncs a fork by accident.
 fn request(
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     folder: &ProjectFolder,
     options: v1::SyncFolder,
 ) -> Result<v1::SyncFolder> {
-    if state::is_fork(found) {
-        return Err(fork::refusal(found));
+    if state::is_fork(sandbox) {
+        return Err(fork::refusal(sandbox));
     }
-    address(found, folder, options)
+    address(sandbox, folder, options)
 }
 
 /// Fills in the sandbox and the paths.
 fn address(
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     folder: &ProjectFolder,
     options: v1::SyncFolder,
 ) -> Result<v1::SyncFolder> {
     Ok(v1::SyncFolder {
-        sandbox_id: found.id.clone(),
+        sandbox_id: sandbox.id.clone(),
         folder: folder.path.as_os_str().as_bytes().to_vec(),
-        state: state::directory(&found.id)?.into_os_string().into_vec(),
+        state: state::directory(&sandbox.id)?.into_os_string().into_vec(),
         ..options
     })
 }
 
 /// Whether the user has paused sync for a sandbox.
-pub fn is_paused(found: &v1::Sandbox) -> Result<bool> {
-    Ok(towline_sync::pause_mark(&found.id).map_err(Failure::other)?.exists())
+pub fn is_paused(sandbox: &v1::Sandbox) -> Result<bool> {
+    Ok(towline_sync::pause_mark(&sandbox.id).map_err(Failure::other)?.exists())
 }
 
 /// Stops continuous sync and disables the barriers around commands.
 pub async fn pause(
     guest: &Guest<'_>,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     folder: &ProjectFolder,
     frontend: &dyn Frontend,
 ) -> Result<()> {
-    let request = request(found, folder, v1::SyncFolder { pause: true, ..Default::default() })?;
-    let mark = towline_sync::pause_mark(&found.id).map_err(Failure::other)?;
+    let request = request(sandbox, folder, v1::SyncFolder { pause: true, ..Default::default() })?;
+    let mark = towline_sync::pause_mark(&sandbox.id).map_err(Failure::other)?;
     config::write_private(&mark, b"")
         .with_context(|| format!("could not write `{}`", mark.display()))?;
     send(Duration::ZERO, guest, request, frontend).await?;
@@ -233,8 +238,8 @@ pub async fn pause(
 }
 
 /// Re-enables sync, starting with the next barrier.
-pub fn resume(found: &v1::Sandbox) -> Result<()> {
-    let mark = towline_sync::pause_mark(&found.id).map_err(Failure::other)?;
+pub fn resume(sandbox: &v1::Sandbox) -> Result<()> {
+    let mark = towline_sync::pause_mark(&sandbox.id).map_err(Failure::other)?;
     match std::fs::remove_file(&mark) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         other => other.with_context(|| format!("could not remove `{}`", mark.display())),
@@ -245,17 +250,18 @@ pub fn resume(found: &v1::Sandbox) -> Result<()> {
 /// Returns whether all changes that should be synced have arrived.
 pub async fn after(
     guest: &Guest<'_>,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     folder: &ProjectFolder,
     frontend: &dyn Frontend,
 ) -> Result<bool> {
-    let Some(synced) = final_barrier(guest, found, folder, frontend).await? else {
+    let Some(synced) = final_barrier(guest, sandbox, folder, frontend).await? else {
         return Ok(false);
     };
+
     let reporter = frontend.reporter();
     // A script or a coding agent would look for the output too, so this is not only a hint.
     if !reporter.is_quiet()
-        && let Some(output) = messages::new_output(found, &synced, reporter)
+        && let Some(output) = messages::new_output(sandbox, &synced, reporter)
     {
         reporter.note(format!(
             "{output}; `tow cp {}:PATH .` fetches one, and `!PATH` in .towignore syncs it",
@@ -269,39 +275,39 @@ pub async fn after(
 /// sync is paused or the sandbox is a fork.
 pub async fn final_barrier(
     guest: &Guest<'_>,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     folder: &ProjectFolder,
     frontend: &dyn Frontend,
 ) -> Result<Option<v1::FolderSynced>> {
     let downloading = guest.take_downloading();
     let options = v1::SyncFolder { is_for_command: true, downloading, ..Default::default() };
-    barrier_after(guest, found, folder, frontend, options).await
+    barrier_after(guest, sandbox, folder, frontend, options).await
 }
 
 /// Like [`final_barrier`], but compares fresh scans of both trees. It precedes the loss of a disk.
 pub(crate) async fn verified_barrier(
     guest: &Guest<'_>,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     folder: &ProjectFolder,
     frontend: &dyn Frontend,
 ) -> Result<Option<v1::FolderSynced>> {
     let options = v1::SyncFolder { verify: true, ..Default::default() };
-    barrier_after(guest, found, folder, frontend, options).await
+    barrier_after(guest, sandbox, folder, frontend, options).await
 }
 
 async fn barrier_after(
     guest: &Guest<'_>,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     folder: &ProjectFolder,
     frontend: &dyn Frontend,
     options: v1::SyncFolder,
 ) -> Result<Option<v1::FolderSynced>> {
-    if state::is_fork(found) || is_paused(found)? {
+    if state::is_fork(sandbox) || is_paused(sandbox)? {
         return Ok(None);
     }
-    let after = request(found, folder, v1::SyncFolder { after: true, ..options })?;
+    let after = request(sandbox, folder, v1::SyncFolder { after: true, ..options })?;
     let synced = send(frontend.reconnect_timeout(), guest, after, frontend).await?;
-    messages::after(found, &synced, frontend.reporter());
+    messages::after(sandbox, &synced, frontend.reporter());
     Ok(Some(synced))
 }
 
@@ -316,13 +322,15 @@ pub fn outcome(synced: &v1::FolderSynced) -> v1::SyncOutcome {
     if let Some(outcome) = &synced.outcome {
         return outcome.clone();
     }
-    let count = |label| synced.lines.iter().filter(|line| line.starts_with(label)).count() as u64;
-    let is_other = |line: &&String| !line.starts_with("held: ") && !line.starts_with("conflict: ");
+
+    let lines = &synced.lines;
+    let others =
+        lines.iter().filter(|line| !line.starts_with("held: ") && !line.starts_with("conflict: "));
     v1::SyncOutcome {
-        conflicts: count("conflict: "),
-        unsynced: count("not synced"),
+        conflicts: lines.iter().filter(|line| line.starts_with("conflict: ")).count() as u64,
+        unsynced: lines.iter().filter(|line| line.starts_with("not synced")).count() as u64,
         why_is_blocked: ["held", "not synced"].iter().any(|label| synced.why.starts_with(label)),
-        other_lines: synced.lines.iter().filter(is_other).cloned().collect(),
+        other_lines: others.cloned().collect(),
         ..v1::SyncOutcome::default()
     }
 }
@@ -334,12 +342,13 @@ pub(crate) fn has_synced(state: &Path) -> bool {
 
 /// Returns the folder and each volume whose changes sync back, with their paths in the sandbox.
 pub(crate) fn downloaded_trees(
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     folder: &ProjectFolder,
 ) -> Result<Vec<(Target, PathBuf)>> {
-    let own = Target::new(&folder.path, &found.id).map_err(Failure::other)?;
+    let own = Target::new(&folder.path, &sandbox.id).map_err(Failure::other)?;
     let mut trees = vec![(own.clone(), folder.path.clone())];
-    for volume in volumes::of_sandbox(&found.id)?.iter().filter(|volume| !volume.is_upload_only()) {
+    for volume in volumes::of_sandbox(&sandbox.id)?.iter().filter(|volume| !volume.is_upload_only())
+    {
         let target = Target { folder: volume.host.clone(), state: volume.state(&own.state) };
         trees.push((target, volume.guest.clone()));
     }
@@ -349,12 +358,12 @@ pub(crate) fn downloaded_trees(
 /// Syncs once with the given options. The sandbox and the paths are filled in.
 pub async fn sync_once(
     guest: &Guest<'_>,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     folder: &ProjectFolder,
     frontend: &dyn Frontend,
     options: v1::SyncFolder,
 ) -> Result<v1::FolderSynced> {
-    send(Duration::ZERO, guest, request(found, folder, options)?, frontend).await
+    send(Duration::ZERO, guest, request(sandbox, folder, options)?, frontend).await
 }
 
 /// Sends a request for the folder and for each volume, and merges the results. A tree that fails
@@ -369,12 +378,14 @@ async fn send(
     let mut failure = None;
     for trees::Tree { request, volume } in trees::split(&request)? {
         let synced = send_tree(retry_for, guest, request, frontend).await;
+        // The folder comes first, and the results of the volumes are merged into its own.
         let Some(volume) = volume else {
             all = synced?;
             all.outcome = Some(outcome(&all));
             guest.set_missing_dependencies(&all.missing_dependencies);
             continue;
         };
+
         match synced {
             Ok(synced) => trees::merge(&mut all, &volume, synced),
             Err(error) if volume.origin == volumes::Origin::Virtualenv => {
@@ -385,6 +396,8 @@ async fn send(
             Err(error) => failure = failure.or(Some(volume_failed(&volume, error, guest))),
         }
     }
+
+    // The caller gets only the error, so print the messages of the trees that did sync.
     if failure.is_some() {
         report(&all, frontend);
     }
@@ -396,6 +409,7 @@ fn volume_failed(volume: &volumes::Volume, error: Failure, guest: &Guest<'_>) ->
     if is_disk_full(&error) {
         return error.context(text);
     }
+
     let failure = Failure::new(text);
     let name = guest.name();
     let kind = error.sdk_kind();
@@ -421,7 +435,8 @@ async fn send_tree(
         (false, None) => "syncing the folder",
         (false, Some(_)) => "syncing a volume",
     };
-    let shown = frontend.reporter().progress(what);
+
+    let line = frontend.reporter().progress(what);
     let begin = Instant::now();
     let log_at = Cell::new(LOG_AFTER);
     // The daemon reports progress every few seconds.
@@ -432,8 +447,10 @@ async fn send_tree(
             let waited = human::duration(waited);
             frontend.reporter().warning(format!("still syncing after {waited}: {status}"));
         }
-        shown.set(status);
+        line.set(status);
     };
+
+    // `attempt` counts consecutive deaths of the daemon. Any answer from it resets the count.
     let mut attempt = 1;
     loop {
         match guest.daemon().sync(request.clone(), &on_progress).await {
@@ -442,6 +459,7 @@ async fn send_tree(
                 tracing::debug!(%error, attempt, "the daemon exited");
                 attempt += 1;
             }
+            // A move or a restore ends by itself, so it is waited for regardless of `retry_for`.
             Err(OpenError::Refused(failure))
                 if failure.retry && guest.is_switching_disks().await =>
             {
@@ -451,6 +469,8 @@ async fn send_tree(
             }
             Err(OpenError::Refused(failure)) if failure.retry && begin.elapsed() < retry_for => {
                 on_progress(format!("{failure}, trying again"));
+
+                // Do not wait out the timeout for a sandbox that is known to be stopped or removed.
                 if let Some(error) = guest.why_gone().await {
                     return Err(error);
                 }
@@ -478,7 +498,9 @@ fn is_due(log_at: &Cell<Duration>, waited: Duration) -> bool {
 
 /// Prints a warning for each path that was not synced.
 pub(crate) fn report(synced: &v1::FolderSynced, frontend: &dyn Frontend) {
-    synced.lines.iter().for_each(|line| frontend.reporter().warning(human::printable(line)));
+    for line in &synced.lines {
+        frontend.reporter().warning(human::printable(line));
+    }
 }
 
 #[cfg(test)]

@@ -50,58 +50,69 @@ const TOPIC: &str = "system-update";
 #[doc(hidden)] // internal
 pub async fn follow(
     cluster: &Cluster,
-    found: v1::Sandbox,
+    sandbox: v1::Sandbox,
     argv: &[Vec<u8>],
     frontend: &dyn Frontend,
 ) -> Result<v1::Sandbox> {
-    let is_running = found.lifecycle().is_running();
-    let keeps_its_guest = is_running || found.wakes_on_use();
-    if !keeps_its_guest || cause(cluster, &found, argv).is_none() {
-        return Ok(found);
+    let is_running = sandbox.lifecycle().is_running();
+    let keeps_its_guest = is_running || sandbox.wakes_on_use();
+    if !keeps_its_guest || cause(cluster, &sandbox, argv).is_none() {
+        return Ok(sandbox);
     }
-    restart(cluster, found, argv, frontend).await
+    restart(cluster, sandbox, argv, frontend).await
 }
 
 /// Returns the reason why a sandbox needs a restart.
-fn cause(cluster: &Cluster, found: &v1::Sandbox, argv: &[Vec<u8>]) -> Option<String> {
-    let name = sandbox::name(found);
-    if state::has_moved(found) {
+fn cause(cluster: &Cluster, sandbox: &v1::Sandbox, argv: &[Vec<u8>]) -> Option<String> {
+    let name = sandbox::name(sandbox);
+    if state::has_moved(sandbox) {
         return Some(format!("the folder has moved since sandbox {name} started"));
     }
-    let change = follows_this_machine(cluster, found).then(|| change(found, argv))??;
+    if !follows_this_machine(cluster, sandbox) {
+        return None;
+    }
+    let change = change(sandbox, argv)?;
     Some(format!("{change} has changed on this machine since sandbox {name} started"))
 }
 
 async fn restart(
     cluster: &Cluster,
-    found: v1::Sandbox,
+    sandbox: v1::Sandbox,
     argv: &[Vec<u8>],
     frontend: &dyn Frontend,
 ) -> Result<v1::Sandbox> {
     let reporter = frontend.reporter();
-    let name = sandbox::name(&found);
-    let lock_name = format!("restart-{}", &blake3::hash(&found.id).to_hex()[..16]);
-    let holder = format!("the restart of sandbox {name}");
-    let held = lock::take(&lock_name, &holder, reporter).await?;
-    let found = cluster.sandbox_by_id(&found.id).await?.unwrap_or(found);
-    let running = sandbox::ensure_running(cluster, found, reporter).await?;
+    let name = sandbox::name(&sandbox);
+
+    // Several commands may notice the change at once. The lock lets one of them restart the sandbox,
+    // and the others then read its new record.
+    let lock_name = format!("restart-{}", &blake3::hash(&sandbox.id).to_hex()[..16]);
+    let other = format!("the restart of sandbox {name}");
+    let guard = lock::take(&lock_name, &other, reporter).await?;
+
+    let sandbox = cluster.sandbox_by_id(&sandbox.id).await?.unwrap_or(sandbox);
+    let running = sandbox::ensure_running(cluster, sandbox, reporter).await?;
     // Another command may have restarted it, or it may have woken without its memory.
     let Some(cause) = cause(cluster, &running, argv) else { return Ok(running) };
+
+    // A sandbox without processes is restarted without a question.
     let guest = Guest::of(frontend, cluster.clone(), &running)?;
     let stats = processes::stats(&guest, false).await;
-    // After a reboot of this machine, the record can lag behind a guest that has gone.
-    let is_gone =
-        |error: &towline_sdk::Error| error.kind() == ErrorKind::Stream(StreamErrorCode::NotRunning);
-    let is_idle = stats.map_or_else(|error| is_gone(&error), |stats| stats.threads == 0);
-    let _held = if is_idle {
+    let is_idle = match stats {
+        Ok(stats) => stats.threads == 0,
+        // After a reboot of this machine, the record can lag behind a guest that has gone.
+        Err(error) => error.kind() == ErrorKind::Stream(StreamErrorCode::NotRunning),
+    };
+
+    let _guard = if is_idle {
         reporter.hint(format!("{cause}; restarting it with the same disk"));
-        held
+        guard
     } else {
         // Other commands must not wait for the user's answer.
-        drop(held);
+        drop(guard);
         let question = format!("{cause}. Restart it? That keeps its disk, and ends its processes.");
         if state::has_moved(&running) {
-            // No command could find its working directory.
+            // Without a restart no command could find its working directory, so a refusal is an error.
             if frontend.ask(&question) != Some(true) {
                 let hint = format!("`tow restart {name}` keeps its disk, and ends its processes");
                 return Err(Failure::new(cause).hint(hint).code(TOWLINE_FAILED));
@@ -109,8 +120,9 @@ async fn restart(
         } else if !may_end_processes(&running, &cause, &question, frontend) {
             return Ok(running);
         }
-        lock::take(&lock_name, &holder, reporter).await?
+        lock::take(&lock_name, &other, reporter).await?
     };
+
     let stopped = sandbox::stop(cluster, &running, reporter).await?;
     let starting = sandbox::request_start(cluster, &stopped, reporter).await?;
     sandbox::wait_running(cluster, &starting, reporter).await
@@ -139,18 +151,22 @@ fn may_end_processes(
 }
 
 /// Records that a command could not read a changed file, so that the next one restarts the sandbox.
-pub(crate) fn note_stale_read(found: &v1::Sandbox) -> Result<()> {
-    state::write(&state::directory(&found.id)?.join(STALE_READ_MARKER), b"")
+pub(crate) fn note_stale_read(sandbox: &v1::Sandbox) -> Result<()> {
+    state::write(&state::directory(&sandbox.id)?.join(STALE_READ_MARKER), b"")
 }
 
 /// Describes something in a sandbox's image that has changed since it booted.
-fn change(found: &v1::Sandbox, argv: &[Vec<u8>]) -> Option<String> {
-    let since = state::boot_time(found);
+fn change(sandbox: &v1::Sandbox, argv: &[Vec<u8>]) -> Option<String> {
+    let since = state::boot_time(sandbox);
     let home = user::home();
+
+    // Look for the most telling change first: the command itself, then any program on the `PATH`, and
+    // then the traces of a package manager.
     let command = argv.first().and_then(|word| host::resolve(Path::new(OsStr::from_bytes(word))));
     let command = command.filter(|program| host::is_served(program, home.as_deref()));
     let in_home = TOOLCHAIN_DIRECTORIES.iter().filter_map(|path| Some(home.as_ref()?.join(path)));
     let mut indicators = PACKAGE_DATABASES.iter().map(PathBuf::from).chain(in_home);
+
     let changed = command
         .filter(|program| has_changed(program, since))
         .or_else(|| changed_program(since))
@@ -158,7 +174,8 @@ fn change(found: &v1::Sandbox, argv: &[Vec<u8>]) -> Option<String> {
     if let Some(path) = changed {
         return Some(format!("`{}`", human::printable(&path.to_string_lossy())));
     }
-    let marker = state::directory(&found.id).ok()?.join(STALE_READ_MARKER);
+
+    let marker = state::directory(&sandbox.id).ok()?.join(STALE_READ_MARKER);
     has_changed(&marker, since).then(|| "a file of the local image".to_owned())
 }
 
@@ -172,11 +189,13 @@ pub(crate) fn changed_program(since: SystemTime) -> Option<PathBuf> {
 /// Returns whether a file has changed after a time. A time in the future is from a wrong clock, and
 /// would count after every restart.
 pub(crate) fn has_changed(path: &Path, since: SystemTime) -> bool {
-    let is_recent = |metadata: fs::Metadata| {
-        let seconds = u64::try_from(metadata.ctime()).unwrap_or(0);
-        let nanoseconds = u32::try_from(metadata.ctime_nsec()).unwrap_or(0);
-        let changed = UNIX_EPOCH + Duration::new(seconds, nanoseconds);
-        since < changed && changed <= SystemTime::now()
-    };
-    path.symlink_metadata().is_ok_and(is_recent) || path.metadata().is_ok_and(is_recent)
+    path.symlink_metadata().is_ok_and(|link| is_recent(&link, since))
+        || path.metadata().is_ok_and(|target| is_recent(&target, since))
+}
+
+fn is_recent(metadata: &fs::Metadata, since: SystemTime) -> bool {
+    let seconds = u64::try_from(metadata.ctime()).unwrap_or(0);
+    let nanoseconds = u32::try_from(metadata.ctime_nsec()).unwrap_or(0);
+    let changed = UNIX_EPOCH + Duration::new(seconds, nanoseconds);
+    since < changed && changed <= SystemTime::now()
 }

@@ -35,9 +35,9 @@ pub struct Outcome {
 }
 
 /// Returns the context that an unfinished move takes a sandbox to.
-pub fn unfinished(found: &v1::Sandbox) -> Option<String> {
-    let journal = Journal::load(&found.id).filter(|journal| journal.source_id == found.id);
-    journal.map(|journal| journal.to).or_else(|| Some(transit::leaving(found)?.context.clone()))
+pub fn unfinished(sandbox: &v1::Sandbox) -> Option<String> {
+    let journal = Journal::load(&sandbox.id).filter(|journal| journal.source_id == sandbox.id);
+    journal.map(|journal| journal.to).or_else(|| Some(transit::leaving(sandbox)?.context.clone()))
 }
 
 /// Starts, finishes or cancels the move of a sandbox from the selected cluster to the context `to`.
@@ -50,15 +50,16 @@ pub async fn run(
 ) -> Result<Outcome> {
     let from = Cluster::open(frontend, Start::UnlessDown).await?;
     let to = Cluster::named(frontend, to, Start::Always).await?;
-    let found = match sandbox::find(&from, name).await {
-        Ok(found) => found,
+    let sandbox = match sandbox::find(&from, name).await {
+        Ok(sandbox) => sandbox,
         // The move may have removed it.
         Err(error) => return run_without_source(from, to, name, error, frontend).await,
     };
-    finish_arrival(&from, &found, frontend).await?;
-    let mover = Mover::new(from, to, &found.id, &found, frontend)?;
-    if let Some(other) = unfinished(&found).filter(|other| other != mover.to.context())
-        && transit::leaving(&found).is_none()
+
+    finish_arrival(&from, &sandbox, frontend).await?;
+    let mover = Mover::new(from, to, &sandbox.id, &sandbox, frontend)?;
+    if let Some(other) = unfinished(&sandbox).filter(|other| other != mover.to.context())
+        && transit::leaving(&sandbox).is_none()
     {
         let name = &mover.name;
         let command = mover.command();
@@ -71,11 +72,11 @@ pub async fn run(
 /// Makes a sandbox usable again without asking the destination of its move.
 pub async fn abandon(
     cluster: Cluster,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     frontend: &dyn Frontend,
 ) -> Result<Outcome> {
-    let stayed = transit::abandon(&cluster, found).await?;
-    let journal = Journal::load(&found.id).filter(|journal| journal.source_id == found.id);
+    let stayed = transit::abandon(&cluster, sandbox).await?;
+    let journal = Journal::load(&sandbox.id).filter(|journal| journal.source_id == sandbox.id);
     let sandbox = restart(&cluster, stayed, journal.as_ref(), frontend).await?;
     Ok(Outcome { cluster, sandbox, has_moved: false })
 }
@@ -88,11 +89,16 @@ async fn run_without_source(
     missing: Failure,
     frontend: &dyn Frontend,
 ) -> Result<Outcome> {
-    let copy = sandbox::find(&to, name).await.ok().filter(|_| missing.sdk_kind().is_none());
+    let copy = sandbox::find(&to, name).await.ok();
+    if missing.sdk_kind().is_some() {
+        // The lookup itself has failed, so the source may well exist.
+        return Err(missing);
+    }
     let Some((copy, id)) = copy.as_ref().and_then(|copy| Some((copy, transit::origin_id(copy)?)))
     else {
         return Err(missing);
     };
+
     match finish_arrival(&to, copy, frontend).await? {
         Some(outcome) => Ok(outcome),
         None if transit::is_arriving(copy) => {
@@ -103,44 +109,52 @@ async fn run_without_source(
     }
 }
 
-/// Finishes the move that brought a sandbox here, if it was interrupted after its commit. If the
-/// sandbox moved on first, its old source could not tell the missing copy from a voided one.
+/// Finishes the move that brought a sandbox here, if it was interrupted after its commit. This must
+/// precede another move: once the sandbox has left, its old source would find no copy here, and could
+/// not tell that from a cancelled move.
 async fn finish_arrival(
     cluster: &Cluster,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     frontend: &dyn Frontend,
 ) -> Result<Option<Outcome>> {
-    let journal = Journal::load(&found.id).filter(|journal| journal.source_id != found.id);
-    let Some(journal) = journal.filter(|_| !transit::is_arriving(found)) else { return Ok(None) };
+    let journal = Journal::load(&sandbox.id).filter(|journal| journal.source_id != sandbox.id);
+    let Some(journal) = journal else { return Ok(None) };
+    if transit::is_arriving(sandbox) {
+        return Ok(None);
+    }
+
     let from = match Cluster::named(frontend, &journal.from, Start::Always).await {
         Err(error) if error.find::<towline_sdk::config::ConfigError>().is_some() => {
             // The context has been removed, so nothing can reach the old source.
-            return Journal::remove(&found.id).map(|()| None);
+            return Journal::remove(&sandbox.id).map(|()| None);
         }
         from => from?,
     };
-    let mover = Mover::new(from, cluster.clone(), &journal.source_id, found, frontend)?;
+    let mover = Mover::new(from, cluster.clone(), &journal.source_id, sandbox, frontend)?;
     mover.run(Goal::Move, TransitOptions::default()).await.map(Some)
 }
 
 /// Starts a sandbox if the move has stopped it, and ends the journal.
 async fn restart(
     cluster: &Cluster,
-    found: v1::Sandbox,
+    sandbox: v1::Sandbox,
     journal: Option<&Journal>,
     frontend: &dyn Frontend,
 ) -> Result<v1::Sandbox> {
-    let Some(journal) = journal else { return Ok(found) };
+    let Some(journal) = journal else { return Ok(sandbox) };
     if !journal.was_running {
-        return Journal::remove(&found.id).map(|()| found);
+        return Journal::remove(&sandbox.id).map(|()| sandbox);
     }
-    let starting = cluster.set_desired(&found, Desired::Running).await;
+
+    // After an error that may pass, the journal stays, so that repeating the move starts the sandbox.
+    let starting = cluster.set_desired(&sandbox, Desired::Running).await;
     if !starting.as_ref().is_err_and(towline_sdk::Error::is_retryable) {
-        Journal::remove(&found.id)?;
+        Journal::remove(&sandbox.id)?;
     }
+
     let start = async { sandbox::wait_running(cluster, &starting?, frontend.reporter()).await };
     start.await.map_err(|error| {
-        let name = sandbox::name(&found);
+        let name = sandbox::name(&sandbox);
         let context = cluster.context();
         let text =
             format!("sandbox {name} is in context {context} with its disk, but did not start");
@@ -178,6 +192,7 @@ impl<'a> Mover<'a> {
     async fn run(self, goal: Goal, options: TransitOptions) -> Result<Outcome> {
         let exports_system = options.exports_system;
         let mut transit = Transit::new(&self.from, &self.to, &self.source_id, &self.name, options)?;
+
         let status = Status::new(self.frontend);
         let before = async |step, records: &Records| {
             status.begin(step, &self.name);
@@ -186,6 +201,7 @@ impl<'a> Mover<'a> {
         let result = transit.run(goal, &status, before).await;
         let last_step = status.step.get();
         drop(status);
+
         for difference in transit.differences() {
             self.frontend.reporter().warning(format!("sandbox {}: {difference}", self.name));
         }
@@ -248,6 +264,7 @@ impl<'a> Mover<'a> {
             ..Journal::default()
         });
         journal.exports_system |= exports_system;
+
         match (step, &records.copy) {
             (Step::Create | Step::Copy, _) => {
                 transit::check_movable(&self.from, source)?;
@@ -257,6 +274,8 @@ impl<'a> Mover<'a> {
             }
             (Step::Leave, _) => {
                 self.flush(source).await;
+
+                // A repeated move finds the sandbox already stopped, and must not forget that it ran.
                 journal.was_running |= source.should_run() || source.wakes_on_use();
                 journal.store(&source.id)
             }
@@ -284,11 +303,13 @@ impl<'a> Mover<'a> {
             }
             return Ok(());
         }
+
         let is_exported = state::directory(&source.id)?.join(local_image::MANIFEST).exists();
         if self.from.context() != EMBEDDED && !is_exported {
             let text = format!("the image of sandbox {name} is the system of another machine");
             return Err(Failure::new(text).hint("move it on the machine that created it"));
         }
+
         if to == EMBEDDED || exports_system {
             return Ok(());
         }
@@ -325,22 +346,28 @@ impl<'a> Mover<'a> {
             let end = v1::SyncFolder { pause: true, ..Default::default() };
             sync::sync_once(&guest, source, &folder, self.frontend, end).await?;
         }
+
+        // Leased ports end with their commands. The others are published again for the copy.
         let request = v1::ListPorts { sandbox_id: source.id.clone() };
         let published = guest.daemon().list_ports(request).await?.into_iter();
-        let mapping = |port: v1::PublishedPort| {
-            Some(v1::PortMapping { host_port: port.host_port, ..port.asked? })
-        };
-        journal.ports = published.filter(|port| !port.leased).filter_map(mapping).collect();
+        let permanent = published.filter(|port| !port.leased);
+        journal.ports = permanent
+            .filter_map(|port| Some(v1::PortMapping { host_port: port.host_port, ..port.asked? }))
+            .collect();
+
+        // Copying replaces the copy's state directory, so the consent and the journal are written
+        // afterwards.
         journal::copy_state(source, copy)?;
         if journal.exports_system {
             let mut spec = copy.spec.clone().unwrap_or_default();
             if let Some(Source::Local(image)) =
-                spec.image.as_mut().and_then(|it| it.source.as_mut())
+                spec.image.as_mut().and_then(|image| image.source.as_mut())
             {
                 image.lent = true;
             }
             local_image::allow(&self.to, &spec, from_ref(copy))?;
         }
+
         journal.store(&copy.id)
     }
 
@@ -348,11 +375,13 @@ impl<'a> Mover<'a> {
     async fn moved(self, copy: v1::Sandbox) -> Result<Outcome> {
         let journal = Journal::load(&copy.id).filter(|journal| journal.source_id == self.source_id);
         state::forget(&self.source_id)?;
+
         let ports = journal.as_ref().map_or(&[][..], |journal| &journal.ports);
         if let Err(error) = self.move_ports(&copy, ports).await {
             let text = format!("the sandbox's ports are no longer published: {error:#}");
             self.frontend.reporter().warning(text);
         }
+
         let sandbox = restart(&self.to, copy, journal.as_ref(), self.frontend).await?;
         Ok(Outcome { cluster: self.to, sandbox, has_moved: true })
     }
@@ -367,20 +396,22 @@ impl<'a> Mover<'a> {
         if let Err(error) = old.daemon().unpublish(request).await {
             tracing::debug!(%error, "the source's ports were not unpublished");
         }
+
         let new = Guest::of(self.frontend, self.to.clone(), copy)?;
         ports::publish(new.daemon(), copy, wanted, self.frontend).await.map(drop)
     }
 }
 
-fn has_local_image(found: &v1::Sandbox) -> bool {
-    let image = found.spec.as_ref().and_then(|spec| spec.image.as_ref());
+fn has_local_image(sandbox: &v1::Sandbox) -> bool {
+    let image = sandbox.spec.as_ref().and_then(|spec| spec.image.as_ref());
     matches!(image.and_then(|image| image.source.as_ref()), Some(Source::Local(_)))
 }
 
 /// Returns a sandbox's folder if this machine keeps the two in sync.
-fn synced_folder(found: &v1::Sandbox) -> Result<Option<ProjectFolder>> {
-    let is_synced = sync::has_synced(&state::directory(&found.id)?) && !state::is_fork(found);
-    Ok(found.spec.as_ref().and_then(ProjectFolder::of_sandbox).filter(|_| is_synced))
+fn synced_folder(sandbox: &v1::Sandbox) -> Result<Option<ProjectFolder>> {
+    let is_synced = sync::has_synced(&state::directory(&sandbox.id)?) && !state::is_fork(sandbox);
+    let folder = sandbox.spec.as_ref().and_then(ProjectFolder::of_sandbox);
+    Ok(if is_synced { folder } else { None })
 }
 
 /// The progress line of a move.

@@ -86,8 +86,10 @@ fn parse(passwd: &[u8], uid: u32) -> Option<v1::User> {
     passwd.split(|&b| b == b'\n').find_map(|line| {
         let fields: Vec<&[u8]> = line.split(|&b| b == b':').collect();
         let [name, _, id, gid, _, home, shell] = fields[..] else { return None };
-        let number = |bytes: &[u8]| std::str::from_utf8(bytes).ok()?.parse::<u32>().ok();
-        (number(id)? == uid).then_some(())?;
+        if number(id)? != uid {
+            return None;
+        }
+
         let shell = if shell.is_empty() { b"/bin/sh" } else { shell };
         Some(v1::User {
             name: std::ffi::OsStr::from_bytes(name).to_str()?.to_owned(),
@@ -98,6 +100,10 @@ fn parse(passwd: &[u8], uid: u32) -> Option<v1::User> {
             shell: shell.to_vec(),
         })
     })
+}
+
+fn number(bytes: &[u8]) -> Option<u32> {
+    std::str::from_utf8(bytes).ok()?.parse().ok()
 }
 
 #[cfg(test)]

@@ -102,12 +102,14 @@ impl<'a> Workspace<'a> {
                 "`--private` uploads the folder, which `--no-sync` forbids",
             ));
         }
+
         // Without sync, the folder only serves to find the sandbox again. A new sandbox needs none,
         // and starts in its image's working directory.
         let folder =
-            config_folder.clone().filter(|_| !(options.no_sync && options.is_always_new()));
-        let synced = folder.as_ref().filter(|_| !options.no_sync);
+            if options.no_sync && options.is_always_new() { None } else { config_folder.clone() };
+        let synced = if options.no_sync { None } else { folder.as_ref() };
         let settings = synced.map(|folder| options.sync.resolve(folder, &config)).transpose()?;
+
         let devcontainer = options.devcontainer.as_ref();
         let environment =
             Environment::new(devcontainer, &options.spec, config_folder.as_ref(), &config)?;
@@ -115,6 +117,7 @@ impl<'a> Workspace<'a> {
         spec.remove_on_exit = options.remove;
         let is_plain = !spec.private_folder && options.spec.from.is_none();
         spec.initial_upload = options.initial_upload && synced.is_some() && is_plain;
+
         let ports = ports::wanted(&config, &options.ports)?;
         Ok(Self {
             frontend,
@@ -144,7 +147,7 @@ impl<'a> Workspace<'a> {
 
     /// Returns the folder if it syncs with its sandbox.
     pub(crate) fn synced_folder(&self) -> Option<&ProjectFolder> {
-        self.folder.as_ref().filter(|_| !self.options.no_sync)
+        if self.options.no_sync { None } else { self.folder.as_ref() }
     }
 
     /// Returns the path of a local directory in the sandbox, if it is within the folder.
@@ -158,10 +161,13 @@ impl<'a> Workspace<'a> {
         if pull::may_need(&self.spec) || self.options.spec.from.is_some() {
             return false;
         }
+
         let Ok(cluster) = Cluster::open(self.frontend, Start::UnlessDown).await else {
             return self.spec.image.is_some() || default::is_surely_local(self.frontend);
         };
-        if let Some(spec) = self.find(&cluster).await.ok().flatten().and_then(|found| found.spec) {
+        if let Some(spec) =
+            self.find(&cluster).await.ok().flatten().and_then(|sandbox| sandbox.spec)
+        {
             return !pull::may_need(&spec);
         }
         let mut spec = self.spec.clone();
@@ -175,9 +181,9 @@ impl<'a> Workspace<'a> {
             (Some(folder), name) => select::folder_sandbox(cluster, folder, name).await,
             (None, Some(name)) => {
                 let all = cluster.list_sandboxes(None).await?;
-                let has_name =
-                    |found: &v1::Sandbox| found.spec.as_ref().is_some_and(|spec| spec.name == name);
-                Ok(all.into_iter().filter(select::usable).find(has_name))
+                let mut usable = all.into_iter().filter(select::usable);
+                Ok(usable
+                    .find(|sandbox| sandbox.spec.as_ref().is_some_and(|spec| spec.name == name)))
             }
             (None, None) => Ok(None),
         }
@@ -190,15 +196,19 @@ impl<'a> Workspace<'a> {
         let mut provided = self.assume_image();
         let mut may_lack_image = provided.is_some();
         let mut consent = None;
+
+        // Each round looks for the sandbox again, because another `tow` may have created it while this
+        // one did not have the lock.
         loop {
             let lock = match &self.folder {
                 Some(folder) => Some(lock::take_folder(folder, self.options.wait.timeout()).await?),
                 None => None,
             };
-            if let Some(found) = self.find(cluster).await? {
-                self.reuse(cluster, &found).await?;
-                return Ok(found);
+            if let Some(sandbox) = self.find(cluster).await? {
+                self.reuse(cluster, &sandbox).await?;
+                return Ok(sandbox);
             }
+
             let provided = match provided.take() {
                 Some(provided) => provided,
                 // A pull or a build can take long, and others would have to wait for the lock.
@@ -209,10 +219,12 @@ impl<'a> Workspace<'a> {
                 }
                 None => self.provide(cluster).await?,
             };
+
             if consent.is_none() {
                 consent = self.consent()?;
             }
             match self.create_with(cluster, provided, &mut consent).await {
+                // The assumed image may be missing. The next round provides it.
                 Err(failure) if may_lack_image && pull::may_explain(&failure) => {
                     may_lack_image = false;
                 }
@@ -224,6 +236,8 @@ impl<'a> Workspace<'a> {
     /// Creates a sandbox, even if the folder has one.
     pub async fn create(&self, cluster: &Cluster) -> Result<v1::Sandbox> {
         let mut consent = self.consent()?;
+
+        // Try without asking for the image first, and provide it only if the cluster refuses.
         if let Some(assumed) = self.assume_image() {
             match self.create_with(cluster, assumed, &mut consent).await {
                 Err(failure) if pull::may_explain(&failure) => {}
@@ -238,7 +252,7 @@ impl<'a> Workspace<'a> {
     /// beforehand would take a round trip.
     fn assume_image(&self) -> Option<Provided> {
         let is_immediate = self.options.wait.timeout().is_zero();
-        self.environment.without_pull(&self.spec).filter(|_| is_immediate)
+        if is_immediate { self.environment.without_pull(&self.spec) } else { None }
     }
 
     /// Creates `count` sandboxes atomically.
@@ -247,6 +261,7 @@ impl<'a> Workspace<'a> {
             let text = "cannot publish a local port to more than one sandbox";
             return Err(Failure::usage(text).hint("publish them later: `tow ports NAME`"));
         }
+
         let provided = self.provide(cluster).await?;
         let spec = self.with_git_identity(provided.spec.clone()).await;
         let created = self.options.wait.create_gang(cluster, spec, count, self.frontend).await?;
@@ -259,13 +274,13 @@ impl<'a> Workspace<'a> {
 
     /// Fails unless an existing sandbox satisfies the options and the configuration, and applies
     /// those that can change.
-    async fn reuse(&self, cluster: &Cluster, found: &v1::Sandbox) -> Result<()> {
+    async fn reuse(&self, cluster: &Cluster, sandbox: &v1::Sandbox) -> Result<()> {
         let frontend = self.frontend;
         let wanted = &self.options.spec;
-        let spec = found.spec.clone().unwrap_or_default();
+        let spec = sandbox.spec.clone().unwrap_or_default();
         let other_origin = wanted.contradicts_origin(cluster, &spec).await?;
         if let Some(difference) = other_origin.or_else(|| wanted.contradicts(&spec)) {
-            let name = sandbox::name(found);
+            let name = sandbox::name(sandbox);
             let text = format!("this folder's sandbox {name} has {difference}");
             let hint = format!(
                 "`--new` creates another one; `tow resize {name}` changes CPUs, memory and GPUs, \
@@ -273,23 +288,24 @@ impl<'a> Workspace<'a> {
             );
             return Err(Failure::new(text).hint(hint).code(TOWLINE_FAILED));
         }
+
         if let Some(folder) = &self.folder {
-            let guest = Guest::of(frontend, cluster.clone(), found)?;
-            applied_config::check(&guest, found, folder, &self.config, Some(wanted), frontend)
+            let guest = Guest::of(frontend, cluster.clone(), sandbox)?;
+            applied_config::check(&guest, sandbox, folder, &self.config, Some(wanted), frontend)
                 .await?;
         }
         if let Some(idle_s) = wanted.idle {
-            sandbox::sleep::set_idle(cluster, found, idle_s, frontend.reporter()).await?;
+            sandbox::sleep::set_idle(cluster, sandbox, idle_s, frontend.reporter()).await?;
         }
-        self.environment.check(cluster, found, frontend).await?;
-        self.warn_of_wider_folder(found);
-        access::extend(cluster, found, &wanted.allow, frontend.reporter()).await
+        self.environment.check(cluster, sandbox, frontend).await?;
+        self.warn_of_wider_folder(sandbox);
+        access::extend(cluster, sandbox, &wanted.allow, frontend.reporter()).await
     }
 
     fn consent(&self) -> Result<Option<Consent>> {
         let reporter = self.frontend.reporter();
-        let check = |folder| Consent::check(folder, &self.config, &self.options.spec, reporter);
-        self.config_folder.as_ref().map(check).transpose()
+        let Some(folder) = &self.config_folder else { return Ok(None) };
+        Consent::check(folder, &self.config, &self.options.spec, reporter).map(Some)
     }
 
     /// Builds or pulls the image of a new sandbox.
@@ -312,6 +328,8 @@ impl<'a> Workspace<'a> {
     ) -> Result<v1::Sandbox> {
         let spec = self.with_git_identity(provided.spec.clone()).await;
         let created = self.options.wait.create(cluster, spec, self.frontend).await?;
+
+        // The consent is used up only now, so that a failed attempt leaves it for the next one.
         if let Some(consent) = consent.take() {
             consent.store(&self.spec)?;
         }
@@ -332,6 +350,7 @@ impl<'a> Workspace<'a> {
         if let Some(folder) = self.synced_folder() {
             sync::set_mark(&folder.path)?;
         }
+
         self.summarise(cluster, &created).await;
         access::review(cluster, &created, self.frontend.reporter()).await;
         Ok(created)
@@ -352,9 +371,11 @@ impl<'a> Workspace<'a> {
         }
     }
 
-    fn warn_of_wider_folder(&self, found: &v1::Sandbox) {
-        if let Some((folder, directory)) = self.synced_folder().zip(self.directory.as_ref()) {
-            summary::wider_folder(found, folder, directory, self.frontend.reporter());
+    fn warn_of_wider_folder(&self, sandbox: &v1::Sandbox) {
+        if let Some(folder) = self.synced_folder()
+            && let Some(directory) = &self.directory
+        {
+            summary::wider_folder(sandbox, folder, directory, self.frontend.reporter());
         }
     }
 }
@@ -375,6 +396,6 @@ pub async fn current_or_new(
     }
     let workspace = Workspace::open(&directory, options, frontend)?;
     let cluster = Cluster::open(frontend, Start::Always).await?.through_daemon().await;
-    let found = workspace.find_or_create(&cluster).await?;
-    Ok((cluster, found))
+    let sandbox = workspace.find_or_create(&cluster).await?;
+    Ok((cluster, sandbox))
 }

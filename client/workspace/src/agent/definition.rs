@@ -64,7 +64,7 @@ pub struct Definition {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Key {
-    /// The name of the secret that holds the key.
+    /// The name of the secret that stores the key.
     pub secret: String,
     /// The secret's header, for an agent that rejects the format of a placeholder.
     #[serde(default)]
@@ -136,22 +136,27 @@ impl Definition {
         if definition.run.trim().is_empty() {
             return Err(DefinitionError::NoScript);
         }
+
+        // Check each key as the secret that the user will be told to create for it.
         for key in &definition.keys {
             let hosts = key.hosts.iter().map(Pattern::to_string).collect();
             let header = key.header.clone();
             let spec = towline_proto::v1::SecretSpec { hosts, header, ..Default::default() };
             towline_policy::check_secret(&key.secret, &spec)?;
         }
-        let is_below_home = |path: &Path| {
-            path.file_name().is_some()
-                && !path.starts_with("~")
-                && path.components().all(|part| matches!(part, Component::Normal(_)))
-        };
+
         match definition.settings.copy.iter().find(|path| !is_below_home(path)) {
             Some(path) => Err(DefinitionError::Path(human::excerpt(&path.to_string_lossy()))),
             None => Ok(definition),
         }
     }
+}
+
+/// Returns whether a relative path stays below the home directory in which it starts.
+fn is_below_home(path: &Path) -> bool {
+    path.file_name().is_some()
+        && !path.starts_with("~")
+        && path.components().all(|part| matches!(part, Component::Normal(_)))
 }
 
 impl Key {
@@ -187,25 +192,29 @@ pub fn names(directory: &Path) -> BTreeSet<String> {
 /// Reads the user's file in `directory`, or else the built-in one. A file in the project `folder`
 /// is refused, because a sandbox could add hosts and paths to it.
 pub fn load(directory: &Path, name: &str, folder: Option<&Path>) -> Result<Agent, Failure> {
-    let unknown = || {
-        let names = Vec::from_iter(names(directory)).join(", ");
-        Failure::usage(format!("there is no agent `{}`", human::excerpt(name)))
-            .hint(format!("choose one of {names}, or add NAME.toml to `{}`", directory.display()))
-    };
     if !is_name(name) {
-        return Err(unknown());
+        return Err(unknown_agent(directory, name));
     }
+
     let path = directory.join(format!("{name}.toml"));
     let shown = format!("`{}`", path.display());
+
+    // The user's file takes precedence. Only a missing one falls back on the built-in agent: an
+    // unreadable one is an error.
     let (text, path) = match small_file::read_config(&path) {
         Ok(text) => (text, Some(path)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let (_, text) =
-                BUILT_IN.iter().find(|built_in| built_in.0 == name).ok_or_else(unknown)?;
+            let (_, text) = BUILT_IN
+                .iter()
+                .find(|built_in| built_in.0 == name)
+                .ok_or_else(|| unknown_agent(directory, name))?;
             ((*text).to_owned(), None)
         }
         Err(error) => return Err(Failure::usage(format!("could not read {shown}")).because(error)),
     };
+
+    // Every ancestor is resolved, because a link that lies in the folder can be changed by a sandbox
+    // even if the file that it leads to is outside.
     if let (Some(path), Some(folder)) = (&path, folder)
         && path
             .ancestors()
@@ -214,9 +223,16 @@ pub fn load(directory: &Path, name: &str, folder: Option<&Path>) -> Result<Agent
         let text = format!("{shown} is in the workspace folder, where a sandbox can change it");
         return Err(Failure::usage(text).hint("keep an agent's file outside the folder"));
     }
+
     let definition =
         Definition::parse(&text).map_err(|error| Failure::usage(format!("{shown}: {error}")))?;
     Ok(Agent { name: name.to_owned(), path, text, definition })
+}
+
+fn unknown_agent(directory: &Path, name: &str) -> Failure {
+    let names = Vec::from_iter(names(directory)).join(", ");
+    Failure::usage(format!("there is no agent `{}`", human::excerpt(name)))
+        .hint(format!("choose one of {names}, or add NAME.toml to `{}`", directory.display()))
 }
 
 #[cfg(test)]

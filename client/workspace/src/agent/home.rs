@@ -22,7 +22,8 @@ pub(super) const SETTINGS_ID: &str = "settings.id";
 /// Number of lines of a failed script's output that an error shows.
 const LINES_SHOWN: usize = 20;
 
-/// The home directory in one sandbox. The guest supplies these values, and only the guest gets them.
+/// The home directory in one sandbox. These values come from the guest and cannot be trusted, so they
+/// are used only in requests to that guest.
 #[derive(Debug)]
 pub(super) struct Home<'a> {
     pub(super) guest: &'a Guest<'a>,
@@ -54,6 +55,8 @@ impl<'a> Home<'a> {
                 .hint("the image needs `sh`, and its user a writable home; `-e HOME=DIR` sets one")
                 .because(error)
         })?;
+
+        // The script has printed four fields, each ended by NUL. A missing one counts as empty.
         let mut fields = output.split(|byte| *byte == 0).map(<[u8]>::to_vec);
         let [path, search_path, install_id, settings_id] =
             std::array::from_fn(|_| fields.next().unwrap_or_default());
@@ -85,12 +88,23 @@ impl<'a> Home<'a> {
     }
 
     /// Writes files, and then `id` to the file `id_file` of the agent's directory.
-    pub(super) async fn write(&self, mut all: Vec<File>, id_file: &str, id: &str) -> Result<()> {
-        all.push(File { path: self.own.join(id_file), content: id.into(), is_executable: false });
+    pub(super) async fn write(
+        &self,
+        mut entries: Vec<File>,
+        id_file: &str,
+        id: &str,
+    ) -> Result<()> {
+        // The id is the archive's last entry, so an interrupted copy leaves the old id and is repeated.
+        entries.push(File {
+            path: self.own.join(id_file),
+            content: id.into(),
+            is_executable: false,
+        });
+
         let now = unix_time();
         let pack = move |archive: &mut ArchiveWriter| {
             let mut builder = tar::Builder::new(archive);
-            for file in all {
+            for file in entries {
                 let mut header = tar::Header::new_gnu();
                 header.set_mode(if file.is_executable { 0o755 } else { 0o644 });
                 header.set_mtime(now.as_secs());
@@ -117,17 +131,22 @@ async fn run(
     command.argv.push(argument.as_os_str().as_bytes().to_vec());
     command.env = env.to_vec();
     command.cwd = b"/".to_vec();
-    user.iter().for_each(|user| user.apply(&mut command));
+    if let Some(user) = user {
+        user.apply(&mut command);
+    }
+
     let output = exec::output(guest, command).await?;
-    let ended = match output.status {
+    let ending = match output.status {
         exec::ExitStatus::Code(0) => return Ok(output.stdout),
         exec::ExitStatus::Code(code) => format!("exited with code {code}"),
         exec::ExitStatus::Signal(signal) => format!("was killed by signal {signal}"),
     };
+
+    // The cause of a failure is usually at the end of the output, so the error quotes the last lines.
     let text = String::from_utf8_lossy(&output.stderr);
     let mut lines: Vec<String> = text.lines().rev().take(LINES_SHOWN).map(indent).collect();
     lines.reverse();
-    Err(Failure::new(format!("the script {ended}{}", lines.concat())))
+    Err(Failure::new(format!("the script {ending}{}", lines.concat())))
 }
 
 fn indent(line: &str) -> String {

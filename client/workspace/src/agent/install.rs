@@ -1,7 +1,7 @@
 //! Installs an agent in a temporary sandbox, and caches the result on the user's machine.
 //!
 //! The agent's own sandbox therefore needs no package registry, and the installation script sees
-//! neither the folder nor a secret. The cache holds an archive that only sandboxes unpack.
+//! neither the folder nor a secret. The cache has an archive that only sandboxes unpack.
 
 use std::cell::RefCell;
 use std::io::{self, Read as _};
@@ -52,17 +52,19 @@ impl Installer {
         agent: &str,
         install: &Install,
         cluster: &Cluster,
-        found: &v1::Sandbox,
+        sandbox: &v1::Sandbox,
         home: &Home<'_>,
         frontend: &dyn Frontend,
     ) -> Result<()> {
-        let spec = found.spec.clone().unwrap_or_default();
+        // The id covers the cluster, the image and the script, so a change of any of them installs anew.
+        let spec = sandbox.spec.clone().unwrap_or_default();
         let inputs = [cluster.context(), &views::image_name(&spec), &install.script].join("\0");
         let id = blake3::hash(inputs.as_bytes()).to_hex();
         let id = &id.as_str()[..16];
         if home.install_id == id.as_bytes() && !self.is_update {
             return Ok(());
         }
+
         let cached = env_vars::cache_dir()?.join(format!("agents/{agent}-{id}.tar"));
         if self.is_update || !cached.exists() {
             let built = self.build(agent, install, cluster, spec, &cached, frontend).await;
@@ -75,11 +77,14 @@ impl Installer {
                 ))
             })?;
         }
+
         upload(&cached, home, frontend).await.map_err(|error| {
             Failure::new(format!("could not copy `{}` to the sandbox", cached.display()))
                 .hint(format!("`tow agent {agent} --update` replaces a damaged file"))
                 .because(error)
         })?;
+
+        // The id is written last, so that an interrupted upload is repeated.
         home.write(Vec::new(), home::INSTALL_ID, id).await
     }
 
@@ -111,22 +116,29 @@ impl Installer {
             remove_on_timeout: true,
             ..flags.to_spec(None, &FolderConfig::default())?
         };
+
+        // Note the sandbox before waiting for it, so that `clean_up` finds it even if this future is
+        // dropped.
         let created = sandbox::create(cluster, spec, frontend.reporter()).await?;
         self.temporary.replace(Some(created.clone()));
         let running = sandbox::wait_running(cluster, &created, frontend.reporter()).await?;
         let guest = Guest::of(frontend, cluster.clone(), &running)?;
+
         let progress = frontend.reporter().progress(format!("installing {agent}"));
         let home = Home::open(&guest, agent, None, self.env.clone()).await?;
         let prologue = r#"export PREFIX="$1"; mkdir -p "$PREFIX/bin"; cd "$PREFIX/.."; exec >&2"#;
         home.run(&format!("{prologue}\n{}", install.script)).await?;
+
+        // Download to a temporary file, so that the cache never has a partial archive.
         let prefix = home.directory().join(home::PREFIX);
         let open = files::request(CopyDirection::FromSandbox, &prefix, None);
         let directory = cached.parent().unwrap_or(cached);
-        let failed = || format!("could not write to `{}`", directory.display());
-        config::ensure_private_dir(directory).with_context(failed)?;
-        let partial = tempfile::NamedTempFile::new_in(directory).with_context(failed)?;
-        let mut file = partial.reopen().with_context(failed)?;
+        config::ensure_private_dir(directory).with_context(|| write_failed(directory))?;
+        let partial =
+            tempfile::NamedTempFile::new_in(directory).with_context(|| write_failed(directory))?;
+        let mut file = partial.reopen().with_context(|| write_failed(directory))?;
         let store = move |archive: &mut ArchiveReader| {
+            // The archive comes from the sandbox, which must not be able to fill this machine's disk.
             if io::copy(&mut archive.take(ARCHIVE_MAX), &mut file)? == ARCHIVE_MAX {
                 return Err(
                     format!("the installation exceeds {}", human::bytes(ARCHIVE_MAX)).into()
@@ -135,8 +147,9 @@ impl Installer {
             file.sync_all()?;
             Ok(Totals::default())
         };
+
         files::receive_archive(&guest, open, store, &progress).await?;
-        partial.persist(cached).with_context(failed)?;
+        partial.persist(cached).with_context(|| write_failed(directory))?;
         Ok(())
     }
 
@@ -154,10 +167,17 @@ impl Installer {
     }
 }
 
+fn write_failed(directory: &Path) -> String {
+    format!("could not write to `{}`", directory.display())
+}
+
 /// Replaces a sandbox's installation with a cached one.
 async fn upload(cached: &Path, home: &Home<'_>, frontend: &dyn Frontend) -> Result<()> {
     let mut file = std::fs::File::open(cached)?;
     let progress = frontend.reporter().progress("copying the agent");
+
+    // Remove the id along with the old installation. If the upload is then interrupted, the next
+    // start does not mistake the remains for an installation.
     home.run(&format!(r#"rm -rf "${{1%/*}}/{}" "$1""#, home::INSTALL_ID)).await?;
     let send = move |archive: &mut ArchiveWriter| {
         io::copy(&mut file, archive)?;

@@ -48,25 +48,31 @@ impl Launch {
     ) -> Result<()> {
         let Agent { name, definition, .. } = &self.agent;
         let home = Home::open(guest, name, self.user.clone(), start.env.clone()).await?;
+
         if let (Some(installer), Some(install)) = (&self.installer, &definition.install) {
             installer.ensure(name, install, cluster, running, &home, frontend).await?;
             start.env.push(home.path_variable());
         }
-        let Some(own_home) = user::home().filter(|_| self.copies_settings) else { return Ok(()) };
+
+        if !self.copies_settings {
+            return Ok(());
+        }
+        let Some(own_home) = user::home() else { return Ok(()) };
         let collected = settings::collect(&definition.settings, &own_home, self.folder.as_deref());
         let id = collected.digest();
+
         // The agent's own changes to its settings last until the user's files change.
         if home.settings_id == id.as_bytes() {
             return Ok(());
         }
-        collected
-            .left_out
-            .iter()
-            .take(WARNINGS_MAX)
-            .for_each(|warning| frontend.reporter().warning(warning));
+
+        for warning in collected.left_out.iter().take(WARNINGS_MAX) {
+            frontend.reporter().warning(warning);
+        }
         if let more @ 1.. = collected.left_out.len().saturating_sub(WARNINGS_MAX) {
             frontend.reporter().warning(format!("and {more} more files"));
         }
+
         let written = home.write(collected.files, home::SETTINGS_ID, &id).await;
         written.context("could not copy the settings to the sandbox; `--no-settings` skips them")
     }

@@ -45,28 +45,33 @@ pub async fn plan(
     options: &mut Options,
     frontend: &dyn Frontend,
 ) -> Result<Launch> {
-    let found = existing(cluster, &agent, options, folder, wanted.login).await?;
+    let reused = existing(cluster, &agent, options, folder, wanted.login).await?;
     let key = if wanted.login {
         None
     } else {
-        key(cluster, &agent, &options.spec, found.as_ref()).await?
+        key(cluster, &agent, &options.spec, reused.as_ref()).await?
     };
-    match &found {
-        Some(found) => reuse(found, &mut options.spec, frontend),
+
+    match &reused {
+        Some(sandbox) => reuse(sandbox, &mut options.spec, frontend),
         None => {
             if options.spec.policy.is_none() {
-                folder.iter().try_for_each(|folder| check_folder_policy(folder, frontend))?;
+                if let Some(folder) = folder {
+                    check_folder_policy(folder, frontend)?;
+                }
                 options.spec.policy = Some(default_policy(cluster).await?);
             }
             options.spec.name.get_or_insert_with(|| sandbox_name(&agent.name));
         }
     }
+
+    // The installer takes the user's allowances before `add_access` adds the agent's own hosts.
     let installer =
         Installer::new(wanted.update, options.spec.allow.clone(), wanted.install_variables);
     add_access(options, &agent, key, wanted.login);
     Ok(Launch {
         agent,
-        installer: (!wanted.no_install).then_some(installer),
+        installer: if wanted.no_install { None } else { Some(installer) },
         copies_settings: !wanted.no_settings,
         user: wanted.user,
         folder: folder.map(|folder| folder.path.clone()),
@@ -88,20 +93,21 @@ async fn existing(
         (None, Some(folder)) if !options.spec.private && options.spec.from.is_none() => folder,
         (None, _) => return Ok(None),
     };
-    let is_suitable = |found: &v1::Sandbox| {
-        select::usable(found)
-            && !state::is_fork(found)
-            && !select::is_colleagues(cluster, found)
-            && state::agent(found).as_ref() == Some(&agent.name)
-            && !(wants_login && key_of(agent, found).is_some())
-    };
+
     let all = crate::folder_move::sandboxes_of(cluster, folder).await?;
-    Ok(all.into_iter().filter(is_suitable).max_by_key(|found| (found.created_ms, found.id.clone())))
+    let suitable = all.into_iter().filter(|sandbox| {
+        select::usable(sandbox)
+            && !state::is_fork(sandbox)
+            && !select::is_colleagues(cluster, sandbox)
+            && state::agent(sandbox).as_ref() == Some(&agent.name)
+            && !(wants_login && key_of(agent, sandbox).is_some())
+    });
+    Ok(suitable.max_by_key(|sandbox| (sandbox.created_ms, sandbox.id.clone())))
 }
 
-fn reuse(found: &v1::Sandbox, flags: &mut SpecOptions, frontend: &dyn Frontend) {
-    let name = flags.name.insert(sandbox::name(found));
-    let is_public = found.spec.as_ref().is_some_and(|spec| spec.policy == "public");
+fn reuse(sandbox: &v1::Sandbox, flags: &mut SpecOptions, frontend: &dyn Frontend) {
+    let name = flags.name.insert(sandbox::name(sandbox));
+    let is_public = sandbox.spec.as_ref().is_some_and(|spec| spec.policy == "public");
     if is_public && flags.policy.is_none() {
         frontend.reporter().warning(format!("sandbox {name} can reach the whole public internet"));
     }
@@ -124,8 +130,8 @@ fn check_folder_policy(folder: &ProjectFolder, frontend: &dyn Frontend) -> Resul
     Err(Failure::new(text).hint(hint))
 }
 
-fn key_of<'a>(agent: &'a Agent, found: &v1::Sandbox) -> Option<&'a Key> {
-    let secrets = &found.spec.as_ref()?.secrets;
+fn key_of<'a>(agent: &'a Agent, sandbox: &v1::Sandbox) -> Option<&'a Key> {
+    let secrets = &sandbox.spec.as_ref()?.secrets;
     agent.definition.keys.iter().find(|key| secrets.contains(&key.secret))
 }
 
@@ -135,29 +141,26 @@ async fn key<'a>(
     cluster: &Cluster,
     agent: &'a Agent,
     flags: &SpecOptions,
-    found: Option<&v1::Sandbox>,
+    sandbox: Option<&v1::Sandbox>,
 ) -> Result<Option<&'a Key>> {
     let Agent { name, definition, .. } = agent;
     let named = definition.keys.iter().find(|key| flags.secret.contains(&key.secret));
-    let chosen = named.or_else(|| key_of(agent, found?));
-    let is_own = found.and_then(state::agent).as_ref() == Some(name);
+    let chosen = named.or_else(|| key_of(agent, sandbox?));
+    let is_own = sandbox.and_then(state::agent).as_ref() == Some(name);
     let candidates = match chosen {
         Some(key) => std::slice::from_ref(key),
         None if is_own || definition.keys.is_empty() => return Ok(None),
         None => &definition.keys,
     };
+
+    // The first stored candidate decides: if it is bound wrongly, that is an error.
     for key in candidates {
         let Some(stored) = cluster.admin().get::<v1::SecretSpec>(&key.secret).await? else {
             continue;
         };
-        let is_bound = |host: &String| {
-            stored
-                .spec
-                .hosts
-                .iter()
-                .any(|bound| bound == host || bound.strip_suffix(":443") == Some(host))
-        };
-        let lacks = match key.hosts.iter().map(Pattern::to_string).find(|host| !is_bound(host)) {
+        let unbound =
+            key.hosts.iter().map(Pattern::to_string).find(|host| !is_bound(&stored.spec, host));
+        let lacks = match unbound {
             Some(host) => format!("the host {host}"),
             None if !key.header.is_empty() && stored.spec.header.is_empty() => "a header".into(),
             None => return Ok(Some(key)),
@@ -165,12 +168,19 @@ async fn key<'a>(
         let text = format!("secret {} lacks {lacks}, which {name} needs", key.secret);
         return Err(Failure::new(text).hint(format!("`{}`", key.command())));
     }
-    let mut ways: Vec<String> =
+
+    // The project has none of the candidates, so list every way to get one.
+    let mut remedies: Vec<String> =
         candidates.iter().map(|key| format!("`{}`", key.command())).collect();
     if definition.login.is_some() {
-        ways.push(format!("`tow agent {name} --login` to log in from the sandbox"));
+        remedies.push(format!("`tow agent {name} --login` to log in from the sandbox"));
     }
-    Err(Failure::new(format!("{name} needs an API key")).hint(ways.join("\n  or ")))
+    Err(Failure::new(format!("{name} needs an API key")).hint(remedies.join("\n  or ")))
+}
+
+/// Returns whether a secret is sent to `host`, with or without the HTTPS port.
+fn is_bound(secret: &v1::SecretSpec, host: &str) -> bool {
+    secret.hosts.iter().any(|bound| bound == host || bound.strip_suffix(":443") == Some(host))
 }
 
 /// Adds the agent's hosts, and either its key or the needs of its login.
@@ -185,13 +195,15 @@ fn add_access(options: &mut Options, agent: &Agent, key: Option<&Key>, wants_log
         hosts.extend(key.hosts.iter().cloned());
         options.spec.secret.push(key.secret.clone());
     }
-    if let Some(login) = agent.definition.login.as_ref().filter(|_| wants_login) {
+
+    if wants_login && let Some(login) = &agent.definition.login {
         hosts.extend(login.hosts.iter().cloned());
         let ports = login.ports.iter().map(|port| u32::from(port.get()));
         let ports =
             ports.map(|port| v1::PortMapping { host_port: port, port, ..Default::default() });
         options.ports.push(PortSpec(ports.collect()));
     }
+
     // Under `public`, an allowance would only cause a warning.
     if options.spec.policy.as_deref() != Some("public") {
         hosts.sort();

@@ -56,6 +56,7 @@ pub(super) fn settings(
         Some("toml") => ("TOML", true),
         _ => return Ok((content, Vec::new())),
     };
+
     let parsed = text::decode(&content).ok().and_then(|text| {
         if is_toml {
             toml::from_str(&text).ok()
@@ -63,10 +64,13 @@ pub(super) fn settings(
             jsonc_parser::parse_to_serde_value(&text, &Default::default()).ok()
         }
     });
+
+    // A file that cannot be parsed is withheld as a whole, because its credentials cannot be removed.
     let mut value: Value = parsed.ok_or(Withheld::Syntax(format))?;
     if value.is_null() {
         value = Value::Object(Default::default());
     }
+
     edit(&mut value);
     let mut removed = Vec::new();
     let written = match (prune(&mut value, "", remove, &mut removed), is_toml) {
@@ -78,9 +82,12 @@ pub(super) fn settings(
     Ok((written.ok_or(Withheld::Syntax(format))?.into_bytes(), removed))
 }
 
+fn is_clean(text: &str) -> bool {
+    secrets::scan_text("", text).is_empty()
+}
+
 /// Removes the credentials within the value of the key `at`. Returns whether the rest may be kept.
 fn prune(value: &mut Value, at: &str, remove: &[String], removed: &mut Vec<String>) -> bool {
-    let is_clean = |text: &str| secrets::scan_text("", text).is_empty();
     match value {
         Value::String(text) => is_clean(text),
         Value::Array(items) => {
@@ -89,14 +96,17 @@ fn prune(value: &mut Value, at: &str, remove: &[String], removed: &mut Vec<Strin
             if items.len() < count {
                 removed.push(format!("part of {at}"));
             }
+
             // The words of a command show a credential only together, as in `--token`, `VALUE`.
             is_clean(&items.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" "))
         }
         Value::Object(table) => {
             table.retain(|key, value| {
+                // A key can itself be a credential, and must then stay out of the report too.
                 let is_shown = is_clean(key);
                 let name = if is_shown { key.as_str() } else { "*" };
                 let path = if at.is_empty() { name.to_owned() } else { format!("{at}.{name}") };
+
                 let is_kept = is_shown
                     && !remove.contains(&path)
                     && !is_credential(key, value)

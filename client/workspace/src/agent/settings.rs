@@ -18,7 +18,7 @@ const ENTRIES_MAX: usize = 10_000;
 const LINKS_MAX: usize = 40;
 /// The directory, beside a settings file, of the files that it names.
 const NAMED_FILES: &str = "towline-files";
-/// Directories that hold no settings.
+/// Directories that contain no settings.
 const SKIPPED: &[&str] = &[".git", "node_modules", ".venv", "__pycache__"];
 
 /// A file for the sandbox.
@@ -79,14 +79,23 @@ pub(super) fn collect(settings: &Settings, home: &Path, folder: Option<&Path>) -
         bytes: 0,
     };
     for path in &settings.copy {
-        let moved = settings.moved_by.iter().find_map(|(directory, variable)| {
-            let base =
-                Some(PathBuf::from(env_vars::get(variable)?)).filter(|path| path.is_absolute());
-            Some(base?.join(path.strip_prefix(directory).ok()?))
-        });
-        walk.visit(&moved.unwrap_or_else(|| home.join(path)), path, Some(&settings.remove));
+        let source = moved_source(settings, path).unwrap_or_else(|| home.join(path));
+        walk.visit(&source, path, Some(&settings.remove));
     }
     walk.collected
+}
+
+/// Returns the place of `path` on this machine, if a variable moves its directory to an absolute path.
+fn moved_source(settings: &Settings, path: &Path) -> Option<PathBuf> {
+    for (directory, variable) in &settings.moved_by {
+        if let Some(base) = env_vars::get(variable).map(PathBuf::from)
+            && base.is_absolute()
+            && let Ok(rest) = path.strip_prefix(directory)
+        {
+            return Some(base.join(rest));
+        }
+    }
+    None
 }
 
 struct Walk<'a> {
@@ -125,6 +134,9 @@ impl Walk<'_> {
         let directory = source.parent().unwrap_or(source);
         let source = self.resolve(source, &mut 0)?;
         let metadata = fs::symlink_metadata(&source)?;
+
+        // Count the entry against the limits before reading it. A file that is too large is refused
+        // below, and does not use up the total.
         self.entries += 1;
         if metadata.is_file() && metadata.len() <= FILE_MAX {
             self.bytes += usize::try_from(metadata.len()).unwrap_or_default();
@@ -132,20 +144,24 @@ impl Walk<'_> {
         if self.is_full() {
             return Err(Skip::Limit);
         }
+
         if metadata.is_dir() {
             return self.add_directory(&source, path);
         }
         if !metadata.is_file() {
             return Ok(());
         }
+
         let mut content = small_file::read(&source, FILE_MAX)?;
         let mut removed = Vec::new();
         if let Some(remove) = remove {
-            let edit = |values: &mut Value| self.add_named_files(values, directory, path);
-            (content, removed) = redact::settings(path, content, remove, edit)?;
+            (content, removed) = redact::settings(path, content, remove, |values| {
+                self.add_named_files(values, directory, path);
+            })?;
         }
         // The scanner knows some files by their real names.
         redact::check(&source, &content)?;
+
         if !removed.is_empty() {
             let keys = human::shortened(&removed.join(", "), 200);
             self.report(format!("`~/{}` is copied without {keys}", path.display()));
@@ -155,7 +171,8 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Copies the files that the settings file `path` names to its side, and points its keys at them.
+    /// Copies the files that the settings file `path` names into a directory beside it, and points its
+    /// keys at the copies.
     /// A key whose file cannot be copied is removed, because an agent would fail on it.
     fn add_named_files(&mut self, values: &mut Value, directory: &Path, path: &Path) {
         for key in self.file_keys {
@@ -164,6 +181,7 @@ impl Walk<'_> {
             let table = parts.try_fold(&mut *values, |value, part| value.get_mut(part));
             let Some(table) = table.and_then(Value::as_object_mut) else { continue };
             let Some(Value::String(named)) = table.remove(last) else { continue };
+
             let source = match named.strip_prefix("~/") {
                 Some(below) => self.home.join(below),
                 None => directory.join(named),
@@ -175,6 +193,7 @@ impl Walk<'_> {
             } else {
                 Err(Skip::NotFile)
             };
+
             match added {
                 Ok(()) => drop(table.insert(last.into(), name.to_string_lossy().into())),
                 Err(why) => self.report(format!(
@@ -189,6 +208,8 @@ impl Walk<'_> {
         let entries = fs::read_dir(source)?.take(ENTRIES_MAX);
         let names =
             entries.map(|entry| Ok(entry?.file_name())).collect::<io::Result<BTreeSet<_>>>()?;
+
+        // A link can lead back to a directory that is still being walked.
         if !self.open.insert(source.to_owned()) {
             return Err(Skip::Loop);
         }
@@ -208,11 +229,15 @@ impl Walk<'_> {
                 real.pop();
                 continue;
             }
+
             let next = real.join(part);
             if !fs::symlink_metadata(&next)?.is_symlink() {
                 real = next;
                 continue;
             }
+
+            // This part is a link. Its target is resolved by the same rules, and all links of one
+            // path count against one limit.
             *links += 1;
             if *links > LINKS_MAX {
                 return Err(Skip::Loop);
@@ -220,6 +245,7 @@ impl Walk<'_> {
             if self.is_project(&real) {
                 return Err(Skip::UntrustedLink);
             }
+
             real = self.resolve(&real.join(fs::read_link(&next)?), links)?;
         }
         Ok(real)

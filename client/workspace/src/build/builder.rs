@@ -1,4 +1,4 @@
-//! The builder: a sandbox whose disk holds a folder's layer cache, and which runs only during a
+//! The builder: a sandbox whose disk stores a folder's layer cache, and which runs only during a
 //! build.
 //!
 //! A Dockerfile can take over its builder, so no two users, folders or policies share one.
@@ -56,18 +56,23 @@ pub(super) async fn build(
     frontend: &dyn Frontend,
 ) -> Result<v1::ImageImported> {
     let spec = spec(cluster, build)?;
+
+    // Builds of one folder share a builder and stop it afterwards, so they take turns.
     let _lock = lock::take(&spec.name, "another build in this folder", frontend.reporter()).await?;
     let is_vm = spec.docker.is_some();
-    let (found, is_new) = find_or_create(cluster, spec, &build.images, wait, frontend).await?;
+
+    let (sandbox, is_new) = find_or_create(cluster, spec, &build.images, wait, frontend).await?;
+    // A new builder counts as usable once `prepare` has succeeded in it.
     let mut is_usable = !is_new;
     let work = Box::pin(async {
-        let starting = cluster.set_desired(&found, Desired::Running).await?;
+        let starting = cluster.set_desired(&sandbox, Desired::Running).await?;
         let running = sandbox::wait_running(cluster, &starting, frontend.reporter()).await;
         let running = running.map_err(|error| {
             Failure::new("the builder did not start")
                 .hint(format!("the image `{OWN_IMAGE}`, if there is one, needs dockerd or podman"))
                 .because(error)
         })?;
+
         let guest = Guest::of(frontend, cluster.clone(), &running)?;
         let builder =
             Builder { cluster, guest, is_vm, root: "0".parse().map_err(Failure::other)?, frontend };
@@ -76,21 +81,26 @@ pub(super) async fn build(
         if is_vm {
             docker::wait(&builder.guest, &running, frontend).await?;
         }
+
         builder.build(build, name).await
     });
     let built = Termination::listen().context("installing signal handlers")?.or(work).await;
-    let stopped = async {
+
+    // Clean up even after a failure or a signal. A usable builder is stopped, which keeps its layer
+    // cache; one that never worked is removed, so that the next build starts afresh.
+    let clean_up = async {
         if !is_usable {
-            return Ok(cluster.remove_sandbox(&found, &()).await.map(drop)?);
+            return Ok(cluster.remove_sandbox(&sandbox, &()).await.map(drop)?);
         }
-        let stopping = cluster.set_desired(&found, Desired::Stopped).await?;
+        let stopping = cluster.set_desired(&sandbox, Desired::Stopped).await?;
         sandbox::wait_stopped(cluster, &stopping, frontend.reporter()).await
     };
-    if let Err(error) = stopped.await {
+    if let Err(error) = clean_up.await {
         frontend
             .reporter()
-            .warning(format!("could not stop the builder {}: {error:#}", sandbox::name(&found)));
+            .warning(format!("could not stop the builder {}: {error:#}", sandbox::name(&sandbox)));
     }
+
     built.map_err(|signal| {
         Failure::new("the build was interrupted").code(Exit::of_signal(signal).0)
     })?
@@ -110,6 +120,7 @@ fn spec(cluster: &Cluster, build: &Build<'_>) -> Result<v1::SandboxSpec, Failure
             .hint(format!("`tow image tag REF {OWN_IMAGE}` selects an image that has it")));
         }
     };
+
     let mut spec = v1::SandboxSpec {
         isolation: template.isolation,
         policy: if template.policy == "public" { String::new() } else { template.policy.clone() },
@@ -118,6 +129,9 @@ fn spec(cluster: &Cluster, build: &Build<'_>) -> Result<v1::SandboxSpec, Failure
         node_labels: template.node_labels.clone(),
         ..v1::SandboxSpec::default()
     };
+
+    // The hash in the name covers the user, the disk's size and the settings above. The image, the
+    // CPUs and the memory are set afterwards, so a change of those keeps the name.
     let disk = template.shape.unwrap_or_default().disk_mib.to_le_bytes();
     let user = cluster.user();
     let settings = spec.encode_to_vec();
@@ -139,26 +153,33 @@ async fn find_or_create(
     wait: Wait,
     frontend: &dyn Frontend,
 ) -> Result<(v1::Sandbox, bool)> {
-    if let Some(found) = cluster.find_sandbox(&spec.name).await? {
-        if found.owner != cluster.user() {
+    if let Some(sandbox) = cluster.find_sandbox(&spec.name).await? {
+        // Never build in another user's sandbox: its owner could read the context and change the
+        // result.
+        if sandbox.owner != cluster.user() {
             let text =
                 format!("the builder's name {} is taken by another user's sandbox", spec.name);
             return Err(Failure::new(text).hint(format!("`tow inspect {}` shows it", spec.name)));
         }
+
+        // A builder is replaced, and loses its cache, if its image has been updated or it can no
+        // longer start.
         let image = find(images, &views::image_name(&spec));
-        let has = found.observed.as_ref().map_or("", |observed| &observed.image_digest);
-        let is_outdated = !has.is_empty() && image.is_some_and(|image| image.digest != has);
-        let is_gone = found.is_deleted() || found.is_lost();
+        let digest = sandbox.observed.as_ref().map_or("", |observed| &observed.image_digest);
+        let is_outdated = !digest.is_empty() && image.is_some_and(|image| image.digest != digest);
+        let is_gone = sandbox.is_deleted() || sandbox.is_lost();
         if !is_outdated && !is_gone {
             return Ok((
-                reuse(cluster, found, spec.shape.unwrap_or_default(), frontend).await?,
+                reuse(cluster, sandbox, spec.shape.unwrap_or_default(), frontend).await?,
                 false,
             ));
         }
+
         cluster
-            .remove_sandbox(&found, &frontend.reporter().progress("replacing the builder"))
+            .remove_sandbox(&sandbox, &frontend.reporter().progress("replacing the builder"))
             .await?;
     }
+
     wait.pull(cluster, &spec, frontend).await?;
     Ok((wait.create(cluster, spec, frontend).await?, true))
 }
@@ -166,21 +187,23 @@ async fn find_or_create(
 /// Ends any build that a killed `tow` left running, and applies the requested size.
 async fn reuse(
     cluster: &Cluster,
-    mut found: v1::Sandbox,
+    mut sandbox: v1::Sandbox,
     wanted: v1::Shape,
     frontend: &dyn Frontend,
 ) -> Result<v1::Sandbox> {
-    if found.lifecycle() != Lifecycle::Stopped {
-        found = cluster.set_desired(&found, Desired::Stopped).await?;
-        sandbox::wait_stopped(cluster, &found, frontend.reporter()).await?;
+    if sandbox.lifecycle() != Lifecycle::Stopped {
+        sandbox = cluster.set_desired(&sandbox, Desired::Stopped).await?;
+        sandbox::wait_stopped(cluster, &sandbox, frontend.reporter()).await?;
     }
-    let has = found.spec.as_ref().and_then(|spec| spec.shape).unwrap_or_default();
-    let cpus = Some(wanted.cpus).filter(|cpus| *cpus != 0 && *cpus != has.cpus);
-    let memory = Some(wanted.memory_mib).filter(|mib| *mib != 0 && *mib != has.memory_mib);
+
+    // A wanted size of 0 means the default, and leaves the builder as it is.
+    let actual = sandbox.spec.as_ref().and_then(|spec| spec.shape).unwrap_or_default();
+    let cpus = Some(wanted.cpus).filter(|cpus| *cpus != 0 && *cpus != actual.cpus);
+    let memory = Some(wanted.memory_mib).filter(|mib| *mib != 0 && *mib != actual.memory_mib);
     if cpus.is_some() || memory.is_some() {
-        Ok(cluster.resize_sandbox(&found, cpus, memory).await?)
+        Ok(cluster.resize_sandbox(&sandbox, cpus, memory).await?)
     } else {
-        Ok(found)
+        Ok(sandbox)
     }
 }
 
@@ -190,12 +213,16 @@ impl Builder<'_> {
         for (name, image) in build.bases() {
             self.load(&name, image).await.with_context(|| format!("loading the image {name}"))?;
         }
+
         let recipe = build.recipe;
-        let args = recipe.args.iter().map(|(name, value)| format!("--build-arg={name}={value}"));
-        let flags: Vec<String> = args
-            .chain(recipe.target.iter().map(|stage| format!("--target={stage}")))
-            .chain(build.no_cache.then(|| "--no-cache".to_owned()))
-            .collect();
+        let mut flags: Vec<String> =
+            recipe.args.iter().map(|(name, value)| format!("--build-arg={name}={value}")).collect();
+        if let Some(stage) = &recipe.target {
+            flags.push(format!("--target={stage}"));
+        }
+        if build.no_cache {
+            flags.push("--no-cache".to_owned());
+        }
         let words: Vec<&str> =
             ["build"].into_iter().chain(flags.iter().map(String::as_str)).collect();
         self.step(&words, empty(), sink()).await?;
@@ -225,6 +252,7 @@ impl Builder<'_> {
         if exec::output(&self.guest, has).await?.status.success() {
             return Ok(());
         }
+
         let cache = env_vars::cache_dir()?;
         config::ensure_private_dir(&cache)?;
         let folder = tempfile::Builder::new().prefix(".build-").tempdir_in(cache)?;
@@ -238,6 +266,9 @@ impl Builder<'_> {
             self.frontend,
         )
         .await?;
+
+        // The open file stays readable after its directory is removed, so nothing remains if `tow` is
+        // killed during the load.
         let archive = tokio::fs::File::open(&path).await?;
         drop(folder);
         let _progress = self.frontend.reporter().progress(format!("loading {name}"));
@@ -246,16 +277,20 @@ impl Builder<'_> {
 
     /// Streams the result from the builder to a node's image store.
     async fn save(&self, name: &str) -> Result<v1::ImageImported> {
+        // A socket pair joins the builder's output to the store's input, so the archive never lands
+        // on this machine's disk.
         let (from, to) = std::os::unix::net::UnixStream::pair()?;
         to.set_nonblocking(true)?;
         let store = Guest::image_store(self.frontend, self.cluster.context())?;
         let progress = self.frontend.reporter().progress(format!("storing {name}"));
         let show = |step: &v1::ImageImportProgress| progress.set(describe("storing", name, step));
         let source = Source::Archive(File::from(OwnedFd::from(from)));
+
         let (saved, imported) = tokio::join!(
             self.step(&["save"], empty(), UnixStream::from_std(to)?),
             import::run(&store, name, source, &show)
         );
+
         match saved {
             // The store closed the stream, and its result has the reason.
             Err(error) if crate::error::is_broken_pipe(&error) => Ok(imported?),

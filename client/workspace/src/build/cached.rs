@@ -43,9 +43,12 @@ impl Builds<'_> {
     pub(crate) async fn provide(&self, recipe: &Recipe, role: Role<'_>) -> Result<String> {
         let Self { cluster, folder, template, wait, frontend } = *self;
         let build = Build::read(cluster, folder, recipe, template, frontend).await?;
+
         let identity = [cluster.user().as_bytes().to_vec(), role.key.to_vec()];
         let repository =
             format!("{REGISTRY}/{}:", name_for(&folder.path, &[&identity[0], &identity[1]]));
+        // The tag has two parts: a fingerprint of the named files, which `is_current` compares, and
+        // one of all inputs.
         let first = match named_files_of(role.extends) {
             Some(inherited) => inherited.to_owned(),
             None => fingerprint(&build, Extent::NamedFiles)?,
@@ -54,17 +57,23 @@ impl Builds<'_> {
         if build.images.iter().any(|image| image.name == name) {
             return Ok(name);
         }
+
         if !frontend.reporter().is_quiet() {
             frontend.reporter().note(format!("building {}", role.description));
         }
         let built = build.run(cluster, &name, wait, frontend).await?;
         names::put(cluster, &name, names::Scope::Project, &built, frontend).await?;
-        let is_obsolete = |image: &&v1::Image| {
-            image.name.starts_with(&repository) && image.sandboxes == 0 && !image.project.is_empty()
-        };
-        for image in build.images.iter().filter(is_obsolete) {
-            // `tow prune` removes a name that remains.
-            let _ = cluster.delete_image(image).await;
+
+        // The new image supersedes the earlier ones of its role, unless a sandbox still uses them.
+        // This list is from before the build, so it lacks the new one.
+        for image in &build.images {
+            let is_obsolete = image.name.starts_with(&repository)
+                && image.sandboxes == 0
+                && !image.project.is_empty();
+            if is_obsolete {
+                // `tow prune` removes a name that remains.
+                let _ = cluster.delete_image(image).await;
+            }
         }
         Ok(name)
     }

@@ -28,7 +28,7 @@ impl<'a> Log<'a> {
         Self { reporter, line: Vec::new(), tail: VecDeque::new() }
     }
 
-    /// Ends the log of a failed step, and prints the lines that were held back. Returns whether the
+    /// Ends the log of a failed step, and prints the lines that were suppressed. Returns whether the
     /// builder ran out of disk space.
     pub fn fail(mut self) -> bool {
         self.end_line();

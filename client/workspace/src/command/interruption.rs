@@ -12,13 +12,17 @@ use crate::{sandbox, state, sync};
 /// happened.
 pub async fn outlast(guest: &Guest<'_>) -> Result<Option<String>> {
     let before = guest.placement();
-    let found = guest.record().await.ok().flatten();
-    let Some(found) = found.filter(|found| before.is_interrupted(found)) else { return Ok(None) };
+    let Some(sandbox) = guest.record().await.ok().flatten() else { return Ok(None) };
+    if !before.is_interrupted(&sandbox) {
+        return Ok(None);
+    }
+
     let cluster = guest.cluster().await?;
     let reporter = guest.reporter();
-    let settled = sandbox::settle(cluster, found, reporter).await?;
+    let settled = sandbox::settle(cluster, sandbox, reporter).await?;
     let running = sandbox::wait_running(cluster, &settled, reporter).await?;
     guest.note_running(&running);
+
     if let Err(error) = sync_again(guest, &running).await {
         let error = human::printable(&format!("{error:#}"));
         reporter.warning(format!("the folder was not synced: {error}; `tow sync` retries"));

@@ -32,54 +32,70 @@ const PROJECT_PROGRAMS: [&str; 3] = [".venv/bin", "venv/bin", "node_modules/.bin
 /// Adds a hint to the outcome of the command `argv`.
 pub async fn explain(
     guest: &Guest<'_>,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     argv: &[Vec<u8>],
     ended: Result<Ended>,
     frontend: &dyn Frontend,
 ) -> Result<Ended> {
     let cluster = guest.cluster().await;
-    let follows = cluster.is_ok_and(|cluster| local_image::follows_this_machine(cluster, found));
-    let hint = |code| {
-        if !host::is_local(found) {
-            missing_dependencies(&guest.missing_dependencies(), local_image::suits_nodes())
-        } else if code == NOT_FOUND {
-            missing_program(found, argv.first()?, follows)
-        } else {
-            None
-        }
-    };
+    let follows = cluster.is_ok_and(|cluster| local_image::follows_this_machine(cluster, sandbox));
+
     match ended {
-        Ok(Ended::Exited(mut status)) if may_have_read_changed_file(found, &status) => {
+        Ok(Ended::Exited(mut status)) if may_have_read_changed_file(sandbox, &status) => {
             // Without the marker, the user restarts the sandbox as the notice says.
-            let _ = system_update::note_stale_read(found);
+            let _ = system_update::note_stale_read(sandbox);
             // The node's notice names the file, but may not have arrived.
-            if let Some(notice) = guest.changed_reason(found).await {
+            if let Some(notice) = guest.changed_reason(sandbox).await {
                 status.reason = notice;
             }
             Ok(Ended::Exited(status))
         }
         Ok(ended @ Ended::Exited(_)) => {
+            // Only an ordinary failure gets a hint. Higher codes usually stand for a signal.
             let Exit(code) = ended.exit();
-            match (1..=NOT_FOUND).contains(&code).then(|| hint(code)).flatten() {
+            let hint = if (1..=NOT_FOUND).contains(&code) {
+                hint_for_code(guest, sandbox, argv, code, follows)
+            } else {
+                None
+            };
+            match hint {
                 Some(hint) => frontend.reporter().note(hint),
                 None if follows => {}
-                None => report_changed_programs(found, frontend),
+                None => report_changed_programs(sandbox, frontend),
             }
             Ok(ended)
         }
         Err(error) => {
+            // The command could not be started. The most specific explanation comes first.
             let code = error::wanted_code(&error)
                 .filter(|code| [CANNOT_EXECUTE, NOT_FOUND].contains(code));
             let advice = match code {
-                Some(NOT_FOUND) => {
-                    let unknown = || not_a_program(found, argv.first()?);
-                    shell_line::advice(argv).or_else(unknown).or_else(|| hint(NOT_FOUND))
-                }
-                code => code.and_then(hint),
+                Some(NOT_FOUND) => shell_line::advice(argv)
+                    .or_else(|| not_a_program(sandbox, argv.first()?))
+                    .or_else(|| hint_for_code(guest, sandbox, argv, NOT_FOUND, follows)),
+                Some(code) => hint_for_code(guest, sandbox, argv, code, follows),
+                None => None,
             };
             Err(with_hint(error, advice))
         }
         other => other,
+    }
+}
+
+/// Names the dependencies or the program whose absence may have made `argv` fail with `code`.
+fn hint_for_code(
+    guest: &Guest<'_>,
+    sandbox: &v1::Sandbox,
+    argv: &[Vec<u8>],
+    code: u8,
+    follows: bool,
+) -> Option<String> {
+    if !host::is_local(sandbox) {
+        missing_dependencies(&guest.missing_dependencies(), local_image::suits_nodes())
+    } else if code == NOT_FOUND {
+        missing_program(sandbox, argv.first()?, follows)
+    } else {
+        None
     }
 }
 
@@ -88,7 +104,8 @@ pub async fn explain(
 #[doc(hidden)] // internal
 pub fn explain_shell_line(error: Failure, argv: &[Vec<u8>]) -> Failure {
     let is_not_found = error::wanted_code(&error) == Some(NOT_FOUND);
-    with_hint(error, shell_line::advice(argv).filter(|_| is_not_found))
+    let hint = if is_not_found { shell_line::advice(argv) } else { None };
+    with_hint(error, hint)
 }
 
 /// Returns the program of this name on this process's `PATH`.
@@ -105,19 +122,19 @@ fn with_hint(error: Failure, hint: Option<String>) -> Failure {
 }
 
 /// Explains a name that is not on this machine's `PATH` either, in a sandbox with the local image.
-fn not_a_program(found: &v1::Sandbox, command: &[u8]) -> Option<String> {
+fn not_a_program(sandbox: &v1::Sandbox, command: &[u8]) -> Option<String> {
     let name = Path::new(OsStr::from_bytes(command));
-    if !host::is_local(found) || command.contains(&b'/') || on_path(name).is_some() {
+    if !host::is_local(sandbox) || command.contains(&b'/') || on_path(name).is_some() {
         return None;
     }
+
     let shown = human::excerpt(&name.to_string_lossy());
-    let folder = found.spec.as_ref().and_then(|spec| spec.folder.as_ref());
-    let has = |bin: &str| {
-        folder.is_some_and(|folder| {
-            Path::new(OsStr::from_bytes(&folder.path)).join(bin).join(name).is_file()
-        })
-    };
-    Some(match PROJECT_PROGRAMS.into_iter().find(|bin| has(bin)) {
+    let folder = sandbox.spec.as_ref().and_then(|spec| spec.folder.as_ref());
+    let project_bin = folder.and_then(|folder| {
+        let root = Path::new(OsStr::from_bytes(&folder.path));
+        PROJECT_PROGRAMS.into_iter().find(|bin| root.join(bin).join(name).is_file())
+    });
+    Some(match project_bin {
         Some(bin) => format!(
             "this folder has `{bin}/{shown}`, which is not on the PATH: run it by that path, or \
              through your package manager"
@@ -131,78 +148,84 @@ fn not_a_program(found: &v1::Sandbox, command: &[u8]) -> Option<String> {
 
 /// Returns whether the guest's explanation of an exit can be that a file of the local image has changed.
 /// A lack of memory takes precedence, and ends a command with SIGKILL.
-fn may_have_read_changed_file(found: &v1::Sandbox, status: &v1::ExitStatus) -> bool {
+fn may_have_read_changed_file(sandbox: &v1::Sandbox, status: &v1::ExitStatus) -> bool {
     let is_killed =
         Ended::Exited(status.clone()).exit() == Exit::of_signal(towline_proto::signal::KILL);
-    host::is_local(found) && !status.reason.is_empty() && !is_killed
+    host::is_local(sandbox) && !status.reason.is_empty() && !is_killed
+}
+
+/// Returns the `.towignore` rule that uploads a dependency, in backticks.
+fn upload_rule(path: &[u8]) -> String {
+    let mut rule = String::from("`up: /");
+    for character in human::printable(&String::from_utf8_lossy(path)).chars() {
+        if r"\*?[]{}".contains(character) {
+            rule.push('\\');
+        }
+        rule.push(character);
+    }
+
+    // Yarn's `.pnp.cjs` and `.pnp.loader.mjs` are the only dependencies that are files.
+    let is_file = path.ends_with(b"js");
+    rule + if is_file { "`" } else { "/`" }
 }
 
 fn missing_dependencies(paths: &[Vec<u8>], can_upload: bool) -> Option<String> {
-    let line = |path: &Vec<u8>| {
-        let mut line = String::from("`up: /");
-        for character in human::printable(&String::from_utf8_lossy(path)).chars() {
-            line.extend(r"\*?[]{}".contains(character).then_some('\\'));
-            line.push(character);
-        }
-        // Yarn's `.pnp.cjs` and `.pnp.loader.mjs` are the only dependencies that are files.
-        let is_file = path.ends_with(b"js");
-        line + if is_file { "`" } else { "/`" }
-    };
-    let lines: Vec<String> = paths.iter().take(NAMED_MAX).map(line).collect();
+    if paths.is_empty() {
+        return None;
+    }
+
+    let lines: Vec<String> = paths.iter().take(NAMED_MAX).map(|path| upload_rule(path)).collect();
     // Packages that were built for macOS or for another processor do not run in a sandbox.
     let upload = if can_upload {
         format!(", or upload yours by adding {} to .towignore", lines.join(" and "))
     } else {
         String::new()
     };
-    (!lines.is_empty()).then(|| {
-        format!(
-            "this folder's git-ignored dependencies are not in the sandbox; if the command needs \
-             them, install them there{upload}"
-        )
-    })
+    Some(format!(
+        "this folder's git-ignored dependencies are not in the sandbox; if the command needs \
+         them, install them there{upload}"
+    ))
 }
 
 /// Explains a program that a sandbox with the local image lacks. `follows` is true if a restart gives
 /// the sandbox this machine's current programs.
-fn missing_program(found: &v1::Sandbox, command: &[u8], follows: bool) -> Option<String> {
+fn missing_program(sandbox: &v1::Sandbox, command: &[u8], follows: bool) -> Option<String> {
     let command = Path::new(OsStr::from_bytes(command));
-    let folder = found.spec.as_ref().and_then(|spec| spec.folder.as_ref());
-    let is_synced = |path: &Path| {
-        folder.is_some_and(|folder| path.starts_with(OsStr::from_bytes(&folder.path)))
-    };
-    let since = state::boot_time(found);
+    let folder = sandbox.spec.as_ref().and_then(|spec| spec.folder.as_ref());
+    let synced_root = folder.map(|folder| OsStr::from_bytes(&folder.path));
+    let since = state::boot_time(sandbox);
+
     match host::resolve(command) {
-        Some(program) if is_synced(&program) => None,
+        Some(program) if synced_root.is_some_and(|root| program.starts_with(root)) => None,
         Some(program) if !host::is_served(&program, user::home().as_deref()) => {
             let then = if follows { "" } else { ", then `tow run --new`" };
             Some(format!("{}{then}", host::explain_unserved(&program)))
         }
-        Some(program) if has_changed(&program, since) => Some(changed(&program, found, follows)),
+        Some(program) if has_changed(&program, since) => Some(changed(&program, sandbox, follows)),
         // A shell or a script may have looked for another program.
-        _ => Some(changed(&changed_program(since)?, found, follows)),
+        _ => Some(changed(&changed_program(since)?, sandbox, follows)),
     }
 }
 
 /// Tells an interactive user once that programs have changed since a sandbox on another machine got
 /// its image.
-fn report_changed_programs(found: &v1::Sandbox, frontend: &dyn Frontend) {
-    if !frontend.reporter().shows_hints() || !host::is_local(found) {
+fn report_changed_programs(sandbox: &v1::Sandbox, frontend: &dyn Frontend) {
+    if !frontend.reporter().shows_hints() || !host::is_local(sandbox) {
         return;
     }
-    let Ok(state) = state::directory(&found.id) else { return };
+    let Ok(state) = state::directory(&sandbox.id) else { return };
     let marker = state.join(REPORTED);
     let reported = marker.metadata().and_then(|metadata| metadata.modified()).unwrap_or(UNIX_EPOCH);
-    if let Some(program) = changed_program(state::boot_time(found).max(reported)) {
-        frontend.reporter().hint(changed(&program, found, false));
+    if let Some(program) = changed_program(state::boot_time(sandbox).max(reported)) {
+        frontend.reporter().hint(changed(&program, sandbox, false));
         // Without the marker, the hint is only repeated.
         let _ = write_private(&marker, b"");
     }
 }
 
-fn changed(program: &Path, found: &v1::Sandbox, follows: bool) -> String {
+fn changed(program: &Path, sandbox: &v1::Sandbox, follows: bool) -> String {
     let program = human::printable(&program.to_string_lossy());
-    let name = sandbox::name(found);
+    let name = sandbox::name(sandbox);
     let remedy = if follows {
         format!("started; `tow restart {name}` keeps its disk, and gives it")
     } else {

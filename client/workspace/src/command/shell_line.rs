@@ -21,7 +21,10 @@ pub(super) fn advice(argv: &[Vec<u8>]) -> Option<String> {
     let words: Vec<_> = argv.iter().map(|word| String::from_utf8_lossy(word)).collect();
     let words: Vec<&str> = words.iter().map(AsRef::as_ref).collect();
     let (first, rest) = words.split_first()?;
-    let hint = if let Some(name) = assigned(first).filter(|_| !rest.is_empty()) {
+
+    let hint = if !rest.is_empty()
+        && let Some(name) = assigned(first)
+    {
         // The value may be a secret, so it is left out.
         format!("no shell reads the command: set the variable with `-e {name}=VALUE` before it")
     } else if first.contains(SYNTAX) || assigned(first).is_some() {

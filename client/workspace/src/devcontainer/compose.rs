@@ -49,15 +49,20 @@ impl Selection {
         let mut reader = Reader::new(files, variables, &self.files[0])?;
         let all = reader.services(&self.files)?;
         let digest = blake3::hash(&serde_json::to_vec(&all)?).to_hex().to_string();
-        let is_default =
-            |name: &&String| all[*name]["profiles"].as_array().is_none_or(Vec::is_empty);
-        let wanted = self.others.clone();
-        let wanted = wanted.unwrap_or_else(|| all.keys().filter(is_default).cloned().collect());
-        let mut seen = BTreeSet::new();
+
+        let wanted = self.others.clone().unwrap_or_else(|| {
+            let without_profile = all
+                .keys()
+                .filter(|name| all[*name]["profiles"].as_array().is_none_or(Vec::is_empty));
+            without_profile.cloned().collect()
+        });
+        let mut visited = BTreeSet::new();
         let mut others = Vec::new();
         for name in [&self.service].into_iter().chain(&wanted) {
-            visit(name, &all, &mut reader, &mut seen, &mut others)?;
+            visit(name, &all, &mut reader, &mut visited, &mut others)?;
         }
+
+        // The main service was sorted along with the others, and is now taken out.
         let position = others.iter().position(|service| service.name == self.service);
         let main = others.remove(position.unwrap_or_default());
         Ok(Project { main, others, digest, lost: reader.lost })
@@ -69,16 +74,18 @@ fn visit(
     name: &str,
     all: &Map<String, Value>,
     reader: &mut Reader<'_>,
-    seen: &mut BTreeSet<String>,
+    visited: &mut BTreeSet<String>,
     ordered: &mut Vec<Service>,
 ) -> Result<()> {
-    if !seen.insert(name.to_owned()) {
+    // A service is marked before its dependencies are visited, so a cycle ends here.
+    if !visited.insert(name.to_owned()) {
         return Ok(());
     }
-    if seen.len() > SERVICES_MAX + 1 {
+    if visited.len() > SERVICES_MAX + 1 {
         let text = format!("at most {SERVICES_MAX} Compose services can run beside a sandbox");
         return Err(Failure::usage(text).hint("`runServices` in devcontainer.json selects some"));
     }
+
     let Some(Value::Object(keys)) = all.get(name) else {
         let names = all.keys().cloned().collect::<Vec<_>>().join(", ");
         let text = format!("the Compose files have no service `{}`", human::excerpt(name));
@@ -86,7 +93,7 @@ fn visit(
     };
     let service = Service::read(name, keys.clone(), reader)?;
     for needed in service.depends_on.iter().chain(&service.network_of) {
-        visit(needed, all, reader, seen, ordered)?;
+        visit(needed, all, reader, visited, ordered)?;
     }
     ordered.push(service);
     Ok(())

@@ -77,21 +77,26 @@ impl Location {
         if id.starts_with("https://") || id.starts_with("http://") {
             return Some(Self::Url(id.to_owned()));
         }
+
         let Some((registry, path)) = id.split_once('/') else {
-            let name = [("golang", "go"), ("common", "common-utils")]
-                .into_iter()
-                .find_map(|(old, new)| (id == old).then_some(new))
-                .or_else(|| SHORT_NAMES.split(' ').find(|name| *name == id))?;
+            let name = match id {
+                "golang" => "go",
+                "common" => "common-utils",
+                _ => SHORT_NAMES.split(' ').find(|name| *name == id)?,
+            };
             return Some(Self::Registry(
                 format!("ghcr.io/devcontainers/features/{name}"),
                 ":1".into(),
             ));
         };
+
+        // The rest is `REGISTRY/PATH` with an optional tag or digest. As in Docker, a registry is
+        // recognised by a dot, a port or the name `localhost`.
         let (path, version) = path.split_at(path.find([':', '@']).unwrap_or(path.len()));
         let version = if version.is_empty() { ":latest" } else { version };
         let repository = format!("{registry}/{path}").to_lowercase();
-        (registry.contains(['.', ':']) || registry == "localhost")
-            .then(|| Self::Registry(repository, version.to_owned()))
+        let is_host = registry.contains(['.', ':']) || registry == "localhost";
+        is_host.then(|| Self::Registry(repository, version.to_owned()))
     }
 
     /// Returns whether both are the same feature, in any version.
@@ -128,6 +133,7 @@ impl Request {
             };
             let expected = "an object of options, each a string or a boolean";
             let options = options.ok_or_else(|| Invalid::Type(format!("{key}.{id}"), expected))?;
+
             match Location::parse(&id, directory) {
                 Some(location) => all.push(Self { id, location, options }),
                 None => lost.push(format!(
@@ -186,22 +192,31 @@ impl Feature {
         let mut metadata = keys.clone();
         metadata.retain(|key, _| Self::METADATA.contains(&key.as_str()));
         metadata.insert("id".into(), request.id.clone().into());
+
         let mut table = Table::new("", keys);
-        let default = |(name, option): (String, Value)| {
-            Some((name, table::scalar(option.get("default")?.clone())?))
-        };
+
+        // A feature that was renamed is still known to others by its former ids, in the same
+        // namespace.
         let mut names = vec![request.location.clone()];
         if let Location::Registry(repository, _) = &request.location {
             let (namespace, _) = repository.rsplit_once('/').unwrap_or_default();
             let ids = [table.strings("legacyIds")?, table.strings("currentId")?].concat();
-            let located =
-                |id: &String| Location::Registry(format!("{namespace}/{id}"), String::new());
-            names.extend(ids.iter().map(located));
+            for id in ids {
+                names.push(Location::Registry(format!("{namespace}/{id}"), String::new()));
+            }
         }
+
+        let mut defaults = BTreeMap::new();
+        for (name, option) in table.object("options")? {
+            if let Some(default) = option.get("default").cloned().and_then(table::scalar) {
+                defaults.insert(name, default);
+            }
+        }
+
         Ok(Self {
             request,
             archive,
-            defaults: table.object("options")?.into_iter().filter_map(default).collect(),
+            defaults,
             env: table.env("containerEnv")?,
             depends_on: Request::read_all(&mut table, "dependsOn", directory, lost)?,
             installs_after: locations(&mut table, "installsAfter", directory)?,

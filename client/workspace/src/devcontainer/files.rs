@@ -49,13 +49,16 @@ impl Files {
     pub(super) fn variables(&self, path: &Path) -> Result<Option<Vec<u8>>> {
         let relative = inside(&self.folder, path, "the env file")?;
         let path = TreePath::from_bytes(relative.as_os_str().as_bytes()).map_err(Failure::other)?;
+
+        // An env file in `.devcontainer` may be used even if it is ignored, unless the policy hides
+        // it. Any other must be one that sync uploads.
         let is_own = relative.starts_with(".devcontainer") && !self.rules.hides(&path);
         if !is_own && !self.listed.entries.contains_key(&path) {
             return Ok(None);
         }
-        let text = || format!("`{}` is not a file of at most 256 KiB", shown(&relative));
+
         read_small(&Root::open_canonical(&self.folder)?, &path, FILE_MAX)?
-            .with_context(text)
+            .with_context(|| format!("`{}` is not a file of at most 256 KiB", shown(&relative)))
             .map(Some)
     }
 
@@ -66,6 +69,7 @@ impl Files {
         if from.as_os_str().is_empty() {
             fs::create_dir(to)?;
         }
+
         for (path, entry) in &self.listed.entries {
             let Ok(rest) = path.as_path().strip_prefix(&from) else { continue };
             let copy: PathBuf = to.join(rest).components().collect();
@@ -84,6 +88,8 @@ impl Files {
             }
             fs::set_permissions(&copy, fs::Permissions::from_mode(entry.mode | 0o600))?;
         }
+
+        // Nothing was copied, so sync would not upload the path either.
         if to.symlink_metadata().is_err() {
             return Err(not_uploaded(format!("`{}` is ignored, hidden or secret", shown(&from))));
         }

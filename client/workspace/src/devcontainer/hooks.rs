@@ -19,7 +19,7 @@ const RUNNER: &str = include_str!("hooks.sh");
 /// The notes that last until the sandbox stops.
 pub(super) const VOLATILE: &str = "/dev/shm/.towline-devcontainer";
 /// The logs, and the notes that survive a restart. `tow save` leaves them out.
-pub(super) const KEPT: &str = "/tmp/towline-devcontainer";
+pub(super) const PERSISTENT: &str = "/tmp/towline-devcontainer";
 /// The note of a finished `postStartCommand`.
 const STARTED: &str = "/dev/shm/.towline-devcontainer-started";
 
@@ -38,7 +38,7 @@ pub(super) fn shell<'a>(
 
 /// Returns the log of the commands that begin with `stage`.
 pub(super) fn log(stage: Stage) -> String {
-    format!("{KEPT}/{}.log", stage.key())
+    format!("{PERSISTENT}/{}.log", stage.key())
 }
 
 /// The notes in a sandbox, by their paths.
@@ -48,7 +48,7 @@ pub(super) struct Notes(String);
 impl Notes {
     pub(super) async fn read(guest: &Guest<'_>) -> Result<Self> {
         let script = format!(
-            "for note in {STARTED} {KEPT}/* {VOLATILE}*/*; do [ -e $note ] && echo $note; done
+            "for note in {STARTED} {PERSISTENT}/* {VOLATILE}*/*; do [ -e $note ] && echo $note; done
             read -r pid <{VOLATILE}/pid && kill -0 $pid && echo busy"
         );
         let output = exec::output(guest, shell(&script, [])).await?;
@@ -77,7 +77,7 @@ fn note_of(stage: Stage) -> Option<String> {
     match stage {
         Stage::PostAttach => None,
         Stage::PostStart => Some(STARTED.to_owned()),
-        once => Some(format!("{KEPT}/{}", once.key())),
+        once => Some(format!("{PERSISTENT}/{}", once.key())),
     }
 }
 
@@ -86,26 +86,23 @@ fn script(record: &Record, stages: &[Stage]) -> (String, Vec<String>) {
     let mut script = String::new();
     let mut descriptions = Vec::new();
     for stage in stages {
+        // The pid file tells other `tow` processes that a stage is running. It is removed once the
+        // stage's note is written.
         let note = note_of(*stage);
         if note.is_some() {
             let _ = writeln!(script, "echo $$ >{VOLATILE}/pid");
         }
+
         for (origin, commands) in record.commands(*stage) {
+            // The commands of one layer run in parallel, each as a numbered job. The layers run one
+            // after the other.
             let numbers = descriptions.len()..descriptions.len() + commands.len();
             for (number, (name, argv)) in numbers.clone().zip(commands) {
                 let words: Vec<String> = argv.iter().map(|word| quote(word)).collect();
                 let _ = writeln!(script, "(exec {}) & job{number}=$!", words.join(" "));
-                let part = |before: &str, text: &str| match text {
-                    "" => String::new(),
-                    text => format!("{before} `{}`", human::excerpt(text)),
-                };
-                descriptions.push(format!(
-                    "{}{}{}",
-                    stage.key(),
-                    part("", name),
-                    part(" of", origin)
-                ));
+                descriptions.push(describe(*stage, name, origin));
             }
+
             // All commands end before the first failure among them is reported.
             for number in numbers.clone() {
                 let _ = writeln!(script, "wait $job{number}; code{number}=$?");
@@ -115,6 +112,7 @@ fn script(record: &Record, stages: &[Stage]) -> (String, Vec<String>) {
                 let _ = writeln!(script, "if [ $code{number} != 0 ]; then {fail}; fi");
             }
         }
+
         if let Some(note) = note {
             let _ = writeln!(script, ": >{note}; rm -f {VOLATILE}/pid");
         }
@@ -122,10 +120,22 @@ fn script(record: &Record, stages: &[Stage]) -> (String, Vec<String>) {
     (script, descriptions)
 }
 
+/// Describes a command by its stage, and by its name and its origin if it has them.
+fn describe(stage: Stage, name: &str, origin: &str) -> String {
+    let mut description = stage.key().to_owned();
+    if !name.is_empty() {
+        let _ = write!(description, " `{}`", human::excerpt(name));
+    }
+    if !origin.is_empty() {
+        let _ = write!(description, " of `{}`", human::excerpt(origin));
+    }
+    description
+}
+
 /// Runs `stages` and shows their output. After `timeout`, they continue in the background.
 pub(super) async fn run(
     guest: &Guest<'_>,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     record: &Record,
     stages: &[Stage],
     timeout: Option<Duration>,
@@ -136,15 +146,18 @@ pub(super) async fn run(
     if !guest.reporter().is_quiet() {
         guest.reporter().note(format!("running {keys}"));
     }
+
     let (script, descriptions) = script(record, stages);
     let seconds = timeout.map(|timeout| timeout.as_secs().to_string()).unwrap_or_default();
     let log = log(*first);
     let mut start = shell(RUNNER, [&*log, &seconds, &script]);
-    record.apply(found, &mut start);
+    record.apply(sandbox, &mut start);
     let exit = relay.run_hook(guest, start).await?.exit();
     if exit == Exit::OK {
         return Ok(());
     }
+
+    // The script has left a note with the number of the command that failed.
     let notes = Notes::read(guest).await?;
     let failed =
         (0..descriptions.len()).find(|number| notes.has(&format!("{VOLATILE}/failed.{number}")));

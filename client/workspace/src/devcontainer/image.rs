@@ -40,15 +40,17 @@ pub(super) async fn image_config(name: &str, builds: Builds<'_>) -> Result<Confi
         builds.frontend.reporter().warning(text);
         return Ok(Config::default());
     }
+
     let images = builds.cluster.list_images().await?;
-    let found = images
+    let matches = images
         .iter()
         .filter(|image| ImageName::resolves_to(name, &image.name) || image.digest == name);
     // The cluster reports a missing image when the sandbox is created.
-    let Some(image) = found.min_by_key(|image| (image.project.is_empty(), image.name != name))
+    let Some(image) = matches.min_by_key(|image| (image.project.is_empty(), image.name != name))
     else {
         return Ok(Config::default());
     };
+
     let bytes = on_node_with_image(builds.cluster, builds.frontend, async |store| {
         Ok(towline_sdk::images::config::read(store, &image.digest).await?)
     });

@@ -135,6 +135,7 @@ impl Layer {
         let expected = "at most 64 ports from 1 to 65535";
         for key in ["forwardPorts", "appPort"] {
             for text in table.list(key, expected, table::scalar)? {
+                // Reduce the text to `PORT`, `LOCAL:PORT` or `SERVICE:PORT`.
                 let text = ["localhost:", "127.0.0.1:"]
                     .iter()
                     .find_map(|prefix| text.strip_prefix(prefix))
@@ -143,6 +144,7 @@ impl Layer {
                 let udp = text.strip_suffix("/udp");
                 let pair = udp.unwrap_or(text);
                 let (first, inside) = pair.split_once(':').unwrap_or((pair, pair));
+
                 match (table::port(first), table::port(inside)) {
                     (Some(local), Some(inside)) if udp.is_some() => {
                         self.settings.udp_ports.push((local, inside));
@@ -175,10 +177,14 @@ impl Settings {
                 .take("userEnvProbe", probes, |value| serde_json::from_value(value).ok())?,
             ..Self::default()
         };
+
         for stage in Stage::ALL {
             let expected = "a string, a list of strings, or an object of at most 64 of those";
-            let found = table.take(stage.key(), expected, commands)?;
-            settings.commands.extend(found.filter(|all| !all.is_empty()).map(|all| (stage, all)));
+            if let Some(commands) = table.take(stage.key(), expected, commands)?
+                && !commands.is_empty()
+            {
+                settings.commands.insert(stage, commands);
+            }
         }
         Ok(settings)
     }
@@ -186,17 +192,15 @@ impl Settings {
 
 impl Requirements {
     fn read(table: &mut Table) -> Result<Self, Invalid> {
-        let count = |value: Value| u32::try_from(value.as_u64()?).ok();
-        let gpu = |value: Value| match value {
-            Value::Bool(is_required) => Some(is_required),
-            Value::Object(_) => Some(true),
-            other => (other == "optional").then_some(false),
-        };
         Ok(Self {
-            cpus: table.take("cpus", "a whole number", count)?.unwrap_or(0),
+            cpus: table
+                .take("cpus", "a whole number", |value| u32::try_from(value.as_u64()?).ok())?
+                .unwrap_or(0),
             memory_mib: table.take("memory", "a size such as \"8gb\"", size_mib)?.unwrap_or(0),
             disk_mib: table.take("storage", "a size such as \"32gb\"", size_mib)?.unwrap_or(0),
-            gpu: table.take("gpu", "true, false, \"optional\" or an object", gpu)?.unwrap_or(false),
+            gpu: table
+                .take("gpu", "true, false, \"optional\" or an object", requires_gpu)?
+                .unwrap_or(false),
         })
     }
 
@@ -215,12 +219,23 @@ impl Requirements {
     }
 }
 
+fn requires_gpu(value: Value) -> Option<bool> {
+    match value {
+        Value::Bool(is_required) => Some(is_required),
+        Value::Object(_) => Some(true),
+        other if other == "optional" => Some(false),
+        _ => None,
+    }
+}
+
 pub(super) fn user(table: &mut Table, key: &str) -> Result<Option<UserSpec>, Invalid> {
-    let user = |value| match table::scalar(value)?.as_str() {
-        "" => Some(None),
-        text => text.parse().ok().map(Some),
-    };
-    Ok(table.take(key, "a user's name or number", user)?.flatten())
+    let user = table.take(key, "a user's name or number", |value| {
+        match table::scalar(value)?.as_str() {
+            "" => Some(None),
+            text => text.parse().ok().map(Some),
+        }
+    })?;
+    Ok(user.flatten())
 }
 
 /// Reads a size. As in Docker, a plain number counts bytes.
@@ -230,13 +245,17 @@ pub(super) fn size_mib(value: Value) -> Option<u64> {
     bytes.map(|bytes| bytes.div_ceil(1 << 20)).or_else(|| crate::parse::size_mib(&text).ok())
 }
 
-fn commands(value: Value) -> Option<Commands> {
-    let argv = |value: Value| match value {
+/// Reads one command: a script for the shell, or a list of arguments.
+fn argv(value: Value) -> Option<Vec<String>> {
+    match value {
         Value::String(script) if script.trim().is_empty() => Some(Vec::new()),
         Value::String(script) => Some(vec!["/bin/sh".into(), "-c".into(), script]),
         Value::Array(words) => words.into_iter().map(table::string).collect(),
         _ => None,
-    };
+    }
+}
+
+fn commands(value: Value) -> Option<Commands> {
     let mut all: Commands = match value {
         Value::Object(all) if all.len() <= ITEMS_MAX => {
             all.into_iter().map(|(name, one)| Some((name, argv(one)?))).collect::<Option<_>>()?

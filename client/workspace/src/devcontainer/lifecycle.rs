@@ -10,9 +10,9 @@ use towline_proto::v1;
 use towline_sdk::user::UserSpec;
 use towline_sdk::{ErrorKind, exec, human, ids};
 
-use super::hooks::{self, KEPT, Notes, VOLATILE, quote, shell};
+use super::hooks::{self, Notes, PERSISTENT, VOLATILE, quote, shell};
 use super::layer::Stage;
-use super::record::{Record, Setup, made};
+use super::record::{Record, Setup, has_record};
 use super::{probe, services};
 use crate::command::relay::Relay;
 use crate::error::{Context as _, Exit, Failure, Result};
@@ -62,49 +62,54 @@ fn patience(wait_for: Option<Stage>, is_interactive: bool) -> (Stage, Duration) 
 
 /// Returns the stages that have commands and have not finished.
 fn due(record: &Record, notes: &Notes, occasion: Occasion) -> Vec<Stage> {
-    let is_due = |stage: &Stage| match stage {
+    let unfinished = Stage::ALL.into_iter().filter(|stage| match stage {
         Stage::PostAttach => occasion == Occasion::Attach,
         other => !record.done.contains(other) && !notes.has_finished(*other),
-    };
-    let has_commands = |stage: &Stage| record.commands(*stage).next().is_some();
-    Stage::ALL.into_iter().filter(is_due).filter(has_commands).collect()
+    });
+    unfinished.filter(|stage| record.commands(*stage).next().is_some()).collect()
 }
 
 impl Lifecycle {
     /// Waits for other `tow` processes, and sets up a sandbox that has just started. Cancel-safe.
     pub async fn lock(
         guest: &Guest<'_>,
-        found: &v1::Sandbox,
+        sandbox: &v1::Sandbox,
         reporter: &dyn Reporter,
     ) -> Result<Self> {
-        if !made(found) {
+        if !has_record(sandbox) {
             return Ok(Self(None));
         }
-        let id = ids::id_text::<SandboxId>(&found.id);
+
+        let id = ids::id_text::<SandboxId>(&sandbox.id);
         let name = format!("devcontainer-{id}");
         let lock = lock::take(&name, "the lifecycle commands of another `tow`", reporter).await?;
-        let Some(mut record) = Record::load(found)? else { return Ok(Self(None)) };
+        let Some(mut record) = Record::load(sandbox)? else { return Ok(Self(None)) };
         let notes = match Notes::read(guest).await {
             // An image without a shell can be used as long as nothing has to be run in it.
             Err(error) if lacks_shell(&error) && !record.needs_shell() => {
                 record.env = Some(probe::remote_env(&record, "")?);
-                return record.store(found).map(|()| Self(None));
+                return record.store(sandbox).map(|()| Self(None));
             }
             notes => notes?,
         };
+
         let of_first_version = Setup::default();
         let setup = record.setup.as_ref().unwrap_or(&of_first_version);
-        // A fork has its parent's notes and processes, but not its services or host names.
+        // A fork has its parent's notes and processes, but not its services or host names. The note
+        // of the set-up therefore has the sandbox's id in its name.
         let note = format!("{VOLATILE}-root/{id}");
         let is_set_up = notes.has(&note);
-        let hosts = services::provide(guest, found, &setup.services, is_set_up).await?;
+        let hosts = services::provide(guest, sandbox, &setup.services, is_set_up).await?;
         if !is_set_up {
-            let has_workdir = set_up(guest, found, setup, &hosts, &note).await?;
+            let has_workdir = set_up(guest, sandbox, setup, &hosts, &note).await?;
             start_entrypoint(guest, setup, &notes).await?;
-            record.workdir = setup.mounts.workdir.clone().filter(|_| has_workdir);
+            record.workdir = if has_workdir { setup.mounts.workdir.clone() } else { None };
+
+            // The variables may differ after a start, so `record_progress` has to find them again.
             record.env = None;
         }
-        record_progress(guest, found, &mut record, &notes).await?;
+
+        record_progress(guest, sandbox, &mut record, &notes).await?;
         Ok(Self(Some((record, notes, lock))))
     }
 
@@ -113,7 +118,7 @@ impl Lifecycle {
     pub async fn run(
         self,
         guest: &Guest<'_>,
-        found: &v1::Sandbox,
+        sandbox: &v1::Sandbox,
         occasion: Occasion,
         relay: &impl Relay,
     ) -> Result<()> {
@@ -122,29 +127,37 @@ impl Lifecycle {
         let is_interactive = occasion == Occasion::Attach && reporter.is_terminal();
         let (last, timeout) = patience(record.wait_for(), is_interactive);
         let mut stages = due(&record, &notes, occasion);
+
+        // Run the stages that the caller waits for, one by one. An earlier `tow` may have left one
+        // running in the background, and then that run counts.
         while let Some(stage) = stages.first().copied().filter(|stage| *stage <= last) {
             if notes.is_busy() {
                 notes = wait_for(guest, stage).await?;
             }
             if !notes.has_finished(stage) {
-                hooks::run(guest, found, &record, &[stage], None, relay).await?;
+                hooks::run(guest, sandbox, &record, &[stage], None, relay).await?;
                 notes = Notes::read(guest).await?;
             }
-            record_progress(guest, found, &mut record, &notes).await?;
+            record_progress(guest, sandbox, &mut record, &notes).await?;
             stages.remove(0);
             stages.retain(|stage| !notes.has_finished(*stage));
         }
-        // A longer timeout is not for `postAttachCommand`, which then runs by itself.
+
+        // Start the later stages, which go on in the background after the timeout. The longer timeout
+        // is not meant for `postAttachCommand`, so with it each stage runs by itself.
         let group_size = if timeout > BACKGROUND_TIMEOUT { 1 } else { Stage::ALL.len() };
         for group in stages.chunks(group_size) {
             if notes.is_busy() {
                 break;
             }
             let timeout = if group[0] == Stage::PostAttach { BACKGROUND_TIMEOUT } else { timeout };
-            hooks::run(guest, found, &record, group, Some(timeout), relay).await?;
+            hooks::run(guest, sandbox, &record, group, Some(timeout), relay).await?;
             notes = Notes::read(guest).await?;
             let unfinished = group.iter().find(|stage| !notes.has_finished(**stage));
-            if let Some(stage) = unfinished.filter(|_| notes.is_busy() && !reporter.is_quiet()) {
+            if let Some(stage) = unfinished
+                && notes.is_busy()
+                && !reporter.is_quiet()
+            {
                 reporter.note(format!(
                     "{0} continues in the background, with its output in {1}; \
                      `\"waitFor\": \"{0}\"` waits for it",
@@ -153,7 +166,8 @@ impl Lifecycle {
                 ));
             }
         }
-        record_progress(guest, found, &mut record, &notes).await
+
+        record_progress(guest, sandbox, &mut record, &notes).await
     }
 }
 
@@ -161,18 +175,18 @@ impl Lifecycle {
 /// folder, so a sandbox that has yet to run them is left alone.
 pub(crate) async fn resume(
     guest: &Guest<'_>,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     relay: &impl Relay,
 ) -> Result<()> {
-    let Some(record) = Record::load(found)?.filter(|record| record.env.is_some()) else {
+    let Some(record) = Record::load(sandbox)?.filter(|record| record.env.is_some()) else {
         return Ok(());
     };
     let notes = Notes::read(guest).await?;
     if due(&record, &notes, Occasion::Start).iter().any(|stage| stage.runs_once()) {
         return Ok(());
     }
-    let lifecycle = Lifecycle::lock(guest, found, guest.reporter()).await?;
-    lifecycle.run(guest, found, Occasion::Start, relay).await
+    let lifecycle = Lifecycle::lock(guest, sandbox, guest.reporter()).await?;
+    lifecycle.run(guest, sandbox, Occasion::Start, relay).await
 }
 
 /// Waits until a stage that an earlier command left in the background has ended. A signal ends the
@@ -180,8 +194,11 @@ pub(crate) async fn resume(
 async fn wait_for(guest: &Guest<'_>, stage: Stage) -> Result<Notes> {
     let mut signals = Termination::listen().context("installing signal handlers")?;
     if !guest.reporter().is_quiet() {
-        guest.reporter().note(format!("waiting for {}, whose output is in {KEPT}", stage.key()));
+        guest
+            .reporter()
+            .note(format!("waiting for {}, whose output is in {PERSISTENT}", stage.key()));
     }
+
     let polling = Box::pin(async {
         loop {
             let notes = Notes::read(guest).await?;
@@ -200,48 +217,56 @@ async fn wait_for(guest: &Guest<'_>, stage: Stage) -> Result<Notes> {
 /// Records the stages that have finished, and finds the variables again if any has.
 async fn record_progress(
     guest: &Guest<'_>,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     record: &mut Record,
     notes: &Notes,
 ) -> Result<()> {
-    let is_new = |stage: &Stage| {
-        stage.runs_once() && notes.has_finished(*stage) && !record.done.contains(stage)
-    };
-    let finished: Vec<Stage> = Stage::ALL.into_iter().filter(is_new).collect();
+    let finished: Vec<Stage> = Stage::ALL
+        .into_iter()
+        .filter(|stage| {
+            stage.runs_once() && notes.has_finished(*stage) && !record.done.contains(stage)
+        })
+        .collect();
     if finished.is_empty() && record.env.is_some() {
         return Ok(());
     }
     record.done.extend(finished);
     probe::update(guest, record).await?;
-    record.store(found)
+    record.store(sandbox)
 }
 
 /// Creates the links and directories, and adds `hosts` to `/etc/hosts`. Returns whether the working
 /// directory exists.
 async fn set_up(
     guest: &Guest<'_>,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     setup: &Setup,
     hosts: &str,
     note: &str,
 ) -> Result<bool> {
-    let word = |path: &Path| quote(&path.to_string_lossy());
-    let folder = found.spec.as_ref().and_then(|spec| spec.folder.as_ref());
+    let folder = sandbox.spec.as_ref().and_then(|spec| spec.folder.as_ref());
     let folder = quote(&String::from_utf8_lossy(folder.map_or(&[], |folder| &folder.path)));
+
+    // The script's last command decides its exit status. With a working directory, that is the test
+    // of whether it exists.
     let mut lines = vec![SETUP.to_owned(), "exec 2>&1".to_owned()];
     for (link, source) in &setup.mounts.links {
-        lines.push(format!("link {} {}", word(link), word(source)));
+        lines.push(format!("link {} {}", quote_path(link), quote_path(source)));
     }
     for (path, source) in &setup.mounts.directories {
-        let source = source.as_deref().map(word).unwrap_or_default();
+        let source = source.as_deref().map(quote_path).unwrap_or_default();
         // The workspace folder belongs to the sandbox's user.
-        lines.push(format!("directory {} \"$(stat -c %u:%g {folder})\" {source}", word(path)));
+        lines
+            .push(format!("directory {} \"$(stat -c %u:%g {folder})\" {source}", quote_path(path)));
     }
     lines.push(format!("printf %s {} >>/etc/hosts", quote(hosts)));
-    lines.push(format!("mkdir -p {KEPT} {VOLATILE}-root && chmod 1777 {KEPT} && : >{note}"));
-    if let Some(workdir) = setup.mounts.workdir.as_deref().map(word) {
+    lines.push(format!(
+        "mkdir -p {PERSISTENT} {VOLATILE}-root && chmod 1777 {PERSISTENT} && : >{note}"
+    ));
+    if let Some(workdir) = setup.mounts.workdir.as_deref().map(quote_path) {
         lines.push(format!("[ -e {workdir} ] || link {workdir} {folder}; [ -d {workdir} ]"));
     }
+
     let script = lines.join("\n");
     let mut command = shell(&script, []);
     as_user("0", &mut command)?;
@@ -252,12 +277,16 @@ async fn set_up(
     Ok(output.status.success())
 }
 
+fn quote_path(path: &Path) -> String {
+    quote(&path.to_string_lossy())
+}
+
 /// Starts the entrypoints of the features, and the container's own command, in the background.
 async fn start_entrypoint(guest: &Guest<'_>, setup: &Setup, notes: &Notes) -> Result<()> {
     if setup.entrypoint.is_empty() || notes.has_any(&format!("{VOLATILE}-root/")) {
         return Ok(());
     }
-    let script = format!(r#"/bin/sh -c "$1" </dev/null >{KEPT}/entrypoint.log 2>&1 &"#);
+    let script = format!(r#"/bin/sh -c "$1" </dev/null >{PERSISTENT}/entrypoint.log 2>&1 &"#);
     let mut command = shell(&script, [&*setup.entrypoint]);
     as_user(&setup.entrypoint_user, &mut command)?;
     exec::output(guest, command).await?;

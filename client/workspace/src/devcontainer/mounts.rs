@@ -28,7 +28,7 @@ pub(super) struct Workspace {
 
 /// The changes to a sandbox's file system that stand for its mounts.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Plan {
+pub(super) struct MountPlan {
     /// Symbolic links, each with the path in the workspace folder that it points to.
     pub(super) links: BTreeMap<PathBuf, PathBuf>,
     /// Directories, each with the directory of the image that it starts as, if a link displaces that.
@@ -65,10 +65,12 @@ impl Mount {
                 pairs.filter_map(|(key, value)| Some((key, table::string(value)?))).collect()
             }
         };
-        let field = |keys: &[&str]| keys.iter().find_map(|key| fields.get(*key));
-        let is_bind = field(&["type"]).is_some_and(|kind| kind == "bind");
-        let source = field(&["source", "src"]).filter(|_| is_bind).map(PathBuf::from);
-        Some(Self { source, target: field(&["target", "destination", "dst"])?.into() })
+
+        let is_bind = fields.get("type").is_some_and(|kind| kind == "bind");
+        let source = fields.get("source").or(fields.get("src"));
+        let source = if is_bind { source.map(PathBuf::from) } else { None };
+        let target = ["target", "destination", "dst"].iter().find_map(|key| fields.get(*key))?;
+        Some(Self { source, target: target.into() })
     }
 
     /// Reads `[SOURCE:]TARGET[:OPTIONS]`, where a source that is no path names a volume.
@@ -98,14 +100,16 @@ impl Workspace {
         folder: &Path,
         mounts: impl Iterator<Item = &'a Mount>,
         lost: &mut Vec<String>,
-    ) -> Plan {
+    ) -> MountPlan {
+        // Scripts expect the folder at `/workspaces/NAME`, where a dev container has it by default.
         let usual = Path::new("/workspaces").join(folder.file_name().unwrap_or_default());
         let mut all = BTreeMap::from([(usual, Some(folder.to_owned()))]);
         if let Some(Mount { source, target }) = &self.mount {
             all.insert(clean(target), Some(source.as_deref().map_or_else(|| folder.into(), clean)));
         }
         all.extend(mounts.map(|mount| (clean(&mount.target), mount.source.as_deref().map(clean))));
-        let mut plan = Plan::default();
+
+        let mut plan = MountPlan::default();
         // A parent comes before the paths below it.
         for (target, source) in all {
             if let Err(problem) = plan.add(folder, &target, source.as_deref()) {
@@ -117,11 +121,14 @@ impl Workspace {
     }
 }
 
-impl Plan {
+impl MountPlan {
     fn add(&mut self, folder: &Path, target: &Path, source: Option<&Path>) -> Result<(), String> {
         if !target.is_absolute() {
             return Err("the path is not absolute".into());
         }
+
+        // A target below an earlier link really lies where that link leads. The image's own directory
+        // at the link has been moved aside to `LINK.image`.
         let through_link = self.links.iter().find_map(|(link, to)| {
             let rest = target.strip_prefix(link).ok()?;
             let mut displaced = link.clone().into_os_string();
@@ -130,10 +137,12 @@ impl Plan {
         });
         let (real, displaced) = through_link.unzip();
         let real = real.unwrap_or_else(|| target.to_owned());
+
         let Some(source) = source else {
             self.directories.insert(real, displaced);
             return Ok(());
         };
+
         // Of a directory around the workspace folder, the sandbox has only that folder.
         let (link, source) = match folder.strip_prefix(source) {
             Ok(rest) if source.is_absolute() => (real.join(rest).components().collect(), folder),
@@ -142,6 +151,9 @@ impl Plan {
         if link == source {
             return Ok(());
         }
+
+        // The mount becomes a link, which works only from outside the workspace folder to a place
+        // inside it.
         if source.ends_with("docker.sock") {
             return Err("a sandbox cannot reach this machine's Docker; the feature \
                         `docker-in-docker` gives it a daemon of its own"
@@ -157,6 +169,7 @@ impl Plan {
         if link.starts_with(folder) || folder.starts_with(&link) {
             return Err("the path overlaps the workspace folder".into());
         }
+
         self.links.insert(link, source.to_owned());
         Ok(())
     }
@@ -166,7 +179,7 @@ impl Plan {
 mod tests {
     use super::*;
 
-    fn plan(mounts: &[&str]) -> (Plan, Vec<String>) {
+    fn plan(mounts: &[&str]) -> (MountPlan, Vec<String>) {
         let mounts: Vec<_> =
             mounts.iter().map(|text| Mount::of_short_form(text).unwrap()).collect();
         let mut lost = Vec::new();

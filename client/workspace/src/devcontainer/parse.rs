@@ -100,8 +100,12 @@ pub(super) fn parse(
     mut variables: Variables,
 ) -> Result<Devcontainer, Invalid> {
     let mut keys = table::object(text)?;
+
+    // Drop the keys that have no effect before replacing variables, so that their variables cause
+    // neither errors nor warnings.
     let initializes = keys.remove("initializeCommand").is_some();
     keys.retain(|key, _| !HARMLESS.contains(&key.as_str()));
+
     variables.choose_workspace(&keys)?;
     let mut table = Table::new("", variables.apply(keys)?);
     let workspace = Workspace {
@@ -113,6 +117,7 @@ pub(super) fn parse(
     let source = source(&mut table, directory, &mut layer.lost)?;
     let features = features::Selection::read(&mut table, directory, &mut layer.lost)?;
     apply_run_args(&table.strings("runArgs")?, &mut layer);
+
     if initializes {
         layer.lost.push(
             "initializeCommand does not run, because it would run on this machine; run it yourself \
@@ -134,6 +139,7 @@ fn source(table: &mut Table, directory: &Path, lost: &mut Vec<String>) -> Result
     let target = build.string("target")?;
     let args = build.env("args")?;
     lost.extend(build.unread(&["cacheFrom"]));
+
     let files = table.strings("dockerComposeFile")?;
     if !files.is_empty() {
         return Ok(Source::Compose(compose::Selection {
@@ -144,6 +150,7 @@ fn source(table: &mut Table, directory: &Path, lost: &mut Vec<String>) -> Result
             })?,
         }));
     }
+
     let Some(dockerfile) = dockerfile else {
         return image.map(|name| Source::Image(Image::Named(name))).ok_or(Invalid::NoImage);
     };
@@ -161,6 +168,8 @@ fn apply_run_args(words: &[String], layer: &mut Layer) {
     let mut words = words.iter().peekable();
     let mut lost = Vec::new();
     while let Some(word) = words.next() {
+        // A flag's value follows `=` or a space, or else is the next word unless that is another
+        // flag.
         let (flag, value) = word.split_once(['=', ' ']).unwrap_or_else(|| {
             (word, words.next_if(|next| !next.starts_with('-')).map_or("", String::as_str))
         });
@@ -179,6 +188,7 @@ fn apply_run_args(words: &[String], layer: &mut Layer) {
             _ => lost.push(flag),
         }
     }
+
     if !lost.is_empty() {
         layer.lost.push(format!("runArgs: not supported, so ignored: {}", lost.join(", ")));
     }

@@ -23,18 +23,21 @@ const OWN: [&str; 8] = ["_", "HOSTNAME", "OLDPWD", "PS1", "PS2", "PWD", "SHLVL",
 
 /// Returns `remoteEnv` as `NAME=value`. `environ` has the sandbox's variables, separated by NUL.
 pub(super) fn remote_env(record: &Record, environ: &str) -> Result<Vec<String>> {
-    let variable = |(name, value): (&str, &str)| {
+    let mut variables = Vec::new();
+    for (name, value) in record.remote_env() {
         let value = with_container_env(value, environ).context("devcontainer.json: remoteEnv")?;
-        Ok(format!("{name}={value}"))
-    };
-    record.remote_env().into_iter().map(variable).collect()
+        variables.push(format!("{name}={value}"));
+    }
+    Ok(variables)
 }
 
 /// Resolves the record's variables. The lifecycle commands may have changed the user's profile.
 pub(super) async fn update(guest: &Guest<'_>, record: &mut Record) -> Result<()> {
+    // First read the variables of a plain command. `remoteEnv` may refer to them.
     let plain = exec::output(guest, shell("cat /proc/self/environ", [])).await?.stdout;
     let plain = String::from_utf8_lossy(&plain);
     record.env = Some(remote_env(record, &plain)?);
+
     let flags = match record.probe() {
         Probe::None => "",
         Probe::LoginShell => "-lc",
@@ -45,6 +48,9 @@ pub(super) async fn update(guest: &Guest<'_>, record: &mut Record) -> Result<()>
     if flags.is_empty() {
         return Ok(());
     }
+
+    // Then start the user's shell, and record what its profile adds. The profile may print anything,
+    // so marks surround the variables.
     let print = format!("echo {MARK}; cat /proc/self/environ; echo {MARK}");
     let probe = exec::output(guest, shell(r#"exec "${SHELL:-/bin/sh}" "$@""#, [flags, &print]));
     let Ok(output) = tokio::time::timeout(SHELL_TIMEOUT, probe).await else {
@@ -55,6 +61,7 @@ pub(super) async fn update(guest: &Guest<'_>, record: &mut Record) -> Result<()>
         ));
         return Ok(());
     };
+
     let output = String::from_utf8_lossy(&output?.stdout).into_owned();
     let probed = output.split(&format!("{MARK}\n")).nth(1).filter(|text| text.len() <= PROBED_MAX);
     record.probed = added(&plain, probed.unwrap_or_default());
@@ -66,17 +73,21 @@ fn added(plain: &str, probed: &str) -> Vec<String> {
     fn parse(environ: &str) -> BTreeMap<&str, &str> {
         environ.split('\0').filter_map(|variable| variable.split_once('=')).collect()
     }
+
     let plain = parse(plain);
-    let changed = |(name, value): (&str, &str)| {
+    let mut variables = Vec::new();
+    for (name, value) in parse(probed) {
         let before = plain.get(name).copied();
         let value = match before {
             Some(before) if name == "PATH" => merge_paths(value, before),
             _ => value.to_owned(),
         };
         let is_new = before != Some(&value) && !name.is_empty() && !OWN.contains(&name);
-        is_new.then(|| format!("{name}={value}"))
-    };
-    parse(probed).into_iter().filter_map(changed).collect()
+        if is_new {
+            variables.push(format!("{name}={value}"));
+        }
+    }
+    variables
 }
 
 /// Restores the directories of the image's `PATH` that a profile dropped, as Debian's does.

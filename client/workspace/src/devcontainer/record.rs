@@ -47,15 +47,15 @@ pub(crate) struct Record {
 pub(super) struct Setup {
     /// The layers before the file's.
     pub(super) inherited: Vec<Settings>,
-    pub(super) mounts: mounts::Plan,
+    pub(super) mounts: mounts::MountPlan,
     /// The script that runs in the background at each start, and its user.
     pub(super) entrypoint: String,
     pub(super) entrypoint_user: String,
     pub(super) services: Vec<Service>,
 }
 
-fn path(found: &v1::Sandbox) -> Result<PathBuf> {
-    Ok(state::directory(&found.id)?.join(RECORD))
+fn path(sandbox: &v1::Sandbox) -> Result<PathBuf> {
+    Ok(state::directory(&sandbox.id)?.join(RECORD))
 }
 
 impl Record {
@@ -63,17 +63,17 @@ impl Record {
         Self { version: VERSION, settings, container_env, setup: Some(setup), ..Self::default() }
     }
 
-    pub(super) fn load(found: &v1::Sandbox) -> Result<Option<Self>> {
-        let path = path(found)?;
+    pub(super) fn load(sandbox: &v1::Sandbox) -> Result<Option<Self>> {
+        let path = path(sandbox)?;
         let record = match std::fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             bytes => bytes.ok().and_then(|bytes| Self::parse(&bytes)),
         };
-        let unreadable = || {
+        let record = record.ok_or_else(|| {
             Failure::new(format!("could not read `{}`", path.display()))
                 .hint("remove it to use the sandbox without its devcontainer settings")
-        };
-        record.ok_or_else(unreadable).map(Some)
+        })?;
+        Ok(Some(record))
     }
 
     fn parse(bytes: &[u8]) -> Option<Self> {
@@ -81,8 +81,8 @@ impl Record {
         (1..=VERSION).contains(&record.version).then_some(record)
     }
 
-    pub(crate) fn store(&self, found: &v1::Sandbox) -> Result<()> {
-        state::write(&path(found)?, &serde_json::to_vec(self)?)
+    pub(crate) fn store(&self, sandbox: &v1::Sandbox) -> Result<()> {
+        state::write(&path(sandbox)?, &serde_json::to_vec(self)?)
     }
 
     fn layers(&self) -> impl DoubleEndedIterator<Item = &Settings> {
@@ -115,39 +115,50 @@ impl Record {
     }
 
     /// Gives a command the variables and the working directory. Its own take precedence.
-    pub(super) fn apply(&self, found: &v1::Sandbox, start: &mut v1::ExecStart) {
+    pub(super) fn apply(&self, sandbox: &v1::Sandbox, start: &mut v1::ExecStart) {
         // The probed variables come from the profile of the sandbox's own user.
-        let probed = self.probed.iter().filter(|_| start.user.is_none());
-        let mut env: Vec<_> =
-            probed.chain(self.env.iter().flatten()).map(|text| text.clone().into_bytes()).collect();
-        let folder = found.spec.as_ref().and_then(|spec| spec.folder.as_ref());
+        let probed = if start.user.is_none() { &self.probed[..] } else { &[] };
+        let mut env: Vec<_> = probed
+            .iter()
+            .chain(self.env.iter().flatten())
+            .map(|text| text.clone().into_bytes())
+            .collect();
+
+        let folder = sandbox.spec.as_ref().and_then(|spec| spec.folder.as_ref());
         let is_in_folder = start.cwd.is_empty() || folder.is_some_and(|at| at.path == start.cwd);
-        if let Some(workdir) = self.workdir.as_ref().filter(|_| is_in_folder) {
+        if is_in_folder && let Some(workdir) = &self.workdir {
             start.cwd = workdir.as_os_str().as_bytes().to_vec();
             // The directory is reached through a link, which a shell would otherwise resolve.
             env.push([b"PWD=", &start.cwd[..]].concat());
         }
+
+        // Later variables win, so the command's own stay at the end.
         start.env.splice(..0, env);
     }
 }
 
 /// Returns whether a sandbox was created from a devcontainer.json on this machine.
-pub(crate) fn made(found: &v1::Sandbox) -> bool {
-    path(found).is_ok_and(|path| path.exists())
+pub(crate) fn has_record(sandbox: &v1::Sandbox) -> bool {
+    path(sandbox).is_ok_and(|path| path.exists())
 }
 
 /// Removes the variables of `containerEnv` from a sandbox's environment.
-pub(crate) fn remove_container_env(found: &v1::Sandbox, env: &mut Vec<Vec<u8>>) -> Result<()> {
-    for name in Record::load(found)?.into_iter().flat_map(|record| record.container_env) {
+pub(crate) fn remove_container_env(sandbox: &v1::Sandbox, env: &mut Vec<Vec<u8>>) -> Result<()> {
+    for name in Record::load(sandbox)?.into_iter().flat_map(|record| record.container_env) {
         env.retain(|variable| !variable.starts_with(format!("{name}=").as_bytes()));
     }
     Ok(())
 }
 
 /// Returns `ports`, and the sandbox's forwarded ports that they do not already publish.
-pub fn with_ports(found: &v1::Sandbox, ports: &[v1::PortMapping]) -> Result<Vec<v1::PortMapping>> {
+pub fn with_ports(
+    sandbox: &v1::Sandbox,
+    ports: &[v1::PortMapping],
+) -> Result<Vec<v1::PortMapping>> {
     let mut all = ports.to_vec();
-    let record = Record::load(found)?.unwrap_or_default();
+    let record = Record::load(sandbox)?.unwrap_or_default();
+
+    // Later layers come first, so they win a local port that several layers ask for.
     for layer in record.layers().rev() {
         let of_tcp = layer.ports.iter().map(|pair| (pair, false));
         for (&(local, inside), udp) in of_tcp.chain(layer.udp_ports.iter().map(|pair| (pair, true)))
@@ -172,8 +183,10 @@ pub fn with_ports(found: &v1::Sandbox, ports: &[v1::PortMapping]) -> Result<Vec<
 
 /// Gives a command `remoteEnv`, the variables of the user's shell and `workspaceFolder`. Its own
 /// variables and working directory take precedence.
-pub fn add_env(found: &v1::Sandbox, start: &mut v1::ExecStart) -> Result<()> {
-    Record::load(found)?.iter().for_each(|record| record.apply(found, start));
+pub fn add_env(sandbox: &v1::Sandbox, start: &mut v1::ExecStart) -> Result<()> {
+    if let Some(record) = Record::load(sandbox)? {
+        record.apply(sandbox, start);
+    }
     Ok(())
 }
 

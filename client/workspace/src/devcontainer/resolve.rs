@@ -43,12 +43,15 @@ struct Inputs {
 impl Devcontainer {
     async fn inputs(&self, builds: Builds<'_>) -> Result<Inputs> {
         let folder = builds.folder.path.clone();
+
+        // Listing the folder takes time, and only Compose files and local features need the list.
         let files = if matches!(self.source, Source::Compose(_)) || self.features.has_local() {
             let rules = builds.cluster.file_rules("", &builds.template.policy).await?;
             tokio::task::spawn_blocking(move || Files::list(folder, rules)).await??
         } else {
             Files::unlisted(folder)
         };
+
         let mut variables = self.variables.clone();
         let mut digest = self.layer.settings.digest.clone();
         let (image, compose) = match &self.source {
@@ -72,11 +75,14 @@ impl Devcontainer {
     ) -> Result<(v1::SandboxSpec, Record)> {
         let mut inputs = self.inputs(builds).await?;
         let mut spec = builds.template.clone();
+        // The layers, from lowest to highest precedence: the Compose service (empty without Compose),
+        // the image's label, the features and the file. The first also collects general warnings.
         let mut layers =
             vec![inputs.compose.as_ref().map(|all| all.main.layer.clone()).unwrap_or_default()];
         let image = self.provide_main(&mut inputs, &mut layers, &mut spec, flags, builds).await?;
         layers.push(self.layer.clone());
 
+        // A forwarded port names a Compose service, which may be the main one.
         let forwarded: Vec<_> =
             layers.iter().flat_map(|layer| layer.service_ports.clone()).collect();
         let others = inputs.compose.iter().flat_map(|project| &project.others);
@@ -88,6 +94,7 @@ impl Devcontainer {
                 layers[0].lost.push(format!("forwardPorts: there is no service `{name}`"));
             }
         }
+
         let mut services = Vec::new();
         if let Some(project) = &inputs.compose {
             layers[0].lost.extend(project.lost.iter().cloned());
@@ -96,11 +103,13 @@ impl Devcontainer {
             services = providing.await?;
         }
 
+        // All layers are known now. Merge them into the spec, and warn about what has no effect.
         let mut lost: Vec<String> = layers.iter().flat_map(|layer| layer.lost.clone()).collect();
         let mounts = layers.iter().flat_map(|layer| &layer.mounts);
         let mounts = self.workspace.plan(&builds.folder.path, mounts, &mut lost);
         let container_env = complete(&mut spec, &layers, flags, config, &mut lost);
         warn(&lost, &inputs.variables, builds.frontend.reporter());
+
         let setup = Setup {
             mounts,
             entrypoint: entrypoint(&layers, &spec, inputs.compose.as_ref(), &image),
@@ -125,6 +134,8 @@ impl Devcontainer {
         flags: &SpecOptions,
         builds: Builds<'_>,
     ) -> Result<Config> {
+        // An image flag replaces the file's image and its features. The label of that image still
+        // applies.
         let has_flag = flags.wanted_image(&FolderConfig::default()).is_some();
         if has_flag {
             if !self.features.is_empty() {
@@ -137,6 +148,7 @@ impl Devcontainer {
             }
             inputs.image = Image::Named(views::image_name(spec));
         }
+
         // A feature that cannot be fetched is reported before a long build.
         let mut features = Vec::new();
         if !has_flag && !self.features.is_empty() {
@@ -149,10 +161,13 @@ impl Devcontainer {
             );
             features = fetching.await?;
         }
+
         let mut name = provide_image(&inputs.image, &[1], builds).await?;
         let config = image_config(&name, builds).await?;
         let mut entries = label_entries(&config, &mut layers[0].lost);
         entries.extend(features.iter().map(|feature| Value::Object(feature.metadata.clone())));
+
+        // Each entry of the label and each feature is a layer.
         for entry in &entries {
             let origin = entry["id"].as_str().unwrap_or(&name);
             let mut keys = table::map(entry.clone()).unwrap_or_default();
@@ -165,6 +180,7 @@ impl Devcontainer {
                 }
             }
         }
+
         if !features.is_empty() {
             let (container, remote) =
                 users(&[&layers[..], std::slice::from_ref(&self.layer)].concat(), &config);
@@ -175,6 +191,7 @@ impl Devcontainer {
             let role = Role { key: b"features", description: "the features", extends: &name };
             name = builds.provide(&build.recipe()?, role).await?;
         }
+
         spec.image = sandboxes::spec(&name).image;
         Ok(config)
     }
@@ -183,22 +200,24 @@ impl Devcontainer {
     /// its image, if it has one.
     pub(crate) async fn update(
         &self,
-        found: &v1::Sandbox,
+        sandbox: &v1::Sandbox,
         builds: Builds<'_>,
     ) -> Result<Option<Recipe>> {
-        let name = sandbox::name(found);
+        let name = sandbox::name(sandbox);
         let reporter = builds.frontend.reporter();
-        let Some(mut record) = Record::load(found)? else {
+        let Some(mut record) = Record::load(sandbox)? else {
             let text = format!("this folder's sandbox {name} was created without `--devcontainer`");
             return Err(
                 Failure::new(text).hint("`tow run --new --devcontainer` creates another one")
             );
         };
+
         // The sandbox does not need the Compose files, so a broken one must not lock the user out.
         let inputs = self.inputs(builds).await;
         let Ok(inputs) = inputs.inspect_err(|error| reporter.warning(format!("{error:#}"))) else {
             return Ok(None);
         };
+
         let has_changed = record.settings.digest != inputs.digest;
         if has_changed {
             warn(&self.layer.lost, &inputs.variables, reporter);
@@ -207,11 +226,14 @@ impl Devcontainer {
                  remaining commands, and `tow run --new --devcontainer` applies the rest"
             ));
         }
+
+        // The values of `--local-env` are not part of the digest, so with that flag the settings are
+        // always stored again.
         if has_changed || !self.variables.local.is_empty() {
             record.settings = self.layer.settings.clone();
             record.settings.digest = inputs.digest;
             record.env = None;
-            record.store(found)?;
+            record.store(sandbox)?;
         }
         Ok(if let Image::Built(recipe) = inputs.image { Some(recipe) } else { None })
     }
@@ -219,11 +241,11 @@ impl Devcontainer {
 
 /// Returns the user of the entrypoints, and that of commands.
 fn users(layers: &[Layer], image: &Config) -> (String, String) {
-    let last = |pick: fn(&Layer) -> &Option<UserSpec>| {
-        layers.iter().rev().find_map(|layer| Some(pick(layer).as_ref()?.for_sandbox().name))
-    };
-    let container = last(|layer| &layer.container_user).unwrap_or_else(|| image_user(image).into());
-    let remote = last(|layer| &layer.remote_user).unwrap_or_else(|| container.clone());
+    let container = layers.iter().rev().find_map(|layer| layer.container_user.as_ref());
+    let container =
+        container.map_or_else(|| image_user(image).into(), |user| user.for_sandbox().name);
+    let remote = layers.iter().rev().find_map(|layer| layer.remote_user.as_ref());
+    let remote = remote.map_or_else(|| container.clone(), |user| user.for_sandbox().name);
     (container, remote)
 }
 
@@ -249,6 +271,7 @@ fn complete(
         spec.user = remote.or(container).map(UserSpec::for_sandbox);
     }
     layers.iter().for_each(|layer| layer.requirements.apply(spec, flags));
+
     if spec.isolation() == Isolation::Process {
         if layers.iter().any(|layer| layer.privileged) {
             lost.push("it asks for a privileged container, which needs `--isolation vm`".into());
@@ -256,6 +279,7 @@ fn complete(
     } else if layers.iter().any(is_docker_feature) && config.docker != Some(false) {
         spec.docker.get_or_insert_default();
     }
+
     let env: BTreeMap<_, _> = layers.iter().flat_map(|layer| &layer.container_env).collect();
     let added = env.iter().filter(|(name, _)| !config.env.contains_key(**name));
     spec.env.extend(added.map(|(name, value)| format!("{name}={value}").into_bytes()));
@@ -272,18 +296,23 @@ fn entrypoint(
 ) -> String {
     let own = layers.iter().filter(|layer| !(is_docker_feature(layer) && spec.docker.is_some()));
     let mut lines: Vec<String> = own.filter_map(|layer| layer.entrypoint.clone()).collect();
+
+    // Unless a layer decides, the command is overridden for an image and runs for a Compose service.
     let is_overridden = layers.iter().rev().find_map(|layer| layer.override_command);
     if !is_overridden.unwrap_or(compose.is_none()) {
         let service = compose.map(|project| &project.main);
         let own_entrypoint = service.and_then(|service| service.entrypoint.as_ref());
         // As in Docker, a new entrypoint cancels the image's command.
-        let default_command = image.cmd().as_ref().filter(|_| own_entrypoint.is_none());
+        let default_command = if own_entrypoint.is_none() { image.cmd().as_ref() } else { None };
         let command = service.and_then(|service| service.command.as_ref()).or(default_command);
         let words = own_entrypoint.or(image.entrypoint().as_ref()).into_iter().chain(command);
         let words: Vec<String> = words.flatten().map(|word| quote(word)).collect();
+
         let directory = service.and_then(|service| service.working_dir.as_ref());
         let directory = directory.or(image.working_dir().as_ref()).filter(|path| !path.is_empty());
-        lines.extend(directory.map(|path| format!("cd {}", quote(path))));
+        if let Some(path) = directory {
+            lines.push(format!("cd {}", quote(path)));
+        }
         lines.push(format!("exec {}", words.join(" ")));
     }
     lines.join("\n")
@@ -298,6 +327,7 @@ fn warn(lost: &[String], variables: &Variables, reporter: &dyn Reporter) {
             names.join(", ")
         )
     });
+
     let mut shown = Vec::new();
     for text in lost.iter().chain(&withheld) {
         if !shown.contains(&text) && shown.len() < WARNINGS_MAX {

@@ -55,18 +55,25 @@ enum Outcome {
     TimedOut(Duration),
 }
 
+/// Returns the size of one of `count` services, which together are about as large as their owner's
+/// `total`. Each gets at least `least`, unless the owner itself is smaller.
+fn share(total: u64, count: usize, least: u64) -> u64 {
+    (total / count as u64).max(least.min(total))
+}
+
 impl Service {
     fn to_spec(&self, owner: &v1::Sandbox, all: &[Self]) -> v1::SandboxSpec {
         let of_owner = owner.spec.as_ref().and_then(|spec| spec.shape).unwrap_or_default();
-        // Together, the services are about as large as their owner.
-        let share = |total: u64, least: u64| (total / all.len() as u64).max(least.min(total));
         let ports = if self.ports.is_empty() { &[NO_PORT][..] } else { &self.ports };
         let user = self.user.as_ref().and_then(|user| user.parse::<UserSpec>().ok());
+
         v1::SandboxSpec {
             shape: Some(v1::Shape {
                 cpus: 1,
-                memory_mib: self.memory_mib.unwrap_or_else(|| share(of_owner.memory_mib, 1024)),
-                disk_mib: share(of_owner.disk_mib, 4096),
+                memory_mib: self
+                    .memory_mib
+                    .unwrap_or_else(|| share(of_owner.memory_mib, all.len(), 1024)),
+                disk_mib: share(of_owner.disk_mib, all.len(), 4096),
                 processes_max: 0,
             }),
             user: user.map(|user| user.for_sandbox()),
@@ -85,19 +92,26 @@ impl Service {
 
     /// Starts the service if necessary, and returns the ports that it listens on. One that fails gets a
     /// warning, because the user needs the sandbox to repair it.
-    async fn start(&self, owner: &Guest<'_>, found: v1::Sandbox, is_new: bool) -> Result<Vec<u16>> {
+    async fn start(
+        &self,
+        owner: &Guest<'_>,
+        sandbox: v1::Sandbox,
+        is_new: bool,
+    ) -> Result<Vec<u16>> {
         let cluster = owner.cluster().await?;
         let reporter = owner.reporter();
-        let running = sandbox::ensure_running(cluster, found, reporter).await?;
+        let running = sandbox::ensure_running(cluster, sandbox, reporter).await?;
         let guest = Guest::of(owner.frontend(), cluster.clone(), &running)?;
         let mut outcome = self.wait(cluster, &guest, &running.id).await?;
-        // Existing services start all at once with their owner, so this one may have preceded one that
-        // it depends on. That one is ready by now.
+
+        // Existing services all start at once with their owner, so this one may have failed only
+        // because a service that it depends on was not up yet. That one is ready by now: try again.
         if matches!(outcome, Outcome::Failed) && !is_new {
             let stopped = sandbox::stop(cluster, &running, reporter).await?;
             sandbox::ensure_running(cluster, stopped, reporter).await?;
             outcome = self.wait(cluster, &guest, &running.id).await?;
         }
+
         let problem = match outcome {
             Outcome::Ready(listening) => return Ok(listening),
             Outcome::Failed => "has failed".to_owned(),
@@ -116,16 +130,20 @@ impl Service {
         let has_condition = self.runs_to_completion || !self.check.is_empty();
         let timeout = if has_condition { READY_TIMEOUT } else { LISTEN_TIMEOUT };
         let deadline = Instant::now() + timeout;
+
         loop {
-            let found = cluster.sandbox_by_id(id).await?;
-            let found = found.with_context(|| format!("the service {name} was removed"))?;
-            match found.observed.and_then(|observed| observed.main_exit) {
+            // A service whose main process has exited is finished if it succeeded, and has failed
+            // otherwise.
+            let sandbox = cluster.sandbox_by_id(id).await?;
+            let sandbox = sandbox.with_context(|| format!("the service {name} was removed"))?;
+            match sandbox.observed.and_then(|observed| observed.main_exit) {
                 Some(exit) if exit.how == Some(How::Code(0)) => {
                     return Ok(Outcome::Ready(Vec::new()));
                 }
                 Some(_) => return Ok(Outcome::Failed),
                 None => {}
             }
+
             match timeout_at(deadline, self.probe(guest)).await {
                 Ok(Some(listening)) => return Ok(Outcome::Ready(listening)),
                 Ok(None) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
@@ -137,13 +155,14 @@ impl Service {
     /// Returns the ports that the service listens on, if it is ready.
     async fn probe(&self, guest: &Guest<'_>) -> Option<Vec<u16>> {
         let listeners = towline_sdk::ports::listening(guest).await.ok()?;
-        let is_open =
-            |port: &u16| listeners.iter().any(|listener| listener.port == u32::from(*port));
-        let open: Vec<u16> = self.ports.iter().copied().filter(is_open).collect();
+        let mut open = self.ports.clone();
+        open.retain(|port| listeners.iter().any(|listener| listener.port == u32::from(*port)));
+
         // Databases pass their check during their set-up, when they listen only on a Unix socket.
         if self.runs_to_completion || open.is_empty() && !self.ports.is_empty() {
             return None;
         }
+
         let check = exec::command(self.check.iter().map(String::as_str));
         let is_healthy =
             self.check.is_empty() || exec::output(guest, check).await.ok()?.status.success();
@@ -152,6 +171,8 @@ impl Service {
 
     /// Starts the service's relays in the dev container, and returns its lines for `/etc/hosts`.
     async fn connect(&self, owner: &Guest<'_>, listening: &[u16], is_fork: bool) -> Result<String> {
+        // On a shared network, each of the service's ports must appear on the dev container's
+        // loopback interface under the same number.
         let mut relays: BTreeMap<u16, u16> = self.relays.iter().copied().collect();
         if let Some(own) = &self.shared_ports {
             relays.extend(own.iter().chain(listening).map(|port| (*port, *port)));
@@ -159,6 +180,7 @@ impl Service {
         if relays.is_empty() && self.aliases.is_empty() {
             return Ok(String::new());
         }
+
         let pairs = relays.iter().map(|(here, there)| format!("{here}:{there}"));
         let words = [builtin::program_name(builtin::RELAY), services::host(&self.name)];
         let mut command = exec::command(words.into_iter().chain(pairs));
@@ -166,15 +188,18 @@ impl Service {
         let output = exec::output(owner, command).await;
         let output =
             output.with_context(|| format!("could not connect the service {}", self.name))?;
+
         // A fork has its parent's relays, which lead to the fork's own services.
         if !output.stderr.is_empty() && !is_fork {
             let problem = human::excerpt(String::from_utf8_lossy(&output.stderr).trim());
             owner.reporter().warning(format!("the service {}: {problem}", self.name));
         }
-        let address = String::from_utf8_lossy(&output.stdout).trim().parse::<IpAddr>().ok();
+
+        let Ok(address) = String::from_utf8_lossy(&output.stdout).trim().parse::<IpAddr>() else {
+            return Ok(String::new());
+        };
         // The guest agent drops a line with this comment at a restart, a fork and a save.
-        let line = |alias: &String| Some(format!("{}\t{alias} # towline\n", address?));
-        Ok(self.aliases.iter().filter_map(line).collect())
+        Ok(self.aliases.iter().map(|alias| format!("{address}\t{alias} # towline\n")).collect())
     }
 }
 
@@ -194,9 +219,10 @@ pub(super) async fn provide(
         }
         let cluster = guest.cluster().await?;
         let spec = wanted.to_spec(owner, all);
-        let found = service::find_or_create(cluster, owner, spec, guest.frontend()).await;
-        let found = found.with_context(|| format!("could not add the service {}", wanted.name))?;
-        let listening = wanted.start(guest, found, is_new).await?;
+        let sandbox = service::find_or_create(cluster, owner, spec, guest.frontend()).await;
+        let sandbox =
+            sandbox.with_context(|| format!("could not add the service {}", wanted.name))?;
+        let listening = wanted.start(guest, sandbox, is_new).await?;
         if !is_set_up {
             hosts += &wanted.connect(guest, &listening, owner.forked_from.is_some()).await?;
         }

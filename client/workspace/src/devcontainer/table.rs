@@ -88,12 +88,12 @@ impl Table {
         expected: &'static str,
         convert: impl FnMut(Value) -> Option<T>,
     ) -> Result<Vec<T>, Invalid> {
-        let items = |value| match value {
+        let items = self.take(key, expected, |value| match value {
             Value::Array(all) if all.len() > ITEMS_MAX => None,
             Value::Array(all) => all.into_iter().map(convert).collect(),
             one => [one].into_iter().map(convert).collect(),
-        };
-        Ok(self.take(key, expected, items)?.unwrap_or_default())
+        })?;
+        Ok(items.unwrap_or_default())
     }
 
     pub(super) fn strings(&mut self, key: &str) -> Result<Vec<String>, Invalid> {
@@ -113,12 +113,10 @@ impl Table {
         &mut self,
         key: &str,
     ) -> Result<BTreeMap<String, Option<String>>, Invalid> {
-        let variable = |(name, value): (String, Value)| {
-            let value = if value.is_null() { None } else { Some(scalar(value)?) };
-            (!name.is_empty() && !name.contains(['=', '\0'])).then_some((name, value))
-        };
-        let all = |value| map(value)?.into_iter().map(variable).collect();
-        Ok(self.take(key, "an object of variable names and strings", all)?.unwrap_or_default())
+        let variables = self.take(key, "an object of variable names and strings", |value| {
+            map(value)?.into_iter().map(variable).collect()
+        })?;
+        Ok(variables.unwrap_or_default())
     }
 
     pub(super) fn env(&mut self, key: &str) -> Result<BTreeMap<String, String>, Invalid> {
@@ -141,6 +139,15 @@ impl Table {
         let paths: Vec<String> = keys.map(|key| self.path(key)).collect();
         (!paths.is_empty()).then(|| format!("not supported, so ignored: {}", paths.join(", ")))
     }
+}
+
+/// Reads one entry of an object of variables. Returns `None` if its name or its value is invalid.
+fn variable((name, value): (String, Value)) -> Option<(String, Option<String>)> {
+    if name.is_empty() || name.contains(['=', '\0']) {
+        return None;
+    }
+    let value = if value.is_null() { None } else { Some(scalar(value)?) };
+    Some((name, value))
 }
 
 pub(super) fn map(value: Value) -> Option<Map<String, Value>> {

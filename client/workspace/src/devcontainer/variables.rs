@@ -69,12 +69,11 @@ impl Variables {
     }
 
     fn lookup(&mut self, variable: &str, key: &str) -> Option<String> {
-        let last = |path: &str| path.trim_end_matches('/').rsplit('/').next().map(str::to_owned);
         match variable {
             "localWorkspaceFolder" => Some(self.folder.clone()),
             "containerWorkspaceFolder" => Some(self.workspace.clone()),
-            "localWorkspaceFolderBasename" => last(&self.folder),
-            "containerWorkspaceFolderBasename" => last(&self.workspace),
+            "localWorkspaceFolderBasename" => basename(&self.folder),
+            "containerWorkspaceFolderBasename" => basename(&self.workspace),
             "devcontainerId" => {
                 Some(blake3::hash(self.folder.as_bytes()).to_hex()[..32].to_owned())
             }
@@ -90,6 +89,10 @@ impl Variables {
             }
         }
     }
+}
+
+fn basename(path: &str) -> Option<String> {
+    path.trim_end_matches('/').rsplit('/').next().map(str::to_owned)
 }
 
 /// Replaces every string in a value.

@@ -23,14 +23,14 @@ const OVERLAY_MAGIC: i128 = 0x794c_7630;
 
 /// One folder at a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Seen {
+struct Identity {
     inode: u64,
     birth_ns: u64,
     /// The device number by which its sandboxes know it.
     device: u64,
 }
 
-impl Seen {
+impl Identity {
     /// Returns `None` on a file system without times of birth.
     fn of(metadata: &Metadata) -> Option<Self> {
         let birth = metadata.created().ok()?.duration_since(UNIX_EPOCH).ok()?;
@@ -41,18 +41,22 @@ impl Seen {
 
 /// Returns the device number by which the sandboxes of the folder at `path` know it.
 pub(super) fn device(path: &Path, metadata: &Metadata) -> u64 {
-    let Some(now) = Seen::of(metadata) else { return metadata.dev() };
-    let has_fixed_birth =
-        || rustix::fs::statfs(path).is_ok_and(|found| i128::from(found.f_type) != OVERLAY_MAGIC);
-    choose_device(&read(path), now, has_fixed_birth)
+    let Some(now) = Identity::of(metadata) else { return metadata.dev() };
+    choose_device(&read(path), now, || has_fixed_birth(path))
 }
 
-fn choose_device(earlier: &[Seen], now: Seen, has_fixed_birth: impl Fn() -> bool) -> u64 {
-    let mut same_inode = earlier.iter().filter(|seen| seen.inode == now.inode).peekable();
+/// Returns whether the file system at `path` never changes a directory's time of birth.
+fn has_fixed_birth(path: &Path) -> bool {
+    rustix::fs::statfs(path).is_ok_and(|statistics| i128::from(statistics.f_type) != OVERLAY_MAGIC)
+}
+
+fn choose_device(earlier: &[Identity], now: Identity, has_fixed_birth: impl Fn() -> bool) -> u64 {
+    let mut same_inode = earlier.iter().filter(|folder| folder.inode == now.inode).peekable();
     let is_inode_known = same_inode.peek().is_some();
-    match same_inode.find(|seen| seen.birth_ns == now.birth_ns) {
-        Some(seen) => seen.device,
-        // No real device has such a number, so no sandbox of the earlier folder matches.
+    match same_inode.find(|folder| folder.birth_ns == now.birth_ns) {
+        Some(folder) => folder.device,
+        // A new folder has taken the inode of an earlier one, and must not get its sandboxes. Its
+        // time of birth stands in for the device number, because no real device has such a number.
         None if is_inode_known && has_fixed_birth() => now.birth_ns,
         None => now.device,
     }
@@ -60,8 +64,8 @@ fn choose_device(earlier: &[Seen], now: Seen, has_fixed_birth: impl Fn() -> bool
 
 /// Records the folder at `path` with this device number, unless it is recorded.
 pub(super) fn remember(path: &Path, device: u64) -> io::Result<()> {
-    let Some(now) = Seen::of(&fs::metadata(path)?) else { return Ok(()) };
-    let now = Seen { device, ..now };
+    let Some(now) = Identity::of(&fs::metadata(path)?) else { return Ok(()) };
+    let now = Identity { device, ..now };
     let mut all = read(path);
     if all.contains(&now) {
         return Ok(());
@@ -76,21 +80,22 @@ fn file(path: &Path) -> Option<PathBuf> {
     Some(env_vars::state_dir().ok()?.join("identities").join(&hash.as_str()[..32]))
 }
 
-fn read(path: &Path) -> Vec<Seen> {
+fn read(path: &Path) -> Vec<Identity> {
     parse(&file(path).and_then(|file| fs::read_to_string(file).ok()).unwrap_or_default())
 }
 
-fn parse(text: &str) -> Vec<Seen> {
-    let of_line = |line: &str| {
-        let mut numbers = line.split(' ').map(|number| number.parse().ok());
-        Some(Seen { inode: numbers.next()??, birth_ns: numbers.next()??, device: numbers.next()?? })
-    };
-    text.strip_prefix(HEADER).unwrap_or_default().lines().filter_map(of_line).collect()
+fn parse(text: &str) -> Vec<Identity> {
+    text.strip_prefix(HEADER).unwrap_or_default().lines().filter_map(parse_line).collect()
 }
 
-fn format(all: &[Seen]) -> String {
+fn parse_line(line: &str) -> Option<Identity> {
+    let mut numbers = line.split(' ').map(|number| number.parse().ok());
+    Some(Identity { inode: numbers.next()??, birth_ns: numbers.next()??, device: numbers.next()?? })
+}
+
+fn format(all: &[Identity]) -> String {
     let mut text = HEADER.to_owned();
-    for Seen { inode, birth_ns, device } in all {
+    for Identity { inode, birth_ns, device } in all {
         let _ = writeln!(text, "{inode} {birth_ns} {device}");
     }
     text
@@ -100,7 +105,8 @@ fn format(all: &[Seen]) -> String {
 mod tests {
     use super::*;
 
-    const FIRST: Seen = Seen { inode: 256, birth_ns: 1_798_329_600_123_456_789, device: 43 };
+    const FIRST: Identity =
+        Identity { inode: 256, birth_ns: 1_798_329_600_123_456_789, device: 43 };
 
     #[test]
     fn version_1_is_read_and_written_unchanged() {
@@ -112,8 +118,8 @@ mod tests {
     #[test]
     fn a_renumbered_folder_keeps_its_identity_and_a_new_one_never_gets_it() {
         let device = |now| choose_device(&[FIRST], now, || true);
-        assert_eq!(device(Seen { device: 44, ..FIRST }), FIRST.device);
-        assert_ne!(device(Seen { birth_ns: FIRST.birth_ns + 1, ..FIRST }), FIRST.device);
-        assert_eq!(device(Seen { inode: 257, birth_ns: 5, device: 44 }), 44);
+        assert_eq!(device(Identity { device: 44, ..FIRST }), FIRST.device);
+        assert_ne!(device(Identity { birth_ns: FIRST.birth_ns + 1, ..FIRST }), FIRST.device);
+        assert_eq!(device(Identity { inode: 257, birth_ns: 5, device: 44 }), 44);
     }
 }

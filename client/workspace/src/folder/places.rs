@@ -43,36 +43,43 @@ impl Key {
 /// Returns the places of the directory at `path`. `is_there` says whether a place still has its folder.
 pub(super) fn read(path: &Path, is_there: impl Fn(&v1::Folder) -> bool) -> Places {
     let Some(key) = Key::of(path) else { return Places::new() };
-    load(&key.name).unwrap_or_else(|| {
-        // A copy is the moved folder only if the original has gone. One that was put back at the same
-        // path is a different folder.
-        let is_left = |place: &v1::Folder| {
-            place.path != path.as_os_str().as_encoded_bytes() && !is_there(place)
-        };
-        let mut places = of_original(path, &key).unwrap_or_default();
-        places.retain(|_, place| is_left(place));
-        places
-    })
+    if let Some(places) = load(&key.name) {
+        return places;
+    }
+
+    // A directory without a record may be a copy, as after a move to another file system. It counts
+    // as the moved folder only if the original has gone. A copy that was put back at the original's
+    // path is a different folder.
+    let mut places = of_original(path, &key).unwrap_or_default();
+    places.retain(|_, place| place.path != path.as_os_str().as_encoded_bytes() && !is_there(place));
+    places
 }
 
-/// Returns the places of the directory from which this one was copied, unless that was used later. Such
-/// a copy is out of date, like a backup.
+/// Returns the places of the directory from which this one was copied. Returns `None` if the original
+/// was used after the copy was made: the copy is then out of date, like a backup.
 fn of_original(path: &Path, key: &Key) -> Option<Places> {
     let mut buffer = [0; 64];
     let length = rustix::fs::getxattr(path, ATTRIBUTE, &mut buffer).ok()?;
-    let is_name = |name: &&str| name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
-    let name = str::from_utf8(&buffer[..length]).ok().filter(is_name)?;
+    let name = str::from_utf8(&buffer[..length]).ok()?;
+    // The name becomes part of a path, so it must have the form of a key.
+    if !name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-') {
+        return None;
+    }
+
     let last_use = file(name)?.metadata().ok()?.modified().ok()?;
-    load(name).filter(|_| last_use <= key.birth)
+    if last_use <= key.birth { load(name) } else { None }
 }
 
 /// Stores the places of the directory at `path`. The file's time is that of the directory's last use.
 pub(super) fn write(path: &Path, places: &Places) -> io::Result<()> {
     let Some(key) = Key::of(path) else { return Ok(()) };
     let file = file(&key.name).ok_or(io::ErrorKind::NotFound)?;
+
+    // An unchanged record is only touched, because `of_original` reads its time.
     if load(&key.name).as_ref() == Some(places) {
         return fs::File::open(&file)?.set_modified(SystemTime::now());
     }
+
     // Without the attribute, only a move within the file system is noticed.
     let _ = rustix::fs::setxattr(path, ATTRIBUTE, key.name.as_bytes(), XattrFlags::empty());
     write_private(&file, format(places).as_bytes())
@@ -87,15 +94,16 @@ fn load(name: &str) -> Option<Places> {
 }
 
 fn parse(text: &str) -> Option<Places> {
-    let of_line = |line: &str| {
-        let mut words = line.split(' ');
-        let context = String::from_utf8(hex::decode(words.next()?).ok()?).ok()?;
-        let device = words.next()?.parse().ok()?;
-        let inode = words.next()?.parse().ok()?;
-        let path = hex::decode(words.next()?).ok()?;
-        Some((context, v1::Folder { path, device, inode }))
-    };
-    text.strip_prefix(HEADER)?.lines().map(of_line).collect()
+    text.strip_prefix(HEADER)?.lines().map(parse_line).collect()
+}
+
+fn parse_line(line: &str) -> Option<(String, v1::Folder)> {
+    let mut words = line.split(' ');
+    let context = String::from_utf8(hex::decode(words.next()?).ok()?).ok()?;
+    let device = words.next()?.parse().ok()?;
+    let inode = words.next()?.parse().ok()?;
+    let path = hex::decode(words.next()?).ok()?;
+    Some((context, v1::Folder { path, device, inode }))
 }
 
 fn format(places: &Places) -> String {

@@ -8,7 +8,7 @@ use toml::de::{DeTable, DeValue, Deserializer, Error};
 
 use super::FolderConfig;
 
-/// The keys outside `[env]` that hold a string.
+/// The keys outside `[env]` that take a string.
 const STRINGS: [&str; 11] = [
     "image",
     "policy",
@@ -22,7 +22,7 @@ const STRINGS: [&str; 11] = [
     "gpu_idle",
     "checkpoint_every",
 ];
-/// The keys that hold a list of strings. One value may stand for a list.
+/// The keys that take a list of strings. One value may stand for a list.
 const LISTS: [&str; 4] = ["ports", "node_labels", "volumes", "disk_mounts"];
 
 /// Parses the file.
@@ -51,10 +51,13 @@ fn convert<'a>(table: &mut DeTable<'a>, text: &'a str) {
     for (key, value) in table.iter_mut() {
         let key = &**key.get_ref();
         let span = value.span();
+
+        // A single value stands for a list with that item.
         if LISTS.contains(&key) && !matches!(value.get_ref(), DeValue::Array(_)) {
             let list = std::iter::once(value.clone()).collect();
             *value = Spanned::new(span, DeValue::Array(list));
         }
+
         match (key, value.get_mut()) {
             ("shape" | "build", DeValue::Table(inner)) => convert(inner, text),
             ("services", DeValue::Table(services)) => {

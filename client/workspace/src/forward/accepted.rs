@@ -23,10 +23,13 @@ pub async fn listen(
 ) -> Result<(Vec<u8>, mpsc::Receiver<UnixStream>)> {
     let name = match &listener {
         Listener::SshAgent(_) => "the ssh agent".to_owned(),
-        Listener::Port(it) | Listener::UdpPort(it) => format!("the sandbox's port {}", it.port),
+        Listener::Port(listener) | Listener::UdpPort(listener) => {
+            format!("the sandbox's port {}", listener.port)
+        }
     };
     let open = ForwardOpen { forward_id: ids::random::<16>().to_vec(), listener: Some(listener) };
     let (mut stream, path) = super::listen(&opener, &open, &name).await?;
+
     let (accepted, connections) = mpsc::channel(1);
     tokio::spawn(async move {
         let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));

@@ -40,7 +40,7 @@ struct Flows {
 
 struct Flow {
     send: mpsc::Sender<Bytes>,
-    used: Instant,
+    last_use: Instant,
     task: AbortHandle,
 }
 
@@ -69,12 +69,14 @@ impl Datagrams {
                 }
             }
         };
+
         let outbound = async {
             while let Some(reply) = self.replies.recv().await
                 && writer.send_message(FrameKind::ForwardDatagram, &reply).await.is_ok()
             {
             }
         };
+
         tokio::select! {
             () = inbound => {}
             () = outbound => {}
@@ -89,11 +91,11 @@ impl Flows {
             self.evict();
         }
         let flow = self.by_peer.entry(peer).or_insert_with(|| {
-            let (send, sent) = mpsc::channel(1);
-            let task = self.tasks.spawn(flow(self.port, peer, sent, self.reply.clone()));
-            Flow { send, used: Instant::now(), task }
+            let (send, outgoing) = mpsc::channel(1);
+            let task = self.tasks.spawn(flow(self.port, peer, outgoing, self.reply.clone()));
+            Flow { send, last_use: Instant::now(), task }
         });
-        flow.used = Instant::now();
+        flow.last_use = Instant::now();
         &flow.send
     }
 
@@ -101,7 +103,7 @@ impl Flows {
         while self.tasks.try_join_next().is_some() {}
         self.by_peer.retain(|_, flow| !flow.send.is_closed());
         if self.by_peer.len() >= FLOWS_MAX
-            && let Some((&peer, oldest)) = self.by_peer.iter().min_by_key(|(_, flow)| flow.used)
+            && let Some((&peer, oldest)) = self.by_peer.iter().min_by_key(|(_, flow)| flow.last_use)
         {
             oldest.task.abort();
             self.by_peer.remove(&peer);
@@ -112,7 +114,7 @@ impl Flows {
 async fn flow(
     port: u16,
     peer: SocketAddr,
-    mut sent: mpsc::Receiver<Bytes>,
+    mut outgoing: mpsc::Receiver<Bytes>,
     reply: mpsc::Sender<ForwardDatagram>,
 ) {
     let mut service = match Loopback::connect(port) {
@@ -121,12 +123,13 @@ async fn flow(
             return tracing::debug!(%error, port, "could not open a socket; dropping datagrams");
         }
     };
+
     let mut pending = None;
     loop {
         // All branches are cancel-safe. A reply that waits for the stream does not block incoming
         // datagrams.
         tokio::select! {
-            Some(datagram) = sent.recv() => service.send(datagram),
+            Some(datagram) = outgoing.recv() => service.send(datagram),
             payload = service.receive(), if pending.is_none() => pending = Some(payload),
             Ok(room) = reply.reserve(), if pending.is_some() => {
                 let payload = pending.take().unwrap_or_default();

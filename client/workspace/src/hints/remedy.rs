@@ -129,16 +129,20 @@ pub fn advice(remedy: &Remedy) -> String {
 
 /// Formats an untrusted argument as one shell word, with unprintable characters replaced.
 fn quote(argument: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./@".contains(c);
-    if !argument.is_empty() && argument.chars().all(is_plain) {
+    let is_plain = argument.chars().all(|c| c.is_ascii_alphanumeric() || "-_./@".contains(c));
+    if is_plain && !argument.is_empty() {
         return argument.to_owned();
     }
-    // Quotes and backslashes are replaced too, because shells differ in how they are escaped.
-    let is_safe = |c: char| {
-        c.is_alphanumeric() || c == ' ' || (c.is_ascii_punctuation() && !"'\\`".contains(c))
-    };
-    let safe: String = argument.chars().map(|c| if is_safe(c) { c } else { '\u{fffd}' }).collect();
+
+    let safe: String =
+        argument.chars().map(|c| if is_quotable(c) { c } else { '\u{fffd}' }).collect();
     format!("'{safe}'")
+}
+
+/// Returns whether a character is safe between single quotes. Quotes and backslashes are not, because
+/// shells differ in how they are escaped.
+fn is_quotable(c: char) -> bool {
+    c.is_alphanumeric() || c == ' ' || (c.is_ascii_punctuation() && !"'\\`".contains(c))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use towline_images::limits::{BLOBS_MAX, DOCUMENT_MAX};
 
 use crate::error::{Failure, Result};
 
-/// Fails if a layout or an uncompressed archive holds only images that no node can run. A node checks
+/// Fails if a layout or an uncompressed archive has only images that no node can run. A node checks
 /// the other sources, once it has received them.
 pub fn check_platform(path: &Path) -> Result<()> {
     let checked = if path.is_dir() {
@@ -28,7 +28,7 @@ pub fn check_platform(path: &Path) -> Result<()> {
 
 /// Opens a regular file. Reading a pipe would take data from the upload.
 fn open(path: &Path) -> Option<File> {
-    path.is_file().then(|| File::open(path).ok())?
+    if path.is_file() { File::open(path).ok() } else { None }
 }
 
 fn document(content: impl Read) -> Option<Vec<u8>> {

@@ -8,8 +8,8 @@ use towline_sdk::images::attest_image;
 use super::nodes::{is_missing_on_node, on_node_with_image};
 use super::{describe, short};
 use crate::cluster::Cluster;
-use crate::error::{Failure, Result};
-use crate::frontend::Frontend;
+use crate::error::Result;
+use crate::frontend::{Frontend, Progress};
 use crate::guest::Guest;
 
 /// Attests an image on the node that has just saved it, or else on any that has it. Warns about what
@@ -23,22 +23,12 @@ pub async fn attach(
 ) -> Result<v1::Attested> {
     let progress =
         frontend.reporter().progress(format!("attesting {}", human::printable(&request.name)));
-    let show = |step: &_| progress.set(describe("attesting", &request.name, step));
-    let send = async |request: &v1::AttestImage| {
-        let attest = async |guest: &Guest<'_>| {
-            Ok::<_, Failure>(attest_image(guest, digest, request.clone(), &show).await?)
-        };
-        match node {
-            Some(id) => {
-                attest(&Guest::image_store_of(frontend, cluster.context(), id.to_vec())?).await
-            }
-            None => on_node_with_image(cluster, frontend, attest).await,
-        }
-    };
-    let attested = match send(request).await {
+
+    let attested = match send(cluster, digest, node, request, &progress, frontend).await {
+        // A node can state the provenance only of an image that it has saved. Attach the rest.
         Err(error) if request.provenance && is_missing_on_node(&error) => {
             let request = v1::AttestImage { provenance: false, ..request.clone() };
-            let mut attested = send(&request).await?;
+            let mut attested = send(cluster, digest, node, &request, &progress, frontend).await?;
             let why = match node {
                 Some(_) => "the sandbox has not changed its image",
                 None => "no ready node has saved this image from one of the project's sandboxes",
@@ -49,10 +39,35 @@ pub async fn attach(
         attested => attested?,
     };
     drop(progress);
+
     for omitted in &attested.omitted {
         frontend.reporter().warning(human::printable(omitted));
     }
     Ok(attested)
+}
+
+/// Sends one request to `node`, or else to the first node that has the image.
+async fn send(
+    cluster: &Cluster,
+    digest: &str,
+    node: Option<&[u8]>,
+    request: &v1::AttestImage,
+    progress: &Progress,
+    frontend: &dyn Frontend,
+) -> Result<v1::Attested> {
+    let show = |step: &_| progress.set(describe("attesting", &request.name, step));
+    match node {
+        Some(id) => {
+            let guest = Guest::image_store_of(frontend, cluster.context(), id.to_vec())?;
+            Ok(attest_image(&guest, digest, request.clone(), &show).await?)
+        }
+        None => {
+            on_node_with_image(cluster, frontend, async |guest| {
+                Ok(attest_image(guest, digest, request.clone(), &show).await?)
+            })
+            .await
+        }
+    }
 }
 
 /// Describes new attestations in one line.

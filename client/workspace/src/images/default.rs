@@ -38,7 +38,11 @@ pub(crate) fn is_surely_local(frontend: &dyn Frontend) -> bool {
 
 /// Tells the user which default a new sandbox gets, unless it is the local image.
 pub fn announce(chosen: &DefaultImage, has_devcontainer: bool, reporter: &dyn Reporter) {
-    let Some(described) = describe(chosen).filter(|_| !reporter.is_quiet()) else { return };
+    let Some(described) = describe(chosen) else { return };
+    if reporter.is_quiet() {
+        return;
+    }
+
     reporter.note(format!("using {described}; {CHOICES}"));
     if has_devcontainer {
         reporter

@@ -48,32 +48,35 @@ pub async fn put(
     imported: &v1::ImageImported,
     frontend: &dyn Frontend,
 ) -> Result<v1::Image> {
-    let shared = scope == Scope::Shared;
+    let wants_shared = scope == Scope::Shared;
     if !imported.attestations_problem.is_empty() {
         let why = human::printable(&imported.attestations_problem);
         frontend.reporter().warning(format!("{name} came without its attestations: {why}"));
     }
+
     let visible = cluster.list_images().await?.into_iter().find(|image| image.name == name);
     // The owner of an embedded cluster updates a shared name in place, as every operator does.
-    let embedded = cluster.context() == EMBEDDED;
+    let is_embedded = cluster.context() == EMBEDDED;
     let updates_shared =
-        embedded && cluster.project().is_none() && visible.as_ref().is_some_and(is_shared);
-    let image = if shared || updates_shared {
+        is_embedded && cluster.project().is_none() && visible.as_ref().is_some_and(is_shared);
+    let image = if wants_shared || updates_shared {
         operator_admin(cluster, frontend).await?.share_image(name, imported).await?
     } else {
         cluster.tag_image(name, imported).await?
     };
-    if is_shared(&image) && !shared && !embedded {
+
+    // Warn wherever the name reaches more or less than the user is likely to expect.
+    if is_shared(&image) && !wants_shared && !is_embedded {
         frontend
             .reporter()
             .warning(format!("{name} is a shared name: every project can use this image"));
     }
-    if shared && !embedded && imported.attestations > 0 {
+    if wants_shared && !is_embedded && imported.attestations > 0 {
         frontend.reporter().warning(format!(
             "other projects see the attestations of {name} only after `tow image attest {name}`"
         ));
     }
-    if shared && visible.is_some_and(|own| !is_shared(&own)) {
+    if wants_shared && visible.is_some_and(|own| !is_shared(&own)) {
         frontend.reporter().warning(format!(
             "your project's own {name} shadows the shared one: `tow image rm {name}` removes it"
         ));
@@ -134,8 +137,8 @@ pub async fn connect_and_list(frontend: &dyn Frontend) -> Result<(Cluster, Vec<v
 /// Returns the image with this name or digest, preferring the project's own to a shared one.
 pub fn pick<'a>(images: &'a [v1::Image], name: &str) -> Result<&'a v1::Image> {
     let matching = images.iter().filter(|image| image.name == name || image.digest == name);
-    let found = matching.min_by_key(|image| is_shared(image));
-    found.ok_or_else(|| {
+    let image = matching.min_by_key(|image| is_shared(image));
+    image.ok_or_else(|| {
         let text = format!("there is no image `{}`", human::printable(name));
         Failure::new(text).hint("`tow image ls` lists images, `tow image pull` downloads one")
     })

@@ -16,6 +16,7 @@ pub async fn on_node_with_image<T>(
 ) -> Result<T> {
     let mut nodes = cluster.list_nodes().await?;
     nodes.retain(|node| node.state() == v1::NodeState::Ready);
+
     let mut missing = None;
     for node in nodes {
         let guest = Guest::image_store_of(frontend, cluster.context(), node.id)?;
@@ -38,12 +39,15 @@ pub async fn on_scanning_node<T>(
 ) -> Result<T> {
     let mut nodes = cluster.list_nodes().await?;
     nodes.retain(|node| node.state() == v1::NodeState::Ready);
+
+    // `false` sorts first: nodes with free disk space, and among those the preferred ones.
     nodes.sort_by_key(|node| (node.disk_pressure, !preferred.contains(&node.id)));
+
     let unsupported = ErrorKind::Stream(v1::StreamErrorCode::Unsupported);
-    let mut first = None;
+    let mut first_error = None;
     for node in nodes {
-        let done = work(&Guest::image_store_of(frontend, cluster.context(), node.id)?).await;
-        let error = match done {
+        let guest = Guest::image_store_of(frontend, cluster.context(), node.id)?;
+        let error = match work(&guest).await {
             Ok(done) => return Ok(done),
             Err(error) => error,
         };
@@ -51,11 +55,11 @@ pub async fn on_scanning_node<T>(
             return Err(error);
         }
         let name = human::printable(&node.name);
-        first.get_or_insert(
+        first_error.get_or_insert(
             error.context(format!("no node can scan; the first tried was `{name}`")),
         );
     }
-    Err(first.unwrap_or_else(|| {
+    Err(first_error.unwrap_or_else(|| {
         Failure::new("no node is ready").hint("`tow node ls` shows their state")
     }))
 }

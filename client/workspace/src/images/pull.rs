@@ -43,11 +43,12 @@ pub async fn ensure(
     let Some(name) = named(spec) else { return Ok(()) };
     let known = cluster.list_images().await?;
     let is_known =
-        |image: &v1::Image| ImageName::resolves_to(name, &image.name) || image.digest == name;
+        known.iter().any(|image| ImageName::resolves_to(name, &image.name) || image.digest == name);
     // A bare digest names no registry. The control plane reports it as missing.
-    if known.iter().any(is_known) || name.starts_with("sha256:") {
+    if is_known || name.starts_with("sha256:") {
         return Ok(());
     }
+
     frontend.reporter().hint(format!("image {name} not found in the cluster; pulling it"));
     let imported = fetch(name, false, cluster.context(), frontend).await?;
     names::put(cluster, name, names::Scope::Project, &imported, frontend).await?;

@@ -31,6 +31,7 @@ pub async fn send(
         insecure,
         mount_from: mount_from(reference, image, images),
     };
+
     let progress = frontend.reporter().progress(format!("pushing {target}"));
     let show = |step: &_| progress.set(super::describe("pushing", target, step));
     let pushed = on_node_with_image(cluster, frontend, async |guest| {
@@ -38,6 +39,8 @@ pub async fn send(
     })
     .await?;
     drop(progress);
+
+    // An older node pushes an image without its attestations.
     if pushed.attestations == 0
         && let Ok(trust) = cluster.image_trust(&image.digest).await
         && trust.image.is_some_and(|image| !image.attestations.is_empty())
@@ -77,12 +80,14 @@ pub fn destination(target: &str) -> Result<Reference> {
 
 /// Returns the names in other repositories of the same registry, those with the same digest first.
 fn mount_from(to: &Reference, image: &v1::Image, images: &[v1::Image]) -> Vec<String> {
-    let is_near = |other: &&v1::Image| {
-        other.name.parse::<Reference>().is_ok_and(|other| {
-            other.registry() == to.registry() && other.repository() != to.repository()
+    let mut near: Vec<_> = images
+        .iter()
+        .filter(|other| {
+            other.name.parse::<Reference>().is_ok_and(|other| {
+                other.registry() == to.registry() && other.repository() != to.repository()
+            })
         })
-    };
-    let mut near: Vec<_> = images.iter().filter(is_near).collect();
+        .collect();
     near.sort_by_key(|other| other.digest != image.digest);
     near.into_iter().take(MAX_MOUNT_SOURCES).map(|other| other.name.clone()).collect()
 }

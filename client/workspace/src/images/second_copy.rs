@@ -46,12 +46,15 @@ pub async fn wait(
     source: &[u8],
     frontend: &dyn Frontend,
 ) -> SecondCopy {
-    let outcome = timeout(COPY_TIMEOUT, poll(cluster, image, source, frontend)).await;
-    let late = || {
-        let limit = human::duration(COPY_TIMEOUT);
-        Err(Failure::new(format!("no other node has fetched it within {limit}")))
-    };
-    outcome.unwrap_or_else(|_| late()).unwrap_or_else(SecondCopy::Unconfirmed)
+    match timeout(COPY_TIMEOUT, poll(cluster, image, source, frontend)).await {
+        Ok(outcome) => outcome.unwrap_or_else(SecondCopy::Unconfirmed),
+        Err(_) => {
+            let limit = human::duration(COPY_TIMEOUT);
+            SecondCopy::Unconfirmed(Failure::new(format!(
+                "no other node has fetched it within {limit}"
+            )))
+        }
+    }
 }
 
 /// Waits until a run set's image has a second copy or the set has ended, and warns otherwise.
@@ -61,13 +64,18 @@ pub async fn wait_for_run_set(cluster: &Cluster, set: &v1::RunSet, frontend: &dy
     if !cluster.list_nodes().await.is_ok_and(|nodes| (2..=CANDIDATES_MAX).contains(&nodes.len())) {
         return;
     }
+
     let Ok(Some(source)) = cluster.sandbox_by_id(&spec.source_id).await else { return };
     let name = "the run set's image".to_owned();
     let image = v1::Image { name, digest: spec.image_digest.clone(), ..Default::default() };
+
     let path = format!("{}/{}", set.project, spec.name);
     let ended = async {
-        let has_ended = |found: Option<v1::RunSet>| found.is_none_or(|set| set.state().is_final());
-        while !cluster.find_run_set(&path).await.is_ok_and(has_ended) {
+        while !cluster
+            .find_run_set(&path)
+            .await
+            .is_ok_and(|set| set.is_none_or(|set| set.state().is_final()))
+        {
             sleep(PROBE_INTERVAL).await;
         }
     };
@@ -76,6 +84,7 @@ pub async fn wait_for_run_set(cluster: &Cluster, set: &v1::RunSet, frontend: &dy
         () = ended => return,
         outcome = copied => outcome,
     };
+
     if !matches!(outcome, Ok(Ok(SecondCopy::Confirmed))) {
         frontend.reporter().warning(format!(
             "{} has no second copy yet, so attempts cannot be retried if the source's node is lost",
@@ -99,6 +108,7 @@ async fn poll(
         let listed = listed.into_iter().find(|other| other.digest == image.digest);
         let holders = listed.map(|image| image.holders).unwrap_or_default();
         let candidates = candidates(&nodes, &holders, source);
+
         let mut errors = Vec::new();
         for node in &candidates {
             let name = human::printable(&node.name);
@@ -113,6 +123,8 @@ async fn poll(
                 Err(_) => errors.push(Failure::new(format!("node {name} does not answer"))),
             }
         }
+
+        // A round counts as failed only if no candidate has answered.
         failed_rounds = if errors.len() == candidates.len() { failed_rounds + 1 } else { 0 };
         match errors.pop() {
             Some(error) if failed_rounds >= FAILED_ROUNDS_MAX => return Err(error),

@@ -52,7 +52,13 @@ const MANAGERS: &[Manager] = &[
     NPM,
 ];
 
+/// Returns whether package.json has a script of this name that does real work.
+fn has_script(manifest: &Value, name: &str) -> bool {
+    manifest["scripts"][name].as_str().is_some_and(|script| !script.contains(PLACEHOLDER))
+}
+
 pub(super) fn toolchain(project: &Project<'_>) -> Option<Toolchain> {
+    // The package manager is the one that package.json declares, or else the one whose files exist.
     let manifest: Value = serde_json::from_str(&project.read("package.json")).unwrap_or_default();
     let declared = manifest["packageManager"].as_str().and_then(|text| text.split('@').next());
     let manager = (MANAGERS.iter().find(|manager| Some(manager.program) == declared))
@@ -63,22 +69,30 @@ pub(super) fn toolchain(project: &Project<'_>) -> Option<Toolchain> {
     } else {
         (NPM.program, manager.through_npm)
     };
-    let has_script = |name: &str| {
-        manifest["scripts"][name].as_str().is_some_and(|script| !script.contains(PLACEHOLDER))
-    };
+
+    let has_test = has_script(&manifest, "test");
     let script = match manager.program {
-        "deno" if has_script("test") => Some("task test"),
+        "deno" if has_test => Some("task test"),
         "deno" => Some("test --permit-no-files"),
         // `bun test` would ignore the script.
-        "bun" if has_script("test") => Some("run test"),
-        _ if has_script("test") => Some("test"),
+        "bun" if has_test => Some("run test"),
+        _ if has_test => Some("test"),
         "pnpm" if project.has_any(&["pnpm-workspace.yaml"]) => Some("-r --if-present run test"),
         "npm" if !manifest["workspaces"].is_null() => Some("test --workspaces --if-present"),
-        _ => has_script("build").then_some("run build"),
+        _ if has_script(&manifest, "build") => Some("run build"),
+        _ => None,
     };
+
+    // The dependencies need no installation if sync uploads them. Without any script, the
+    // installation is the only thing to try.
     let is_installed =
         ["node_modules", ".pnp.cjs"].iter().any(|path| project.uploads(path, program));
-    let install = (!is_installed || script.is_none()).then_some("install");
-    let steps = install.into_iter().chain(script).map(|step| format!("{tool} {step}")).collect();
+    let mut steps = Vec::new();
+    if !is_installed || script.is_none() {
+        steps.push(format!("{tool} install"));
+    }
+    if let Some(script) = script {
+        steps.push(format!("{tool} {script}"));
+    }
     Some(Toolchain { names: vec![manager.name], program, image: "node:lts", steps, memory: None })
 }

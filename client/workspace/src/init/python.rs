@@ -31,10 +31,14 @@ const MANAGERS: &[Manager] = &[
 
 pub(super) fn toolchain(project: &Project<'_>) -> Option<Toolchain> {
     let manifest = Value::Table(project.read("pyproject.toml").parse().unwrap_or_default());
+
+    // A lock file is better evidence of the package manager than a table in pyproject.toml.
     let locked = MANAGERS.iter().find(|manager| project.has_any(manager.files));
-    let configured =
-        || MANAGERS.iter().find(|manager| get(&manifest, &["tool", manager.program]).is_some());
-    let (names, program, steps) = match locked.or_else(configured) {
+    let manager = locked.or_else(|| {
+        MANAGERS.iter().find(|manager| get(&manifest, &["tool", manager.program]).is_some())
+    });
+
+    let (names, program, steps) = match manager {
         Some(manager) => (
             vec!["Python", manager.name],
             manager.program,
@@ -57,6 +61,7 @@ fn with_manager(project: &Project<'_>, manager: &Manager, manifest: &Value) -> V
         steps.push(format!("python3 -m pip install --quiet {program}"));
         format!("python3 -m {program}")
     };
+
     // `uv run` installs the project first.
     if *program == "uv" {
         steps.push(match uv_options(manifest) {
@@ -66,7 +71,10 @@ fn with_manager(project: &Project<'_>, manager: &Manager, manifest: &Value) -> V
         });
         return steps;
     }
+
     steps.push(format!("{tool} {install}"));
+
+    // The other managers can run pytest only if their plain installation includes it.
     let pipfile = Value::Table(project.read("Pipfile").parse().unwrap_or_default());
     let installed_by_default = [
         get(manifest, &["project", "dependencies"]),
@@ -90,19 +98,22 @@ fn uv_options(manifest: &Value) -> Option<String> {
     if by_default.into_iter().filter_map(|path| get(manifest, path)).any(names_pytest) {
         return Some(String::new());
     }
-    let group = list_with_pytest(manifest, &["dependency-groups"]);
-    let extra = || list_with_pytest(manifest, &["project", "optional-dependencies"]);
-    group
-        .map(|group| format!("--group {group} "))
-        .or_else(|| Some(format!("--extra {} ", extra()?)))
+
+    if let Some(group) = list_with_pytest(manifest, &["dependency-groups"]) {
+        return Some(format!("--group {group} "));
+    }
+    let extra = list_with_pytest(manifest, &["project", "optional-dependencies"])?;
+    Some(format!("--extra {extra} "))
 }
 
 fn with_pip(project: &Project<'_>, manifest: &Value) -> Vec<String> {
+    // An environment that is uploaded with pytest in it needs no installation.
     for environment in [".venv", "venv"] {
         if project.uploads(&format!("{environment}/bin/pytest"), "python3") && has_tests(project) {
             return vec![format!("{environment}/bin/python -m pytest")];
         }
     }
+
     let files = REQUIREMENTS.iter().filter(|file| project.has_any(&[file]));
     let mut packages: Vec<String> = files.map(|file| format!("-r {file}")).collect();
     // A pyproject.toml may only configure tools.
@@ -115,21 +126,28 @@ fn with_pip(project: &Project<'_>, manifest: &Value) -> Vec<String> {
         });
     }
     let has_tests = has_tests(project);
-    packages.extend(has_tests.then(|| "pytest".to_owned()));
+    if has_tests {
+        packages.push("pytest".to_owned());
+    }
+
     let mut steps = vec!["python3 -m venv .venv".to_owned()];
     if !packages.is_empty() {
         steps.push(format!(".venv/bin/pip install {}", packages.join(" ")));
     }
-    steps.extend(has_tests.then(|| ".venv/bin/python -m pytest".to_owned()));
+    if has_tests {
+        steps.push(".venv/bin/python -m pytest".to_owned());
+    }
     steps
 }
 
+/// Returns whether a name at the top of a folder shows that it has tests.
+fn is_test(name: &str) -> bool {
+    matches!(name, "test" | "tests" | "conftest.py" | "pytest.ini")
+        || name.starts_with("test_") && name.ends_with(".py")
+        || name.ends_with("_test.py")
+}
+
 fn has_tests(project: &Project<'_>) -> bool {
-    let is_test = |name: &str| {
-        matches!(name, "test" | "tests" | "conftest.py" | "pytest.ini")
-            || name.starts_with("test_") && name.ends_with(".py")
-            || name.ends_with("_test.py")
-    };
     let mut entries = std::fs::read_dir(project.folder).into_iter().flatten().flatten();
     entries.any(|entry| entry.file_name().to_str().is_some_and(is_test))
 }
@@ -141,13 +159,14 @@ fn get<'a>(manifest: &'a Value, path: &[&str]) -> Option<&'a Value> {
 /// Returns the name of a group or an extra that has pytest. The name becomes part of a shell command,
 /// so it must be a plain word.
 fn list_with_pytest<'a>(manifest: &'a Value, path: &[&str]) -> Option<&'a str> {
-    let is_plain = |name: &str| {
-        name.starts_with(|first: char| first.is_ascii_alphanumeric())
-            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
-    };
     let lists: &Table = get(manifest, path)?.as_table()?;
-    let found = lists.iter().find(|(name, list)| is_plain(name) && names_pytest(list));
-    found.map(|(name, _)| name.as_str())
+    let (name, _) = lists.iter().find(|(name, list)| is_plain_word(name) && names_pytest(list))?;
+    Some(name)
+}
+
+fn is_plain_word(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }
 
 /// Returns whether a requirement or a key within a value is pytest, or a plugin, which depends on it.

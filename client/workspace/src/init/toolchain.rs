@@ -56,8 +56,10 @@ impl Project<'_> {
 
     /// Returns the text of a manifest, or nothing if it cannot be read.
     pub(super) fn read(&self, name: &str) -> String {
-        let text = self.has_any(&[name]).then(|| small_file::read_config(&self.folder.join(name)));
-        text.and_then(Result::ok).unwrap_or_default()
+        if !self.has_any(&[name]) {
+            return String::new();
+        }
+        small_file::read_config(&self.folder.join(name)).unwrap_or_default()
     }
 
     /// Returns whether the sandbox has a package manager without installing it.

@@ -68,15 +68,17 @@ pub fn parse(
     lookup: &dyn Fn(&OsStr) -> Option<OsString>,
 ) -> Result<Parsed, AtLine> {
     let text = text::with_line_feeds(&text::transcode(file));
-    let line_of = |at: usize| 1 + newlines(&text[..at]);
     if let Some(at) = text.iter().position(|byte| *byte == 0) {
-        return Err(AtLine(line_of(at), Problem::Nul));
+        return Err(AtLine(1 + newlines(&text[..at]), Problem::Nul));
     }
+
     let mut parser =
         Parser { rest: &text, lookup, known: BTreeMap::new(), room: ARGV_ENV_MAX, warning: None };
     let mut parsed = Parsed::default();
     let mut line = 1;
     while !parser.rest.is_empty() {
+        // An entry can span several lines, so the line number advances by what the parser has
+        // consumed.
         let before = parser.rest;
         parsed.variables.extend(parser.entry(syntax).map_err(|problem| AtLine(line, problem))?);
         parsed.warnings.extend(parser.warning.take().map(|problem| AtLine(line, problem)));
@@ -111,6 +113,7 @@ impl<'a> Parser<'a> {
         if line.is_empty() || line.starts_with(b"#") {
             return Ok(None);
         }
+
         let equals = line.iter().position(|byte| *byte == b'=');
         let written = &line[..equals.unwrap_or(line.len())];
         let name = without_export(written.trim_ascii_end());
@@ -119,6 +122,7 @@ impl<'a> Parser<'a> {
         } else if String::from_utf8_lossy(name).contains(char::is_whitespace) {
             return Err(Problem::Name);
         }
+
         let value = match (equals.map(|at| &line[at + 1..]), syntax) {
             (None, _) => (self.lookup)(OsStr::from_bytes(name)).map(OsString::into_vec),
             (Some(value), Syntax::Docker) => {
@@ -128,12 +132,14 @@ impl<'a> Parser<'a> {
             }
             (Some(value), Syntax::Dotenv) => Some(match value.trim_ascii_start() {
                 quoted @ [quote @ (b'"' | b'\''), ..] => {
+                    // A quoted value may span lines, so parsing goes back to just after the quote.
                     self.rest = &start[whole.len() - quoted.len() + 1..];
                     self.quoted(*quote)?
                 }
                 _ => self.expand(value[..comment(value)].trim_ascii(), Dialect::EnvFile)?,
             }),
         };
+
         let Some(value) = value else { return Ok(None) };
         let variable = [name, b"=", &value].concat();
         self.known.insert(name, value);
@@ -161,6 +167,7 @@ impl<'a> Parser<'a> {
     /// Consumes a value after its opening quote, and the rest of its last line.
     fn quoted(&mut self, quote: u8) -> Result<Vec<u8>, Problem> {
         let rest = self.rest;
+        // Find the closing quote. A backslash escapes one only between double quotes.
         let mut is_escaped = false;
         let end = rest.iter().position(|&byte| {
             let closes = byte == quote && !is_escaped;
@@ -168,10 +175,12 @@ impl<'a> Parser<'a> {
             closes
         });
         let end = end.ok_or(Problem::OpenQuote)?;
+
         self.rest = &rest[end + 1..];
         if !matches!(self.line().trim_ascii_start(), [] | [b'#', ..]) {
             return Err(Problem::AfterQuote);
         }
+
         if quote == b'"' {
             self.expand(&rest[..end], Dialect::QuotedEnvFile)
         } else {
@@ -181,15 +190,19 @@ impl<'a> Parser<'a> {
 
     /// Replaces references and escapes.
     fn expand(&mut self, text: &[u8], dialect: Dialect) -> Result<Vec<u8>, Problem> {
+        // References can multiply the size of a small file. All values therefore share one budget for
+        // their growth.
         let bytes_max = text.len().saturating_add(self.room);
         let expanded = variables::expand(text, dialect, bytes_max, &mut |reference| {
-            let local = || (self.lookup)(OsStr::new(reference.name)).map(OsString::into_vec);
-            let found = self.known.get(reference.name.as_bytes()).cloned().or_else(local);
-            if found.is_none() && !reference.has_operator {
+            let earlier = self.known.get(reference.name.as_bytes()).cloned();
+            let value = earlier
+                .or_else(|| (self.lookup)(OsStr::new(reference.name)).map(OsString::into_vec));
+            if value.is_none() && !reference.has_operator {
                 self.warning = Some(Problem::Unset);
             }
-            found
+            value
         });
+
         let value = expanded.map_err(|problem| match problem {
             variables::Problem::Syntax | variables::Problem::Required(_) => Problem::Reference,
             variables::Problem::TooLong => Problem::TooLarge,
@@ -208,8 +221,10 @@ fn without_export(name: &[u8]) -> &[u8] {
 
 /// Returns the position of the white space before a comment, or the value's length.
 fn comment(value: &[u8]) -> usize {
-    let starts = |pair: &[u8]| pair[0].is_ascii_whitespace() && pair[1] == b'#';
-    value.windows(2).position(starts).unwrap_or(value.len())
+    value
+        .windows(2)
+        .position(|pair| pair[0].is_ascii_whitespace() && pair[1] == b'#')
+        .unwrap_or(value.len())
 }
 
 #[cfg(test)]

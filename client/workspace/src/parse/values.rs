@@ -44,20 +44,35 @@ pub fn since_ms(text: &str) -> Result<u64, Invalid> {
 }
 
 fn since(text: &str, now: Timestamp, zone: TimeZone) -> Result<u64, ValueError> {
-    let unix_ms = |time: Timestamp| u64::try_from(time.as_millisecond()).unwrap_or(0);
-    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    // A plain number is a Unix time. A small one is more likely an age without its unit, and is
+    // refused.
     if let Ok(seconds) = text.parse::<f64>() {
         let time = Duration::try_from_secs_f64(seconds).map_err(|_| ValueError::Time)?;
         let is_time = time.is_zero() || time.as_secs() >= UNIX_TIME_MIN;
-        return is_time.then(|| millis(time)).ok_or(ValueError::Time);
+        return if is_time { Ok(millis(time)) } else { Err(ValueError::Time) };
     }
+
     match duration::parse(text.strip_suffix(" ago").unwrap_or(text)) {
         Ok(age) => return Ok(unix_ms(now).saturating_sub(millis(age))),
         Err(error @ DurationError::Months) => return Err(ValueError::Duration(error)),
         Err(_) => {}
     }
-    let local = || Some(text.parse::<civil::DateTime>().ok()?.to_zoned(zone).ok()?.timestamp());
-    text.parse().ok().or_else(local).map(unix_ms).ok_or(ValueError::Time)
+
+    if let Ok(time) = text.parse() {
+        return Ok(unix_ms(time));
+    }
+
+    // A date or a time without an offset is in the local time zone.
+    let local = text.parse::<civil::DateTime>().and_then(|time| time.to_zoned(zone));
+    local.map(|time| unix_ms(time.timestamp())).map_err(|_| ValueError::Time)
+}
+
+fn unix_ms(time: Timestamp) -> u64 {
+    u64::try_from(time.as_millisecond()).unwrap_or(0)
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Parses a number of lines. `all` is `usize::MAX`.

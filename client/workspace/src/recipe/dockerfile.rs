@@ -66,7 +66,8 @@ pub(super) fn references(text: &str, args: &BTreeMap<String, String>) -> Referen
     let all = instructions(text);
     let globals = globals(&all, args);
     let mut stages = BTreeSet::from(["scratch".to_owned()]);
-    let mut found = References::default();
+    let mut references = References::default();
+
     for instruction in &all {
         let (flags, words) = instruction.words();
         let mut images = Vec::new();
@@ -74,17 +75,16 @@ pub(super) fn references(text: &str, args: &BTreeMap<String, String>) -> Referen
             "FROM" => images.extend(words.first().copied()),
             "COPY" | "ADD" => match instruction.flag("--from=") {
                 Some(image) => images.push(image),
-                None => found.sources.extend(sources(&words)),
+                None => references.sources.extend(sources(&words)),
             },
             "RUN" => {
                 for mount in flags.iter().filter_map(|flag| flag.strip_prefix("--mount=")) {
-                    let option =
-                        |key: &str| mount.split(',').find_map(|option| option.strip_prefix(key));
-                    match (option("from="), option("type=")) {
+                    match (mount_option(mount, "from="), mount_option(mount, "type=")) {
                         (Some(image), _) => images.push(image),
                         (None, None | Some("bind")) => {
-                            let path = option("source=").or_else(|| option("src="));
-                            found.sources.push(source(path.unwrap_or(".")));
+                            let path = mount_option(mount, "source=")
+                                .or_else(|| mount_option(mount, "src="));
+                            references.sources.push(source(path.unwrap_or(".")));
                         }
                         (None, Some(_)) => {}
                     }
@@ -92,18 +92,25 @@ pub(super) fn references(text: &str, args: &BTreeMap<String, String>) -> Referen
             }
             _ => {}
         }
+
+        // The name of an earlier stage is not an image.
         for word in images {
             match expand(word, &globals) {
                 Some(image) if stages.contains(&image.to_ascii_lowercase()) => {}
-                Some(image) => _ = found.images.insert(image),
-                None => _ = found.unresolved.insert(word.to_owned()),
+                Some(image) => _ = references.images.insert(image),
+                None => _ = references.unresolved.insert(word.to_owned()),
             }
         }
         if instruction.verb == "FROM" {
             stages.extend(words.get(2).map(|name| name.to_ascii_lowercase()));
         }
     }
-    found
+    references
+}
+
+/// Returns the value of an option of `RUN --mount`. `key` includes the `=`.
+fn mount_option<'a>(mount: &'a str, key: &str) -> Option<&'a str> {
+    mount.split(',').find_map(|option| option.strip_prefix(key))
 }
 
 /// Joins continued lines, and drops comments and the bodies of here-documents.
@@ -111,26 +118,35 @@ pub(super) fn instructions(text: &str) -> Vec<Instruction> {
     let mut directives = text.lines().take_while(|line| line.starts_with('#'));
     let has_backtick =
         directives.any(|line| line.replace(' ', "").eq_ignore_ascii_case("#escape=`"));
+
     let mut all = Vec::new();
     let mut joined = String::new();
     let mut first = None;
+
+    // The last line with each text, by which a here-document's end is known to exist without a
+    // search.
     let last_occurrence: BTreeMap<&str, usize> = text.lines().map(str::trim).zip(1..).collect();
+
     // A final empty instruction ends one whose last line is continued.
     let mut lines = (1..).zip(text.lines().map(str::trim_end).chain([" "]));
     while let Some((last_line, text)) = lines.next() {
         if text.is_empty() || text.trim_start().starts_with('#') {
             continue;
         }
+
         let continued = text.strip_suffix(if has_backtick { '`' } else { '\\' });
         joined.push_str(continued.unwrap_or(text));
         let line = *first.get_or_insert(last_line);
         if continued.is_some() {
             continue;
         }
+
         let (verb, rest) = joined.trim().split_once(char::is_whitespace).unwrap_or_default();
+
+        // Skip the bodies of the instruction's here-documents.
         let mut position = last_line;
         for end in rest.split_whitespace().filter_map(here_document) {
-            // Without its end, the word was something else, such as a shift.
+            // If no later line has the delimiter, the `<<` was something else, such as a shift.
             if last_occurrence.get(end).is_none_or(|&number| number <= position) {
                 break;
             }
@@ -138,6 +154,7 @@ pub(super) fn instructions(text: &str) -> Vec<Instruction> {
                 position = number;
             }
         }
+
         all.push(Instruction {
             line,
             last_line,

@@ -49,16 +49,15 @@ impl Migration {
         let globals = dockerfile::globals(&all, args);
         let mut stages: Vec<_> = all.chunk_by(|_, next| next.verb != "FROM").collect();
         stages.retain(|stage| stage[0].verb == "FROM");
-        let named = |stages: &[&[Instruction]], name: &str| {
-            let is_it = |stage: &&str| stage.eq_ignore_ascii_case(name);
-            stages.iter().rposition(|stage| stage[0].words().1.get(2).is_some_and(is_it))
-        };
+
         let mut index = match target {
             Some(name) => {
-                named(&stages, name).ok_or_else(|| format!("it has no stage `{name}`"))?
+                find_stage(&stages, name).ok_or_else(|| format!("it has no stage `{name}`"))?
             }
             None => stages.len().checked_sub(1).ok_or("it has no FROM instruction")?,
         };
+
+        // Follow the chain of stages to the first one that starts from an image.
         let mut steps = Vec::new();
         loop {
             let from = &stages[index][0];
@@ -66,7 +65,7 @@ impl Migration {
             steps.splice(0..0, rest.iter().cloned());
             let word = *from.words().1.first().ok_or("a FROM instruction has no image")?;
             let image = super::variables::expand(word, &globals).unwrap_or_else(|| word.to_owned());
-            match named(&stages[..index], &image) {
+            match find_stage(&stages[..index], &image) {
                 Some(parent) => index = parent,
                 None => {
                     let (line, patched) = replace(text, from, word, onto)
@@ -92,6 +91,8 @@ impl Migration {
     ) -> towline_harden::Result<Vec<Missing>> {
         let mut missing = MissingSet::default();
         self.check_instructions(new, old, &mut missing);
+
+        // Check the libraries and interpreters of the programs that are copied from the context.
         let copies = self.steps.iter().filter(|step| matches!(&*step.verb, "COPY" | "ADD"));
         let local = copies.filter(|step| step.flag("--from=").is_none());
         let sources: Vec<_> = local.flat_map(|step| dockerfile::sources(&step.words().1)).collect();
@@ -103,6 +104,7 @@ impl Migration {
             if entry.kind != FileKind::File || !may_run || !sources.covers(path) {
                 continue;
             }
+
             let Ok(bytes) = small_file::read(&inputs.context.join(path), PROGRAM_MAX) else {
                 continue;
             };
@@ -111,9 +113,9 @@ impl Migration {
             needs.extend(new.interpreters(&content)?);
             for need in needs.iter().filter(|need| need.found.is_none()) {
                 let is_certain = need.kind == Kind::Shell || !self.steps.iter().any(may_install);
-                let had =
-                    || old.is_some_and(|old| old.program(&need.name, need.kind).found.is_some());
-                if (is_certain || had()) && !mentions(&self.steps, &need.name) {
+                if (is_certain || provides(old, &need.name, need.kind))
+                    && !mentions(&self.steps, &need.name)
+                {
                     missing.add(need.kind, &need.name, path.to_string_lossy().into_owned());
                 }
             }
@@ -131,21 +133,25 @@ impl Migration {
         let has_entrypoint = self.steps.iter().any(|step| step.verb == "ENTRYPOINT");
         for (index, step) in self.steps.iter().enumerate() {
             let earlier = &self.steps[..index];
-            let place = || format!("line {} ({})", step.line, step.verb);
             let arguments = step.words().1.join(" ");
+
             let user = if step.verb == "USER" { Some(&*arguments) } else { step.flag("--chown=") };
             if let Some(user) = user.filter(|user| !user.contains('$') && !new.has_user(user))
                 && !earlier.iter().any(|instruction| {
                     instruction.verb != "USER" && creates_users(&instruction.rest)
                 })
             {
-                missing.add(Kind::User, user, place());
+                missing.add(Kind::User, user, place(step));
             }
+
             let command = match &*step.verb {
                 "RUN" | "CMD" | "ENTRYPOINT" | "SHELL" => &*arguments,
                 "HEALTHCHECK" => arguments.strip_prefix("CMD").unwrap_or("[]").trim(),
                 _ => continue,
             };
+
+            // The JSON form runs one program. The shell form needs the shell, and every program that
+            // the line starts.
             let programs = match serde_json::from_str::<Vec<String>>(command) {
                 Ok(_) if step.verb == "CMD" && has_entrypoint => continue,
                 Ok(argv) if step.verb == "SHELL" => {
@@ -155,9 +161,13 @@ impl Migration {
                 Ok(argv) => argv.into_iter().take(1).collect(),
                 Err(_) => [vec![shell.clone()], programs(command)].concat(),
             };
-            // A command runs after the last instruction, wherever it is written.
+
+            // Any `RUN` sees only the earlier steps. The other commands run in the finished image,
+            // wherever they are written.
             let earlier = if step.verb == "RUN" { earlier } else { &self.steps };
             for need in programs.iter().map(|name| new.program(name, Kind::Program)) {
+                // An earlier step may have provided the program. Unless it is a shell or a package
+                // manager, it is then reported only if the old base had it.
                 let is_copied = need.name.contains('/')
                     && earlier
                         .iter()
@@ -165,14 +175,31 @@ impl Migration {
                 let is_certain = need.kind == Kind::Shell
                     || is_package_manager(&need.name)
                     || !(is_copied || earlier.iter().any(may_install));
-                let had =
-                    || old.is_some_and(|old| old.program(&need.name, need.kind).found.is_some());
-                if need.found.is_none() && (is_certain || had()) && !mentions(earlier, &need.name) {
-                    missing.add(need.kind, &need.name, place());
+                if need.found.is_none()
+                    && (is_certain || provides(old, &need.name, need.kind))
+                    && !mentions(earlier, &need.name)
+                {
+                    missing.add(need.kind, &need.name, place(step));
                 }
             }
         }
     }
+}
+
+/// Returns the position of the last stage with this name.
+fn find_stage(stages: &[&[Instruction]], name: &str) -> Option<usize> {
+    stages.iter().rposition(|stage| {
+        stage[0].words().1.get(2).is_some_and(|own| own.eq_ignore_ascii_case(name))
+    })
+}
+
+/// Returns whether the old base is known, and has a program.
+fn provides(old: Option<&System<'_>>, name: &str, kind: Kind) -> bool {
+    old.is_some_and(|old| old.program(name, kind).found.is_some())
+}
+
+fn place(step: &Instruction) -> String {
+    format!("line {} ({})", step.line, step.verb)
 }
 
 /// Replaces `word` in the lines of an instruction. Returns the line's number and the new text.
@@ -184,19 +211,8 @@ fn replace(
 ) -> Option<(usize, String)> {
     let mut offset = 0;
     for (number, line) in (1..=instruction.last_line).zip(text.split_inclusive('\n')) {
-        let is_whole = |at: &usize| {
-            let before = line[..*at].chars().next_back();
-            let after = line[at + word.len()..].chars().next();
-            before.is_none_or(char::is_whitespace)
-                && after.is_none_or(|c| c.is_whitespace() || c == '\\')
-        };
         let is_inside = number >= instruction.line && !line.trim_start().starts_with('#');
-        if let Some(at) = line
-            .match_indices(word)
-            .map(|occurrence| occurrence.0)
-            .find(is_whole)
-            .filter(|_| is_inside)
-        {
+        if is_inside && let Some(at) = find_word(line, word) {
             return Some((
                 number,
                 [&text[..offset + at], new, &text[offset + at + word.len()..]].concat(),
@@ -205,6 +221,16 @@ fn replace(
         offset += line.len();
     }
     None
+}
+
+/// Returns the position of the first occurrence of `word` that is not part of a longer word.
+fn find_word(line: &str, word: &str) -> Option<usize> {
+    line.match_indices(word).map(|(at, _)| at).find(|&at| {
+        let before = line[..at].chars().next_back();
+        let after = line[at + word.len()..].chars().next();
+        before.is_none_or(char::is_whitespace)
+            && after.is_none_or(|c| c.is_whitespace() || c == '\\')
+    })
 }
 
 /// Returns whether an instruction can add programs to the search path.
@@ -220,50 +246,62 @@ fn creates_users(text: &str) -> bool {
 
 /// Returns whether an instruction installs or copies something with this program's name.
 fn mentions(steps: &[Instruction], program: &str) -> bool {
-    let name = |path: &'_ str| {
-        path.trim_matches(['"', ',', '[', ']', ';']).rsplit('/').next().map(str::to_owned)
-    };
-    let is_it = |word: &str| {
-        name(word) == name(program)
-            || word.strip_prefix("python3-") == Some(program.trim_end_matches('3'))
-    };
     steps.iter().any(|step| {
         let mut words = step.rest.split_whitespace();
         match &*step.verb {
             "COPY" | "ADD" => {
-                (step.flag("--from=").is_some() || step.rest.contains("bin")) && words.any(is_it)
+                (step.flag("--from=").is_some() || step.rest.contains("bin"))
+                    && words.any(|word| names_program(word, program))
             }
             "RUN" => {
                 words.any(|word| word == "install" || word == "add")
-                    && words.take_while(|word| *word != "&&").any(is_it)
+                    && words
+                        .take_while(|word| *word != "&&")
+                        .any(|word| names_program(word, program))
             }
             _ => false,
         }
     })
 }
 
+/// Returns whether a word of an instruction is a path of `program`, or its Python package.
+fn names_program(word: &str, program: &str) -> bool {
+    file_name(word) == file_name(program)
+        || word.strip_prefix("python3-") == Some(program.trim_end_matches('3'))
+}
+
+/// Returns the last part of a path, without the punctuation of a JSON list or of a shell.
+fn file_name(path: &str) -> Option<&str> {
+    path.trim_matches(['"', ',', '[', ']', ';']).rsplit('/').next()
+}
+
+fn is_in(list: &str, word: &str) -> bool {
+    list.split_whitespace().any(|listed| listed == word)
+}
+
 /// Returns the programs that a shell command starts, as far as they are plain words.
 fn programs(command: &str) -> Vec<String> {
-    let is_in = |list: &str, word: &str| list.split_whitespace().any(|listed| listed == word);
-    let mut found = Vec::<String>::new();
+    let mut programs = Vec::<String>::new();
     let mut is_first = true;
     for word in shlex::split(command).unwrap_or_default() {
         let name = word.trim_end_matches(';');
+        // A keyword or an assignment comes before the program, so the next word is still the first.
         if is_first && (is_in(PREFIXES, name) || name.contains('=')) && name == word {
             continue;
         }
+
         let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "._/+-".contains(c));
         if is_first
             && is_plain
             && !name.is_empty()
             && !is_in(BUILTINS, name)
-            && !found.iter().any(|program| program == name)
+            && !programs.iter().any(|program| program == name)
         {
-            found.push(name.to_owned());
+            programs.push(name.to_owned());
         }
         is_first = matches!(&*word, "&&" | "||" | "|") || word.ends_with(';');
     }
-    found
+    programs
 }
 
 #[cfg(test)]

@@ -73,10 +73,12 @@ impl Patterns {
 
     /// Returns whether a directory is covered with all that it may contain.
     pub(super) fn prunes(&self, directory: &Path) -> bool {
-        let may_reach = |exception: &String| {
-            exception.contains(['*', '?', '[', '\\']) || Path::new(exception).starts_with(directory)
-        };
-        self.covers(directory) && !self.exceptions.iter().flatten().any(may_reach)
+        // An exception with a wildcard may match anything, and a plain one may lie in the directory.
+        self.covers(directory)
+            && !self.exceptions.iter().flatten().any(|exception| {
+                exception.contains(['*', '?', '[', '\\'])
+                    || Path::new(exception).starts_with(directory)
+            })
     }
 }
 
@@ -95,12 +97,11 @@ fn clean(pattern: &str) -> String {
 
 /// Translates a pattern to globset's grammar, which has braces, and `**` only as a whole component.
 fn translate(pattern: &str) -> String {
-    let component = |part: &str| match part.strip_prefix("**") {
+    let parts = pattern.split('/').map(|part| match part.strip_prefix("**") {
         Some(rest) if !rest.is_empty() => format!("**/*{rest}"),
         _ => part.to_owned(),
-    };
-    let parts: Vec<String> = pattern.split('/').map(component).collect();
-    parts.join("/").replace('{', "[{]").replace('}', "[}]")
+    });
+    parts.collect::<Vec<_>>().join("/").replace('{', "[{]").replace('}', "[}]")
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ pub(super) fn expand(word: &str, variables: &Variables) -> Option<String> {
         is_known &= value.is_some();
         value.clone()
     });
-    expanded.ok().filter(|_| is_known)
+    if is_known { expanded.ok() } else { None }
 }
 
 #[cfg(test)]

@@ -29,22 +29,24 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const REPOSITORIES_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns the facts that take no request to the sandbox, and the folder if it remains to be examined.
-pub fn known(found: v1::Sandbox) -> (Facts, Option<ProjectFolder>) {
-    let mut facts = Facts::of(found);
-    let found = &*facts.sandbox;
-    if facts.folder == FolderKind::Synced && state::is_fork(found) {
+pub fn known(sandbox: v1::Sandbox) -> (Facts, Option<ProjectFolder>) {
+    let mut facts = Facts::of(sandbox);
+    let sandbox = &*facts.sandbox;
+    if facts.folder == FolderKind::Synced && state::is_fork(sandbox) {
         facts.folder = FolderKind::Fork;
     }
-    if !facts.has_folder_to_examine() || state::awaits_upload(found) {
+
+    if !facts.has_folder_to_examine() || state::awaits_upload(sandbox) {
         return (facts, None);
     }
+
     let is_synced = facts.folder == FolderKind::Synced;
-    let state = state::directory(&found.id).ok().filter(|state| state.exists());
-    let cause = match (found.spec.as_ref().and_then(ProjectFolder::of_sandbox), state) {
+    let state = state::directory(&sandbox.id).ok().filter(|state| state.exists());
+    let cause = match (sandbox.spec.as_ref().and_then(ProjectFolder::of_sandbox), state) {
         (None, _) => "its folder was moved or deleted, or is on another machine",
         (_, None) if is_synced => "another user or machine syncs its folder",
         (_, Some(state)) if is_synced && !sync::has_synced(&state) => return (facts, None),
-        _ if found.is_unreachable() => {
+        _ if sandbox.is_unreachable() => {
             facts.losses.push(Loss::Unavailable("its node does not answer".to_owned()));
             return (facts, None);
         }
@@ -58,10 +60,10 @@ pub fn known(found: v1::Sandbox) -> (Facts, Option<ProjectFolder>) {
 /// again. Fails only if a signal interrupts it, or the control plane does not respond.
 pub async fn examine(
     cluster: &Cluster,
-    found: v1::Sandbox,
+    sandbox: v1::Sandbox,
     frontend: &dyn Frontend,
 ) -> Result<Facts> {
-    let mut facts = examine_folder(cluster, found, frontend).await?;
+    let mut facts = examine_folder(cluster, sandbox, frontend).await?;
     let replaced = replaced_work(cluster, &facts).await?;
     facts.losses.extend(replaced);
     Ok(facts)
@@ -71,41 +73,37 @@ pub async fn examine(
 pub(super) async fn replaced_work(cluster: &Cluster, facts: &Facts) -> Result<Vec<Loss>> {
     // A restore of a private copy is meant to discard its changes.
     let is_synced = facts.folder == FolderKind::Synced;
-    let has_work = |replaced: &v1::Checkpoint| is_synced && !state::is_synced_checkpoint(replaced);
-    Ok(cluster.replaced_data(&facts.sandbox, has_work).await?)
+    let losses = cluster.replaced_data(&facts.sandbox, |replaced| {
+        is_synced && !state::is_synced_checkpoint(replaced)
+    });
+    Ok(losses.await?)
 }
 
 /// Like [`examine`], without the sandbox's checkpoints.
 pub(crate) async fn examine_folder(
     cluster: &Cluster,
-    found: v1::Sandbox,
+    sandbox: v1::Sandbox,
     frontend: &dyn Frontend,
 ) -> Result<Facts> {
-    let (mut facts, folder) = known(found);
+    let (mut facts, folder) = known(sandbox);
     let Some(folder) = folder else { return Ok(facts) };
+
     let is_synced = facts.folder == FolderKind::Synced;
-    let read = async |running: &v1::Sandbox| {
-        let guest = Guest::of(frontend, cluster.clone(), running)?;
-        let response = tokio::time::timeout(RESPONSE_TIMEOUT, processes::commands(&guest));
-        let Ok(response) = response.await else {
-            return Ok(vec![Loss::Unavailable("it does not answer".to_owned())]);
-        };
-        response?;
-        if is_synced {
-            of_synced_folder(&guest, running, &folder, frontend).await
-        } else {
-            of_private_copy(cluster, running, frontend).await
-        }
-    };
     let losses = async {
         if !is_synced {
             // Without a base, starting the sandbox would be of no use.
             review::check_base(cluster, &facts.sandbox).await?;
         }
-        review::while_running(cluster, &mut facts.sandbox, frontend, read).await
+        review::while_running(cluster, &mut facts.sandbox, frontend, async |running| {
+            of_running(cluster, running, &folder, is_synced, frontend).await
+        })
+        .await
     };
+
     match losses.await {
         Ok(losses) => facts.losses.extend(losses),
+        // Only a signal is an error. Any other failure means that the losses are unknown, which is
+        // itself a loss.
         Err(error) if error.find::<Interrupted>().is_some() => return Err(error),
         Err(_)
             if matches!(facts.sandbox.lifecycle(), Lifecycle::Pausing | Lifecycle::Paused(_)) =>
@@ -117,16 +115,44 @@ pub(crate) async fn examine_folder(
     Ok(facts)
 }
 
+/// Returns the work in the folder of a running sandbox, after checking that the sandbox answers.
+async fn of_running(
+    cluster: &Cluster,
+    running: &v1::Sandbox,
+    folder: &ProjectFolder,
+    is_synced: bool,
+    frontend: &dyn Frontend,
+) -> Result<Vec<Loss>> {
+    let guest = Guest::of(frontend, cluster.clone(), running)?;
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, processes::commands(&guest));
+    let Ok(response) = response.await else {
+        return Ok(vec![Loss::Unavailable("it does not answer".to_owned())]);
+    };
+    response?;
+
+    if is_synced {
+        of_synced_folder(&guest, running, folder, frontend).await
+    } else {
+        of_private_copy(cluster, running, frontend).await
+    }
+}
+
 fn unknown(error: &Failure) -> Loss {
     if error.find().is_some_and(towline_sdk::Error::is_left_project) {
         return Loss::LeftProject;
     }
     let cause = human::excerpt(&format!("{error:#}"));
-    let can_pass = |error: &towline_sdk::Error| {
-        matches!(error.kind(), ErrorKind::Refused(Reason::NoCapacity | Reason::OverQuota))
-            || error.is_retryable()
-    };
-    if error.find().is_some_and(can_pass) { Loss::Unavailable(cause) } else { Loss::Unknown(cause) }
+    if error.find().is_some_and(is_temporary) {
+        Loss::Unavailable(cause)
+    } else {
+        Loss::Unknown(cause)
+    }
+}
+
+/// Returns whether a later attempt may succeed.
+fn is_temporary(error: &towline_sdk::Error) -> bool {
+    matches!(error.kind(), ErrorKind::Refused(Reason::NoCapacity | Reason::OverQuota))
+        || error.is_retryable()
 }
 
 async fn of_synced_folder(
@@ -135,6 +161,7 @@ async fn of_synced_folder(
     folder: &ProjectFolder,
     frontend: &dyn Frontend,
 ) -> Result<Vec<Loss>> {
+    // Run a last sync unless sync is paused. Whatever it leaves behind is a loss.
     let mut losses = vec![Loss::SyncPaused];
     let mut last_sync = None;
     if !sync::is_paused(running)? {
@@ -264,13 +291,16 @@ pub(crate) async fn of_private_copy(
     let review = review::of(running)?;
     let mut losses = of_changes(&review, &changes);
     let has_only_commits = changes.is_empty() && losses.is_empty() && review.is_unsaved(&changes);
+
     if fork::has_writable_volumes(running)? {
         losses.push(Loss::Volumes);
     }
+
     let guest = Guest::of(frontend, cluster.clone(), running)?;
     let folder = &review.target().folder;
     match of_private_tree(&guest, running, &review, changes).await {
         Ok(Some(tree_losses)) => losses.extend(tree_losses),
+        // The guest agent is too old to list its git work, so the review's finding has to do.
         Ok(None) if has_only_commits => losses.push(Loss::Commits(folder.display().to_string())),
         Ok(None) => {}
         Err(error) => losses.push(unknown(&error)),

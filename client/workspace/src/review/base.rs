@@ -43,19 +43,23 @@ enum Origin {
 
 async fn origin(
     cluster: &Cluster,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     folder: &ProjectFolder,
 ) -> Result<Option<Origin>> {
-    let mut copy = found.clone();
+    // Walk up the chain of forks to the first ancestor that has a base or a sync state.
+    let mut copy = sandbox.clone();
     for _ in 0..ANCESTORS_MAX {
         if !copy.run_set.is_empty() {
             let set = cluster.find_run_set(&format!("{}/{}", copy.project, copy.run_set)).await?;
             return Ok(set.as_ref().and_then(of_run_set).map(|(_, base)| Origin::Shared(base)));
         }
+
         let Some(forked_from) = &copy.forked_from else { break };
         let Some(source) = cluster.sandbox_by_id(&forked_from.sandbox_id).await? else { break };
         let review = state::review(folder, &source.id)?;
-        // Each sync of a private copy replaces its base.
+
+        // Each sync of a private copy replaces its base. The source's base is the fork's too only if
+        // it was recorded before the fork.
         let has_synced = sync::has_synced(&review.target().state);
         if review.has_base() && (!has_synced || review.has_base_before(copy.created_ms)) {
             return Ok(Some(Origin::Shared(review)));
@@ -70,16 +74,20 @@ async fn origin(
 }
 
 /// Returns the folder of a private copy that has no base, but should have one.
-fn lacking(found: &v1::Sandbox) -> Option<ProjectFolder> {
-    let lacks_base = state::is_fork(found) && !state::awaits_upload(found) && of(found).is_err();
-    found.spec.as_ref().filter(|_| lacks_base).and_then(ProjectFolder::of_sandbox)
+fn lacking(sandbox: &v1::Sandbox) -> Option<ProjectFolder> {
+    let lacks_base =
+        state::is_fork(sandbox) && !state::awaits_upload(sandbox) && of(sandbox).is_err();
+    if !lacks_base {
+        return None;
+    }
+    ProjectFolder::of_sandbox(sandbox.spec.as_ref()?)
 }
 
 /// Fails unless a sandbox has a base, or can get one once it runs.
-pub(crate) async fn check_base(cluster: &Cluster, found: &v1::Sandbox) -> Result<()> {
-    match lacking(found) {
-        Some(folder) if origin(cluster, found, &folder).await?.is_some() => Ok(()),
-        _ => of(found).map(drop),
+pub(crate) async fn check_base(cluster: &Cluster, sandbox: &v1::Sandbox) -> Result<()> {
+    match lacking(sandbox) {
+        Some(folder) if origin(cluster, sandbox, &folder).await?.is_some() => Ok(()),
+        _ => of(sandbox).map(drop),
     }
 }
 

@@ -44,23 +44,20 @@ pub async fn of(
         let hint = "only the user who created a run set from a workspace folder can review it";
         return Err(Failure::new(text).hint(hint));
     };
-    let record = async || {
-        let found = cluster.sandbox_by_id(&attempt.sandbox_id).await?;
-        found.with_context(|| format!("the sandbox of attempt {number} was removed"))
-    };
-    let found = record().await?;
-    state::review(&folder, &found.id)?.inherit(&base)?;
-    let state = state::directory(&found.id)?;
+
+    let sandbox = sandbox_of(cluster, attempt).await?;
+    state::review(&folder, &sandbox.id)?.inherit(&base)?;
+    let state = state::directory(&sandbox.id)?;
     let cache = state.join(CACHE);
     let marker = state.join(CACHE_GENERATION);
-    if let Some(changes) = cached(&found) {
-        return Ok((found, changes));
+    if let Some(changes) = cached(&sandbox) {
+        return Ok((sandbox, changes));
     }
 
     // `tow fan rm` starts no sandbox, so it can name only the results that are found now.
-    review::check_base(cluster, &found).await?;
+    review::check_base(cluster, &sandbox).await?;
     let (changes, losses) =
-        review::while_running(cluster, &mut found.clone(), frontend, async |running| {
+        review::while_running(cluster, &mut sandbox.clone(), frontend, async |running| {
             let changes = review::changes(cluster, running, frontend).await?;
             let guest = Guest::of(frontend, cluster.clone(), running)?;
             let losses = removal::of_private_results(&guest, running, &changes).await;
@@ -68,21 +65,27 @@ pub async fn of(
         })
         .await?;
 
-    let found = record().await?;
-    if found.has_requested(Action::Stop) {
+    // The cache is valid for one generation, so it needs the record from after the stop.
+    let sandbox = sandbox_of(cluster, attempt).await?;
+    if sandbox.has_requested(Action::Stop) {
         changes.store(&cache)?;
         state::write(&state.join(CACHE_LOSSES), encode_losses(losses.as_deref()).as_bytes())?;
-        write_private(&marker, found.generation.to_string().as_bytes())
+        write_private(&marker, sandbox.generation.to_string().as_bytes())
             .with_context(|| format!("could not write `{}`", marker.display()))?;
     }
-    Ok((found, changes))
+    Ok((sandbox, changes))
+}
+
+async fn sandbox_of(cluster: &Cluster, attempt: &v1::Attempt) -> Result<v1::Sandbox> {
+    let sandbox = cluster.sandbox_by_id(&attempt.sandbox_id).await?;
+    sandbox.with_context(|| format!("the sandbox of attempt {} was removed", attempt.number))
 }
 
 /// Returns the changes that were last read, if the sandbox has not run since.
-fn cached(found: &v1::Sandbox) -> Option<Changes> {
-    let state = state::directory(&found.id).ok()?;
+fn cached(sandbox: &v1::Sandbox) -> Option<Changes> {
+    let state = state::directory(&sandbox.id).ok()?;
     let generation = fs::read_to_string(state.join(CACHE_GENERATION)).ok()?;
-    if generation != found.generation.to_string() {
+    if generation != sandbox.generation.to_string() {
         return None;
     }
     Changes::load(&state.join(CACHE)).ok()?
@@ -127,11 +130,11 @@ fn cached_losses(sandbox: &v1::Sandbox) -> Vec<Loss> {
 
 /// Removes an attempt's sandbox if it is stopped or may have work, and returns what is lost with it.
 /// Any other sandbox is removed with its set, which keeps no disk.
-pub async fn discard(cluster: &Cluster, found: v1::Sandbox) -> Result<Facts> {
-    let mut facts = facts(found);
+pub async fn discard(cluster: &Cluster, sandbox: v1::Sandbox) -> Result<Facts> {
+    let mut facts = facts(sandbox);
     let is_stopped = facts.sandbox.has_requested(Action::Stop);
 
-    // The facts of a stopped sandbox hold only for its generation.
+    // The facts of a stopped sandbox are valid only for its generation.
     if is_stopped && let Decision::Remove(removal) = decide(&facts, Intent::RunSet) {
         match cluster.request_removal(&removal).await {
             Err(error) if error.kind() == ErrorKind::SandboxChanged => {
@@ -154,8 +157,8 @@ pub async fn discard(cluster: &Cluster, found: v1::Sandbox) -> Result<Facts> {
 }
 
 /// Returns what is lost with an attempt's sandbox, as far as that is known without starting it.
-fn facts(found: v1::Sandbox) -> Facts {
-    let (mut facts, folder) = removal::known(found);
+fn facts(sandbox: v1::Sandbox) -> Facts {
+    let (mut facts, folder) = removal::known(sandbox);
     if folder.is_some() {
         match (review::of(&facts.sandbox), cached(&facts.sandbox)) {
             (Ok(review), Some(changes)) => {

@@ -19,15 +19,17 @@ pub(super) fn report_lost_memory(
     reporter: &dyn Reporter,
 ) -> bool {
     let Some(cause) = lost_memory(before, running) else { return false };
+
     // Never create the directory: its existence shows that this machine knows the sandbox.
     let directory = state::directory(&running.id).ok().filter(|directory| directory.exists());
     let marker = directory.map(|directory| directory.join(REPORTED));
     let id = running.memory_id.to_string();
-    let is_new = |marker: &std::path::PathBuf| {
-        std::fs::read(marker).ok().as_deref() != Some(id.as_bytes())
-            && state::write(marker, id.as_bytes()).is_ok()
-    };
-    if marker.as_ref().is_some_and(is_new) || before.is_some() {
+    let is_new = marker.is_some_and(|marker| {
+        std::fs::read(&marker).ok().as_deref() != Some(id.as_bytes())
+            && state::write(&marker, id.as_bytes()).is_ok()
+    });
+
+    if is_new || before.is_some() {
         let cause = if cause.is_empty() { cause } else { format!(": {cause}") };
         let name = name(running);
         reporter.note(format!("sandbox {name} woke without its processes{cause}"));
@@ -37,28 +39,36 @@ pub(super) fn report_lost_memory(
 
 /// Returns why a sandbox has woken without its memory, if it has. The text may be empty.
 fn lost_memory(before: Option<&v1::Sandbox>, running: &v1::Sandbox) -> Option<String> {
-    let observed = running.observed.as_ref().filter(|_| running.guest_runs())?;
+    if !running.guest_runs() {
+        return None;
+    }
+    let observed = running.observed.as_ref()?;
     if observed.cause() == Cause::Sleep && running.memory_id != 0 {
         return Some(reason(running));
     }
+
     let before = before.filter(|before| before.is_down())?;
+    if observed.start == "resumed" {
+        return None;
+    }
+
     // Without a `memory_id` the memory was discarded on request, and the node knows no reason.
     let has_failed = before.memory_id != 0 && !sleep::has_memory(before);
-    (observed.start != "resumed").then(|| if has_failed { reason(before) } else { String::new() })
+    Some(if has_failed { reason(before) } else { String::new() })
 }
 
 /// Changes the idle timeout of an existing sandbox. A cluster that refuses costs only a warning.
 pub(crate) async fn set_idle(
     cluster: &Client,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     idle_s: u64,
     reporter: &dyn Reporter,
 ) -> Result<()> {
-    if found.spec.as_ref().is_some_and(|spec| spec.idle_s() == idle_s) {
+    if sandbox.spec.as_ref().is_some_and(|spec| spec.idle_s() == idle_s) {
         return Ok(());
     }
-    let name = name(found);
-    match cluster.set_idle_timeout(found, idle_s).await {
+    let name = name(sandbox);
+    match cluster.set_idle_timeout(sandbox, idle_s).await {
         Ok(_) if idle_s == 0 => reporter.hint(format!("sandbox {name} no longer falls asleep")),
         Ok(_) => {
             let idle = human::timeout(idle_s);

@@ -40,11 +40,13 @@ impl<'a> Status<'a> {
         let is_logged = !self.line.is_shown() && !self.reporter.is_quiet();
         let began = Instant::now();
         let mut waited = NOTE_AFTER;
+
         loop {
             tokio::select! {
                 done = &mut wait => return done,
                 () = sleep_until(began + waited), if is_logged => {}
             }
+
             if let Some(transfer) = &*self.transfer.lock() {
                 self.reporter.note(transfer);
             } else if let Some(name) = &*self.unanswered.lock() {

@@ -74,39 +74,37 @@ impl ServiceConfig {
         owner: &v1::Sandbox,
         password: &str,
     ) -> Result<v1::SandboxSpec, Failure> {
-        let invalid =
-            |why: String| Failure::usage(format!("service `{}`: {why}", human::printable(name)));
-        services::check_name(name).map_err(|error| invalid(error.to_string()))?;
+        services::check_name(name).map_err(|error| invalid(name, &error.to_string()))?;
+
+        // The kind provides the defaults of the image and the port.
         let kind = match &self.kind {
             Some(word) => Some(Kind::of(word).ok_or_else(|| {
-                invalid("unknown kind: expected `postgres` or `redis`".into())
+                invalid(name, "unknown kind: expected `postgres` or `redis`")
                     .hint("any other server needs only an image and a port")
             })?),
             None => Kind::of(self.image.as_deref().map_or(name, short_name)),
         };
         let (image, port) = kind.map(Kind::image_and_port).unzip();
         let image = self.image.as_deref().or(image).ok_or_else(|| {
-            invalid("it has no image".into())
-                .hint("set `image`, or `kind` to `postgres` or `redis`")
+            invalid(name, "it has no image").hint("set `image`, or `kind` to `postgres` or `redis`")
         })?;
         let port = self.port.or(port).filter(|port| *port != 0).ok_or_else(|| {
-            invalid("its port is unknown".into())
+            invalid(name, "its port is unknown")
                 .hint("give the server's TCP port with `--port` or `port`")
         })?;
-        let size = |key: &str, text: &Option<String>, default| match text {
-            Some(text) => parse::size_mib(text).map_err(|error| invalid(format!("{key}: {error}"))),
-            None => Ok(default),
-        };
+
         let shape = v1::Shape {
             cpus: 1,
-            memory_mib: size("memory", &self.memory, MEMORY_DEFAULT_MIB)?,
-            disk_mib: size("disk", &self.disk, DISK_DEFAULT_MIB)?,
+            memory_mib: size_mib(name, "memory", self.memory.as_deref())?
+                .unwrap_or(MEMORY_DEFAULT_MIB),
+            disk_mib: size_mib(name, "disk", self.disk.as_deref())?.unwrap_or(DISK_DEFAULT_MIB),
             processes_max: 0,
         };
         let mut env = self.env.clone();
         if kind == Some(Kind::Postgres) {
             env.entry("POSTGRES_PASSWORD".into()).or_insert_with(|| password.into());
         }
+
         Ok(v1::SandboxSpec {
             shape: Some(shape),
             env: env.iter().map(|(name, value)| format!("{name}={value}").into_bytes()).collect(),
@@ -120,6 +118,17 @@ impl ServiceConfig {
             ..beside(owner, name, image)
         })
     }
+}
+
+fn invalid(service: &str, why: &str) -> Failure {
+    Failure::usage(format!("service `{}`: {why}", human::printable(service)))
+}
+
+/// Parses the size under `key`, if it is set.
+fn size_mib(service: &str, key: &str, text: Option<&str>) -> Result<Option<u64>, Failure> {
+    text.map(parse::size_mib)
+        .transpose()
+        .map_err(|error| invalid(service, &format!("{key}: {error}")))
 }
 
 /// Returns the parts of a spec that all services have in common.
@@ -146,23 +155,28 @@ fn variables(
 ) -> Vec<String> {
     let host = services::host(name);
     let prefix = name.to_uppercase().replace('-', "_");
-    let setting = |key: &str| env.get(key).map(|value| url_part(value));
     let (url, usual) = match kind {
         Some(Kind::Postgres) => {
-            let user = setting("POSTGRES_USER").unwrap_or_else(|| "postgres".into());
-            let database = setting("POSTGRES_DB").unwrap_or_else(|| user.clone());
-            let password = setting("POSTGRES_PASSWORD").unwrap_or_default();
+            let user = url_part(env.get("POSTGRES_USER").map_or("postgres", String::as_str));
+            let database =
+                env.get("POSTGRES_DB").map_or_else(|| user.clone(), |name| url_part(name));
+            let password = url_part(env.get("POSTGRES_PASSWORD").map_or("", String::as_str));
             (format!("postgresql://{user}:{password}@{host}:{port}/{database}"), Some("DATABASE"))
         }
         Some(Kind::Redis) => (format!("redis://{host}:{port}"), Some("REDIS")),
         None => (format!("tcp://{host}:{port}"), None),
     };
+
     let mut all = vec![
         format!("{prefix}_URL={url}"),
         format!("{prefix}_HOST={host}"),
         format!("{prefix}_PORT={port}"),
     ];
-    all.extend(usual.filter(|usual| *usual != prefix).map(|usual| format!("{usual}_URL={url}")));
+    if let Some(usual) = usual
+        && usual != prefix
+    {
+        all.push(format!("{usual}_URL={url}"));
+    }
     all
 }
 

@@ -63,34 +63,37 @@ impl Findings {
 
     /// Removes the sandbox or prints why it is retained. Neither affects the exit code.
     ///
-    /// `found` is its record from before the command. `received` is the termination signal that has
+    /// `sandbox` is its record from before the command. `received` is the termination signal that has
     /// already arrived, if any.
     pub(super) async fn apply(
         self,
         cluster: &Cluster,
-        found: &v1::Sandbox,
+        sandbox: &v1::Sandbox,
         frontend: &dyn Frontend,
         signals: &mut Termination,
         received: Option<i32>,
     ) {
-        let name = sandbox::name(found);
-        let mut facts = Facts::of(found.clone());
+        let name = sandbox::name(sandbox);
+        let mut facts = Facts::of(sandbox.clone());
         // A private sandbox never syncs, so one that was not examined may have unapplied changes.
         if facts.folder == FolderKind::Private && self.losses == [Loss::Unsynced] {
             facts.losses.push(Loss::Unapplied("if any; they were not read".to_owned()));
         } else {
             facts.losses.extend(self.losses);
         }
+
         let deadline = cleanup_deadline(received, async || signals.next().await);
         let remove = async {
-            let current = cluster.sandbox_by_id(&found.id).await;
+            let current = cluster.sandbox_by_id(&sandbox.id).await;
             // A command that a move or a restore has ended may look finished.
             if let Ok(Some(current)) = &current
-                && Placement::of(found).is_interrupted(current)
+                && Placement::of(sandbox).is_interrupted(current)
             {
                 return Ok(None);
             }
-            // Services were added after the record was read.
+
+            // Services may have been added since the record was read, so take their data from the
+            // current record.
             if removal::Refusal::of(&facts, Intent::Automatic).is_none()
                 && let Some(current) = current?
             {
@@ -99,6 +102,7 @@ impl Findings {
             }
             removal::remove(cluster, facts, Intent::Automatic, frontend).await.map(Some)
         };
+
         let retry = format!("`tow rm {name}` removes it");
         let problem = tokio::select! {
             removed = remove => match removed {
@@ -110,8 +114,9 @@ impl Findings {
             },
             () = deadline => format!("interrupted before sandbox {name} was removed; {retry}"),
         };
+
         frontend.reporter().warning(problem);
-        if !found.gpus.is_empty() {
+        if !sandbox.gpus.is_empty() {
             frontend.reporter().warning(format!("{name} holds its GPUs until `tow stop {name}`"));
         }
     }

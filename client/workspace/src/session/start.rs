@@ -35,20 +35,25 @@ pub async fn start(
     if let Some(settings) = &workspace.settings {
         settings.apply(&created)?;
     }
+
     match readiness {
         Readiness::Created => local_image::export(cluster, from_ref(&created), reporter).await?,
         Readiness::Running => created = sandbox::wait_running(cluster, &created, reporter).await?,
     }
     service::ensure_all(cluster, &created, &workspace.config.services, frontend).await?;
+
     let guest = Guest::of(frontend, cluster.clone(), &created)?;
-    if let Some(folder) = workspace.synced_folder().filter(|_| readiness == Readiness::Running) {
+    if readiness == Readiness::Running
+        && let Some(folder) = workspace.synced_folder()
+    {
         let _lease = sync::before(&guest, &created, folder, frontend).await?;
-        if devcontainer::made(&created) {
+        if devcontainer::has_record(&created) {
             let lifecycle = Lifecycle::lock(&guest, &created, reporter).await?;
             lifecycle.run(&guest, &created, Occasion::Start, relay).await?;
             sync::after(&guest, &created, folder, frontend).await?;
         }
     }
+
     let wanted = devcontainer::with_ports(&created, &workspace.ports)?;
     let published = ports::publish(guest.daemon(), &created, &wanted, frontend).await?;
     Ok((created, published))
@@ -62,7 +67,7 @@ pub async fn resume(
     relay: &impl Relay,
 ) -> Result<()> {
     service::ensure_all(cluster, running, &Default::default(), frontend).await?;
-    if devcontainer::made(running) {
+    if devcontainer::has_record(running) {
         let guest = Guest::of(frontend, cluster.clone(), running)?;
         // The sandbox has started, and its next command tries again.
         if let Err(error) = devcontainer::resume(&guest, running, relay).await {

@@ -43,20 +43,26 @@ pub(crate) fn mismatches(
     spec: &v1::SandboxSpec,
     flags: &SpecOptions,
 ) -> Result<Vec<Mismatch>> {
-    let pairs = keys(applied, spec, flags)?.into_iter().zip(keys(now, spec, flags)?);
-    let unsatisfied = pairs.filter(|(before, key)| match (&before.in_file, &key.in_file) {
-        (before, now) if before == now => false,
-        (_, Some(wanted)) => *wanted != key.actual,
-        // Removing a key that the sandbox did not follow changes nothing.
-        (before, None) => before.as_ref() == Some(&key.actual) && key.actual != key.default,
-    });
-    let fixed = unsatisfied.map(|(_, key)| Mismatch {
-        key: key.name.into(),
-        actual: key.actual,
-        wanted: key.in_file,
-        is_overridden: key.is_overridden,
-    });
-    Ok(fixed.chain(removed_variables(applied, now, spec)).collect())
+    let mut mismatches = Vec::new();
+    for (before, key) in keys(applied, spec, flags)?.into_iter().zip(keys(now, spec, flags)?) {
+        let is_unsatisfied = match (&before.in_file, &key.in_file) {
+            (before, now) if before == now => false,
+            (_, Some(wanted)) => *wanted != key.actual,
+            // Removing a key that the sandbox did not follow changes nothing.
+            (before, None) => before.as_ref() == Some(&key.actual) && key.actual != key.default,
+        };
+        if is_unsatisfied {
+            mismatches.push(Mismatch {
+                key: key.name.into(),
+                actual: key.actual,
+                wanted: key.in_file,
+                is_overridden: key.is_overridden,
+            });
+        }
+    }
+
+    mismatches.extend(removed_variables(applied, now, spec));
+    Ok(mismatches)
 }
 
 fn keys(config: &FolderConfig, spec: &v1::SandboxSpec, flags: &SpecOptions) -> Result<Vec<Key>> {
@@ -84,6 +90,8 @@ fn keys(config: &FolderConfig, spec: &v1::SandboxSpec, flags: &SpecOptions) -> R
         dependencies: _,
         services: _,
     } = config;
+
+    // Turn the file into a spec, so that one function can format both its value and the sandbox's.
     let no_flags = SpecOptions::default();
     let mut file = v1::SandboxSpec {
         image: image
@@ -103,6 +111,7 @@ fn keys(config: &FolderConfig, spec: &v1::SandboxSpec, flags: &SpecOptions) -> R
         ..v1::SandboxSpec::default()
     };
     no_flags.storage(config)?.apply(&mut file)?;
+
     let key = |name, is_set: bool, is_overridden, show: fn(&v1::SandboxSpec) -> String| Key {
         name,
         in_file: is_set.then(|| show(&file)),
@@ -173,11 +182,15 @@ fn or(value: &str, default: &str) -> String {
 /// Returns the shape with defaults in place of zeros.
 fn shape(spec: &v1::SandboxSpec) -> v1::Shape {
     let shape = spec.shape.unwrap_or_default();
-    let or = |value, default| if value == 0 { default } else { value };
+    let disk_mib = storage::own_disk_mib(spec);
     v1::Shape {
         cpus: if shape.cpus == 0 { limits::CPUS_DEFAULT } else { shape.cpus },
-        memory_mib: or(shape.memory_mib, limits::MEMORY_DEFAULT_MIB),
-        disk_mib: or(storage::own_disk_mib(spec), DISK_DEFAULT_MIB),
+        memory_mib: if shape.memory_mib == 0 {
+            limits::MEMORY_DEFAULT_MIB
+        } else {
+            shape.memory_mib
+        },
+        disk_mib: if disk_mib == 0 { DISK_DEFAULT_MIB } else { disk_mib },
         ..shape
     }
 }
@@ -194,6 +207,7 @@ fn removed_variables(
         Some(_) => [&["PATH"], TOOLCHAIN_VARIABLES].concat(),
         None => Vec::new(),
     };
+
     let mut removed = Vec::new();
     for variable in &spec.env {
         let variable = String::from_utf8_lossy(variable);

@@ -23,7 +23,7 @@ const PACKAGE_STORES: [&str; 2] = ["/nix/store", "/gnu/store"];
 /// The standard program directories of a Linux system.
 const SYSTEM_PATH: &[&str] =
     &["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
-/// Variables that locate a toolchain. They hold no secrets, and the tools of a local image need
+/// Variables that locate a toolchain. They are no secrets, and the tools of a local image need
 /// them.
 pub(crate) const TOOLCHAIN_VARIABLES: &[&str] = &[
     "CARGO_HOME",
@@ -43,11 +43,10 @@ pub(crate) const TOOLCHAIN_VARIABLES: &[&str] = &[
 ];
 
 /// Returns whether a sandbox's image is the system of this user.
-pub(crate) fn is_local(found: &v1::Sandbox) -> bool {
-    let image = found.spec.as_ref().and_then(|spec| spec.image.as_ref()?.source.as_ref());
-    let is_ours =
-        |home: &[u8]| user::home().is_some_and(|ours| ours.as_os_str().as_bytes() == home);
-    matches!(image, Some(Source::Local(image)) if is_ours(&image.home))
+pub(crate) fn is_local(sandbox: &v1::Sandbox) -> bool {
+    let image = sandbox.spec.as_ref().and_then(|spec| spec.image.as_ref()?.source.as_ref());
+    let Some(Source::Local(image)) = image else { return false };
+    user::home().is_some_and(|home| home.as_os_str().as_bytes() == image.home)
 }
 
 /// Returns the variables for a new sandbox. Activated environments are left to each command, which
@@ -57,16 +56,19 @@ pub(crate) fn for_sandbox(folder: Option<&Path>) -> Vec<Vec<u8>> {
 }
 
 /// Returns the variables for a command; none unless the sandbox has the local image.
-pub fn for_command(found: &v1::Sandbox) -> Vec<Vec<u8>> {
-    let folder = found.spec.as_ref().and_then(|spec| spec.folder.as_ref());
+pub fn for_command(sandbox: &v1::Sandbox) -> Vec<Vec<u8>> {
+    let folder = sandbox.spec.as_ref().and_then(|spec| spec.folder.as_ref());
     let folder = folder.map(|folder| Path::new(OsStr::from_bytes(&folder.path)));
-    if !is_local(found) {
+    if !is_local(sandbox) {
         return Vec::new();
     }
+
     let mut env = variables(folder, &[]);
-    env.extend(
-        folder.zip(user::home()).and_then(|(folder, home)| pnpm::store_variable(folder, &home)),
-    );
+    if let Some(folder) = folder
+        && let Some(home) = user::home()
+    {
+        env.extend(pnpm::store_variable(folder, &home));
+    }
     env
 }
 
@@ -85,24 +87,24 @@ fn variables(folder: Option<&Path>, except: &[&str]) -> Vec<Vec<u8>> {
 
 /// Returns whether a path is in a directory that the local image serves.
 pub(crate) fn is_served(path: &Path, home: Option<&Path>) -> bool {
-    let is_in = |base: &Path, all: &[rules::Allowed]| {
-        all.iter().any(|allowed| path.starts_with(base.join(allowed.path)))
-    };
-    is_in(Path::new("/"), rules::SYSTEM) || home.is_some_and(|home| is_in(home, rules::HOME))
+    is_allowed(path, Path::new("/"), rules::SYSTEM)
+        || home.is_some_and(|home| is_allowed(path, home, rules::HOME))
+}
+
+fn is_allowed(path: &Path, base: &Path, allowed: &[rules::Allowed]) -> bool {
+    allowed.iter().any(|allowed| path.starts_with(base.join(allowed.path)))
 }
 
 /// Returns the spelling under which the local image has a directory. Version managers and Nix put links
 /// on the `PATH` that pass through directories which the image lacks.
 fn spelled_for_image(dir: PathBuf, home: Option<&Path>) -> PathBuf {
-    let is_right = |resolved: &PathBuf| {
-        if is_served(&dir, home) {
-            PACKAGE_STORES.iter().any(|store| resolved.starts_with(store))
-        } else {
-            is_served(resolved, home)
-        }
+    let Ok(resolved) = fs::canonicalize(&dir) else { return dir };
+    let needs_resolving = if is_served(&dir, home) {
+        PACKAGE_STORES.iter().any(|store| resolved.starts_with(store))
+    } else {
+        is_served(&resolved, home)
     };
-    let resolved = fs::canonicalize(&dir).ok().filter(is_right);
-    resolved.unwrap_or(dir)
+    if needs_resolving { resolved } else { dir }
 }
 
 fn search_path() -> Vec<PathBuf> {
@@ -143,16 +145,22 @@ pub(crate) fn explain_unserved(program: &Path) -> String {
 }
 
 /// Returns a warning if the sandbox runs another program for a command's name than this machine does.
-pub(crate) fn other_program(found: &v1::Sandbox, command: &[u8]) -> Option<String> {
+pub(crate) fn other_program(sandbox: &v1::Sandbox, command: &[u8]) -> Option<String> {
     let name = Path::new(OsStr::from_bytes(command));
-    let here = resolve(name).filter(|_| is_local(found) && !command.contains(&b'/'))?;
-    let folder = found.spec.as_ref().and_then(|spec| spec.folder.as_ref());
+    let here = resolve(name)?;
+    if !is_local(sandbox) || command.contains(&b'/') {
+        return None;
+    }
+
+    // The sandbox has the same program if sync or the image provides it.
+    let folder = sandbox.spec.as_ref().and_then(|spec| spec.folder.as_ref());
     let folder = folder.map(|folder| PathBuf::from(OsStr::from_bytes(&folder.path)));
     let mut synced = folder.into_iter().chain(env_vars::get(VIRTUAL_ENV).map(PathBuf::from));
     let is_synced = here.is_relative() || synced.any(|root| here.starts_with(root));
     if is_synced || is_served(&here, user::home().as_deref()) {
         return None;
     }
+
     let there = served_path().into_iter().map(|dir| dir.join(name)).find(|path| path.is_file())?;
     if fs::canonicalize(&here).ok() == fs::canonicalize(&there).ok() {
         return None;
@@ -164,19 +172,27 @@ pub(crate) fn other_program(found: &v1::Sandbox, command: &[u8]) -> Option<Strin
 /// Returns the client's `PATH` without directories that the sandbox cannot have, followed by the
 /// standard directories.
 fn local_path(path: Option<&OsStr>, home: Option<&Path>, synced: &[&Path]) -> OsString {
-    let is_synced = |dir: &PathBuf| synced.iter().any(|root| dir.starts_with(root));
-    let is_available = |dir: &PathBuf| {
-        is_served(dir, None)
-            || is_synced(dir)
-            || home.is_some_and(|home| dir.starts_with(home) && dir.is_dir())
-    };
-    let own = path.map(std::env::split_paths).into_iter().flatten().filter(|dir| dir.is_absolute());
-    let own = own.map(|dir| if is_synced(&dir) { dir } else { spelled_for_image(dir, home) });
-    let own: Vec<PathBuf> = own.filter(is_available).collect();
+    let mut own = Vec::new();
+    for dir in path.map(std::env::split_paths).into_iter().flatten() {
+        if !dir.is_absolute() {
+            continue;
+        }
+        let dir = if is_within(&dir, synced) { dir } else { spelled_for_image(dir, home) };
+        let is_available = is_served(&dir, None)
+            || is_within(&dir, synced)
+            || home.is_some_and(|home| dir.starts_with(home) && dir.is_dir());
+        if is_available {
+            own.push(dir);
+        }
+    }
+
+    // The order is Cargo's directory if the `PATH` lacks it, the user's own directories, and then the
+    // standard ones.
     let cargo = home.map(|home| home.join(".cargo/bin"));
     let cargo = cargo.filter(|dir| dir.is_dir() && !own.contains(dir));
     let personal = rules::LINKED_PROGRAMS.iter().filter_map(|name| Some(home?.join(name)));
     let standard = SYSTEM_PATH.iter().map(PathBuf::from).chain(personal.filter(|dir| dir.is_dir()));
+
     let mut dirs: Vec<PathBuf> = Vec::new();
     for dir in cargo.into_iter().chain(own).chain(standard) {
         if !dirs.contains(&dir) {
@@ -185,6 +201,10 @@ fn local_path(path: Option<&OsStr>, home: Option<&Path>, synced: &[&Path]) -> Os
     }
     // Joining fails if a directory name contains a colon, which `PATH` cannot represent.
     std::env::join_paths(&dirs).unwrap_or_else(|_| SYSTEM_PATH.join(":").into())
+}
+
+fn is_within(dir: &Path, roots: &[&Path]) -> bool {
+    roots.iter().any(|root| dir.starts_with(root))
 }
 
 #[cfg(test)]

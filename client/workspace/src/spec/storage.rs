@@ -25,20 +25,23 @@ pub(crate) fn no_checkpoint(name: &str) -> Failure {
 impl SpecOptions {
     /// Returns the interval and the mounts. A flag replaces the file's mount of the same disk or path.
     pub(super) fn storage(&self, config: &FolderConfig) -> Result<StorageOptions> {
-        let invalid = |key: &str, error| Failure::usage(format!("`{FILE}`: {key}: {error}"));
         let checkpoint_every_s = match (self.checkpoint_every, &config.checkpoint_every) {
             (None, Some(text)) => {
-                Some(parse_interval(text).map_err(|error| invalid("checkpoint_every", error))?)
+                Some(parse_interval(text).map_err(|error| invalid("checkpoint_every", &error))?)
             }
             (flag, _) => flag,
         };
+
+        // A checkpoint has its own disks, so the file's mounts do not apply with `--from`.
+        let in_file = if self.from.is_none() { &config.disk_mounts[..] } else { &[] };
         let mut mounts = self.disk_mounts.clone();
-        // A checkpoint has its own disks.
-        for text in config.disk_mounts.iter().filter(|_| self.from.is_none()) {
-            let mount = disks::parse_mount(text).map_err(|error| invalid("disk_mounts", error))?;
-            let replaces =
-                |flag: &v1::DiskMount| flag.name == mount.name || flag.path == mount.path;
-            if !self.disk_mounts.iter().any(replaces) {
+        for text in in_file {
+            let mount = disks::parse_mount(text).map_err(|error| invalid("disk_mounts", &error))?;
+            let is_replaced = self
+                .disk_mounts
+                .iter()
+                .any(|flag| flag.name == mount.name || flag.path == mount.path);
+            if !is_replaced {
                 mounts.push(mount);
             }
         }
@@ -52,16 +55,24 @@ impl SpecOptions {
         folder: &ProjectFolder,
         config: &FolderConfig,
     ) -> Result<()> {
-        for mount in self.storage(config)?.mounts.iter().filter(|_| !config.disk_mounts.is_empty())
-        {
+        let mounts = self.storage(config)?.mounts;
+        if config.disk_mounts.is_empty() {
+            return Ok(());
+        }
+
+        for mount in &mounts {
+            // A consent to write the disk covers a clone of it too.
             let marker = consent_marker(folder, &mount.name, mount.clone)?;
             if marker.exists() || consent_marker(folder, &mount.name, false)?.exists() {
                 continue;
             }
+
+            // Passing the mount as a flag is the consent, and is recorded for later commands.
             if self.disk_mounts.contains(mount) {
                 state::write(&marker, b"")?;
                 continue;
             }
+
             let access = if mount.clone { "read" } else { "write" };
             let name = human::printable(&mount.name);
             let quoted = disks::format_mount(mount).replace('\'', r"'\''");
@@ -82,6 +93,9 @@ impl SpecOptions {
         let Some(name) = &self.from else { return Ok(None) };
         let checkpoint = find_checkpoint(client, name).await?;
         let origin = checkpoint.spec.clone().unwrap_or_default();
+
+        // Only these three settings are fixed by the checkpoint, so only their flags can contradict
+        // it.
         let Self { image, disk, docker, .. } = self.clone();
         if let Some(difference) =
             (Self { image, disk, docker, ..Self::default() }).contradicts(&origin)
@@ -89,6 +103,7 @@ impl SpecOptions {
             let text = format!("checkpoint {} has {difference}", checkpoints::name(&checkpoint));
             return Err(Failure::usage(text).hint("a checkpoint fixes the image and the disks"));
         }
+
         match views::image_name(&origin).as_str() {
             LOCAL => use_local_image(spec, self.image.is_some())?,
             _ => spec.image = origin.image,
@@ -96,10 +111,12 @@ impl SpecOptions {
         if self.isolation.is_none() {
             spec.set_isolation(v1::Isolation::Unspecified);
         }
+
         // The checkpoint does not override a request for no GPUs.
         let gpus = (self.gpus.is_some() || config.gpus.is_some()).then(|| spec.gpus.clone());
         StorageOptions { from: Some(checkpoint.clone()), ..Default::default() }.apply(spec)?;
         spec.gpus = gpus.unwrap_or(spec.gpus.take());
+
         // A fork is private too, although its spec does not say so.
         let source = client.sandbox_by_id(&checkpoint.sandbox_id).await.ok().flatten();
         let is_of_fork = source.as_ref().is_some_and(state::is_fork)
@@ -116,10 +133,18 @@ impl SpecOptions {
     ) -> Result<Option<String>> {
         let Some(name) = &self.from else { return Ok(None) };
         let wanted = find_checkpoint(client, name).await?;
-        let has_it = spec.storage.as_ref().is_some_and(|it| it.from_checkpoint == wanted.id);
-        let name = checkpoints::name(&wanted);
-        Ok((!has_it).then(|| format!("a disk that did not start from checkpoint {name}")))
+        if spec.storage.as_ref().is_some_and(|storage| storage.from_checkpoint == wanted.id) {
+            return Ok(None);
+        }
+        Ok(Some(format!(
+            "a disk that did not start from checkpoint {}",
+            checkpoints::name(&wanted)
+        )))
     }
+}
+
+fn invalid(key: &str, error: &dyn std::fmt::Display) -> Failure {
+    Failure::usage(format!("`{FILE}`: {key}: {error}"))
 }
 
 /// Returns the path of the empty file that records the user's consent to a mount.

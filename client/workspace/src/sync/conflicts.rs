@@ -52,18 +52,23 @@ fn tree_with_conflict<'a>(
     volumes: &'a [PathBuf],
     path: &Path,
 ) -> Result<(&'a Path, OsString)> {
-    let inside = |root: &Path| path.strip_prefix(root).unwrap_or(path).as_os_str().to_owned();
     for host in volumes.iter().filter(|host| path.starts_with(host)) {
-        if !versions_of(&conflicts(host)?, &inside(host)).is_empty() {
-            return Ok((host, inside(host)));
+        let relative = relative_to(host, path);
+        if !versions_of(&conflicts(host)?, &relative).is_empty() {
+            return Ok((host, relative));
         }
     }
-    Ok((folder, inside(folder)))
+    Ok((folder, relative_to(folder, path)))
+}
+
+/// Returns `path` relative to `root`, or as it is if it lies outside.
+fn relative_to(root: &Path, path: &Path) -> OsString {
+    path.strip_prefix(root).unwrap_or(path).as_os_str().to_owned()
 }
 
 /// Returns the saved sandbox versions of all unresolved conflicts.
 fn conflicts(folder: &Path) -> Result<Vec<ConflictCopy>> {
-    let mut found = Vec::new();
+    let mut copies = Vec::new();
     let mut directories = vec![PathBuf::from(CONFLICTS)];
     while let Some(directory) = directories.pop() {
         let entries = match fs::read_dir(folder.join(&directory)) {
@@ -72,28 +77,30 @@ fn conflicts(folder: &Path) -> Result<Vec<ConflictCopy>> {
         };
         for entry in entries {
             let entry = entry?;
-            let kept = directory.join(entry.file_name());
+            let saved = directory.join(entry.file_name());
             if entry.file_type()?.is_dir() {
-                directories.push(kept);
+                directories.push(saved);
             } else {
-                found.extend(ConflictCopy::at(kept));
+                copies.extend(ConflictCopy::at(saved));
             }
         }
     }
-    found.sort();
-    Ok(found)
+    copies.sort();
+    Ok(copies)
 }
 
 /// Returns the saved versions of a path, oldest first. A sidecar file without any gets its
 /// database's.
 pub fn versions_of(conflicts: &[ConflictCopy], path: &OsString) -> Vec<ConflictCopy> {
-    let of =
-        |path: &Path| conflicts.iter().filter(|conflict| conflict.path == path).cloned().collect();
-    let own: Vec<ConflictCopy> = of(Path::new(path));
+    let own = versions_at(conflicts, Path::new(path));
     match TreePath::from_bytes(path.as_bytes()).ok().as_ref().and_then(database_of) {
-        Some(database) if own.is_empty() => of(database.as_path()),
+        Some(database) if own.is_empty() => versions_at(conflicts, database.as_path()),
         _ => own,
     }
+}
+
+fn versions_at(conflicts: &[ConflictCopy], path: &Path) -> Vec<ConflictCopy> {
+    conflicts.iter().filter(|conflict| conflict.path == path).cloned().collect()
 }
 
 fn resolve_in(folder: &Path, path: &OsString, keep: Keep) -> Result<()> {
@@ -103,64 +110,72 @@ fn resolve_in(folder: &Path, path: &OsString, keep: Keep) -> Result<()> {
         let text = format!("`{shown}` has no conflict");
         return Err(Failure::new(text).hint("`tow sync conflicts` lists them"));
     };
+
+    // Move the sandbox's latest version into place if it is wanted, and then delete the others.
     let target = match keep {
         Keep::Mine => None,
         Keep::Theirs => Some(folder.join(&latest.path)),
         Keep::Both => Some(unused_sibling(&folder.join(&latest.path))),
     };
     if let Some(target) = target {
-        let kept = folder.join(&latest.kept);
-        let is_database = !latest.is_link && database::check(folder, &kept, &target)?;
+        let saved = folder.join(&latest.kept);
+        let is_database = !latest.is_link && database::check(folder, &saved, &target)?;
         let done = if is_database {
-            database::restore(&kept, &target)
+            database::restore(&saved, &target)
         } else {
-            restore(&kept, latest.is_link, &target)
+            restore(&saved, latest.is_link, &target)
         };
         done.with_context(|| format!("moving the sandbox's version to `{}`", target.display()))?;
         versions.pop();
     }
+
     for version in versions {
-        let kept = folder.join(&version.kept);
-        database::remove_sidecars(&kept)
-            .and_then(|()| fs::remove_file(&kept))
+        let saved = folder.join(&version.kept);
+        database::remove_sidecars(&saved)
+            .and_then(|()| fs::remove_file(&saved))
             .with_context(|| format!("removing `{}`", version.kept.display()))?;
     }
     Ok(())
 }
 
 /// Moves a saved version to `target`, preserving the permissions of the file that it replaces.
-fn restore(kept: &Path, is_link: bool, target: &Path) -> io::Result<()> {
+fn restore(saved: &Path, is_link: bool, target: &Path) -> io::Result<()> {
     if let Some(parent) = target.parent() {
         fs::create_dir_all(parent)?;
     }
+
     if !is_link {
         if let Some(before) = target.symlink_metadata().ok().filter(fs::Metadata::is_file) {
-            fs::set_permissions(kept, before.permissions())?;
+            fs::set_permissions(saved, before.permissions())?;
         }
-        return fs::rename(kept, target);
+        return fs::rename(saved, target);
     }
-    let link_target = OsString::from_vec(fs::read(kept)?);
-    let link = kept.with_extension("new");
+
+    // A link is saved as a file that contains its target. Make the link beside it, and rename it so
+    // that `target` is replaced atomically.
+    let link_target = OsString::from_vec(fs::read(saved)?);
+    let link = saved.with_extension("new");
     let _ = fs::remove_file(&link);
     std::os::unix::fs::symlink(link_target, &link)?;
     fs::rename(&link, target)?;
-    fs::remove_file(kept)
+    fs::remove_file(saved)
 }
 
 /// Returns the first unused name among `PATH.sandbox`, `PATH.sandbox.2` and so on.
 fn unused_sibling(path: &Path) -> PathBuf {
-    let named = |end: &str| {
-        let mut name = path.as_os_str().to_owned();
-        name.push(end);
-        PathBuf::from(name)
-    };
-    let mut target = named(".sandbox");
+    let mut target = with_suffix(path, ".sandbox");
     let mut number = 2;
     while target.symlink_metadata().is_ok() || database::has_sidecars(&target) {
-        target = named(&format!(".sandbox.{number}"));
+        target = with_suffix(path, &format!(".sandbox.{number}"));
         number += 1;
     }
     target
+}
+
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
 }
 
 #[cfg(test)]

@@ -15,15 +15,16 @@ use crate::folder::ProjectFolder;
 
 /// Returns the rules for `tow cp`. Patterns are relative to the sandbox's folder, its volumes and the
 /// current workspace folder.
-pub async fn for_copy(cluster: &Cluster, found: &v1::Sandbox) -> Result<Restrictions> {
-    let policy = found.spec.as_ref().map_or("", |spec| &spec.policy);
-    let rules = cluster.file_rules(&found.project, policy).await?;
+pub async fn for_copy(cluster: &Cluster, sandbox: &v1::Sandbox) -> Result<Restrictions> {
+    let policy = sandbox.spec.as_ref().map_or("", |spec| &spec.policy);
+    let rules = cluster.file_rules(&sandbox.project, policy).await?;
     if rules.is_empty() {
         return Ok(rules);
     }
+
     let mut roots: Vec<PathBuf> =
-        volumes::of_sandbox(&found.id)?.into_iter().map(|volume| volume.host).collect();
-    roots.extend(found.spec.as_ref().and_then(folder_of).map(Path::to_owned));
+        volumes::of_sandbox(&sandbox.id)?.into_iter().map(|volume| volume.host).collect();
+    roots.extend(sandbox.spec.as_ref().and_then(folder_of).map(Path::to_owned));
     roots.extend(ProjectFolder::current().map(|folder| folder.path));
     Ok(rules.relative_to(roots))
 }

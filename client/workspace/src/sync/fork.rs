@@ -28,15 +28,15 @@ const INHERITED: [&str; 5] = [
 ];
 
 /// Whether a sandbox has a volume whose changes would sync back.
-pub(crate) fn has_writable_volumes(found: &v1::Sandbox) -> Result<bool> {
-    let all = volumes::of_sandbox(&found.id)?;
+pub(crate) fn has_writable_volumes(sandbox: &v1::Sandbox) -> Result<bool> {
+    let all = volumes::of_sandbox(&sandbox.id)?;
     Ok(all.iter().any(|volume| !volume.read_only && volume.origin != volumes::Origin::Virtualenv))
 }
 
 /// Returns the error for an attempt to sync a fork other than through [`merge`].
-pub(super) fn refusal(found: &v1::Sandbox) -> Failure {
-    let name = sandbox::name(found);
-    let kind = if found.forked_from.is_some() { "a fork" } else { "private" };
+pub(super) fn refusal(sandbox: &v1::Sandbox) -> Failure {
+    let name = sandbox::name(sandbox);
+    let kind = if sandbox.forked_from.is_some() { "a fork" } else { "private" };
     Failure::new(format!(
         "sandbox {name} is {kind}: its folder is a private copy and does not sync"
     ))
@@ -52,13 +52,18 @@ pub async fn merge(
     options: v1::SyncFolder,
 ) -> Result<v1::FolderSynced> {
     towline_sync::mark_fork(&state::directory(&fork.id)?).map_err(Failure::other)?;
-    // This also replaces a daemon of an older version, which would ignore the marker.
+    // End any session first. This also replaces a daemon of an older version, which would ignore
+    // the marker.
     let end = v1::SyncFolder { pause: true, ..v1::SyncFolder::default() };
     super::send(Duration::ZERO, guest, super::address(fork, folder, end)?, frontend).await?;
+
     let request = super::address(fork, folder, options)?;
     let synced = super::send(Duration::ZERO, guest, request, frontend).await?;
+
     let _progress = frontend.reporter().progress("recording the folder's state");
     state::review(folder, &fork.id)?.record().await?;
+
+    // The marker goes last, so an interrupted first upload is repeated.
     match fs::remove_file(state::directory(&fork.id)?.join(state::UPLOAD_MARKER)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
         _ => Ok(synced),
@@ -103,16 +108,20 @@ impl Inheritance {
         if state::is_fork(source) {
             return Self::read(source);
         }
+
         // The daemon saves the state when it ends a session.
         let end = v1::SyncFolder { pause: true, ..v1::SyncFolder::default() };
         super::sync_once(guest, source, folder, frontend, end).await?;
+
+        // Resume the session before returning an error from the read.
         let inheritance = Self::read(source);
         let resume = v1::SyncFolder { keep: true, ..v1::SyncFolder::default() };
         super::sync_once(guest, source, folder, frontend, resume).await?;
         inheritance
     }
 
-    /// Returns the folder's sync state, and passes on no sync state, for a fork that is older than it.
+    /// Takes the folder's sync state, and drops that of the volumes. This is for a fork that is older
+    /// than the state, and must therefore not inherit it.
     pub(crate) fn take_sync_state(&mut self) -> Vec<u8> {
         let mut of_folder = Vec::new();
         for (directory, ledger) in &mut self.ledgers {
@@ -188,10 +197,12 @@ impl Inheritance {
             let _progress = reporter.progress("recording the folder's state");
             self.write_base(folder, &first.id).await?;
             let first = state::review(folder, &first.id)?;
-            others.iter().try_for_each(|other| {
-                Ok::<_, Failure>(state::review(folder, &other.id)?.inherit(&first)?)
-            })
+            for other in others {
+                state::review(folder, &other.id)?.inherit(&first)?;
+            }
+            Ok::<_, Failure>(())
         };
+
         if let Err(error) = pass.await {
             reporter
                 .warning(format!("`tow diff --folder` and `tow apply` will not work: {error:#}"));

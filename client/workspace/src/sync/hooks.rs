@@ -22,8 +22,8 @@ pub async fn sync_before(
     frontend: &dyn Frontend,
 ) -> Result<Option<Leased>> {
     match synced {
-        Some((found, folder)) => {
-            sync::before_command(guest, found, folder, frontend).await.map(Some)
+        Some((sandbox, folder)) => {
+            sync::before_command(guest, sandbox, folder, frontend).await.map(Some)
         }
         None => Ok(None),
     }
@@ -37,18 +37,20 @@ pub(crate) async fn start_and_sync(
     synced: SyncTarget<'_>,
     frontend: &dyn Frontend,
 ) -> Result<(v1::Sandbox, Option<Leased>)> {
-    let Some((found, folder)) = synced.filter(|(found, _)| awaits_upload(found)) else {
+    let Some((sandbox, folder)) = synced.filter(|(sandbox, _)| awaits_upload(sandbox)) else {
         let running = starting.await?;
         let synced = synced.map(|(_, folder)| (&running, folder));
         let leased = sync_before(guest, synced, frontend).await?;
         return Ok((running, leased));
     };
+
     let early = async {
-        let synced = Box::pin(sync::before(guest, found, folder, frontend));
+        let synced = Box::pin(sync::before(guest, sandbox, folder, frontend));
         // A lasting error recurs below, where a failure to start takes precedence.
         Ok(synced.await.inspect_err(|error| tracing::debug!(%error, "early sync failed")).ok())
     };
     let (running, early) = tokio::try_join!(starting, early)?;
+
     let leased = match early {
         Some(leased) => leased,
         None => sync::before(guest, &running, folder, frontend).await?,
@@ -57,10 +59,10 @@ pub(crate) async fn start_and_sync(
 }
 
 /// Returns whether a sandbox was just created, and waits for its folder.
-fn awaits_upload(found: &v1::Sandbox) -> bool {
-    let is_starting = found.boot_step().is_some();
-    found.spec.as_ref().is_some_and(|spec| spec.initial_upload)
-        && found.generation == 1
+fn awaits_upload(sandbox: &v1::Sandbox) -> bool {
+    let is_starting = sandbox.boot_step().is_some();
+    sandbox.spec.as_ref().is_some_and(|spec| spec.initial_upload)
+        && sandbox.generation == 1
         && is_starting
 }
 
@@ -72,8 +74,8 @@ pub async fn sync_after(
     frontend: &dyn Frontend,
 ) -> Result<Ended> {
     match synced {
-        Some((found, folder)) => {
-            let work = Box::pin(sync::after(guest, found, folder, frontend));
+        Some((sandbox, folder)) => {
+            let work = Box::pin(sync::after(guest, sandbox, folder, frontend));
             after(ended, work, frontend.reporter()).await
         }
         None => Ok(ended),

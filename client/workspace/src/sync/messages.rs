@@ -12,23 +12,23 @@ use crate::reported::{self, Reported};
 const NAMED_MAX: usize = 3;
 
 /// Prints the messages of the barrier before a command.
-pub(super) fn before(found: &v1::Sandbox, synced: &v1::FolderSynced, reporter: &dyn Reporter) {
-    warn("before", found, synced, reporter);
+pub(super) fn before(sandbox: &v1::Sandbox, synced: &v1::FolderSynced, reporter: &dyn Reporter) {
+    warn("before", sandbox, synced, reporter);
     if !synced.missing_dependencies.is_empty() {
         let paths = named(&synced.missing_dependencies);
         let hint = format!("stayed here: {paths} (install the dependencies in the sandbox too)");
-        reported::hint_once(found, hint, reporter);
+        reported::hint_once(sandbox, hint, reporter);
     }
 }
 
 /// Prints the messages of the barrier after a command, except about ignored paths.
-pub(super) fn after(found: &v1::Sandbox, synced: &v1::FolderSynced, reporter: &dyn Reporter) {
-    warn("after", found, synced, reporter);
+pub(super) fn after(sandbox: &v1::Sandbox, synced: &v1::FolderSynced, reporter: &dyn Reporter) {
+    warn("after", sandbox, synced, reporter);
 }
 
-fn warn(topic: &str, found: &v1::Sandbox, synced: &v1::FolderSynced, reporter: &dyn Reporter) {
+fn warn(topic: &str, sandbox: &v1::Sandbox, synced: &v1::FolderSynced, reporter: &dyn Reporter) {
     let lasting = &synced.lasting_lines;
-    let new = Reported::of(found, reporter).conditions(topic, lasting.iter().collect());
+    let new = Reported::of(sandbox, reporter).conditions(topic, lasting.iter().collect());
     for line in synced.lines.iter().filter(|line| !lasting.contains(line) || new.contains(line)) {
         reporter.warning(human::printable(line));
     }
@@ -36,12 +36,12 @@ fn warn(topic: &str, found: &v1::Sandbox, synced: &v1::FolderSynced, reporter: &
 
 /// Describes the ignored output in the sandbox that the user has not been told about.
 pub(super) fn new_output(
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     synced: &v1::FolderSynced,
     reporter: &dyn Reporter,
 ) -> Option<String> {
     let outputs = caches::outputs(&synced.ignored_paths);
-    describe(synced, &Reported::of(found, reporter).unmentioned("ignored", outputs))
+    describe(synced, &Reported::of(sandbox, reporter).unmentioned("ignored", outputs))
 }
 
 /// Describes all ignored output in the sandbox. Caches and installed packages are not output.
@@ -67,6 +67,9 @@ fn describe(synced: &v1::FolderSynced, paths: &[&[u8]]) -> Option<String> {
 
 fn named(paths: &[impl AsRef<[u8]>]) -> String {
     let first = paths.iter().take(NAMED_MAX).map(|path| String::from_utf8_lossy(path.as_ref()));
-    let more = (paths.len() > NAMED_MAX).then(|| "…".into());
-    human::printable(&first.chain(more).collect::<Vec<_>>().join(", "))
+    let mut names: Vec<_> = first.collect();
+    if paths.len() > NAMED_MAX {
+        names.push("…".into());
+    }
+    human::printable(&names.join(", "))
 }

@@ -44,34 +44,37 @@ pub struct Settings {
 impl SyncOptions {
     /// Validates the flags and the folder's configuration.
     pub fn resolve(&self, folder: &ProjectFolder, config: &FolderConfig) -> Result<Settings> {
-        let real = |path: PathBuf| fs::canonicalize(&path).unwrap_or(path);
         let own = [env_vars::config_dir(), env_vars::data_dir(), env_vars::state_dir()];
         let around = Surroundings {
             folder: folder.path.clone(),
             home: user::home().map(real),
             own: own.into_iter().flatten().map(real).collect(),
         };
+
         let mut all: Vec<Volume> = Vec::new();
         for text in &self.volumes {
             let volume = Volume::parse(text, Origin::Flag, &std::env::current_dir()?, &around)?;
             volume.check(&around, &all)?;
             all.push(volume);
         }
+
+        // A flag for the same mount point overrides the file's volume. If both are the same, the
+        // volume counts as the file's.
         let from_flags = all.len();
         for text in &config.volumes {
-            let in_file = || format!("`{}`", folder.path.join(FILE).display());
             let volume = Volume::parse(text, Origin::File, &folder.path, &around);
-            let volume = volume.with_context(in_file)?;
+            let volume = volume.with_context(|| config_file(folder))?;
             match all[..from_flags].iter().position(|flag| flag.guest == volume.guest) {
                 Some(at) if all[at].is_same(&volume) => all[at] = volume,
                 Some(_) => {}
                 None => {
-                    volume.check(&around, &all).with_context(in_file)?;
+                    volume.check(&around, &all).with_context(|| config_file(folder))?;
                     require_consent(&folder.path, &volume)?;
                     all.push(volume);
                 }
             }
         }
+
         Ok(Settings {
             around,
             volumes: all,
@@ -81,29 +84,53 @@ impl SyncOptions {
     }
 }
 
+/// Resolves a path's links, if it exists.
+fn real(path: PathBuf) -> PathBuf {
+    fs::canonicalize(&path).unwrap_or(path)
+}
+
+fn config_file(folder: &ProjectFolder) -> String {
+    format!("`{}`", folder.path.join(FILE).display())
+}
+
+fn write_failed(directory: &Path) -> String {
+    format!("could not write to `{}`", directory.display())
+}
+
+/// Returns the error for a change of volumes that an existing sandbox cannot follow.
+fn refusal(text: String) -> Failure {
+    Failure::new(text).hint("`tow run --new` creates a sandbox with these volumes")
+}
+
 impl Settings {
     /// Records the settings for a sandbox, which gets them with its next barrier. Volumes can be
     /// added, but not changed or removed.
-    pub fn apply(&self, found: &v1::Sandbox) -> Result<()> {
-        let state = state::directory(&found.id)?;
-        let failed = || format!("could not write to `{}`", state.display());
+    pub fn apply(&self, sandbox: &v1::Sandbox) -> Result<()> {
+        let state = state::directory(&sandbox.id)?;
         if self.no_dependencies {
-            write_private(&state.join(NO_DEPENDENCIES), b"").with_context(failed)?;
+            write_private(&state.join(NO_DEPENDENCIES), b"")
+                .with_context(|| write_failed(&state))?;
         }
-        let dependencies = spec::host::is_local(found)
+
+        let dependencies = spec::host::is_local(sandbox)
             && self.file_allows_dependencies
             && !state.join(NO_DEPENDENCIES).exists();
-        towline_sync::upload_dependencies(&state, dependencies).with_context(failed)?;
+        towline_sync::upload_dependencies(&state, dependencies)
+            .with_context(|| write_failed(&state))?;
 
-        let before = volumes::of_sandbox(&found.id)?;
-        let mut all = self.added_to(&before, found)?;
+        let before = volumes::of_sandbox(&sandbox.id)?;
+        let mut all = self.added_to(&before, sandbox)?;
+
+        // An activated virtualenv is a convenience. One that cannot be a volume is left out without
+        // an error.
         if dependencies
-            && !state::is_detached(found)
+            && !state::is_detached(sandbox)
             && let Some(virtualenv) = activated_virtualenv()
             && virtualenv.check(&self.around, &all).is_ok()
         {
             all.push(virtualenv);
         }
+
         if all != before {
             volumes::store(&state.join(volumes::RECORD), all)?;
         }
@@ -111,38 +138,37 @@ impl Settings {
     }
 
     /// Returns a sandbox's volumes with the wanted ones added.
-    fn added_to(&self, before: &[Volume], found: &v1::Sandbox) -> Result<Vec<Volume>, Failure> {
-        let name = sandbox::name(found);
-        let refuse = |text: String| {
-            Failure::new(text).hint("`tow run --new` creates a sandbox with these volumes")
-        };
-        let is_wanted = |volume: &Volume| self.volumes.iter().any(|wanted| wanted.is_same(volume));
-        if let Some(gone) =
-            before.iter().find(|volume| volume.origin == Origin::File && !is_wanted(volume))
-        {
+    fn added_to(&self, before: &[Volume], sandbox: &v1::Sandbox) -> Result<Vec<Volume>, Failure> {
+        let name = sandbox::name(sandbox);
+        let gone = before.iter().find(|volume| {
+            volume.origin == Origin::File
+                && !self.volumes.iter().any(|wanted| wanted.is_same(volume))
+        });
+        if let Some(gone) = gone {
             let gone = gone.text();
-            return Err(refuse(format!(
+            return Err(refusal(format!(
                 "sandbox {name} has the volume `{gone}`; `{FILE}` does not"
             )));
         }
+
         let mut all = before.to_vec();
         for volume in &self.volumes {
-            match before.iter().find(|has| has.guest == volume.guest) {
-                // A flag that overrode the file holds for the sandbox's life.
-                Some(has) if has.is_same(volume) || volume.origin == Origin::File => {}
-                Some(has) => {
-                    let has = has.text();
+            match before.iter().find(|existing| existing.guest == volume.guest) {
+                // A flag that overrode the file applies for the sandbox's life.
+                Some(existing) if existing.is_same(volume) || volume.origin == Origin::File => {}
+                Some(existing) => {
+                    let existing = existing.text();
                     let wanted = volume.text();
                     let text =
-                        format!("sandbox {name} has the volume `{has}`; `{wanted}` requested");
-                    return Err(refuse(text));
+                        format!("sandbox {name} has the volume `{existing}`; `{wanted}` requested");
+                    return Err(refusal(text));
                 }
-                None if state::is_detached(found) => {
+                None if state::is_detached(sandbox) => {
                     let wanted = volume.text();
                     let text = format!(
                         "sandbox {name} is a private copy, and cannot get the volume `{wanted}`"
                     );
-                    return Err(refuse(text));
+                    return Err(refusal(text));
                 }
                 None => {
                     volume.check(&self.around, &all)?;
@@ -162,12 +188,10 @@ fn activated_virtualenv() -> Option<Volume> {
         rules::SYSTEM.iter().any(|allowed| guest.starts_with(Path::new("/").join(allowed.path)));
     let is_text = guest.to_str().and(host.to_str()).is_some();
     let is_usable = guest.is_absolute() && is_text && host.join("pyvenv.cfg").is_file();
-    (is_usable && !is_system).then_some(Volume {
-        host,
-        guest,
-        read_only: false,
-        origin: Origin::Virtualenv,
-    })
+    if !is_usable || is_system {
+        return None;
+    }
+    Some(Volume { host, guest, read_only: false, origin: Origin::Virtualenv })
 }
 
 fn known_record(folder: &Path) -> Result<PathBuf> {
@@ -181,8 +205,8 @@ pub fn known_volumes(folder: &Path) -> Result<Vec<Volume>> {
 
 fn remember(folder: &Path, used: &[Volume]) -> Result<()> {
     let mut known = if used.is_empty() { Vec::new() } else { known_volumes(folder)? };
-    let is_new = |volume: &&Volume| !known.iter().any(|other| other.is_same(volume));
-    let new: Vec<Volume> = used.iter().filter(is_new).cloned().collect();
+    let mut new = used.to_vec();
+    new.retain(|volume| !known.iter().any(|other| other.is_same(volume)));
     if new.is_empty() {
         return Ok(());
     }
@@ -191,11 +215,18 @@ fn remember(folder: &Path, used: &[Volume]) -> Result<()> {
 }
 
 fn require_consent(folder: &Path, volume: &Volume) -> Result<()> {
-    let allows =
-        |known: &Volume| known.host == volume.host && (volume.read_only || !known.read_only);
-    if volume.host.starts_with(folder) || known_volumes(folder)?.iter().any(allows) {
+    if volume.host.starts_with(folder) {
         return Ok(());
     }
+
+    // The consent to a writable volume covers a read-only one too.
+    let is_allowed = known_volumes(folder)?
+        .iter()
+        .any(|known| known.host == volume.host && (volume.read_only || !known.read_only));
+    if is_allowed {
+        return Ok(());
+    }
+
     let host = human::printable(&volume.host.to_string_lossy());
     let text = format!("`{FILE}` asks to sync `{host}`, which is outside the workspace folder");
     let quoted = volume.text().replace('\'', r"'\''");

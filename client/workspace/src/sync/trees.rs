@@ -5,7 +5,7 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use towline_proto::v1;
 
@@ -22,37 +22,56 @@ pub(super) struct Tree {
 
 /// Returns the requests for the workspace folder and each of the sandbox's volumes, in that order.
 pub(super) fn split(request: &v1::SyncFolder) -> Result<Vec<Tree>> {
-    let path = |bytes: &[u8]| PathBuf::from(OsStr::from_bytes(bytes));
-    let folder = path(&request.folder);
-    let state = path(&request.state);
-    let within = |root: &Path| {
-        let relative = |typed: &Vec<u8>| {
-            let typed = Some(folder.join(path(typed))).filter(|_| !typed.is_empty())?;
-            let inside = typed.strip_prefix(root).ok()?.as_os_str().as_bytes().to_vec();
-            Some(inside).filter(|inside| !inside.is_empty())
-        };
-        let accept = request.accept.iter().filter_map(relative).collect();
-        v1::SyncFolder {
-            accept,
-            downloading: request.downloading.iter().filter_map(relative).collect(),
-            why: relative(&request.why).unwrap_or_default(),
-            ..request.clone()
-        }
-    };
-    let mut trees = vec![Tree { request: within(&folder), volume: None }];
+    let folder = Path::new(OsStr::from_bytes(&request.folder));
+    let state = Path::new(OsStr::from_bytes(&request.state));
+
+    let mut trees = vec![Tree { request: within(request, folder), volume: None }];
     for volume in volumes::of_sandbox(&request.sandbox_id)? {
         if volume.origin == Origin::Virtualenv && !volume.host.is_dir() {
             continue;
         }
         let request = v1::SyncFolder {
             folder: Vec::new(),
-            state: volume.state(&state).into_os_string().into_vec(),
+            state: volume.state(state).into_os_string().into_vec(),
             volume: Some(volume.to_proto()),
-            ..within(&volume.host)
+            ..within(request, &volume.host)
         };
         trees.push(Tree { request, volume: Some(volume) });
     }
     Ok(trees)
+}
+
+/// Returns a request with only those of its paths that lie below `root`, each relative to it.
+fn within(request: &v1::SyncFolder, root: &Path) -> v1::SyncFolder {
+    let folder = Path::new(OsStr::from_bytes(&request.folder));
+    v1::SyncFolder {
+        accept: request.accept.iter().filter_map(|path| below(root, folder, path)).collect(),
+        downloading: request
+            .downloading
+            .iter()
+            .filter_map(|path| below(root, folder, path))
+            .collect(),
+        why: below(root, folder, &request.why).unwrap_or_default(),
+        ..request.clone()
+    }
+}
+
+/// Returns a path of a request for `folder` relative to `root`, if it lies below that.
+fn below(root: &Path, folder: &Path, path: &[u8]) -> Option<Vec<u8>> {
+    if path.is_empty() {
+        return None;
+    }
+    let absolute = folder.join(OsStr::from_bytes(path));
+    let relative = absolute.strip_prefix(root).ok()?.as_os_str().as_bytes();
+    if relative.is_empty() { None } else { Some(relative.to_vec()) }
+}
+
+fn join(directory: &Path, path: &[u8]) -> Vec<u8> {
+    directory.join(OsStr::from_bytes(path)).into_os_string().into_vec()
+}
+
+fn in_volume(lines: &[String], volume: &Volume) -> impl Iterator<Item = String> {
+    lines.iter().map(|line| format!("{line}, in the volume {}", volume.host.display()))
 }
 
 /// Adds a volume's result to the workspace folder's.
@@ -65,7 +84,7 @@ pub(super) fn merge(all: &mut v1::FolderSynced, volume: &Volume, synced: v1::Fol
     }
     total.repaired += outcome.repaired;
     for path in &synced.downloading {
-        all.downloading.push(volume.host.join(OsStr::from_bytes(path)).into_os_string().into_vec());
+        all.downloading.push(join(&volume.host, path));
     }
 
     let host = volume.host.display();
@@ -85,28 +104,25 @@ pub(super) fn merge(all: &mut v1::FolderSynced, volume: &Volume, synced: v1::Fol
         }
         return;
     }
-    total.sandbox_dependencies.extend(
-        outcome
-            .sandbox_dependencies
-            .iter()
-            .map(|path| volume.host.join(OsStr::from_bytes(path)).into_os_string().into_vec()),
-    );
-    let in_volume = |line: &String| format!("{line}, in the volume {host}");
-    all.lines.extend(synced.lines.iter().map(in_volume));
-    all.lasting_lines.extend(synced.lasting_lines.iter().map(in_volume));
-    total.other_lines.extend(outcome.other_lines.iter().map(in_volume));
+
+    all.lines.extend(in_volume(&synced.lines, volume));
+    all.lasting_lines.extend(in_volume(&synced.lasting_lines, volume));
+    total.other_lines.extend(in_volume(&outcome.other_lines, volume));
+
+    for path in &outcome.sandbox_dependencies {
+        total.sandbox_dependencies.push(join(&volume.host, path));
+    }
     total.conflicts += outcome.conflicts;
     total.unsynced += outcome.unsynced;
-    all.held.extend(synced.held.into_iter().map(|held| {
-        let path = volume.host.join(OsStr::from_bytes(&held.path));
-        v1::HeldPath { path: path.into_os_string().into_vec(), ..held }
-    }));
+    for held in synced.held {
+        all.held.push(v1::HeldPath { path: join(&volume.host, &held.path), ..held });
+    }
     all.only_there |= synced.only_there;
+
+    // Ignored files stay in the sandbox, so they are named by their paths there.
     if !synced.ignored.is_empty() && !volume.read_only {
         let separator = if all.ignored.is_empty() { "" } else { "; " };
         all.ignored += &format!("{separator}{}, in the volume {host}", synced.ignored);
-        let in_sandbox = |path: &Vec<u8>| volume.guest.join(OsStr::from_bytes(path));
-        let paths = synced.ignored_paths.iter().map(in_sandbox);
-        all.ignored_paths.extend(paths.map(|path| path.into_os_string().into_vec()));
+        all.ignored_paths.extend(synced.ignored_paths.iter().map(|path| join(&volume.guest, path)));
     }
 }

@@ -31,7 +31,7 @@ const RESERVED: &[&str] = &["/proc", "/sys", "/dev", "/run", "/var/run"];
 const SYSTEM: &[&str] = &["/", "/etc", "/usr", "/bin", "/sbin", "/lib", "/lib64", "/var"];
 /// Directories in the home whose files grant access or run code, whatever their names.
 const SENSITIVE: &[&str] = &[".ssh", ".gnupg", ".config", ".local/bin", "bin"];
-/// The same on macOS, and the folders in them that hold ordinary documents.
+/// The same on macOS, and the folders in them that contain ordinary documents.
 const SENSITIVE_ON_MACOS: &[&str] = &["Library", "Applications"];
 const DOCUMENTS_ON_MACOS: &[&str] = &["Library/CloudStorage", "Library/Mobile Documents"];
 
@@ -64,7 +64,7 @@ pub(super) enum Origin {
 pub(super) struct Surroundings {
     pub(super) folder: PathBuf,
     pub(super) home: Option<PathBuf>,
-    /// Towline's own, which hold keys and sync state.
+    /// Towline's own, which contain keys and sync state.
     pub(super) own: Vec<PathBuf>,
 }
 
@@ -86,36 +86,46 @@ impl Volume {
         if text.len() > TEXT_MAX {
             return Err(Failure::usage(format!("a volume is longer than {TEXT_MAX} bytes")));
         }
-        let invalid =
-            |why: &str| Failure::usage(format!("volume `{}`: {why}", human::printable(text)));
+
         let (host, guest, read_only) = match text.split(':').collect::<Vec<_>>()[..] {
             [host, guest] | [host, guest, "rw"] if !host.is_empty() => (host, guest, false),
             [host, guest, "ro"] if !host.is_empty() => (host, guest, true),
             _ => {
-                return Err(invalid("expected HOST:GUEST or HOST:GUEST:ro, such as ../data:/data"));
+                return Err(invalid(
+                    text,
+                    "expected HOST:GUEST or HOST:GUEST:ro, such as ../data:/data",
+                ));
             }
         };
+
         let guest: PathBuf = Path::new(guest).components().collect();
         if !guest.is_absolute()
             || guest.components().any(|component| component == Component::ParentDir)
         {
-            return Err(invalid("the path in the sandbox must be absolute, without `..`"));
+            return Err(invalid(text, "the path in the sandbox must be absolute, without `..`"));
         }
+
         let typed = match (Path::new(host).strip_prefix("~"), &around.home) {
             (Ok(rest), Some(home)) => home.join(rest),
             _ => base.join(host),
         };
         let host = fs::canonicalize(&typed).map_err(|error| {
-            let failure = invalid(&format!("cannot access `{}`", typed.display())).because(error);
+            let failure =
+                invalid(text, &format!("cannot access `{}`", typed.display())).because(error);
             failure.hint("a volume is an existing folder on this machine; create it first")
         })?;
         if !host.is_dir() {
-            return Err(invalid("a volume must be a folder").hint("`tow cp` copies a single file"));
+            return Err(
+                invalid(text, "a volume must be a folder").hint("`tow cp` copies a single file")
+            );
         }
-        // A sandbox can create such a link, to a directory that is withheld from it.
-        let is_own_link = |path: &Path| path.starts_with(&around.folder) && path.is_symlink();
-        if host.starts_with(&around.folder) && typed.ancestors().any(is_own_link) {
-            let failure = invalid("the path is a symbolic link within the workspace folder");
+
+        // A sandbox can create a link in the workspace folder. One that leads to a withheld directory
+        // of that folder would get the directory synced.
+        if host.starts_with(&around.folder)
+            && typed.ancestors().any(|path| path.starts_with(&around.folder) && path.is_symlink())
+        {
+            let failure = invalid(text, "the path is a symbolic link within the workspace folder");
             return Err(failure.hint(format!("name its target, `{}`", host.display())));
         }
         Ok(Self { host, guest, read_only, origin })
@@ -123,51 +133,60 @@ impl Volume {
 
     /// Rejects a volume that is unsafe, or that overlaps the workspace folder or one of `others`.
     pub(super) fn check(&self, around: &Surroundings, others: &[Self]) -> Result<(), Failure> {
-        let invalid = |why: &str| Failure::usage(format!("volume `{}`: {why}", self.text()));
         let host = &self.host;
         let guest = &self.guest;
         let folder = &around.folder;
-        let overlap = |a: &Path, b: &Path| a.starts_with(b) || b.starts_with(a);
         if others.len() >= VOLUMES_MAX {
-            return Err(invalid(&format!("a sandbox has at most {VOLUMES_MAX} volumes")));
+            return Err(self.refusal(&format!("a sandbox has at most {VOLUMES_MAX} volumes")));
         }
+
+        // Check the path on this machine, and then that in the sandbox.
         if around.home.as_ref().is_some_and(|home| home.starts_with(host)) {
-            let failure = invalid("your home directory and its parents are too broad to sync");
+            let failure = self.refusal("your home directory and its parents are too broad to sync");
             return Err(failure.hint("name the folder that the command needs"));
         }
         if folder.starts_with(host) {
             let hint = format!("the workspace folder is always synced, to `{}`", folder.display());
-            return Err(invalid("it is or contains the workspace folder").hint(hint));
+            return Err(self.refusal("it is or contains the workspace folder").hint(hint));
         }
         if let Some(own) = around.own.iter().find(|own| overlap(own, host)) {
-            return Err(invalid(&format!(
-                "it overlaps Towline's own files in `{}`",
-                own.display()
-            )));
+            return Err(
+                self.refusal(&format!("it overlaps Towline's own files in `{}`", own.display()))
+            );
         }
+
         if !self.is_upload_only() && is_guarded(host, around.home.as_deref()) {
-            let failure = invalid("a sandbox that writes there could run code on this machine");
+            let failure =
+                self.refusal("a sandbox that writes there could run code on this machine");
             return Err(failure.hint("add `:ro`"));
         }
+
         if RESERVED.iter().any(|reserved| guest.starts_with(reserved))
             || SYSTEM.iter().any(|system| guest == Path::new(system))
         {
-            let failure = invalid("the sandbox's system needs that directory");
+            let failure = self.refusal("the sandbox's system needs that directory");
             return Err(failure.hint("choose another, such as /data or /mnt/data"));
         }
         if overlap(guest, folder) {
             let why =
                 format!("it overlaps the workspace folder, `{}` in the sandbox", folder.display());
-            return Err(invalid(&why).hint("choose a path outside it, such as /data"));
+            return Err(self.refusal(&why).hint("choose a path outside it, such as /data"));
         }
-        let clashes = |other: &&Self| {
-            let are_inputs = self.is_upload_only() && other.is_upload_only();
-            overlap(guest, &other.guest) || overlap(host, &other.host) && !are_inputs
-        };
-        match others.iter().find(clashes) {
-            Some(other) => Err(invalid(&format!("it overlaps the volume `{}`", other.text()))),
+
+        match others.iter().find(|other| self.clashes_with(other)) {
+            Some(other) => Err(self.refusal(&format!("it overlaps the volume `{}`", other.text()))),
             None => Ok(()),
         }
+    }
+
+    /// Returns whether two volumes overlap. They may share files on this machine if neither syncs back.
+    fn clashes_with(&self, other: &Self) -> bool {
+        let are_inputs = self.is_upload_only() && other.is_upload_only();
+        overlap(&self.guest, &other.guest) || overlap(&self.host, &other.host) && !are_inputs
+    }
+
+    fn refusal(&self, why: &str) -> Failure {
+        Failure::usage(format!("volume `{}`: {why}", self.text()))
     }
 
     /// Returns the volume as `--volume` takes it.
@@ -205,21 +224,35 @@ impl Volume {
     }
 }
 
-/// Returns whether files directly in a directory are guarded for the directory's name. A volume's
-/// own guards see only the names below it.
+fn invalid(text: &str, why: &str) -> Failure {
+    Failure::usage(format!("volume `{}`: {why}", human::printable(text)))
+}
+
+fn overlap(a: &Path, b: &Path) -> bool {
+    a.starts_with(b) || b.starts_with(a)
+}
+
+/// Returns whether sync would guard the files in a directory because of that directory's own path, as
+/// in `.git`. The guards of a volume see only the names below its root, and would miss that.
 fn is_guarded(host: &Path, home: Option<&Path>) -> bool {
     let in_home = home.and_then(|home| host.strip_prefix(home).ok());
-    let is_held = |path: TreePath| guard::guarded(&path, |_| false).is_some();
     let config = host.strip_prefix("/").unwrap_or(host).join("config");
     in_home.is_some_and(|path| is_sensitive(path, Platform::current()))
-        || TreePath::from_bytes(config.as_os_str().as_bytes()).ok().is_none_or(is_held)
+        || TreePath::from_bytes(config.as_os_str().as_bytes())
+            .ok()
+            .is_none_or(|path| guard::guarded(&path, |_| false).is_some())
 }
 
 /// Returns whether the system runs or trusts the files of a directory, given relative to the home.
 fn is_sensitive(path: &Path, platform: Platform) -> bool {
-    let is_in = |names: &[&str]| names.iter().any(|name| path.starts_with(name));
-    is_in(SENSITIVE)
-        || platform == Platform::MacOs && is_in(SENSITIVE_ON_MACOS) && !is_in(DOCUMENTS_ON_MACOS)
+    is_below_any(path, SENSITIVE)
+        || platform == Platform::MacOs
+            && is_below_any(path, SENSITIVE_ON_MACOS)
+            && !is_below_any(path, DOCUMENTS_ON_MACOS)
+}
+
+fn is_below_any(path: &Path, directories: &[&str]) -> bool {
+    directories.iter().any(|directory| path.starts_with(directory))
 }
 
 /// Returns the volumes of a sandbox.
@@ -232,12 +265,14 @@ pub(crate) fn follow_move(record: &Path, old: &Path, new: &Path) -> Result<()> {
     let before = load(record)?;
     let mut all = before.clone();
     for volume in &mut all {
-        let is_beside = !volume.host.starts_with(old);
-        let host = moved(&volume.host, old, new);
-        let Some(host) = host.filter(|host| !is_beside || host.is_dir() && !volume.host.exists())
-        else {
+        // A volume inside the folder has certainly moved. One beside it has moved only if it is now at
+        // the new place, and no longer at the old one.
+        let Some(host) = moved(&volume.host, old, new) else { continue };
+        let has_moved = volume.host.starts_with(old) || host.is_dir() && !volume.host.exists();
+        if !has_moved {
             continue;
-        };
+        }
+
         // Commands expect such a volume at the same relative path as on this machine.
         if volume.guest == volume.host {
             volume.guest.clone_from(&host);
@@ -255,22 +290,25 @@ fn moved(path: &Path, old: &Path, new: &Path) -> Option<PathBuf> {
 
 /// Reads a record. An unreadable one is an error, because `--rm` must not overlook a volume.
 pub(super) fn load(path: &Path) -> Result<Vec<Volume>> {
-    let failed = || format!("could not read `{}`", path.display());
     let text = match fs::read_to_string(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        text => text.with_context(failed)?,
+        text => text.with_context(|| failed("read", path))?,
     };
-    let record: Record = toml::from_str(&text).with_context(failed)?;
+    let record: Record = toml::from_str(&text).with_context(|| failed("read", path))?;
     if record.version != VERSION {
-        return Err(Failure::new(format!("{}: a newer `tow` wrote it", failed())));
+        return Err(Failure::new(format!("{}: a newer `tow` wrote it", failed("read", path))));
     }
     Ok(record.volumes)
 }
 
 pub(super) fn store(path: &Path, volumes: Vec<Volume>) -> Result<()> {
-    let failed = || format!("could not write `{}`", path.display());
-    let text = toml::to_string(&Record { version: VERSION, volumes }).with_context(failed)?;
-    write_private(path, text.as_bytes()).with_context(failed)
+    let text = toml::to_string(&Record { version: VERSION, volumes })
+        .with_context(|| failed("write", path))?;
+    write_private(path, text.as_bytes()).with_context(|| failed("write", path))
+}
+
+fn failed(action: &str, path: &Path) -> String {
+    format!("could not {action} `{}`", path.display())
 }
 
 #[cfg(test)]

@@ -27,6 +27,7 @@ pub(super) async fn created(
             line += &format!(" ({})", human::bytes(size));
         }
     }
+
     match &created.spec {
         Some(_) if spec::host::is_local(created) => line += ", with the local image",
         Some(spec) => line += &format!(", with the image {}", views::image_name(spec)),
@@ -38,8 +39,9 @@ pub(super) async fn created(
 /// Returns the size of the files that are not ignored. The sync reports a folder that is unreadable.
 async fn size(folder: &Path) -> Option<u64> {
     let folder = folder.to_owned();
-    let list = move || Uploadable::list(&folder, Restrictions::default());
-    let listed = tokio::task::spawn_blocking(list).await.ok()?.ok()?;
+    let listing =
+        tokio::task::spawn_blocking(move || Uploadable::list(&folder, Restrictions::default()));
+    let listed = listing.await.ok()?.ok()?;
     let files = listed.entries.values().filter(|entry| entry.kind == Kind::File);
     Some(files.map(|file| file.stamp.size).fold(0, u64::saturating_add))
 }
@@ -57,6 +59,7 @@ pub(super) async fn default_sandbox(
     let Ok(mut others) = cluster.list_sandboxes(Some(folder.to_proto())).await else { return };
     others.retain(|other| other.id != created.id && select::can_be_default(other));
     let Some(former) = others.into_iter().max_by_key(select::rank) else { return };
+
     let new_name = sandbox::name(created);
     let former_name = sandbox::name(&former);
     reporter.hint(if select::rank(created) > select::rank(&former) {
@@ -69,9 +72,9 @@ pub(super) async fn default_sandbox(
     });
 }
 
-/// Warns once if the folder holds more than the repository in which the user works.
+/// Warns once if the folder contains more than the repository in which the user works.
 pub(super) fn wider_folder(
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     folder: &ProjectFolder,
     directory: &Path,
     reporter: &dyn Reporter,
@@ -84,7 +87,7 @@ pub(super) fn wider_folder(
         repository.display()
     );
     let warnings = vec![human::printable(&warning)];
-    for warning in reported::Reported::of(found, reporter).unmentioned("repositories", warnings) {
+    for warning in reported::Reported::of(sandbox, reporter).unmentioned("repositories", warnings) {
         reporter.warning(warning);
     }
 }

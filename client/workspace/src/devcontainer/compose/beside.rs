@@ -33,6 +33,8 @@ impl Project {
                 Failure::usage(format!("the Compose service `{shown}`: {}", services::InvalidName))
             })?;
             let image = provide(other, files, builds, &mut main.lost).await?;
+
+            // The service's own ports are those that its image exposes and those that are forwarded.
             let config = image_config(&image, builds).await?;
             let exposed = config.exposed_ports().iter().flatten();
             let exposed = exposed.filter_map(|port| port.trim_end_matches("/tcp").parse().ok());
@@ -42,6 +44,9 @@ impl Project {
                 own.push(*port);
                 relays.push((*port, *port));
             }
+
+            // Only the main sandbox publishes ports. A port of another service therefore needs a
+            // relay in it, unless both share one network.
             let published = &other.layer.settings.ports;
             let is_shared = self.shares_network(other);
             if is_shared {
@@ -51,6 +56,7 @@ impl Project {
                 relays.extend(published);
             }
             main.settings.ports.extend(relays.iter().map(|(local, _)| (*local, *local)));
+
             let mut ports = [&own[..], &other.exposed].concat();
             ports.sort_unstable();
             ports.dedup();
@@ -59,10 +65,7 @@ impl Project {
                     .push(format!("only the lowest {PORTS_MAX} ports of `{shown}` can be reached"));
                 ports.truncate(PORTS_MAX);
             }
-            let is_host_name = |alias: &&String| {
-                **alias != name
-                    && alias.chars().all(|letter| letter.is_ascii_graphic() && letter != '#')
-            };
+
             all.push(Service {
                 image,
                 user: other.layer.container_user.as_ref().map(|user| user.for_sandbox().name),
@@ -76,11 +79,11 @@ impl Project {
                     .aliases
                     .iter()
                     .chain([&other.name])
-                    .filter(is_host_name)
+                    .filter(|alias| **alias != name && is_host_name(alias))
                     .cloned()
                     .collect(),
                 relays,
-                shared_ports: is_shared.then_some(own),
+                shared_ports: if is_shared { Some(own) } else { None },
                 name,
             });
         }
@@ -93,12 +96,19 @@ impl Project {
 
     /// Returns whether a service and the main one have the same loopback interface.
     fn shares_network(&self, other: &super::Service) -> bool {
-        let holder = |service: &super::Service| {
-            service.network_of.clone().unwrap_or_else(|| service.name.clone())
-        };
-        holder(other) == holder(&self.main)
+        network_owner(other) == network_owner(&self.main)
             || other.is_on_host_network && self.main.is_on_host_network
     }
+}
+
+/// Returns the name of the service whose network `service` uses, which may be its own.
+fn network_owner(service: &super::Service) -> &str {
+    service.network_of.as_deref().unwrap_or(&service.name)
+}
+
+/// Returns whether an alias can be written to `/etc/hosts` as one name.
+fn is_host_name(alias: &str) -> bool {
+    alias.chars().all(|letter| letter.is_ascii_graphic() && letter != '#')
 }
 
 /// Returns a service's image. Its bind mounts, entrypoint and working directory are built into it,
@@ -113,9 +123,11 @@ async fn provide(
     let key = format!("service {}", service.name);
     let base = provide_image(&service.image, key.as_bytes(), builds).await?;
     let mut build = Generated::new(&base)?;
+
     let mut instructions = Vec::new();
     for (number, mount) in service.layer.mounts.iter().enumerate() {
         let Some(source) = mount.source.as_deref().map(clean) else { continue };
+        // Of a directory around the workspace folder, only that folder can be copied.
         let (source, target) = match files.folder.strip_prefix(&source) {
             Ok(rest) if source.is_absolute() => (files.folder.clone(), mount.target.join(rest)),
             _ => (source, mount.target.clone()),
@@ -130,11 +142,14 @@ async fn provide(
             }
         }
     }
-    instructions
-        .extend(service.working_dir.iter().map(|path| format!("WORKDIR {}", literal(path))));
+
+    if let Some(path) = &service.working_dir {
+        instructions.push(format!("WORKDIR {}", literal(path)));
+    }
     if let Some(words) = &service.entrypoint {
         instructions.push(format!("ENTRYPOINT {}", serde_json::to_string(words)?));
     }
+
     if instructions.is_empty() {
         return Ok(base);
     }

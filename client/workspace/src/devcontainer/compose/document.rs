@@ -73,14 +73,15 @@ impl<'a> Reader<'a> {
             ));
             return Ok(BTreeMap::new());
         };
+
         let lookup = |name: &OsStr| self.known(name.to_str()?).map(Into::into);
         let parsed = env_files::parse(&content, Syntax::Dotenv, &lookup)
             .map_err(|error| Failure::usage(format!("`{}`: {error}", shown(path))))?;
-        let pair = |variable: &Vec<u8>| {
+        let pairs = parsed.variables.iter().filter_map(|variable| {
             let text = String::from_utf8_lossy(variable);
             text.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()))
-        };
-        Ok(parsed.variables.iter().filter_map(pair).collect())
+        });
+        Ok(pairs.collect())
     }
 
     /// Returns the merged services of the files.
@@ -100,9 +101,6 @@ impl<'a> Reader<'a> {
 
     /// Returns the services of one file, whose paths start at `directory`.
     fn load(&mut self, path: &Path, directory: &Path) -> Result<Map<String, Value>> {
-        let invalid = |error: &dyn std::fmt::Display| {
-            Failure::usage(format!("`{}`: {}", shown(path), human::excerpt(&error.to_string())))
-        };
         let options = serde_saphyr::options! {
             with_snippet: false,
             strict_booleans: true,
@@ -110,28 +108,33 @@ impl<'a> Reader<'a> {
             budget: serde_saphyr::budget! { max_nodes: NODES_MAX },
         };
         let text = self.files.settings(path, "the Compose file")?;
-        let document: Value =
-            serde_saphyr::from_str_with_options(&text, options).map_err(|error| invalid(&error))?;
-        let mut document = table::map(document).ok_or_else(|| invalid(&"expected `services`"))?;
+        let document: Value = serde_saphyr::from_str_with_options(&text, options)
+            .map_err(|error| invalid(path, &error))?;
+        let mut document =
+            table::map(document).ok_or_else(|| invalid(path, &"expected `services`"))?;
         if document.contains_key("include") {
             let hint = "list the included files in `dockerComposeFile` instead";
-            return Err(invalid(&"`include` is not supported").hint(hint));
+            return Err(invalid(path, &"`include` is not supported").hint(hint));
         }
+
         let services = document.remove("services").and_then(table::map);
         let mut services = services.unwrap_or_default();
         for (name, service) in &mut services {
             let mut lookup = |name: &str, is_optional| self.variable(name, is_optional);
             each_string(service, &mut |text| interpolate(text, &mut lookup))
-                .map_err(|error| invalid(&format!("services.{name}: {error}")))?;
+                .map_err(|error| invalid(path, &format!("services.{name}: {error}")))?;
+
             for (key, value) in service.as_object_mut().into_iter().flatten() {
+                // A tag wraps the value. It stays in place for `merge`, so look inside it.
                 let value = match tag(value) {
                     Some("reset") => continue,
                     Some(tag) => &mut value[tag],
                     None => value,
                 };
                 let expected = "the form of the Compose specification";
-                let malformed = || Invalid::Type(format!("services.{name}.{key}"), expected);
-                normalize(key, value, directory).ok_or_else(|| malformed().in_file(path))?;
+                normalize(key, value, directory).ok_or_else(|| {
+                    Invalid::Type(format!("services.{name}.{key}"), expected).in_file(path)
+                })?;
             }
         }
         Ok(services)
@@ -139,15 +142,19 @@ impl<'a> Reader<'a> {
 
     /// Returns a service with the keys of the one that it extends.
     fn extended(&mut self, name: &str, all: &Map<String, Value>, depth: usize) -> Result<Value> {
-        let Some(mut service) = all.get(name).filter(|_| depth <= EXTENDS_MAX).cloned() else {
+        let service = if depth <= EXTENDS_MAX { all.get(name) } else { None };
+        let Some(mut service) = service.cloned() else {
             return Err(Failure::usage(format!(
                 "the Compose service `{}` is missing, or more than {EXTENDS_MAX} extend it in a row",
                 human::excerpt(name)
             )));
         };
+
         let Some(extends) = service.as_object_mut().and_then(|keys| keys.remove("extends")) else {
             return Ok(service);
         };
+
+        // `extends` is a service's name, or an object that may also name another file.
         let parent = extends["service"].as_str().or(extends.as_str()).unwrap_or_default();
         let mut merged = match extends["file"].as_str().map(Path::new) {
             Some(path) => {
@@ -161,6 +168,15 @@ impl<'a> Reader<'a> {
     }
 }
 
+fn invalid(path: &Path, error: &dyn std::fmt::Display) -> Failure {
+    Failure::usage(format!("`{}`: {}", shown(path), human::excerpt(&error.to_string())))
+}
+
+/// Resolves a path in a Compose file. Returns `None` if it is not a string.
+fn absolute(directory: &Path, path: &Value) -> Option<Value> {
+    Some(json!(directory.join(path.as_str()?).to_str()?))
+}
+
 /// Returns the tag `!reset` or `!override` of a value, which the parser turns into its only key.
 fn tag(value: &Value) -> Option<&'static str> {
     let keys = value.as_object().filter(|keys| keys.len() == 1)?;
@@ -169,49 +185,55 @@ fn tag(value: &Value) -> Option<&'static str> {
 
 /// Brings the value of a service's key into its one form. Returns `None` if it is malformed.
 fn normalize(key: &str, value: &mut Value, directory: &Path) -> Option<()> {
-    let absolute = |path: &Value| Some(json!(directory.join(path.as_str()?).to_str()?));
     match (key, &mut *value) {
         ("environment" | "args" | "depends_on" | "networks", Value::Array(items)) => {
-            let pair = |item: &Value| {
+            let mut by_name = Map::new();
+            for item in items {
                 let text = item.as_str()?;
-                let pair = text.split_once('=').map(|(name, value)| (name.into(), value.into()));
-                Some(pair.unwrap_or_else(|| (text.to_owned(), Value::Null)))
-            };
-            *value = Value::Object(items.iter().map(pair).collect::<Option<_>>()?);
+                match text.split_once('=') {
+                    Some((name, value)) => by_name.insert(name.to_owned(), value.into()),
+                    None => by_name.insert(text.to_owned(), Value::Null),
+                };
+            }
+            *value = Value::Object(by_name);
         }
-        ("build", Value::String(_)) => *value = json!({ "context": absolute(value)? }),
+        ("build", Value::String(_)) => *value = json!({ "context": absolute(directory, value)? }),
         ("build" | "extends", Value::Object(keys)) => {
             for (key, value) in keys {
                 match key.as_str() {
-                    "context" | "file" => *value = absolute(value)?,
+                    "context" | "file" => *value = absolute(directory, value)?,
                     "args" => normalize(key, value, directory)?,
                     _ => {}
                 }
             }
         }
-        ("env_file", Value::String(_)) => *value = json!([{ "path": absolute(value)? }]),
+        ("env_file", Value::String(_)) => *value = json!([{ "path": absolute(directory, value)? }]),
         ("env_file", Value::Array(items)) => {
             for item in items {
-                let path = absolute(item.get("path").unwrap_or(item))?;
+                let path = absolute(directory, item.get("path").unwrap_or(item))?;
                 *item = json!({ "path": path, "required": item["required"] });
             }
         }
         ("volumes", Value::Array(items)) => {
+            // Volumes are keyed by their target, so a later file replaces the mount at the same
+            // place.
             let mut by_target = Map::new();
             for item in items.drain(..) {
                 let Mount { source, target } = match item.as_str() {
                     Some(text) => Mount::of_short_form(text)?,
                     None => Mount::of_value(item)?,
                 };
-                let base =
-                    |path: &Path| if path.starts_with("~") { Path::new("") } else { directory };
-                let source = source.map(|path| base(&path).join(path).display().to_string());
+                let source = source.map(|path| {
+                    let path = if path.starts_with("~") { path } else { directory.join(path) };
+                    path.display().to_string()
+                });
                 by_target.insert(target.display().to_string(), json!(source));
             }
             *value = by_target.into();
         }
         _ => {}
     }
+
     if key == "build" && value.is_object() {
         // A later file may set only arguments, so this default must not replace an earlier context.
         value["default_context"] = json!(directory.to_str()?);
@@ -221,12 +243,15 @@ fn normalize(key: &str, value: &mut Value, directory: &Path) -> Option<()> {
 
 /// Merges the value of `key` in a later file into `base`.
 fn merge(base: &mut Value, mut later: Value, key: &str) {
-    // A service may have the name of a tag.
-    match tag(&later).filter(|_| !key.is_empty()) {
+    // At the top level, where `key` is empty, the keys are service names. A lone service called
+    // `reset` or `override` must not be mistaken for a tag.
+    let later_tag = if key.is_empty() { None } else { tag(&later) };
+    match later_tag {
         Some("reset") => return *base = Value::Null,
         Some(tag) => return *base = later[tag].take(),
         None => {}
     }
+
     match (&mut *base, later) {
         (Value::Array(earlier), Value::Array(more)) if !REPLACED.contains(&key) => {
             earlier.extend(more);

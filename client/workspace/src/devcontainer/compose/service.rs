@@ -66,9 +66,10 @@ impl Service {
         mut keys: Map<String, Value>,
         reader: &mut Reader<'_>,
     ) -> Result<Self> {
-        let invalid = |error: Invalid| Failure::usage(format!("the Compose files: {error}"));
         keys.retain(|key, value| !key.starts_with("x-") && !value.is_null());
         let mut table = Table::new(format!("services.{name}."), keys);
+
+        // `environment` comes last, so it overrides the env files.
         let mut env = BTreeMap::new();
         for file in table.list("env_file", "at most 64 paths", Some).map_err(invalid)? {
             let path = Path::new(file["path"].as_str().unwrap_or_default());
@@ -77,35 +78,42 @@ impl Service {
             }
         }
         env.extend(variables(&mut table, "environment", reader).map_err(invalid)?);
+
         let image = image(&mut table, reader).map_err(invalid)?.ok_or_else(|| {
             let name = human::excerpt(name);
             Failure::usage(format!("the Compose service `{name}` needs `image` or `build`"))
         })?;
         let mut service = Self::read_rest(name, image, &mut table).map_err(invalid)?;
         service.layer.container_env = env;
+
         reader.lost.append(&mut service.layer.lost);
         reader.lost.extend(table.unread(HARMLESS));
         Ok(service)
     }
 
     fn read_rest(name: &str, image: Image, table: &mut Table) -> Result<Self, Invalid> {
-        let mount = |(target, source): (String, Value)| Mount {
-            source: source.as_str().map(PathBuf::from),
-            target: target.into(),
-        };
         let layer = Layer {
             container_user: layer::user(table, "user")?,
             privileged: table.boolean("privileged")?.unwrap_or(false),
-            mounts: table.object("volumes")?.into_iter().map(mount).collect(),
+            mounts: table
+                .object("volumes")?
+                .into_iter()
+                .map(|(target, source)| Mount {
+                    source: source.as_str().map(PathBuf::from),
+                    target: target.into(),
+                })
+                .collect(),
             ..Layer::default()
         };
+
         let mut resources = table.table("deploy")?.table("resources")?;
         let size = "a size such as 2g";
         let memory_mib = resources.table("limits")?.take("memory", size, layer::size_mib)?;
         let mode = table.string("network_mode")?.unwrap_or_default();
         let depends_on = table.object("depends_on")?;
-        let is_awaited =
-            |name: &&String| depends_on[*name]["condition"] == "service_completed_successfully";
+        let awaited = depends_on
+            .keys()
+            .filter(|name| depends_on[*name]["condition"] == "service_completed_successfully");
         let mut service = Self {
             name: name.to_owned(),
             image,
@@ -123,13 +131,16 @@ impl Service {
             network_of: mode.strip_prefix("service:").map(str::to_owned),
             is_on_host_network: mode == "host",
             check: health_check(&mut table.table("healthcheck")?)?,
-            awaited: depends_on.keys().filter(is_awaited).cloned().collect(),
+            awaited: awaited.cloned().collect(),
             depends_on: depends_on.keys().cloned().collect(),
         };
+
         for network in table.object("networks")?.values() {
             let aliases = network["aliases"].as_array().into_iter().flatten();
             service.aliases.extend(aliases.filter_map(Value::as_str).map(str::to_owned));
         }
+
+        // A link is `SERVICE[:ALIAS]`. It implies a dependency, but its alias is not supported.
         for link in table.strings("links")? {
             let (linked, alias) = link.split_once(':').unwrap_or((&link, &link));
             service.depends_on.push(linked.to_owned());
@@ -138,23 +149,16 @@ impl Service {
                 service.layer.lost.push(format!("{key}: only `{linked}` resolves, not `{alias}`"));
             }
         }
+
         service.layer.lost.extend(resources.table("reservations")?.unread(&["cpus", "memory"]));
         service.read_ports(table)?;
         Ok(service)
     }
 
     fn read_ports(&mut self, table: &mut Table) -> Result<(), Invalid> {
-        let short_form = |value: Value| match &value["target"] {
-            Value::Null => table::scalar(value),
-            target => {
-                let published = table::scalar(value["published"].clone()).unwrap_or_default();
-                let protocol = value["protocol"].as_str().unwrap_or("tcp");
-                Some(format!("{published}:{}/{protocol}", table::scalar(target.clone())?))
-            }
-        };
         let expected = "at most 64 ports from 1 to 65535";
         for key in ["ports", "expose"] {
-            for text in table.list(key, expected, short_form)? {
+            for text in table.list(key, expected, short_port_form)? {
                 let (ports, protocol) = text.split_once('/').unwrap_or((&text, "tcp"));
                 if protocol != "tcp" {
                     let key = table.path(key);
@@ -163,6 +167,8 @@ impl Service {
                         .push(format!("{key}: `{text}` is ignored, because it is not TCP"));
                     continue;
                 }
+
+                // The form is `[[ADDRESS:]LOCAL:]INSIDE`, so it is read from the right.
                 let mut parts = ports.rsplit(':').map(range);
                 let inside = parts.next().flatten();
                 let inside = inside.ok_or_else(|| Invalid::Type(table.path(key), expected))?;
@@ -175,17 +181,35 @@ impl Service {
     }
 }
 
+fn invalid(error: Invalid) -> Failure {
+    Failure::usage(format!("the Compose files: {error}"))
+}
+
+/// Returns a port as `PUBLISHED:TARGET/PROTOCOL` if it is an object, and else as it is written.
+fn short_port_form(value: Value) -> Option<String> {
+    match &value["target"] {
+        Value::Null => table::scalar(value),
+        target => {
+            let published = table::scalar(value["published"].clone()).unwrap_or_default();
+            let protocol = value["protocol"].as_str().unwrap_or("tcp");
+            Some(format!("{published}:{}/{protocol}", table::scalar(target.clone())?))
+        }
+    }
+}
+
 /// Reads variables, of which those without a value take the project's.
 fn variables(
     table: &mut Table,
     key: &str,
     reader: &mut Reader<'_>,
 ) -> Result<BTreeMap<String, String>, Invalid> {
-    let with_value = |(name, value): (String, Option<String>)| {
-        let value = value.or_else(|| reader.variable(&name, false))?;
-        Some((name, value))
-    };
-    Ok(table.nullable_env(key)?.into_iter().filter_map(with_value).collect())
+    let mut variables = BTreeMap::new();
+    for (name, value) in table.nullable_env(key)? {
+        if let Some(value) = value.or_else(|| reader.variable(&name, false)) {
+            variables.insert(name, value);
+        }
+    }
+    Ok(variables)
 }
 
 fn image(table: &mut Table, reader: &mut Reader<'_>) -> Result<Option<Image>, Invalid> {
@@ -216,18 +240,23 @@ fn words(value: Value) -> Option<Vec<String>> {
 }
 
 fn health_check(table: &mut Table) -> Result<Vec<String>, Invalid> {
-    let shell = |line: String| vec!["/bin/sh".into(), "-c".into(), line];
-    let command = |value: Value| match value {
-        Value::String(line) => Some(shell(line)),
+    let test = table.take("test", "a command after CMD or CMD-SHELL", check_command)?;
+    let is_disabled = table.boolean("disable")?.unwrap_or(false);
+    Ok(if is_disabled { Vec::new() } else { test.unwrap_or_default() })
+}
+
+/// Reads the `test` of a health check. `NONE` gives an empty command.
+fn check_command(value: Value) -> Option<Vec<String>> {
+    let line = match value {
+        Value::String(line) => line,
         list => match words(list)?.split_first()? {
-            (kind, rest) if kind == "CMD" => Some(rest.to_vec()),
-            (kind, rest) if kind == "CMD-SHELL" => Some(shell(rest.join(" "))),
-            (kind, _) => (kind == "NONE").then(Vec::new),
+            (kind, rest) if kind == "CMD" => return Some(rest.to_vec()),
+            (kind, rest) if kind == "CMD-SHELL" => rest.join(" "),
+            (kind, _) if kind == "NONE" => return Some(Vec::new()),
+            _ => return None,
         },
     };
-    let test = table.take("test", "a command after CMD or CMD-SHELL", command)?;
-    let is_disabled = table.boolean("disable")?.unwrap_or(false);
-    Ok(test.filter(|_| !is_disabled).unwrap_or_default())
+    Some(vec!["/bin/sh".into(), "-c".into(), line])
 }
 
 /// Reads `PORT` or `FIRST-LAST`, of which the first 64 ports count.

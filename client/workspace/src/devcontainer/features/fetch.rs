@@ -37,6 +37,9 @@ pub(crate) async fn fetch_all(
     frontend: &dyn Frontend,
 ) -> Result<Vec<Feature>> {
     let locked = read_lock_file(directory, files)?;
+
+    // Dependencies join the list as they are discovered. A feature is fetched once for each set of
+    // options.
     let mut wanted = selection.requests.clone();
     let mut all: Vec<Feature> = Vec::new();
     while let Some(request) = wanted.pop() {
@@ -46,6 +49,7 @@ pub(crate) async fn fetch_all(
         if all.len() == FEATURES_MAX {
             return Err(Failure::usage(format!("there are more than {FEATURES_MAX} features")));
         }
+
         let context = format!("the feature `{}`", human::excerpt(&request.id));
         let digest = locked[&request.id]["integrity"].as_str();
         let fetched = fetch(&request, digest, files, frontend).await;
@@ -86,13 +90,16 @@ async fn fetch(
         (Location::Registry(repository, _), Some(digest)) => format!("{repository}@{digest}"),
         (Location::Registry(repository, version), None) => format!("{repository}{version}"),
     };
+
+    // A pinned archive is cached for good, and any other for a day. If a refresh fails, the cached
+    // one is better than none.
     let key = blake3::hash(format!("{source} {}", digest.unwrap_or_default()).as_bytes());
     let path = env_vars::cache_dir()?.join("features").join(format!("{}.tar", key.to_hex()));
     let modified = path.metadata().and_then(|file| file.modified()).ok();
     let is_pinned = digest.is_some() || source.contains("@sha256:");
-    let is_recent =
-        |time: std::time::SystemTime| time.elapsed().is_ok_and(|age| age < REFRESH_INTERVAL);
-    if !modified.is_some_and(|time| is_pinned || is_recent(time)) {
+    let is_cached = modified
+        .is_some_and(|time| is_pinned || time.elapsed().is_ok_and(|age| age < REFRESH_INTERVAL));
+    if !is_cached {
         let name = human::excerpt(&request.id);
         let _progress = frontend.reporter().progress(format!("fetching {name}"));
         match download(request, &source, digest, frontend).await {
@@ -105,6 +112,7 @@ async fn fetch(
             Err(error) => return Err(error),
         }
     }
+
     let text = description(std::fs::File::open(&path)?)?;
     Ok((Some(path), text))
 }
@@ -126,6 +134,8 @@ async fn download(
         let credentials = pull::login(&pull::reference(source)?, frontend).await.map(credentials);
         download_artifact(source, credentials, ARCHIVE_MAX).await.map_err(Failure::other)?
     };
+
+    // These two bytes start a gzip stream. Reading one byte past the limit reveals an excess.
     if bytes.starts_with(&[0x1f, 0x8b]) {
         let compressed = std::mem::take(&mut bytes);
         GzDecoder::new(&compressed[..]).take(ARCHIVE_MAX + 1).read_to_end(&mut bytes)?;
@@ -133,6 +143,8 @@ async fn download(
     if bytes.len() as u64 > ARCHIVE_MAX {
         return Err(Failure::new(format!("it is larger than {}", human::bytes(ARCHIVE_MAX))));
     }
+
+    // Check the archive now, so that a broken one is never cached.
     description(&bytes[..])?;
     Ok(bytes)
 }
@@ -146,14 +158,16 @@ fn credentials(login: v1::RegistryCredentials) -> Credentials {
 }
 
 fn description(archive: impl Read) -> Result<String> {
-    let find = || {
-        for entry in tar::Archive::new(archive).entries()? {
-            let entry = entry?;
-            if mounts::clean(&entry.path()?) == Path::new(DESCRIPTION) {
-                return input::read_from(entry, FILE_MAX);
-            }
+    read_description(archive)
+        .with_context(|| format!("expected a tar archive with a {DESCRIPTION}"))
+}
+
+fn read_description(archive: impl Read) -> io::Result<String> {
+    for entry in tar::Archive::new(archive).entries()? {
+        let entry = entry?;
+        if mounts::clean(&entry.path()?) == Path::new(DESCRIPTION) {
+            return input::read_from(entry, FILE_MAX);
         }
-        Err(io::ErrorKind::NotFound.into())
-    };
-    find().with_context(|| format!("expected a tar archive with a {DESCRIPTION}"))
+    }
+    Err(io::ErrorKind::NotFound.into())
 }

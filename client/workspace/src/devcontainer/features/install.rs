@@ -32,11 +32,15 @@ pub(crate) fn describe_build(
 ) -> Result<Generated> {
     let mut build = Generated::new(base)?;
     build.add("USER root");
+
     for (number, feature) in features.iter().enumerate() {
         for (name, value) in &feature.env {
             // The value may refer to earlier variables, as in `/opt/bin:${PATH}`.
             build.add(&format!("ENV {}={}", literal(name), literal(value).replace("\\$", "$")));
         }
+
+        // A local feature is copied as a directory. An archive is left to `ADD`, so that only the
+        // builder unpacks it.
         let name = format!("feature-{number}");
         if let Location::Folder(path) = &feature.request.location {
             files.copy(path, &build.path(&name))?;
@@ -45,10 +49,12 @@ pub(crate) fn describe_build(
             fs::copy(archive, build.path(&format!("{name}.tar")))?;
             build.add(&format!("ADD {name}.tar {DIRECTORY}/{name}/"));
         }
+
         fs::write(build.path(&format!("{name}.sh")), script(feature, users))?;
         build.add(&format!("COPY {name}.sh {DIRECTORY}/"));
         build.add(&format!(r#"RUN ["/bin/sh", "{DIRECTORY}/{name}.sh"]"#));
     }
+
     build.add(&format!("USER {}", literal(users.image)));
     build.add(&format!("LABEL devcontainer.metadata={}", literal(&label.to_string())));
     Ok(build)

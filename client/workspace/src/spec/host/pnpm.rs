@@ -16,7 +16,11 @@ const RECORD_BYTES_MAX: u64 = 16 << 20;
 /// outside the home is left out, because the sandbox's user could not create it.
 pub(super) fn store_variable(folder: &Path, home: &Path) -> Option<Vec<u8>> {
     let record = folder.join("node_modules/.modules.yaml");
-    let record = File::open(Some(record).filter(|record| record.is_file())?).ok()?;
+    if !record.is_file() {
+        return None;
+    }
+
+    let record = File::open(record).ok()?;
     let mut lines = BufReader::new(record.take(RECORD_BYTES_MAX)).lines().map_while(Result::ok);
     let store = lines.find_map(|line| store_in(&line))?;
     let is_needed = store.starts_with(home) && store != home.join(DEFAULT_STORE);
@@ -26,10 +30,13 @@ pub(super) fn store_variable(folder: &Path, home: &Path) -> Option<Vec<u8>> {
 /// Reads the store from its line in the record, which is YAML, or JSON in recent versions.
 fn store_in(line: &str) -> Option<PathBuf> {
     let (key, value) = line.split_once(':')?;
+    if key.trim().trim_matches('"') != "storeDir" {
+        return None;
+    }
+
     let versioned = Path::new(value.trim().trim_end_matches(',').trim_matches(['"', '\'']));
     // pnpm appends the version of the store's format to the setting.
-    let store = versioned.parent().filter(|_| key.trim().trim_matches('"') == "storeDir")?;
-    Some(store.to_owned())
+    versioned.parent().map(Path::to_owned)
 }
 
 #[cfg(test)]

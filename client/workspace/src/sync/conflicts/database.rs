@@ -19,7 +19,7 @@ fn sidecars(database: &Path) -> [PathBuf; SIDECARS.len()] {
 }
 
 fn is_file(path: &Path) -> bool {
-    path.symlink_metadata().is_ok_and(|found| found.is_file())
+    path.symlink_metadata().is_ok_and(|metadata| metadata.is_file())
 }
 
 pub(super) fn has_sidecars(database: &Path) -> bool {
@@ -31,16 +31,13 @@ pub(super) fn remove_sidecars(database: &Path) -> io::Result<()> {
 }
 
 /// Returns whether a saved version and its target are a database. Fails if that database is in use.
-pub(super) fn check(folder: &Path, kept: &Path, target: &Path) -> Result<bool> {
+pub(super) fn check(folder: &Path, saved: &Path, target: &Path) -> Result<bool> {
     let root = Root::open(folder)?;
-    let relative = |path: &Path| -> Result<TreePath> {
-        let relative = path.strip_prefix(folder).map_err(Failure::other)?;
-        TreePath::from_bytes(relative.as_os_str().as_bytes()).map_err(Failure::other)
-    };
-    let paths = [relative(target)?, relative(kept)?];
-    if !(has_sidecars(kept) || has_sidecars(target) && root.may_be_database(&paths[0])) {
+    let paths = [tree_path(folder, target)?, tree_path(folder, saved)?];
+    if !(has_sidecars(saved) || has_sidecars(target) && root.may_be_database(&paths[0])) {
         return Ok(false);
     }
+
     if let Some(open) = paths.iter().find(|path| root.is_group_open(path)) {
         let failure = Failure::new(format!("the database `{open}` is open for writing"));
         return Err(failure.hint("close the program that uses it, then try again"));
@@ -48,13 +45,22 @@ pub(super) fn check(folder: &Path, kept: &Path, target: &Path) -> Result<bool> {
     Ok(true)
 }
 
+fn tree_path(folder: &Path, path: &Path) -> Result<TreePath> {
+    let relative = path.strip_prefix(folder).map_err(Failure::other)?;
+    TreePath::from_bytes(relative.as_os_str().as_bytes()).map_err(Failure::other)
+}
+
 /// Replaces a database and all of its sidecar files. A log is never next to the wrong database,
 /// even briefly.
-pub(super) fn restore(kept: &Path, target: &Path) -> io::Result<()> {
+pub(super) fn restore(saved: &Path, target: &Path) -> io::Result<()> {
     remove_sidecars(target)?;
-    super::restore(kept, false, target)?;
-    let mut moves = sidecars(kept).into_iter().zip(sidecars(target));
-    moves.try_for_each(|(from, to)| if is_file(&from) { fs::rename(from, to) } else { Ok(()) })
+    super::restore(saved, false, target)?;
+    for (from, to) in sidecars(saved).into_iter().zip(sidecars(target)) {
+        if is_file(&from) {
+            fs::rename(from, to)?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
