@@ -46,7 +46,7 @@ const REPLACEMENTS_MAX: u32 = 5;
 
 /// The line that a starting daemon prints once its socket accepts connections.
 pub(super) const READY: &[u8] = b"ready\n";
-/// The line that a starting daemon prints if another daemon holds the lock.
+/// The line that a starting daemon prints if another daemon has the lock.
 pub(super) const TAKEN: &[u8] = b"taken\n";
 
 /// A connection that keeps leased ports or a sync session alive. Dropping it ends the lease.
@@ -154,6 +154,7 @@ impl DaemonClient {
         let Some((mut answer, mut reader, writer)) = response else {
             return Err(OpenError::Daemon(anyhow!("no daemon was started")));
         };
+
         loop {
             match answer {
                 Answer::Syncing(syncing) => progress(syncing.doing),
@@ -161,6 +162,7 @@ impl DaemonClient {
                 Answer::Error(error) => return Err(OpenError::Refused(error.into())),
                 _ => return Err(OpenError::Daemon(anyhow!("unexpected response from the daemon"))),
             }
+
             // No timeout: the daemon has its own, and its exit closes the connection.
             let next =
                 reader.next().await.map_err(anyhow::Error::from).map_err(OpenError::Daemon)?;
@@ -255,9 +257,13 @@ impl DaemonClient {
                 .collect(),
             request: Some(request),
         };
-        let versionless =
+
+        // A daemon of another version answers `Leaving` and makes way for a new one, so the request is
+        // repeated. Status and shutdown requests are served by any version.
+        let is_versionless =
             matches!(request.request, Some(Request::Status(_) | Request::Shutdown(_)));
         let frame = Frame::message(FrameKind::DaemonRequest, &request);
+
         let deadline = Instant::now() + START_TIMEOUT;
         for _ in 0..REPLACEMENTS_MAX {
             let stream = match self.connect().await? {
@@ -265,12 +271,13 @@ impl DaemonClient {
                 None if start => self.start(deadline).await?,
                 None => return Ok(None),
             };
+
             // If the daemon exits during the request, retry with its successor.
             let answer = tokio::time::timeout(RESPONSE_TIMEOUT, exchange(stream, &frame))
                 .await
                 .context("waiting for the daemon's answer")?;
             match answer? {
-                Some((Answer::Leaving(_), ..)) if !versionless => {}
+                Some((Answer::Leaving(_), ..)) if !is_versionless => {}
                 Some(response) => return Ok(Some(response)),
                 None => {}
             }
@@ -292,13 +299,16 @@ impl DaemonClient {
             let status = timeout_at(deadline, self.spawn()).await.with_context(|| {
                 format!("waiting for the daemon to start; see {}", self.log())
             })??;
+
+            // Try the socket whatever the status was: any daemon that listens will do.
             if let Some(stream) = self.connect().await? {
                 return Ok(stream);
             }
             if status != TAKEN && status != READY {
                 bail!("the daemon did not start; see {}\n{}", self.log(), self.log_tail());
             }
-            // Another daemon holds the lock and is either starting or shutting down.
+
+            // Another daemon has the lock and is either starting or shutting down.
             if Instant::now() >= deadline {
                 bail!(
                     "another daemon holds {} and does not answer",
@@ -314,6 +324,7 @@ impl DaemonClient {
         let log =
             open_log(&self.runtime_dir.log()).with_context(|| format!("opening {}", self.log()))?;
         let (program, args) = self.program.split_first().context("no program to start")?;
+
         // The only consequence of an error is a leaked descriptor.
         let _ = towline_system::descriptors::close_all_on_exec();
         let mut child = Command::new(program)
@@ -324,6 +335,8 @@ impl DaemonClient {
             .current_dir("/")
             .spawn()
             .with_context(|| format!("starting {}", Path::new(program).display()))?;
+
+        // Read the status line. It is short if the daemon exits without printing one.
         let stdout = child.stdout.take().context("the daemon has no output")?;
         let mut stdout = tokio::process::ChildStdout::from_std(stdout)?;
         let mut status = vec![0; READY.len()];
@@ -335,6 +348,7 @@ impl DaemonClient {
             }
         }
         status.truncate(len);
+
         if status != READY {
             // The process is exiting. Reap it to avoid a zombie.
             tokio::task::spawn_blocking(move || child.wait()).await??;
@@ -350,17 +364,13 @@ impl DaemonClient {
         let mut text = String::new();
         let read = fs::File::open(self.runtime_dir.log())
             .and_then(|log| io::BufReader::new(log).take(1 << 20).read_to_string(&mut text));
-        match read {
-            Ok(_) => text
-                .lines()
-                .rev()
-                .take(3)
-                .collect::<Vec<_>>()
-                .into_iter()
-                .rev()
-                .fold(String::new(), |all, line| all + line + "\n"),
-            Err(_) => String::new(),
+        if read.is_err() {
+            return String::new();
         }
+
+        let lines: Vec<&str> = text.lines().collect();
+        let last = &lines[lines.len().saturating_sub(3)..];
+        last.iter().flat_map(|line| [line, "\n"]).collect()
     }
 }
 
@@ -374,15 +384,20 @@ async fn exchange(stream: UnixStream, request: &Frame) -> anyhow::Result<Option<
         peer => peer.context("reading the daemon's peer credentials")?.uid(),
     };
     towline_system::socket::enlarge_buffers(&stream);
+
+    // The request names files and carries proxy settings, so it must reach only this user's own
+    // daemon.
     if uid != rustix::process::geteuid().as_raw() {
         bail!("the daemon's socket is served by uid {uid}");
     }
+
     let (read, write) = stream.into_split();
     let mut reader = FrameReader::new(read);
     let mut writer = FrameWriter::new(write);
     if writer.send(request).await.is_err() {
         return Ok(None);
     }
+
     let Ok(Some(frame)) = reader.next().await else { return Ok(None) };
     if !frame.is(FrameKind::DaemonAnswer) {
         bail!("the daemon answered with a frame of kind {}", frame.kind);

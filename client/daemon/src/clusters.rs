@@ -20,8 +20,8 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 /// Returns a sandbox's record, if the control plane gives it promptly.
 pub(super) async fn record(cluster: &Connector, sandbox: SandboxId) -> Option<Box<Sandbox>> {
     let client = Client::from_session(Arc::clone(cluster.session()));
-    let found = Box::pin(client.sandbox_by_id(sandbox.as_bytes()));
-    tokio::time::timeout(RECORD_TIMEOUT, found).await.ok()?.ok()?.map(Box::new)
+    let lookup = Box::pin(client.sandbox_by_id(sandbox.as_bytes()));
+    tokio::time::timeout(RECORD_TIMEOUT, lookup).await.ok()?.ok()?.map(Box::new)
 }
 
 /// The sessions and connectors of all clusters.
@@ -43,7 +43,8 @@ impl Clusters {
         if let Some(cluster) = connectors.iter().find(|c| Arc::ptr_eq(c.session(), &session)) {
             return Ok(Arc::clone(cluster));
         }
-        // Evict the connector of a replaced session. Its open streams hold their own references.
+
+        // Evict the connector of a replaced session. Its open streams have their own references.
         connectors.retain(|c| c.session().context() != session.context());
         if connectors.len() >= CLUSTERS_MAX {
             connectors.remove(0);

@@ -2,7 +2,7 @@
 //!
 //! Rules are read when a session needs them, and in advance for a while after that, so that an edit
 //! after a pause does not wait. Nothing syncs until they have been read once. While the control plane is
-//! unreachable, the last rules hold.
+//! unreachable, the last rules apply.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -48,12 +48,15 @@ impl FileRules {
     /// Returns the rules of a sandbox.
     pub(super) fn of(&self, clusters: &Arc<Clusters>, scope: &Scope) -> Arc<SandboxRules> {
         let mut all = self.0.lock();
+
+        // The rules outlive their sessions, so a restarted session need not wait for a read.
         if let Some(known) = all.iter().find(|known| known.scope == *scope) {
             return Arc::clone(known);
         }
         if all.len() >= SANDBOXES_MAX {
             all.remove(0);
         }
+
         let clusters = Arc::clone(clusters);
         let scope = scope.clone();
         let new = SandboxRules {
@@ -74,7 +77,7 @@ impl FileRules {
 pub(super) struct SandboxRules {
     clusters: Arc<Clusters>,
     scope: Scope,
-    /// Held during a read.
+    /// Locked during a read.
     reading: tokio::sync::Mutex<()>,
     /// `None` before the first read, and after the control plane refused one.
     last: Mutex<Option<Known>>,
@@ -108,7 +111,8 @@ impl Known {
     /// folder open, so no new directory has the same inode.
     fn is_other_folder(&self, path: &Path) -> bool {
         let folder = self.sandbox.spec.as_ref().and_then(|spec| spec.folder.as_ref());
-        folder.zip(path.metadata().ok()).is_some_and(|(folder, found)| folder.inode != found.ino())
+        let Ok(metadata) = path.metadata() else { return false };
+        folder.is_some_and(|folder| folder.inode != metadata.ino())
     }
 
     /// Returns the rules for the folder or a volume. A volume's patterns are relative to the volume,
@@ -121,7 +125,8 @@ impl Known {
         if !is_volume {
             return Ok(self.rules.clone().with_disks_of(spec));
         }
-        let folder = spec.folder.as_ref().map(|it| Path::new(OsStr::from_bytes(&it.path)));
+
+        let folder = spec.folder.as_ref().map(|folder| Path::new(OsStr::from_bytes(&folder.path)));
         let outer = folder.filter(|folder| tree.starts_with(folder)).or(tree.parent());
         let roots = outer.into_iter().chain([tree]).map(Path::to_owned).collect();
         Ok(self.rules.clone().relative_to(roots).for_tree(tree.to_owned()))
@@ -151,12 +156,14 @@ impl SandboxRules {
         let folder = spec.and_then(|spec| spec.folder.as_ref());
         let has_moved = folder.is_some_and(|folder| folder.path != path.as_os_str().as_bytes());
         if has_moved || known.is_other_folder(path) {
-            // The sandbox's record is from before it followed its folder.
+            // The cached record may be from before the sandbox followed its folder, so read it again.
+            // The lock keeps a read that is under way from storing the old record afterwards.
             let reading = self.reading.lock().await;
             self.last.lock().take();
             drop(reading);
             known = self.refresh().await?;
         }
+
         let shown = path.display();
         anyhow::ensure!(!known.is_other_folder(path), "another folder has replaced `{shown}`");
         Ok(known)
@@ -166,9 +173,11 @@ impl SandboxRules {
     pub(super) async fn current(self: Arc<Self>) -> Result<Known, TransportError> {
         *self.used_at.lock() = Instant::now();
         let Some(known) = self.last() else { return self.refresh().await };
+
         let must_wait = known.is_too_old();
         let is_due = known.read_at.elapsed() >= REFRESH_INTERVAL && self.reading.try_lock().is_ok();
         if must_wait || is_due {
+            // The read runs in a task of its own, so that it goes on after a round has stopped waiting.
             let rules = Arc::clone(&self);
             let refresh = tokio::spawn(async move { rules.refresh().await });
             if must_wait {
@@ -216,13 +225,17 @@ impl SandboxRules {
     async fn refresh(&self) -> Result<Known, TransportError> {
         let _reading = self.reading.lock().await;
         let last = self.last();
-        if let Some(last) = last.as_ref().filter(|it| it.read_at.elapsed() < REFRESH_INTERVAL) {
+        // Another caller may have read the rules while this one waited for the lock.
+        if let Some(last) = last.as_ref().filter(|last| last.read_at.elapsed() < REFRESH_INTERVAL) {
             return Ok(last.clone());
         }
+
         let sandbox = last.as_ref().map(|last| Arc::clone(&last.sandbox));
         let read = timeout(READ_TIMEOUT, self.read(sandbox)).await.unwrap_or_else(|_| {
             Err(TransportError::transient("could not read the sandbox's policy in time"))
         });
+
+        // After a temporary failure the last rules stay in force. After a refusal they are dropped.
         let now = match (read, last) {
             (Err(error), Some(last)) if error.retry => {
                 Ok(Known { read_at: Instant::now(), is_cut_off: true, ..last })
@@ -235,11 +248,9 @@ impl SandboxRules {
 
     /// Reads the rules. A sandbox's project and the name of its policy never change.
     async fn read(&self, sandbox: Option<Arc<v1::Sandbox>>) -> Result<Known, TransportError> {
-        let failed = |error: towline_sdk::Error| TransportError {
-            retry: error.is_retryable(),
-            ..TransportError::invalid(format!("could not read the sandbox's policy: {error}"))
-        };
         let cluster = self.clusters.get(&self.scope.config, &self.scope.context).await?;
+
+        // The session may have fetched the rules in advance, which saves the calls below.
         let prefetched = cluster.session().take_prefetched_rules(self.scope.sandbox);
         let prefetched = prefetched.map(|(sandbox, rules, arrived)| Known {
             sandbox: Arc::new(sandbox),
@@ -250,18 +261,35 @@ impl SandboxRules {
         if let Some(known) = prefetched.filter(|known| !known.is_too_old()) {
             return Ok(known);
         }
+
         let client = Client::from_session(Arc::clone(cluster.session()));
         let sandbox = match sandbox {
             Some(sandbox) => sandbox,
             None => {
-                let found = client.sandbox_by_id(&self.scope.sandbox.to_vec()).await;
-                let removed = || TransportError::invalid("the sandbox has been removed");
-                Arc::new(found.map_err(failed)?.ok_or_else(removed)?)
+                let sandbox = client
+                    .sandbox_by_id(&self.scope.sandbox.to_vec())
+                    .await
+                    .map_err(|error| read_failed(&error))?;
+                Arc::new(
+                    sandbox
+                        .ok_or_else(|| TransportError::invalid("the sandbox has been removed"))?,
+                )
             }
         };
+
         let policy = sandbox.spec.as_ref().map_or("", |spec| &spec.policy);
-        let rules = client.file_rules(&sandbox.project, policy).await.map_err(failed)?;
+        let rules = client
+            .file_rules(&sandbox.project, policy)
+            .await
+            .map_err(|error| read_failed(&error))?;
         Ok(Known { sandbox, rules, read_at: Instant::now(), is_cut_off: false })
+    }
+}
+
+fn read_failed(error: &towline_sdk::Error) -> TransportError {
+    TransportError {
+        retry: error.is_retryable(),
+        ..TransportError::invalid(format!("could not read the sandbox's policy: {error}"))
     }
 }
 
@@ -275,12 +303,14 @@ pub struct ServedByImage(pub PathBuf);
 
 /// Returns whether a sandbox's image is a local one that may include files of a directory.
 pub fn is_in_local_image(spec: &v1::SandboxSpec, directory: &Path) -> bool {
-    let Some(Source::Local(image)) = spec.image.as_ref().and_then(|it| it.source.as_ref()) else {
+    let Some(Source::Local(image)) = spec.image.as_ref().and_then(|image| image.source.as_ref())
+    else {
         return false;
     };
+
     let home = Path::new(OsStr::from_bytes(&image.home));
-    let system = SYSTEM.iter().map(|it| Path::new("/").join(it.path));
-    let served = system.chain(HOME.iter().map(|it| home.join(it.path)));
+    let system = SYSTEM.iter().map(|allowed| Path::new("/").join(allowed.path));
+    let served = system.chain(HOME.iter().map(|allowed| home.join(allowed.path)));
     let mut served = served.map(|path| path.canonicalize().unwrap_or(path));
     served.any(|path| directory.starts_with(&path) || path.starts_with(directory))
 }

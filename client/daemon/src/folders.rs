@@ -89,6 +89,8 @@ impl Folders {
     pub(super) async fn shutdown(&self) {
         self.is_shut_down.store(true, Ordering::Relaxed);
         let sessions = std::mem::take(&mut *self.sessions.lock().await);
+
+        // Spawn all tasks before waiting for the first, so that the sessions end concurrently.
         let all = sessions.into_iter().map(|session| tokio::spawn(session.live.end()));
         for ended in all.collect::<Vec<_>>() {
             let _ = timeout(SHUTDOWN_TIMEOUT, ended).await;
@@ -104,16 +106,17 @@ impl Folders {
         scope: Result<Scope, TransportError>,
     ) -> Result<Scope, TransportError> {
         let scope = scope?;
-        let has_session = |session: &FolderSession| {
+        let has_session = self.sessions.lock().await.iter().any(|session| {
             session.scope == scope && !towline_sync::is_fork(session.target.sandbox_state())
-        };
-        if self.sessions.lock().await.iter().any(has_session) {
+        });
+        if has_session {
             return Ok(scope);
         }
+
         let cluster = self.clusters.get(&scope.config, &scope.context).await?;
         let which = Some(get_sandbox_request::Which::Id(scope.sandbox.to_vec()));
         let request = GetSandboxRequest { which };
-        let found = cluster.session().call_within(
+        let sandbox = cluster.session().call_within(
             towline_sdk::transport::INTERACTIVE_RETRIES,
             |mut client| {
                 let request = request.clone();
@@ -121,8 +124,9 @@ impl Folders {
             },
         );
         let endpoint = &cluster.session().context().endpoint;
-        let found = found.await.map_err(|it| TransportError::from_control_plane(endpoint, it))?;
-        match found.forked_from {
+        let sandbox =
+            sandbox.await.map_err(|error| TransportError::from_control_plane(endpoint, error))?;
+        match sandbox.forked_from {
             Some(_) => Err(TransportError::invalid("the sandbox is a fork: its folder is private")
                 .hint("tow sync --sandbox FORK")),
             None => Ok(scope),
@@ -142,6 +146,7 @@ impl Folders {
         let mut last = "waiting for a sync in progress".to_owned();
         let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
         heartbeat.reset();
+
         loop {
             tokio::select! {
                 done = &mut barrier => {
@@ -197,40 +202,54 @@ impl Folders {
         };
         let target = Target { folder: path(folder)?, state: path(wanted.state)? };
         let volume = volume.as_ref();
+
+        // These two requests only end or start the session, and wait for no barrier.
         if wanted.pause {
             self.end_session(&target).await;
             return Ok(State::default());
         }
         if wanted.keep {
-            self.asker(&scope, &target, volume, true).await;
+            self.session_handle(&scope, &target, volume, true).await;
             return Ok(State::default());
         }
-        let wish = SyncRequest {
+
+        let request = SyncRequest {
             direction: if wanted.after { Direction::Down } else { Direction::Up },
             accept: wanted.accept.iter().map(|path| tree_path(path)).collect::<Result<_, _>>()?,
-            why: (!wanted.why.is_empty()).then(|| tree_path(&wanted.why)).transpose()?,
+            why: if wanted.why.is_empty() { None } else { Some(tree_path(&wanted.why)?) },
         };
         let progress = Arc::new(move |doing| {
             // Drop the update if the client is slow. It receives a later one.
             let _ = progress_tx.try_send(doing);
         });
+
         for _ in 0..BARRIER_ATTEMPTS_MAX {
-            let is_foreign = |it: &FolderSession| it.target == target && it.scope != scope;
-            let is_shared = self.sessions.lock().await.iter().any(is_foreign);
-            if let Some(asker) = self.asker(&scope, &target, volume, false).await
-                && let Some(state) =
-                    asker.barrier(wish.clone(), options.clone(), progress.clone()).await
-            {
-                // The other context's credentials may have ended.
-                let takes_over = is_shared && state.is_err();
-                if takes_over || towline_sync::is_fork(target.sandbox_state()) {
-                    // The session ends when its last handle is dropped.
-                    drop(asker);
-                    self.end_session(&target).await;
-                }
-                if !takes_over {
-                    return state.map_err(failure);
-                }
+            let is_shared = self
+                .sessions
+                .lock()
+                .await
+                .iter()
+                .any(|session| session.target == target && session.scope != scope);
+            let Some(handle) = self.session_handle(&scope, &target, volume, false).await else {
+                continue;
+            };
+            let Some(state) =
+                handle.barrier(request.clone(), options.clone(), progress.clone()).await
+            else {
+                continue;
+            };
+
+            // A session that another context started has that context's credentials, which may have
+            // expired. After a failure it is replaced by one of this context. A fork's session ends
+            // after each barrier.
+            let takes_over = is_shared && state.is_err();
+            if takes_over || towline_sync::is_fork(target.sandbox_state()) {
+                // The session ends when its last handle is dropped.
+                drop(handle);
+                self.end_session(&target).await;
+            }
+            if !takes_over {
+                return state.map_err(failure);
             }
         }
         Err(TransportError::transient("the sync session with the sandbox ended repeatedly"))
@@ -239,8 +258,8 @@ impl Folders {
     /// Ends a folder's session after the barriers in progress.
     async fn end_session(&self, target: &Target) {
         let mut all = self.sessions.lock().await;
-        let matches = |session: &FolderSession| session.target == *target;
-        let removed = all.iter().position(matches).map(|at| all.swap_remove(at));
+        let position = all.iter().position(|session| session.target == *target);
+        let removed = position.map(|at| all.swap_remove(at));
         drop(all);
         if let Some(session) = removed {
             session.live.end().await;
@@ -251,7 +270,7 @@ impl Folders {
     ///
     /// With `background`, the session starts without waiting for a barrier. That returns `None` if
     /// the folder is paused, the sandbox is a fork or the daemon is shutting down.
-    async fn asker(
+    async fn session_handle(
         &self,
         scope: &Scope,
         target: &Target,
@@ -263,13 +282,15 @@ impl Folders {
         if let Some(session) = all.iter().find(|session| session.target == *target) {
             return Some(session.live.handle());
         }
-        // The session from before a move of the folder holds the lock on the state.
+
+        // The session from before a move of the folder still has the lock on the state.
         if let Some(at) = all.iter().position(|session| session.target.state == target.state) {
             if !target.folder.exists() {
                 return None;
             }
             tokio::spawn(all.swap_remove(at).live.end());
         }
+
         // Pause and shutdown set their flag before ending sessions, so no new session escapes.
         if background && (target.is_paused() || self.is_shut_down.load(Ordering::Relaxed)) {
             return None;
@@ -278,6 +299,7 @@ impl Folders {
         if background && towline_sync::is_fork(target.sandbox_state()) {
             return None;
         }
+
         let opener = SandboxOpener {
             clusters: Arc::clone(&self.clusters),
             scope: scope.clone(),
@@ -286,16 +308,18 @@ impl Folders {
             folder: target.folder.clone(),
         };
         let live = SyncSession::start(target.clone(), opener, background);
-        let asker = live.handle();
+        let handle = live.handle();
         all.push(FolderSession { scope: scope.clone(), target: target.clone(), live });
-        Some(asker)
+        Some(handle)
     }
 }
 
 fn path(bytes: Vec<u8>) -> Result<PathBuf, TransportError> {
     let path = PathBuf::from(OsString::from_vec(bytes));
-    let invalid = || TransportError::invalid("the request names no folder");
-    path.is_absolute().then_some(path).ok_or_else(invalid)
+    if !path.is_absolute() {
+        return Err(TransportError::invalid("the request names no folder"));
+    }
+    Ok(path)
 }
 
 fn tree_path(path: &[u8]) -> Result<TreePath, TransportError> {
@@ -327,6 +351,7 @@ fn outcome(state: &State, why: Option<&TreePath>) -> SyncOutcome {
     let mut blocked = state.held.iter().map(|(path, _)| path).chain(unsynced.iter().copied());
     let others =
         Report { held: Vec::new(), conflicts: Vec::new(), ignored_count: 0, ..report.clone() };
+
     SyncOutcome {
         conflicts: report.conflicts.len() as u64,
         unsynced: unsynced.len() as u64,
@@ -344,6 +369,8 @@ fn outcome(state: &State, why: Option<&TreePath>) -> SyncOutcome {
 fn synced(state: State, why: Option<&TreePath>) -> FolderSynced {
     let outcome = Some(outcome(&state, why));
     let mut lines = state.report.lines();
+
+    // The report's last line is its summary of the ignored paths, which the client gets separately.
     let ignored = if state.report.ignored_count > 0 { lines.pop() } else { None };
     let held = state.held.iter().take(HELD_MAX).map(|(path, held)| HeldPath {
         path: path.as_bytes().to_vec(),
@@ -352,6 +379,7 @@ fn synced(state: State, why: Option<&TreePath>) -> FolderSynced {
     let missing = state.report.missing_dependencies.iter().take(DEPENDENCIES_MAX);
     let ignored_paths = state.report.ignored.iter().take(IGNORED_MAX);
     let downloading = state.report.downloading.iter().take(IGNORED_MAX);
+
     FolderSynced {
         downloading: downloading.map(|path| path.as_bytes().to_vec()).collect(),
         missing_dependencies: missing.map(|path| path.as_bytes().to_vec()).collect(),
@@ -383,6 +411,7 @@ fn failure(error: anyhow::Error) -> TransportError {
                 }) => *code,
                 _ => StreamErrorCode::Internal,
             };
+
             let failure = TransportError::new(code, format!("{error:#}"));
             TransportError { retry, ..failure }
         }
@@ -398,6 +427,14 @@ struct SandboxOpener {
     folder: PathBuf,
 }
 
+impl SandboxOpener {
+    fn open_error(&self, failure: TransportError) -> OpenError {
+        // A cluster stopped by `tow down` does not come back on its own.
+        let retry = failure.retry && !towline_sdk::config::is_down(&self.scope.context);
+        OpenError { retry, error: failure.into() }
+    }
+}
+
 impl Opener for SandboxOpener {
     type Reader = LinkRecv;
     type Writer = LinkSend;
@@ -407,31 +444,31 @@ impl Opener for SandboxOpener {
         open: FilesOpen,
         refresh: bool,
     ) -> Result<Stream<LinkRecv, LinkSend>, OpenError> {
-        let none = |failure: TransportError| {
-            // A cluster stopped by `tow down` does not come back on its own.
-            let retry = failure.retry && !towline_sdk::config::is_down(&self.scope.context);
-            OpenError { retry, error: failure.into() }
-        };
         let open = StreamOpen { kind: Some(Kind::Files(open)), ..Default::default() };
         let cluster = self.clusters.get(&self.scope.config, &self.scope.context).await;
-        let cluster = cluster.map_err(none)?;
+        let cluster = cluster.map_err(|failure| self.open_error(failure))?;
+
         if refresh && is_relocating(&cluster, self.scope.sandbox).await {
-            // A session outlasts a sandbox that it cannot reach, but not one that stays stopped.
-            return Err(none(TransportError::transient("the sandbox is being moved or restored")));
+            // A session outlasts a sandbox that it cannot reach, but not one that stays stopped. A stop
+            // for a move or a restore is therefore reported as a temporary failure.
+            return Err(self
+                .open_error(TransportError::transient("the sandbox is being moved or restored")));
         }
+
         let dialled = cluster.open_raw(self.scope.sandbox, &open, refresh).await;
-        let (stream, lease) = dialled.map_err(none)?;
-        // A session retries an error here, but not one in a round.
-        Arc::clone(&self.rules).current().await.map_err(none)?;
-        let held = Box::new((lease, Arc::clone(&self.rules).read_ahead()));
-        Ok(Stream { reader: stream.reader, writer: stream.writer, held: Some(held) })
+        let (stream, lease) = dialled.map_err(|failure| self.open_error(failure))?;
+
+        // Read the rules now, because a session retries an error here, but not one in a round.
+        Arc::clone(&self.rules).current().await.map_err(|failure| self.open_error(failure))?;
+        let guards = Box::new((lease, Arc::clone(&self.rules).read_ahead()));
+        Ok(Stream { reader: stream.reader, writer: stream.writer, held: Some(guards) })
     }
 
     async fn wake(&self) -> anyhow::Result<bool> {
         let Scope { config, context, sandbox } = &self.scope;
         let cluster = self.clusters.get(config, context).await?;
         // Do not wait for a new sandbox: its start may be waiting for this session.
-        if !record(&cluster, *sandbox).await.is_some_and(|found| found.wakes_on_use()) {
+        if !record(&cluster, *sandbox).await.is_some_and(|record| record.wakes_on_use()) {
             return Ok(false);
         }
         Ok(cluster.wake(*sandbox).await?)
@@ -453,9 +490,9 @@ impl Opener for SandboxOpener {
 
 /// Returns whether a sandbox is stopped for a move or a restore, or its node fetches its disk.
 async fn is_relocating(cluster: &Connector, sandbox: SandboxId) -> bool {
-    let Some(found) = record(cluster, sandbox).await else { return false };
-    let is_fetching = found.awaits_disk() && found.boot_step() == Some(BootStep::Preparing);
-    found.lifecycle().is_interrupted() || (found.should_run() && is_fetching)
+    let Some(record) = record(cluster, sandbox).await else { return false };
+    let is_fetching = record.awaits_disk() && record.boot_step() == Some(BootStep::Preparing);
+    record.lifecycle().is_interrupted() || (record.should_run() && is_fetching)
 }
 
 #[cfg(test)]
@@ -551,7 +588,7 @@ mod tests {
         let (scope, target) = unreachable_target(&scratch);
         towline_sync::mark_fork(&target.state).unwrap();
         let folders = Folders::new(Arc::default());
-        assert!(folders.asker(&scope, &target, None, true).await.is_none());
+        assert!(folders.session_handle(&scope, &target, None, true).await.is_none());
     }
 
     #[tokio::test]
@@ -559,7 +596,8 @@ mod tests {
         let scratch = tempfile::tempdir().unwrap();
         let (scope, target) = unreachable_target(&scratch);
         let folders = Folders::new(Arc::default());
-        let has_session = async || folders.asker(&scope, &target, None, true).await.is_some();
+        let has_session =
+            async || folders.session_handle(&scope, &target, None, true).await.is_some();
         fs::create_dir(&target.state).unwrap();
         fs::write(target.state.join("paused"), "").unwrap();
         assert!(!has_session().await);

@@ -39,7 +39,7 @@ use super::ports::Scope;
 use crate::{MANIFEST, PREVIOUS_MANIFEST};
 use profile::Profile;
 
-/// Maximum number of concurrent requests per stream. Each one holds a block in memory.
+/// Maximum number of concurrent requests per stream. Each one keeps a block in memory.
 const CONCURRENT_REQUESTS_MAX: usize = 32;
 /// Maximum delay before reopening a stream.
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
@@ -97,7 +97,7 @@ impl HostImageExports {
         for folder in fs::read_dir(folders).into_iter().flatten().flatten() {
             let record = folder.path().join(RECORD_FILE);
             let Some(record) =
-                fs::read(&record).ok().and_then(|it| serde_json::from_slice(&it).ok())
+                fs::read(&record).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok())
             else {
                 continue;
             };
@@ -119,6 +119,7 @@ impl HostImageExports {
             let text = format!("could not record the host image export: {error}");
             TransportError::new(StreamErrorCode::Internal, text)
         })?;
+
         self.start(scope, manifest);
         Ok(())
     }
@@ -126,16 +127,23 @@ impl HostImageExports {
     fn start(&self, scope: Scope, manifest: PathBuf) {
         let mut exports = self.exports.lock();
         while exports.tasks.try_join_next().is_some() {}
+
+        // An export of a manifest that has since been renewed is replaced.
         let stamp = fs::metadata(&manifest).ok();
         let stamp = stamp.map(|file| (file.ino(), file.ctime(), file.ctime_nsec()));
-        let is_outdated =
-            |export: &mut HostImageExport| export.scope == scope && export.stamp != stamp;
-        exports.all.extract_if(.., is_outdated).for_each(|export| export.task.abort());
+        for outdated in
+            exports.all.extract_if(.., |export| export.scope == scope && export.stamp != stamp)
+        {
+            outdated.task.abort();
+        }
         exports.all.retain(|export| !export.task.is_finished());
+
+        // A running export only learns of the request, which restarts its timeouts.
         if let Some(export) = exports.all.iter().find(|export| export.scope == scope) {
             export.requested.send_replace(Instant::now());
             return;
         }
+
         let (requested, requests) = watch::channel(Instant::now());
         let clusters = Arc::clone(&self.clusters);
         let servers = Arc::clone(&self.servers);
@@ -181,6 +189,7 @@ async fn run(
 ) {
     let record = manifest.with_file_name(RECORD_FILE);
     let previous = Some(manifest.with_file_name(PREVIOUS_MANIFEST)).filter(|path| path.exists());
+
     for manifest in [manifest].into_iter().chain(previous) {
         let servers = Arc::clone(&servers);
         let opened = spawn_blocking(move || servers.open(&manifest)).await;
@@ -191,12 +200,15 @@ async fn run(
             }
             Err(error) => return tracing::error!(%error, "could not export the host image"),
         };
+
         match serve_with_retries(&clusters, &scope, &server, requests.clone()).await {
+            // The node does not accept this manifest, but may accept the previous one.
             Some(StreamErrorCode::Invalid) => {}
             None | Some(StreamErrorCode::Internal) => return,
             Some(_) => break,
         }
     }
+
     // The export was refused, so only `tow` may start it again.
     let _ = fs::remove_file(record);
 }
@@ -214,12 +226,16 @@ async fn serve_with_retries(
     let mut backoff = ReconnectBackoff::up_to(MAX_BACKOFF);
     let mut last_used = Instant::now();
     let mut refresh = false;
+
     loop {
         let began = Instant::now();
         let ended = serve_stream(clusters, scope, server, refresh).await;
         if ended.is_ok() {
             last_used = Instant::now();
         }
+
+        // The kind of failure decides for how long the export is retried after its last use or
+        // request.
         let retry_timeout = match &ended {
             Err(failure) if failure.retry => UNREACHABLE_TIMEOUT,
             // A new ticket may work if the sandbox has been started in the meantime.
@@ -230,18 +246,23 @@ async fn serve_with_retries(
             Ok(()) => UNREACHABLE_TIMEOUT,
         };
         refresh = retry_timeout == REFUSED_TIMEOUT;
-        // The node needs the image again when anybody wakes the sandbox.
+
+        // A sleeping sandbox refuses the stream. Its node needs the image again when anybody wakes
+        // it, so the export waits, and its timeout starts afresh.
         if refresh && clusters.outlast_sleep(&scope.config, &scope.context, scope.sandbox).await {
             last_used = Instant::now();
             backoff.reset();
             continue;
         }
+
         if last_used.max(*requested.borrow_and_update()).elapsed() > retry_timeout {
             let failure = ended.err();
             let why = failure.as_ref().map(|failure| failure.message.as_str());
             tracing::info!(sandbox = %scope.sandbox, why, "host image export ended");
             return failure.map(|failure| failure.code);
         }
+
+        // A stream that lasted starts the delays afresh, and so does a new request from `tow`.
         if began.elapsed() > MAX_BACKOFF {
             backoff.reset();
         }
@@ -265,9 +286,11 @@ async fn serve_stream(
     let cache = env_vars::cache_dir()
         .map_err(|error| TransportError::new(StreamErrorCode::Internal, error.to_string()))?;
     let profile = Profile::of(&cache, &scope.context, Arc::clone(server));
+
     let kind = Some(Kind::LocalImage(LocalImageOpen { manifest, profile: profile.blocks().await }));
     let open = StreamOpen { kind, ..Default::default() };
     let (mut stream, _lease) = cluster.open_raw(scope.sandbox, &open, refresh).await?;
+
     let (accesses, requested) = mpsc::channel(PROFILE_BLOCKS_MAX);
     // The task ends after the stream does, without delaying the next stream.
     tokio::spawn(profile.record(requested));

@@ -1,6 +1,6 @@
 //! The per-user background process of `tow`.
 //!
-//! The daemon holds the state that outlives a single command: connections to nodes, tickets,
+//! The daemon keeps the state that outlives a single command: connections to nodes, tickets,
 //! published ports, live sync sessions and exports of the host image. It makes no decisions about
 //! sandboxes and can be killed at any time. Streams are resumed by their two ends, and everything
 //! else is restored from files or by the commands that are still running.

@@ -23,17 +23,19 @@ struct Socket {
 }
 
 impl Listener {
-    /// Binds the sockets, replacing stale ones. The caller must hold the daemon's lock.
+    /// Binds the sockets, replacing stale ones. The caller must have the daemon's lock.
     pub(crate) fn bind(runtime_dir: &RuntimeDir) -> anyhow::Result<Self> {
         let path = runtime_dir.socket();
         let main =
             Socket::bind(&path).with_context(|| format!("listening at {}", path.display()))?;
+
         let lasting = runtime_dir.lasting_socket().and_then(|path| {
-            // Some file systems for home directories have no sockets.
-            let warn =
-                |error: &io::Error| tracing::warn!(%error, "a logout will cut off this daemon");
             let parent = path.parent().map_or(Ok(()), ensure_private_dir);
-            parent.and_then(|()| Socket::bind(path)).inspect_err(warn).ok()
+            // Some file systems for home directories have no sockets.
+            parent
+                .and_then(|()| Socket::bind(path))
+                .inspect_err(|error| tracing::warn!(%error, "a logout will cut off this daemon"))
+                .ok()
         });
         Ok(Self { main, lasting })
     }

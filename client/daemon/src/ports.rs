@@ -60,16 +60,15 @@ pub(super) struct Mapping {
 impl Mapping {
     /// Validates a mapping from a request.
     pub(super) fn parse(wire: &PortMapping) -> Result<Self, TransportError> {
-        let wrong = |what: &str| TransportError::invalid(format!("the request has {what}"));
         let host = match wire.host.len() {
             0 => None,
             4 => <[u8; 4]>::try_from(&wire.host[..]).ok().map(IpAddr::from),
             16 => <[u8; 16]>::try_from(&wire.host[..]).ok().map(IpAddr::from),
-            _ => return Err(wrong("an invalid address")),
+            _ => return Err(TransportError::invalid("the request has an invalid address")),
         };
-        let port = |number| u16::try_from(number).map_err(|_| wrong("an invalid port"));
-        let host_port = port(wire.host_port)?;
-        let port = port(wire.port)?;
+        let (Ok(host_port), Ok(port)) = (wire.host_port.try_into(), wire.port.try_into()) else {
+            return Err(TransportError::invalid("the request has an invalid port"));
+        };
         Ok(Self { host, host_port, port, udp: wire.udp })
     }
 
@@ -142,6 +141,7 @@ impl Ports {
             Ok(records) => records,
             Err(error) => return tracing::warn!(%error, "could not restore published ports"),
         };
+
         let mut table = self.table.lock().await;
         for record in records.into_iter().take(PORTS_MAX) {
             let state::Record { scope, name, requested, host_port } = record;
@@ -164,6 +164,8 @@ impl Ports {
                 tracing::warn!(%error, port = entry.requested.port, "could not restore a port");
             }
         }
+
+        // Forget the ports that could not be bound again.
         table.retain(|entry| !entry.listening.is_closed() || is_down(&entry.scope.context));
     }
 
@@ -178,17 +180,21 @@ impl Ports {
         if let Some(mapping) = wanted.iter().find(|mapping| mapping.udp) {
             datagrams::check(&self.clusters, scope, mapping.port).await?;
         }
+
         self.follow_clusters().await;
         let mut table = self.table.lock().await;
+
+        // New entries start out unwanted. They are marked only if all ports could be bound.
         let added = self.add_missing(&mut table, scope, name, wanted);
         if added.is_ok() {
             for entry in &mut table.entries {
-                let times =
-                    wanted.iter().filter(|mapping| entry.satisfies(scope, **mapping)).count();
-                entry.persistent |= !leased && times > 0;
-                entry.leases += u32::from(leased && times > 0);
+                if wanted.iter().any(|mapping| entry.satisfies(scope, *mapping)) {
+                    entry.persistent |= !leased;
+                    entry.leases += u32::from(leased);
+                }
             }
         }
+
         // If any port failed, roll back the ones that this call added.
         table.retain(Entry::is_wanted);
         added?;
@@ -210,11 +216,13 @@ impl Ports {
             if table.entries.iter().any(|entry| entry.satisfies(scope, *mapping)) {
                 continue;
             }
+
             if table.entries.len() >= PORTS_MAX {
                 let text = format!("{PORTS_MAX} ports are published already");
                 return Err(TransportError::new(StreamErrorCode::Limit, text)
                     .hint("tow ports --unpublish PORT"));
             }
+
             let mut entry = Entry::new(scope.clone(), name.to_owned(), *mapping, mapping.host_port);
             self.listen(&mut entry)?;
             self.add(table, entry);
@@ -241,22 +249,27 @@ impl Ports {
         which: &[Mapping],
     ) -> Result<Vec<PublishedPort>, TransportError> {
         let mut table = self.table.lock().await;
-        let mine = |entry: &Entry| entry.scope == *scope;
+
+        // Check all ports first, so that a mistake unpublishes none.
         let unknown = which.iter().find(|wanted| {
-            !table.entries.iter().any(|entry| mine(entry) && wanted.selects(entry.bound_mapping()))
+            !table
+                .entries
+                .iter()
+                .any(|entry| entry.scope == *scope && wanted.selects(entry.bound_mapping()))
         });
         if let Some(unknown) = unknown {
             let port = crate::port_label(unknown.port.into(), unknown.udp);
             let text = format!("port {port} of the sandbox is not published there");
             return Err(TransportError::new(StreamErrorCode::NotFound, text).hint("tow ports"));
         }
+
         table.retain(|entry| {
-            let named = which.is_empty()
+            let is_named = which.is_empty()
                 || which.iter().any(|wanted| wanted.selects(entry.bound_mapping()));
-            !(mine(entry) && named)
+            !(entry.scope == *scope && is_named)
         });
         self.store(&table)?;
-        Ok(table.list(mine))
+        Ok(table.list(|entry| entry.scope == *scope))
     }
 
     /// Lists the published ports of one sandbox, or of all sandboxes in a context.

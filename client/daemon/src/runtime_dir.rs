@@ -1,10 +1,10 @@
-//! The private directory that holds the daemon's socket, lock and log.
+//! The private directory with the daemon's socket, lock and log.
 //!
 //! The directory is `$XDG_RUNTIME_DIR/towline`, or `towline-<uid>` in the temporary directory.
 //! Another user could create the latter first, so the owner and mode are checked before use.
 //!
 //! A logout removes the former, and another session may name another one. The daemon therefore also
-//! listens in the state directory, beside the sync state whose locks it holds.
+//! listens in the state directory, beside the sync state that it locks.
 
 use std::fs;
 use std::io;
@@ -71,22 +71,24 @@ impl RuntimeDir {
             }
             Some(opened) => opened,
         };
+
         let lasting_socket = env_vars::state_dir().ok().map(|state| state.join(DAEMON_SOCKET));
-        let fits = |path: &PathBuf| path.as_os_str().len() <= socket::path_max();
-        Ok(Self { lasting_socket: lasting_socket.filter(fits), ..opened? })
+        let lasting_socket =
+            lasting_socket.filter(|path| path.as_os_str().len() <= socket::path_max());
+        Ok(Self { lasting_socket, ..opened? })
     }
 
     /// Opens the directory `dir`, creating it if necessary.
     pub fn at(dir: PathBuf) -> Result<Self, RuntimeDirError> {
-        let io = |source| RuntimeDirError::Io { path: dir.clone(), source };
-        match fs::DirBuilder::new().mode(0o700).create(&dir) {
-            Ok(()) => {}
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+        let created = match fs::DirBuilder::new().mode(0o700).create(&dir) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(io)?;
+                fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)
             }
-            Err(error) => return Err(io(error)),
-        }
+            other => other,
+        };
+        created.map_err(|source| RuntimeDirError::Io { path: dir.clone(), source })?;
+
         check(&dir)?;
         let runtime_dir = Self { dir, lasting_socket: None };
         runtime_dir.socket_named(DAEMON_SOCKET)?;
@@ -106,10 +108,10 @@ impl RuntimeDir {
     /// Returns the path of another socket, if this system can bind it.
     pub fn socket_named(&self, name: &str) -> Result<PathBuf, RuntimeDirError> {
         let path = self.dir.join(name);
-        match path.as_os_str().len() <= socket::path_max() {
-            true => Ok(path),
-            false => Err(RuntimeDirError::TooLong(path)),
+        if path.as_os_str().len() > socket::path_max() {
+            return Err(RuntimeDirError::TooLong(path));
         }
+        Ok(path)
     }
 
     /// Returns the path of the file of published ports.
@@ -125,13 +127,9 @@ impl RuntimeDir {
     /// with the lasting socket is the only one of its state directory.
     pub(crate) fn inherit_ports(&self) -> io::Result<()> {
         let Some(state) = self.lasting_socket().and_then(Path::parent) else { return Ok(()) };
-        let is_ports = |file: &fs::DirEntry| {
-            let name = file.file_name();
-            name.as_encoded_bytes().starts_with(b"ports-")
-                && file.path().extension() == Some("json".as_ref())
-        };
-        let files = fs::read_dir(state).into_iter().flatten().flatten().filter(is_ports);
-        match files.max_by_key(|file| file.metadata().and_then(|found| found.modified()).ok()) {
+        let files = fs::read_dir(state).into_iter().flatten().flatten().filter(is_ports_file);
+        match files.max_by_key(|file| file.metadata().and_then(|metadata| metadata.modified()).ok())
+        {
             Some(newest) => fs::rename(newest.path(), self.ports().map_err(io::Error::other)?),
             None => Ok(()),
         }
@@ -148,14 +146,17 @@ impl RuntimeDir {
     }
 }
 
+fn is_ports_file(file: &fs::DirEntry) -> bool {
+    file.file_name().as_encoded_bytes().starts_with(b"ports-")
+        && file.path().extension() == Some("json".as_ref())
+}
+
 /// Returns the user's directory in `base`, or in `/tmp` if its sockets' paths would be too long there.
 fn temporary(base: &Path, uid: u32, path_max: usize) -> PathBuf {
     let name = format!("towline-{uid}");
     let dir = base.join(&name);
-    match dir.as_os_str().len() + 1 + SOCKET_NAME_MAX <= path_max {
-        true => dir,
-        false => Path::new("/tmp").join(name),
-    }
+    let has_room = dir.as_os_str().len() + 1 + SOCKET_NAME_MAX <= path_max;
+    if has_room { dir } else { Path::new("/tmp").join(name) }
 }
 
 fn check(dir: &Path) -> Result<(), RuntimeDirError> {

@@ -65,6 +65,8 @@ pub async fn run() -> anyhow::Result<()> {
     let runtime_dir = RuntimeDir::discover()?;
     // Detach from the terminal, so that its signals and hangup do not reach the daemon.
     let _ = rustix::process::setsid();
+
+    // Only one daemon gets the lock. The client that started any other connects to that one.
     let lock = fs::OpenOptions::new()
         .create(true)
         .append(true)
@@ -74,15 +76,19 @@ pub async fn run() -> anyhow::Result<()> {
     if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
         return report_status(TAKEN);
     }
+
     let listener = Listener::bind(&runtime_dir)?;
     let mut signals = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()]
         .map(signal)
         .into_iter()
         .collect::<io::Result<Vec<_>>>()
         .context("installing signal handlers")?;
+
+    // The client may exit after reading the status, so nothing more may be written to its pipe.
     report_status(READY)?;
     rustix::stdio::dup2_stdout(io::stderr()).context("redirecting stdout")?;
     tracing::info!(version = VERSION, pid = std::process::id(), "daemon ready");
+
     let ended = serve(&runtime_dir, listener, lock, &mut signals).await;
     tracing::info!("daemon stopped");
     ended
@@ -122,6 +128,8 @@ async fn serve(
     if let Err(error) = towline_system::descriptors::raise_limit(u64::MAX) {
         tracing::warn!(%error, "could not raise the limit on descriptors");
     }
+
+    // Take over the published ports and the exports of the last daemon.
     let clusters = Arc::<Clusters>::default();
     if let Err(error) = runtime_dir.inherit_ports() {
         tracing::warn!(%error, "could not take over the last daemon's ports");
@@ -133,9 +141,13 @@ async fn serve(
     host_image.restore(&env_vars::state_dir()?.join("sync"));
     let shared =
         Arc::new(Shared { clusters, ports, folders, host_image, streams: AtomicU32::new(0) });
+
     let (shutdown, mut shutdown_requests) = mpsc::channel(16);
     let mut connections = JoinSet::new();
     let mut idle_at = Instant::now() + IDLE_TIMEOUT;
+
+    // Serve connections until something asks for a shutdown. The idle timer runs only while no client
+    // is connected.
     let why = loop {
         tokio::select! {
             accepted = listener.accept() => {
@@ -170,6 +182,8 @@ async fn serve(
             () = any_signal(signals) => break Shutdown::Immediate,
         }
     };
+
+    // Release everything that a successor needs, and the lock last, before waiting for any stream.
     drop(listener);
     shared.ports.shutdown().await;
     shared.folders.shutdown().await;
@@ -177,6 +191,8 @@ async fn serve(
     drop(lock);
     drop(shutdown_requests); // wakes the tasks that wait for the socket and lock to be released
     tracing::info!(?why, streams = shared.streams.load(Ordering::Relaxed), "daemon shutting down");
+
+    // Let the open streams finish, unless a signal arrives first.
     if why == Shutdown::Graceful {
         let ended = async {
             while connections.join_next().await.is_some() {}
@@ -187,6 +203,7 @@ async fn serve(
             () = any_signal(signals) => {}
         }
     }
+
     connections.shutdown().await;
     shared.clusters.close().await;
     Ok(())
@@ -239,9 +256,11 @@ async fn connection(stream: UnixStream, shared: Arc<Shared>, shutdown: mpsc::Sen
         let failure = TransportError::invalid("malformed request");
         return answer(&mut stream, Answer::Error(failure.into())).await;
     };
+
     towline_proxy::inherit_ssh_agent(&mut proxy_variables);
     towline_proxy::Proxies::inherit(&proxy_variables);
     let is_continuation = is_continuation(&request);
+
     match request {
         Request::Status(_) => {
             let status = shared.status().await;
@@ -282,10 +301,11 @@ async fn connection(stream: UnixStream, shared: Arc<Shared>, shutdown: mpsc::Sen
             if version != VERSION {
                 scope = shared.folders.refuse_fork(scope).await;
             }
-            let leased = sync.keep.then(|| (scope.clone(), sync.clone()));
+            let leased = if sync.keep { Some((scope.clone(), sync.clone())) } else { None };
             let span = Span::with_remote_parent("daemon sync", &traceparent);
             span.instrument(shared.folders.serve(&mut stream, scope, sync)).await;
             drop(span);
+
             if let Some((scope, sync)) = leased {
                 // The lease lasts until the client disconnects. On shutdown, close the connection
                 // once the next daemon can take over the folder, so that the client reconnects.
@@ -319,6 +339,7 @@ async fn connection(stream: UnixStream, shared: Arc<Shared>, shutdown: mpsc::Sen
             let span = span
                 .with_attribute("context", &context)
                 .with_attribute("sandbox", &open.sandbox_name);
+
             let serve = async {
                 let config = config_path(config)?;
                 let cluster = shared.clusters.get(&config, &context).await?;
@@ -329,6 +350,7 @@ async fn connection(stream: UnixStream, shared: Arc<Shared>, shutdown: mpsc::Sen
                 cluster.forward(pending, &mut stream, early).await;
                 Ok::<_, TransportError>(())
             };
+
             let opened = span.instrument(serve).await;
             if let Err(failure) = opened {
                 span.set_error(&failure);
@@ -376,10 +398,12 @@ async fn publish(
         let ports = shared.ports.publish(&scope, name, &wanted, leased).await?;
         Ok((scope, wanted, ports))
     };
+
     let (scope, wanted, ports) = match published.await {
         Ok(published) => published,
         Err(failure) => return answer_ports(stream, Err(failure)).await,
     };
+
     answer_ports(stream, Ok(ports)).await;
     if leased {
         // The client sends nothing more, so the read returns when it disconnects.
@@ -455,13 +479,13 @@ impl Shared {
         context: &str,
         sandbox: &[u8],
     ) -> Result<Vec<PublishedPort>, TransportError> {
-        let sandbox = match sandbox.is_empty() {
-            true => None,
-            false => Some(
-                SandboxId::try_from(sandbox)
-                    .map_err(|error| TransportError::invalid(error.to_string()))?,
-            ),
+        let sandbox = if sandbox.is_empty() {
+            None
+        } else {
+            let id = SandboxId::try_from(sandbox);
+            Some(id.map_err(|error| TransportError::invalid(error.to_string()))?)
         };
+
         let config = config_path(config)?;
         let cluster = self.clusters.get(&config, context).await?;
         Ok(self.ports.list(&config, cluster.session().name(), sandbox).await)

@@ -145,6 +145,11 @@ enum Interruption {
     NotRunning(String),
 }
 
+/// Returns the end of a connection whose guest has violated the protocol.
+fn protocol_error(what: String) -> Interruption {
+    Interruption::Ended(Ended::Lost(what))
+}
+
 impl<'a> Session<'a> {
     fn new(pipe: &'a Pipe, id: [u8; 16], target: &'a Target) -> Self {
         Self {
@@ -159,12 +164,14 @@ impl<'a> Session<'a> {
 
     async fn run<D: Dialer>(&mut self, dialer: &D) -> Ended {
         let mut deadline = Instant::now() + CONNECT_TIMEOUT;
-        let mut not_running = None;
+        let mut not_running_until = None;
         let mut backoff = ReconnectBackoff::up_to(MAX_BACKOFF);
         let mut refresh = false;
         let mut wakes = 0;
         let mut listens_by = Instant::now();
+
         loop {
+            // Open a stream, and carry the connection over it for as long as it lasts.
             let began = Instant::now();
             let interruption = match self.open(dialer, refresh).await {
                 Ok((attachment, mut stream)) => {
@@ -172,7 +179,7 @@ impl<'a> Session<'a> {
                     let reason = self.pipe.carry(attachment, reader, writer).await;
                     // The timeout starts at the break, regardless of the connection's age.
                     deadline = Instant::now() + self.resume_timeout;
-                    not_running = None;
+                    not_running_until = None;
                     backoff.reset();
                     let interruption = self.on_detach(reason);
                     if matches!(interruption, Interruption::Ended(Ended::Closed)) {
@@ -182,7 +189,10 @@ impl<'a> Session<'a> {
                 }
                 Err(interruption) => interruption,
             };
+
+            // Decide whether another stream is worth trying.
             let why = match interruption {
+                // The sandbox has just been woken, and its server may not listen yet.
                 Interruption::Ended(Ended::Refused(error))
                     if error.code() == StreamErrorCode::ConnectionRefused
                         && Instant::now() < listens_by =>
@@ -199,7 +209,8 @@ impl<'a> Session<'a> {
                     // The sandbox may have moved to another node.
                     refresh = true;
                     if self.connected {
-                        // After a reset, the peer's next request opens a connection, which wakes it.
+                        // A sleeping sandbox is not woken for an established connection. That is
+                        // reset instead; the peer's next request opens a new one, which wakes it.
                         if dialer.is_asleep().await {
                             return Ended::Refused(v1::StreamError {
                                 code: StreamErrorCode::NotRunning.into(),
@@ -217,12 +228,18 @@ impl<'a> Session<'a> {
                             Ok(false) | Err(_) => {}
                         }
                     }
-                    let until = *not_running.get_or_insert(Instant::now() + NOT_RUNNING_TIMEOUT);
+
+                    let until =
+                        *not_running_until.get_or_insert(Instant::now() + NOT_RUNNING_TIMEOUT);
                     deadline = deadline.min(until);
                     why
                 }
             };
+
             tracing::debug!(why, "link of a forwarded connection lost");
+
+            // Give up at the deadline, or if the local peer has left before the connection was
+            // established.
             if Instant::now() >= deadline || !self.connected && self.pipe.is_local_ended() {
                 return Ended::Lost(why);
             }
@@ -238,22 +255,25 @@ impl<'a> Session<'a> {
     ) -> Result<(Attachment, Stream<D::Reader, D::Writer>), Interruption> {
         let is_first = !std::mem::replace(&mut self.open_attempted, true);
         let open = v1::TcpOpen { stream_id: self.id.to_vec(), how: Some(self.how()) };
+
         let opening = async {
             let mut stream = dialer.dial(open, refresh).await.map_err(|e| self.on_dial_error(e))?;
             let first = self.first_frame(&mut stream, is_first).await;
             Ok((first, stream))
         };
-        let timed_out = || Interruption::Broken("the sandbox's node did not answer".into());
-        let (first, stream) = timeout(OPEN_TIMEOUT, opening).await.map_err(|_| timed_out())??;
+        let Ok(opened) = timeout(OPEN_TIMEOUT, opening).await else {
+            return Err(Interruption::Broken("the sandbox's node did not answer".into()));
+        };
+        let (first, stream) = opened?;
         let frame = match first {
             Ok(Some(frame)) => frame,
             Ok(None) => return Err(Interruption::Broken("the stream ended".into())),
             Err(error) => return Err(Interruption::Broken(error.to_string())),
         };
+
         if frame.is(FrameKind::Error) {
             return Err(self.on_error_frame(frame.decode().unwrap_or_default()));
         }
-        let protocol_error = |what: String| Interruption::Ended(Ended::Lost(what));
         if !frame.is(FrameKind::TcpConnected) {
             return Err(protocol_error(format!("the guest answered with kind {}", frame.kind)));
         }
@@ -261,6 +281,7 @@ impl<'a> Session<'a> {
             frame.decode().map_err(|error| protocol_error(error.to_string()))?;
         let attachment = self.pipe.attach(connected.received_offset);
         let attachment = attachment.map_err(|error| protocol_error(error.to_string()))?;
+
         self.connected = true;
         Ok((attachment, stream))
     }

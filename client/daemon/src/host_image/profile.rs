@@ -62,11 +62,11 @@ impl Profile {
 
     fn read(&self) -> Vec<LocalContentWanted> {
         let bytes = fs::read(&self.file).unwrap_or_default();
-        let resolve = |AccessedBlock { path, block }| {
-            Some(LocalContentWanted { entry: self.server.manifest().find(&path)?, block })
-        };
         let blocks = AccessProfile::decode(&*bytes).unwrap_or_default().blocks;
-        blocks.into_iter().filter_map(resolve).take(PROFILE_BLOCKS_MAX).collect()
+        let resolved = blocks.into_iter().filter_map(|AccessedBlock { path, block }| {
+            Some(LocalContentWanted { entry: self.server.manifest().find(&path)?, block })
+        });
+        resolved.take(PROFILE_BLOCKS_MAX).collect()
     }
 
     /// Appends new blocks. Known blocks keep their position, and the oldest are evicted at the
@@ -74,20 +74,24 @@ impl Profile {
     fn add(&self, requests: &[LocalContentWanted]) -> io::Result<()> {
         let mut all = self.read();
         let before = all.len();
-        let mut known: BTreeSet<_> = all.iter().map(|it| (it.entry, it.block)).collect();
-        // Requests are untrusted, and entry 0 is the manifest itself.
-        let of_files =
-            requests.iter().filter(|it| it.entry != 0 && self.server.block_len(**it) > 0);
-        all.extend(of_files.filter(|it| known.insert((it.entry, it.block))));
+        let mut known: BTreeSet<_> = all.iter().map(|block| (block.entry, block.block)).collect();
+        for request in requests {
+            // Requests are untrusted, and entry 0 is the manifest itself.
+            let is_of_file = request.entry != 0 && self.server.block_len(*request) > 0;
+            if is_of_file && known.insert((request.entry, request.block)) {
+                all.push(*request);
+            }
+        }
         if all.len() == before {
             return Ok(());
         }
-        let named = |it: &LocalContentWanted| AccessedBlock {
-            path: self.server.manifest().path(it.entry),
-            block: it.block,
-        };
+
         let newest = &all[all.len().saturating_sub(PROFILE_BLOCKS_MAX)..];
-        let profile = AccessProfile { blocks: newest.iter().map(named).collect() };
+        let blocks = newest.iter().map(|block| AccessedBlock {
+            path: self.server.manifest().path(block.entry),
+            block: block.block,
+        });
+        let profile = AccessProfile { blocks: blocks.collect() };
         write_private(&self.file, &profile.encode_to_vec())
     }
 }

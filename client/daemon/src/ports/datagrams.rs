@@ -73,8 +73,9 @@ pub(super) async fn check(
         // Use a new ticket: a cached one may predate the sandbox's last start.
         let mut stream = dial::stream(clusters, scope, open, true).await.ok()?;
         let frame = stream.reader.next().await.ok()??;
-        frame.decode::<StreamError>().ok().filter(|_| frame.is(FrameKind::Error))
+        if frame.is(FrameKind::Error) { frame.decode::<StreamError>().ok() } else { None }
     };
+
     match timeout(CHECK_TIMEOUT, probe).await {
         Ok(Some(error)) if error.code() == StreamErrorCode::Unsupported => {
             let text = "UDP ports need a newer node agent, and a sandbox that was started since";
@@ -132,6 +133,7 @@ impl Flows {
                 task.abort();
             }
         }
+
         let slot = Arc::clone(&self.slots).try_acquire_owned().ok()?;
         let queue = Arc::new(Queue::new());
         let flow = Flow {
@@ -172,6 +174,9 @@ impl Flow {
             let first = self.queue.next().await;
             let began = Instant::now();
             let mut ended = self.forward_on_stream(first.clone(), false).await;
+
+            // If the sandbox does not run, wake it. Unless that fails, the second attempt below
+            // follows.
             if let Err(FlowError::Refused(error)) = &ended
                 && error.code() == StreamErrorCode::NotRunning
                 && let Err(error) = self.forwarder.wake_sandbox().await
@@ -181,6 +186,7 @@ impl Flow {
                 // The ticket may have been rejected, so retry with a new one.
                 ended = self.forward_on_stream(first, true).await;
             }
+
             match ended {
                 Ok(()) => backoff.reset(),
                 Err(reason) => {
@@ -198,7 +204,7 @@ impl Flow {
         let open = Kind::Udp(UdpOpen { port: self.forwarder.port.into() });
         let stream = dial::stream(&self.forwarder.clusters, &self.forwarder.scope, open, refresh);
         let stream = stream.await?;
-        let Stream { mut reader, mut writer, held: _held } = stream;
+        let Stream { mut reader, mut writer, held: _guard } = stream;
         let opened = Notify::new();
         tokio::select! {
             ended = self.receive(&mut reader, &opened) => ended,
@@ -212,12 +218,18 @@ impl Flow {
         writer: &mut FrameWriter<LinkSend>,
         opened: &Notify,
     ) -> Infallible {
-        let frame = |datagram: Bytes| Frame::raw(FrameKind::EgressDatagram, datagram);
-        if writer.send(&frame(first)).await.is_ok() {
-            // Only the first datagram is sent again after a refusal, so the others stay queued.
+        if writer.send(&Frame::raw(FrameKind::EgressDatagram, first)).await.is_ok() {
+            // Only the first datagram is sent again after a refusal, so the others stay queued until
+            // the guest has accepted the stream.
             opened.notified().await;
-            while writer.send(&frame(self.queue.next().await)).await.is_ok() {}
+            loop {
+                let frame = Frame::raw(FrameKind::EgressDatagram, self.queue.next().await);
+                if writer.send(&frame).await.is_err() {
+                    break;
+                }
+            }
         }
+
         // The receiving half reports the error.
         std::future::pending().await
     }
@@ -263,6 +275,13 @@ struct State {
     last_used: Instant,
 }
 
+impl State {
+    fn is_over_limit(&self) -> bool {
+        self.datagrams.len() > QUEUED_DATAGRAMS_MAX
+            || self.datagrams.iter().map(Bytes::len).sum::<usize>() > QUEUED_BYTES_MAX
+    }
+}
+
 impl Queue {
     fn new() -> Self {
         let state = State { datagrams: VecDeque::new(), last_used: Instant::now() };
@@ -278,11 +297,7 @@ impl Queue {
         let mut state = self.lock();
         state.last_used = Instant::now();
         state.datagrams.push_back(datagram);
-        let is_over_limit = |queue: &VecDeque<Bytes>| {
-            queue.len() > QUEUED_DATAGRAMS_MAX
-                || queue.iter().map(Bytes::len).sum::<usize>() > QUEUED_BYTES_MAX
-        };
-        while is_over_limit(&state.datagrams) {
+        while state.is_over_limit() {
             state.datagrams.pop_front();
         }
         drop(state);

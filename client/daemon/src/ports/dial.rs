@@ -86,7 +86,7 @@ impl Dialer for Forwarder {
     async fn is_asleep(&self) -> bool {
         let Scope { config, context, sandbox } = &self.scope;
         let Ok(cluster) = self.clusters.get(config, context).await else { return false };
-        record(&cluster, *sandbox).await.is_some_and(|found| found.sleep.is_some())
+        record(&cluster, *sandbox).await.is_some_and(|record| record.sleep.is_some())
     }
 }
 

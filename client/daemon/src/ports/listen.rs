@@ -62,6 +62,7 @@ pub(super) struct Listening {
 
 /// Binds the addresses of a mapping, on port `preferred` if possible.
 pub(super) fn bind(requested: Mapping, preferred: u16) -> Result<Bound, TransportError> {
+    // The first obstacle is the one that explains why the port differs.
     let mut problem = String::new();
     for port in candidates(preferred) {
         match bind_port(requested, port) {
@@ -90,15 +91,17 @@ pub(super) fn bind(requested: Mapping, preferred: u16) -> Result<Bound, Transpor
             },
         }
     }
+
     let text =
         format!("no port of this machine is free for port {} of the sandbox", requested.port);
     Err(TransportError::new(StreamErrorCode::Limit, text))
 }
 
+/// Returns the ports to try: the preferred one, the unprivileged ones just above it, and then 0, for
+/// which the system picks a port.
 fn candidates(preferred: u16) -> impl Iterator<Item = u16> {
-    let near = (preferred..=preferred.saturating_add(ADJACENT_PORTS)).filter(|&port| port != 0);
-    let near = near.filter(move |&port| port == preferred || port >= 1024);
-    let near = (preferred != 0).then_some(near).into_iter().flatten();
+    let near = preferred..=preferred.saturating_add(ADJACENT_PORTS);
+    let near = near.filter(move |&port| preferred != 0 && (port == preferred || port >= 1024));
     near.chain(std::iter::repeat_n(0, EPHEMERAL_ATTEMPTS))
 }
 
@@ -109,6 +112,7 @@ fn bind_port(requested: Mapping, port: u16) -> io::Result<(Vec<Listener>, u16)> 
         let port = listener.local_addr()?.port();
         return Ok((vec![listener], port));
     }
+
     let first = listen(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port), requested.udp)?;
     let port = first.local_addr()?.port();
     match listen(SocketAddr::new(Ipv6Addr::LOCALHOST.into(), port), requested.udp) {
@@ -135,6 +139,7 @@ fn listen(address: SocketAddr, udp: bool) -> io::Result<Listener> {
         towline_system::socket::enlarge_buffers(&socket);
         return UdpSocket::from_std(socket).map(Listener::Udp);
     }
+
     if towline_system::socket::would_shadow(address) {
         return Err(io::ErrorKind::AddrInUse.into());
     }

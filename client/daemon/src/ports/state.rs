@@ -52,12 +52,14 @@ pub(super) fn load(path: &Path) -> io::Result<Vec<Record>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(error),
     };
+
     let file: File = serde_json::from_slice(&text)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     if file.schema != SCHEMA {
         let text = format!("{}: `{}` is not `{SCHEMA}`", path.display(), file.schema);
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
+
     let tcp = file.ports.into_iter().filter_map(|line| record(line, false));
     let udp = file.udp_ports.into_iter().filter_map(|line| record(line, true));
     Ok(tcp.chain(udp).collect())
@@ -73,15 +75,8 @@ fn record(line: StoredPort, udp: bool) -> Option<Record> {
     })
 }
 
-/// Replaces the file, or removes it if there are no records.
-pub(super) fn store(path: &Path, records: Vec<Record>) -> io::Result<()> {
-    if records.is_empty() {
-        return match std::fs::remove_file(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        };
-    }
-    let line = |record: Record| StoredPort {
+fn stored(record: Record) -> StoredPort {
+    StoredPort {
         config: record.scope.config,
         context: record.scope.context,
         sandbox: record.scope.sandbox.to_string(),
@@ -90,10 +85,21 @@ pub(super) fn store(path: &Path, records: Vec<Record>) -> io::Result<()> {
         asked_port: record.requested.host_port,
         host_port: record.host_port,
         port: record.requested.port,
-    };
+    }
+}
+
+/// Replaces the file, or removes it if there are no records.
+pub(super) fn store(path: &Path, records: Vec<Record>) -> io::Result<()> {
+    if records.is_empty() {
+        return match std::fs::remove_file(path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        };
+    }
+
     let (udp, tcp): (Vec<_>, Vec<_>) = records.into_iter().partition(|record| record.requested.udp);
-    let ports = tcp.into_iter().map(line).collect();
-    let udp_ports = udp.into_iter().map(line).collect();
+    let ports = tcp.into_iter().map(stored).collect();
+    let udp_ports = udp.into_iter().map(stored).collect();
     let file = File { schema: SCHEMA.into(), ports, udp_ports };
     write_private(path, &serde_json::to_vec_pretty(&file).map_err(io::Error::other)?)
 }

@@ -37,7 +37,7 @@ pub(super) struct Watch {
 }
 
 /// The reason why a watch ended.
-enum Ended {
+enum WatchEnd {
     /// The sandbox no longer exists.
     Gone,
     Interrupted,
@@ -63,6 +63,8 @@ async fn follow(ports: Weak<Ports>, clusters: &Clusters, scope: Scope, running: 
     let mut backoff = RESTART_BACKOFF;
     let mut failures = 0;
     loop {
+        // After `tow down`, release the ports and let the daemon exit. They are bound again once the
+        // cluster is up.
         if is_down(&scope.context) {
             running.store(false, Ordering::Relaxed);
             follow_clusters(&ports);
@@ -72,15 +74,18 @@ async fn follow(ports: Weak<Ports>, clusters: &Clusters, scope: Scope, running: 
             backoff.reset();
         }
         follow_clusters(&ports);
-        let mut received = false;
-        if let Ended::Gone = watch(clusters, &scope, running, &mut received).await {
+
+        let mut has_received = false;
+        if let WatchEnd::Gone = watch(clusters, &scope, running, &mut has_received).await {
             if let Some(ports) = ports.upgrade() {
                 // A separate task, because removing the ports aborts this one.
                 tokio::spawn(async move { ports.forget(&scope).await });
             }
             return;
         }
-        if received {
+
+        // Only watches that deliver nothing count as failures.
+        if has_received {
             backoff.reset();
             failures = 0;
         } else {
@@ -104,33 +109,34 @@ async fn watch(
     clusters: &Clusters,
     scope: &Scope,
     running: &AtomicBool,
-    received: &mut bool,
-) -> Ended {
+    has_received: &mut bool,
+) -> WatchEnd {
     let Ok(cluster) = clusters.get(&scope.config, &scope.context).await else {
-        return Ended::Interrupted;
+        return WatchEnd::Interrupted;
     };
     let which = v1::get_sandbox_request::Which::Id(scope.sandbox.to_vec());
     let request = v1::GetSandboxRequest { which: Some(which) };
     let mut changes = match timeout(START_TIMEOUT, cluster.session().watch(request)).await {
         Ok(Ok(changes)) => changes,
-        Ok(Err(RpcError::NotFound(_))) => return Ended::Gone,
-        Ok(Err(_)) | Err(_) => return Ended::Interrupted,
+        Ok(Err(RpcError::NotFound(_))) => return WatchEnd::Gone,
+        Ok(Err(_)) | Err(_) => return WatchEnd::Interrupted,
     };
-    let mut deleted = false;
+
+    let mut is_deleted = false;
     loop {
         match changes.next().await.map(|next| next.map_err(RpcError::from)) {
             Some(Ok(now)) => {
-                *received = true;
-                deleted = now.is_deleted();
+                *has_received = true;
+                is_deleted = now.is_deleted();
                 if now.is_gone() {
-                    return Ended::Gone;
+                    return WatchEnd::Gone;
                 }
                 let runs = (now.desired().is_up() || now.sleep.is_some()) && !now.is_lost();
                 running.store(runs, Ordering::Relaxed);
             }
-            Some(Err(RpcError::NotFound(_))) => return Ended::Gone,
-            None if deleted => return Ended::Gone,
-            Some(Err(_)) | None => return Ended::Interrupted,
+            Some(Err(RpcError::NotFound(_))) => return WatchEnd::Gone,
+            None if is_deleted => return WatchEnd::Gone,
+            Some(Err(_)) | None => return WatchEnd::Interrupted,
         }
     }
 }
