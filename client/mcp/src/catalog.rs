@@ -80,16 +80,16 @@ fn parse(text: &str) -> Result<Entries, FormatError> {
     struct Versioned {
         version: Option<u32>,
     }
-    let check = |version: Option<u32>| match version {
-        Some(version) if version != VERSION => Err(FormatError::Version(version)),
-        _ => Ok(()),
-    };
+
     let document: Document = towline_settings::from_toml(text).or_else(|error| {
-        // A newer format may have other keys.
-        check(toml::from_str::<Versioned>(text).ok().and_then(|it| it.version))?;
+        // A newer format may have other keys, and then its version is the better explanation.
+        check_version(
+            toml::from_str::<Versioned>(text).ok().and_then(|document| document.version),
+        )?;
         Err(FormatError::Toml(error))
     })?;
-    check(document.version)?;
+
+    check_version(document.version)?;
     if document.servers.len() > ENTRIES_MAX {
         return Err(FormatError::TooMany);
     }
@@ -97,6 +97,13 @@ fn parse(text: &str) -> Result<Entries, FormatError> {
         entry.check(name).map_err(|error| FormatError::Entry(name.clone(), error))?;
     }
     Ok(document.servers)
+}
+
+fn check_version(version: Option<u32>) -> Result<(), FormatError> {
+    match version {
+        Some(version) if version != VERSION => Err(FormatError::Version(version)),
+        _ => Ok(()),
+    }
 }
 
 /// Returns the entries that ship with Towline.
@@ -120,14 +127,16 @@ impl Import {
     /// Reads a catalog in Towline's TOML format, or in Docker's YAML or JSON format.
     pub fn read(path: &Path) -> Result<Self, CatalogError> {
         let text = read(path).map_err(|error| CatalogError::Read(path.into(), error))?;
-        let is_toml = match path.extension().and_then(|it| it.to_str()) {
+        let is_toml = match path.extension().and_then(|extension| extension.to_str()) {
             Some("toml") => true,
             Some("yaml" | "yml" | "json") => false,
             _ => text.lines().any(|line| line.starts_with("[servers")),
         };
-        let import = match is_toml {
-            true => parse(&text).map(|entries| Self { entries, skipped: Vec::new() }),
-            false => docker::parse(&text),
+
+        let import = if is_toml {
+            parse(&text).map(|entries| Self { entries, skipped: Vec::new() })
+        } else {
+            docker::parse(&text)
         };
         import.map_err(|error| CatalogError::Invalid(path.into(), error))
     }

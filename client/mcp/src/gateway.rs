@@ -108,6 +108,7 @@ pub fn run<H: GatewayHost>(host: &H, settings: Settings) -> (Handler, impl Futur
     let (relay, queries) = Relay::new(changes.subscribe());
     handler.relay = Some(relay);
     let transport_closed = handler.closed.clone();
+
     let (started, new_servers) = mpsc::unbounded_channel();
     let (events, new_events) = mpsc::channel(EVENTS_MAX);
     let gateway = Gateway {
@@ -123,12 +124,15 @@ pub fn run<H: GatewayHost>(host: &H, settings: Settings) -> (Handler, impl Futur
         events,
         closed: CancellationToken::new(),
     };
+
     let work = async move {
         let answering = async {
             tokio::join!(
                 calls.answer(async |call| gateway.answer(call).await),
                 gateway.answer_queries(queries, &transport_closed),
             );
+            // `closed` makes the background work stop the servers and end. This branch only ends the
+            // gateway if that takes too long.
             gateway.closed.cancel();
             tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
         };
@@ -174,7 +178,7 @@ impl<H: GatewayHost> Gateway<'_, H> {
     /// Returns the catalog, which is read again if its file has changed.
     fn catalog(&self) -> Result<Rc<Catalog>, GatewayError> {
         let stamp = self.settings.catalog.stamp();
-        if let Some(known) = self.catalog.borrow().clone().filter(|it| it.stamp == stamp) {
+        if let Some(known) = self.catalog.borrow().clone().filter(|known| known.stamp == stamp) {
             return Ok(known);
         }
         let entries = self.settings.catalog.all()?;
@@ -208,6 +212,7 @@ impl<H: GatewayHost> Gateway<'_, H> {
             Some(outdated) => outdated.stop(server::Ended::RulesChanged),
             None => {}
         }
+
         let mut servers = self.servers.borrow_mut();
         servers.retain(|_, server| server.is_live());
         if servers.len() >= SERVERS_MAX {
@@ -233,7 +238,10 @@ impl<H: GatewayHost> Gateway<'_, H> {
                 () = self.closed.cancelled() => break,
             }
         }
-        self.servers.borrow().values().for_each(|server| server.stop(server::Ended::Released));
+
+        for server in self.servers.borrow().values() {
+            server.stop(server::Ended::Released);
+        }
         while running.next().await.is_some() {}
     }
 
@@ -244,18 +252,25 @@ impl<H: GatewayHost> Gateway<'_, H> {
             if !self.servers.borrow().values().any(|server| server.is_live()) {
                 continue;
             }
+
+            // A removed caller has no rights. Any other failure to read them stops nothing.
             let rights = match self.rights(Duration::ZERO).await {
                 Ok(rights) => Some(rights),
                 Err(GatewayError::CallerRemoved) => None,
                 Err(_) => continue,
             };
+
             // While the file is invalid, its last valid version applies.
             let catalog = self.catalog().ok().or_else(|| self.catalog.borrow().clone());
             let Some(catalog) = catalog else { continue };
             for (name, server) in self.servers.borrow().iter() {
-                let known = rights.as_ref().zip(catalog.entries.get(name));
-                let admitted = known.map(|(rights, entry)| rights.admit(name, entry, None));
-                if !matches!(admitted, Some(Ok((_, plan))) if plan == server.plan) {
+                let is_current = match (&rights, catalog.entries.get(name)) {
+                    (Some(rights), Some(entry)) => {
+                        rights.admit(name, entry, None).is_ok_and(|(_, plan)| plan == server.plan)
+                    }
+                    _ => false,
+                };
+                if !is_current {
                     server.stop(server::Ended::RulesChanged);
                 }
             }

@@ -115,6 +115,7 @@ impl Calls {
                 () = self.closed.cancelled() => None,
             };
             let Some((call, reply)) = request else { break };
+
             if running.len() >= CALLS_MAX {
                 let text = format!("{CALLS_MAX} calls are in progress; wait until one finishes");
                 let _ = reply.send(failure(text));
@@ -124,6 +125,7 @@ impl Calls {
                 let _ = reply.send(answer(call).await);
             }));
         }
+
         while running.next().await.is_some() {}
     }
 }
@@ -165,10 +167,14 @@ impl ServerHandler for Handler {
             let text = format!("there is no tool `{}`", human::excerpt(&request.name));
             return Err(ErrorData::invalid_params(text, None));
         }
+
+        // The call runs elsewhere. It is cancelled when this request ends for any reason, or when the
+        // handler closes.
         let cancelled = self.closed.child_token();
         let _cancel_on_return = cancelled.clone().drop_guard();
         let arguments = request.arguments.unwrap_or_default();
         let call = Call { name: request.name.into_owned(), arguments, cancelled };
+
         let (reply, result) = oneshot::channel();
         let result = async {
             self.requests.send((call, reply)).await.ok()?;
@@ -187,12 +193,12 @@ impl ServerHandler for Handler {
         request: Option<PaginatedRequestParams>,
         context: RequestContext<RoleServer>,
     ) -> Result<ListResourcesResult, ErrorData> {
-        let resource = |(uri, size): (String, usize)| {
-            let name = uri.replace(output::URI_PREFIX, "output ");
-            Resource::new(uri, name).with_mime_type("text/plain").with_size(size as u64)
-        };
         let mut all = self.list(Query::Resources, &context).await?;
-        all.extend(self.outputs.list().into_iter().map(resource));
+        for (uri, size) in self.outputs.list() {
+            let name = uri.replace(output::URI_PREFIX, "output ");
+            all.push(Resource::new(uri, name).with_mime_type("text/plain").with_size(size as u64));
+        }
+
         let (items, next_cursor) = paginate(all, request)?;
         Ok(ListResourcesResult { next_cursor, ..ListResourcesResult::with_all_items(items) })
     }
@@ -221,8 +227,9 @@ impl ServerHandler for Handler {
         request: GetPromptRequestParams,
         context: RequestContext<RoleServer>,
     ) -> Result<GetPromptResponse, ErrorData> {
-        let query = |reply| Query::Prompt(request.name, request.arguments, reply);
-        Ok(self.ask(query, &context).await?.into())
+        let prompt =
+            self.ask(|reply| Query::Prompt(request.name, request.arguments, reply), &context);
+        Ok(prompt.await?.into())
     }
 
     fn accepted_subscription_filter(
@@ -248,17 +255,20 @@ impl ServerHandler for Handler {
         if self.relay.is_some() && !request.uri.starts_with(output::URI_PREFIX) {
             return Ok(self.ask(|reply| Query::Read(request.uri, reply), &context).await?.into());
         }
+
+        // A stored output is read in pages. Each one ends with the URI of the next.
         let paged = request.uri.split_once("?offset=");
         let paged = paged.and_then(|(uri, offset)| Some((uri, offset.parse().ok()?)));
         let (uri, offset) = paged.unwrap_or((&request.uri, 0));
         let text = self.outputs.get(uri);
         let text = text.map_err(|error| ErrorData::resource_not_found(error.to_string(), None))?;
+
         let (page, next) = output::page(&text, offset, PAGE_MAX);
         let mut contents = vec![ResourceContents::text(page, &request.uri)];
-        contents.extend(next.map(|next| {
+        if let Some(next) = next {
             let rest = format!("{uri}?offset={next}");
-            ResourceContents::text(format!("[continues at {rest}]"), rest)
-        }));
+            contents.push(ResourceContents::text(format!("[continues at {rest}]"), rest));
+        }
         Ok(ReadResourceResult::new(contents).into())
     }
 }
@@ -274,6 +284,8 @@ fn paginate<T: Serialize>(
     let mut size = 0;
     for (index, item) in all.into_iter().enumerate().skip(start) {
         size += serde_json::to_vec(&item).map_or(0, |json| json.len() + 1);
+
+        // A page has at least one item, however large, so that the cursor always advances.
         if size > PAGE_MAX && !page.is_empty() {
             return Ok((page, Some(index.to_string())));
         }
@@ -329,14 +341,19 @@ pub fn tool<In: JsonSchema, Out: JsonSchema>(
 
 /// Returns a schema without references and Rust's number formats, which some clients reject.
 fn schema<T: JsonSchema>(settings: SchemaSettings) -> Arc<JsonObject> {
-    let remove_format = |schema: &mut Schema| drop(schema.remove("format"));
     let mut settings = settings.with_transform(RecursiveTransform(remove_format));
-    (settings.inline_subschemas, settings.meta_schema) = (true, None);
+    settings.inline_subschemas = true;
+    settings.meta_schema = None;
+
     let mut schema = settings.into_generator().into_root_schema_for::<T>();
     let object = schema.ensure_object();
     object.retain(|key, _| key != "title" && key != "description");
     object.entry("properties").or_insert_with(|| JsonObject::new().into());
     Arc::new(std::mem::take(object))
+}
+
+fn remove_format(schema: &mut Schema) {
+    schema.remove("format");
 }
 
 /// Gives an optional argument one type. Some models' APIs accept no list of types.

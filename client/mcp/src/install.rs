@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use towline_sdk::{BoxError, env_vars, small_file};
 
-/// Maximum size of a configuration file. Claude Code's also holds its history.
+/// Maximum size of a configuration file. Claude Code's also contains its history.
 const FILE_MAX: u64 = 64 << 20;
 const BYTE_ORDER_MARK: &str = "\u{feff}";
 
@@ -84,10 +84,6 @@ const URL_KEYS: [&str; 2] = ["url", "httpUrl"];
 impl Client {
     /// Returns the path of the user's configuration.
     pub fn path(self) -> Result<PathBuf, InstallError> {
-        let or_home = |variable: &str, below: &str| match env_vars::get(variable) {
-            Some(folder) => Ok(PathBuf::from(folder)),
-            None => std::env::home_dir().map(|home| home.join(below)).ok_or(InstallError::NoHome),
-        };
         Ok(match self {
             Self::Claude => or_home("CLAUDE_CONFIG_DIR", "")?.join(".claude.json"),
             Self::Cursor => or_home(env_vars::HOME, "")?.join(".cursor/mcp.json"),
@@ -125,6 +121,14 @@ impl Client {
     }
 }
 
+/// Returns the directory that a variable names, or else `below` in the home directory.
+fn or_home(variable: &str, below: &str) -> Result<PathBuf, InstallError> {
+    match env_vars::get(variable) {
+        Some(folder) => Ok(PathBuf::from(folder)),
+        None => std::env::home_dir().map(|home| home.join(below)).ok_or(InstallError::NoHome),
+    }
+}
+
 /// Returns the text of a configuration, which is empty if the file is missing.
 pub fn read(path: &Path) -> Result<String, InstallError> {
     match small_file::read(path, FILE_MAX) {
@@ -138,12 +142,11 @@ pub fn read(path: &Path) -> Result<String, InstallError> {
 
 /// Replaces a configuration atomically. Keeps its mode, and a symbolic link to it.
 pub fn write(path: &Path, text: &str) -> Result<(), InstallError> {
-    let path = match path.is_symlink() {
-        true => fs::canonicalize(path)?,
-        false => path.to_owned(),
-    };
+    let path = if path.is_symlink() { fs::canonicalize(path)? } else { path.to_owned() };
     let folder = path.parent().unwrap_or(Path::new("."));
     fs::create_dir_all(folder)?;
+
+    // Write beside the file and rename, so that a client never reads half a configuration.
     let mut file = tempfile::NamedTempFile::new_in(folder)?;
     if let Ok(metadata) = fs::metadata(&path) {
         file.as_file().set_permissions(metadata.permissions())?;

@@ -37,8 +37,12 @@ impl Capture {
     pub fn push(&self, bytes: &[u8]) {
         let mut ends = self.0.lock();
         ends.total += bytes.len() as u64;
+
+        // Fill the head first. Everything after it passes through the tail, which retains only the
+        // newest bytes.
         let (head, rest) = bytes.split_at(bytes.len().min(END_MAX - ends.head.len()));
         ends.head.extend_from_slice(head);
+
         let rest = &rest[rest.len().saturating_sub(END_MAX)..];
         let excess = (ends.tail.len() + rest.len()).saturating_sub(END_MAX);
         ends.tail.drain(..excess);
@@ -141,12 +145,15 @@ impl Outputs {
         let mut store = self.0.lock();
         store.count += 1;
         let uri = format!("{URI_PREFIX}{}", store.count);
-        let mut bytes = text.len() + store.texts.iter().map(|(_, it)| it.len()).sum::<usize>();
+
+        let mut bytes =
+            text.len() + store.texts.iter().map(|(_, stored)| stored.len()).sum::<usize>();
         while (bytes > STORED_BYTES_MAX || store.texts.len() >= STORED_MAX)
             && let Some((_, oldest)) = store.texts.pop_front()
         {
             bytes -= oldest.len();
         }
+
         store.texts.push_back((uri.clone(), text.into()));
         uri
     }
@@ -154,8 +161,9 @@ impl Outputs {
     /// Returns a stored output.
     pub fn get(&self, uri: &str) -> Result<Arc<str>, UnknownOutput> {
         let store = self.0.lock();
-        let found = store.texts.iter().find(|(stored, _)| stored == uri);
-        found.map(|(_, text)| Arc::clone(text)).ok_or(UnknownOutput)
+        let (_, text) =
+            store.texts.iter().find(|(stored, _)| stored == uri).ok_or(UnknownOutput)?;
+        Ok(Arc::clone(text))
     }
 
     /// Returns the URI and the size of each stored output, oldest first.
@@ -194,11 +202,11 @@ pub(crate) fn tail(text: &str, limit: usize) -> &str {
 /// Returns the UTF-8 length of as many characters as fit a limit.
 fn fitting(characters: impl Iterator<Item = char>, limit: usize) -> usize {
     let mut sent = 0;
-    let kept = characters.take_while(|character| {
+    let fitting = characters.take_while(|character| {
         sent += escaped_len(*character);
         sent <= limit
     });
-    kept.map(char::len_utf8).sum()
+    fitting.map(char::len_utf8).sum()
 }
 
 fn escaped_len(character: char) -> usize {

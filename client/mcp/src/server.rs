@@ -8,7 +8,7 @@ mod checkpoints;
 mod commands;
 mod error;
 mod files;
-mod hold;
+mod halt;
 mod lifecycle;
 mod results;
 mod rights;
@@ -28,7 +28,7 @@ use towline_sdk::{human, ids};
 pub use self::checkpoints::discard_checkpoints;
 pub(crate) use self::checkpoints::restore_unsynced;
 use self::error::Error;
-use self::hold::{Hold, hold_on};
+use self::halt::{Halt, halt_of};
 pub use self::results::{Blocked, ChangedFile};
 pub use self::rights::Rights;
 use crate::handler::{self, Call, Calls, Handler, failure, success};
@@ -174,7 +174,9 @@ impl<W: Workspace> Server<W> {
     pub fn new(workspace: W, rights: Rights, given: &[v1::Sandbox]) -> Self {
         let (outputs, entries, reserved, saved) = Default::default();
         let server = Self { workspace, rights, outputs, entries, reserved, saved };
-        given.iter().for_each(|sandbox| server.register(sandbox, false));
+        for sandbox in given {
+            server.register(sandbox, false);
+        }
         server
     }
 
@@ -245,13 +247,12 @@ impl<W: Workspace> Server<W> {
 
     /// Restarts a sandbox's timeout, unless a person has changed it.
     async fn renew(&self, entry: &Entry) -> Result<(), Error> {
-        let has_own_timeout = |spec: &v1::SandboxSpec| spec.timeout_s == RENEWED_TIMEOUT_S;
-        if let Some(found) = self.record(entry).await?
-            && found.spec.as_ref().is_some_and(has_own_timeout)
+        if let Some(sandbox) = self.record(entry).await?
+&& sandbox.spec.as_ref().is_some_and(|spec| spec.timeout_s == RENEWED_TIMEOUT_S)
             // The timeout keeps running while an idle sandbox sleeps.
-            && (found.should_run() || found.wakes_on_use())
+            && (sandbox.should_run() || sandbox.wakes_on_use())
         {
-            self.workspace.client().await?.set_ttl(&found, RENEWED_TIMEOUT_S).await?;
+            self.workspace.client().await?.set_ttl(&sandbox, RENEWED_TIMEOUT_S).await?;
         }
         Ok(())
     }
@@ -289,38 +290,43 @@ impl<W: Workspace> Server<W> {
 
     /// Returns the current record of an entry, and forgets a sandbox that was removed.
     async fn record(&self, entry: &Entry) -> Result<Option<v1::Sandbox>, Error> {
-        let found = self.workspace.client().await?.sandbox_by_id(&entry.id).await?;
-        let found = found.filter(|found| !found.is_deleted());
-        if found.is_none() {
+        let sandbox = self.workspace.client().await?.sandbox_by_id(&entry.id).await?;
+        let sandbox = sandbox.filter(|sandbox| !sandbox.is_deleted());
+        if sandbox.is_none() {
             self.forget(&entry.id);
         }
-        Ok(found)
+        Ok(sandbox)
     }
 
     /// Returns the sandbox with this name or id, if the agent may use it. Every tool starts here.
     async fn find(&self, text: &str) -> Result<(Entry, v1::Sandbox), Error> {
-        let is_meant = |it: &&Entry| it.name == text || ids::id_text::<SandboxId>(&it.id) == text;
-        let entry = self.entries.borrow().iter().find(is_meant).cloned();
+        let entry = self
+            .entries
+            .borrow()
+            .iter()
+            .find(|entry| entry.name == text || ids::id_text::<SandboxId>(&entry.id) == text)
+            .cloned();
         let entry = entry.ok_or_else(|| Error::NotGiven(human::excerpt(text)))?;
-        let found = self.record(&entry).await?.ok_or_else(|| Error::Removed(entry.name.clone()))?;
-        Ok((entry, found))
+        let sandbox =
+            self.record(&entry).await?.ok_or_else(|| Error::Removed(entry.name.clone()))?;
+        Ok((entry, sandbox))
     }
 
     /// Like [`Self::find`], and refuses a sandbox that a person has stopped or paused.
     async fn usable(&self, text: &str) -> Result<(Entry, v1::Sandbox), Error> {
-        let (entry, found) = self.find(text).await?;
-        match hold_on(&found) {
-            Some(Hold::Paused) => Err(Error::Paused(entry.name)),
-            Some(Hold::Stopped) if !entry.may_start => Err(Error::Stopped(entry.name)),
-            Some(Hold::Stopped) | None => Ok((entry, found)),
+        let (entry, sandbox) = self.find(text).await?;
+        match halt_of(&sandbox) {
+            Some(Halt::Paused) => Err(Error::Paused(entry.name)),
+            Some(Halt::Stopped) if !entry.may_start => Err(Error::Stopped(entry.name)),
+            Some(Halt::Stopped) | None => Ok((entry, sandbox)),
         }
     }
 
     /// Like [`Self::usable`], and starts the sandbox.
     async fn running(&self, text: &str) -> Result<(Entry, v1::Sandbox), Error> {
-        let (entry, found) = self.usable(text).await?;
-        let found = self.workspace.start(found).await?;
+        let (entry, sandbox) = self.usable(text).await?;
+        let sandbox = self.workspace.start(sandbox).await?;
         self.update(&entry.id, |entry| entry.may_start = entry.is_own);
-        Ok((entry, found))
+        Ok((entry, sandbox))
     }
 }

@@ -72,6 +72,7 @@ pub(super) fn parse(text: &str) -> Result<Import, FormatError> {
     if catalog.registry.len() > ENTRIES_MAX {
         return Err(FormatError::TooMany);
     }
+
     let mut import = Import::default();
     for (given, server) in catalog.registry {
         let name = given.to_ascii_lowercase();
@@ -87,20 +88,23 @@ pub(super) fn parse(text: &str) -> Result<Import, FormatError> {
 }
 
 fn convert(server: Server) -> Result<Entry, EntryError> {
-    if let Some(other) = server.r#type.filter(|it| it != "server") {
+    if let Some(other) = server.r#type.filter(|kind| kind != "server") {
         return Err(EntryError::DockerType(other));
     }
-    let is_template = |text: &str| text.contains("{{");
     let command = server.command.unwrap_or_default();
-    let mut required = server.config.iter().flatten().flat_map(|it| it.required.iter().flatten());
+    let mut required =
+        server.config.iter().flatten().flat_map(|config| config.required.iter().flatten());
     if required.next().is_some() || command.iter().any(|word| is_template(word)) {
         return Err(EntryError::DockerConfig);
     }
-    let short =
-        |text: Option<String>| human::shortened(text.unwrap_or_default().trim(), DESCRIPTION_MAX);
+
     let metadata = server.metadata.unwrap_or_default();
     let tags = server.title.into_iter().chain(metadata.category);
-    let env = server.env.into_iter().flatten().map(|it| (it.name, it.value.unwrap_or_default()));
+    let env = server
+        .env
+        .into_iter()
+        .flatten()
+        .map(|variable| (variable.name, variable.value.unwrap_or_default()));
     let tools = server.tools.into_iter().flatten().take(TOOLS_MAX);
     Ok(Entry {
         description: short(server.description),
@@ -113,9 +117,18 @@ fn convert(server: Server) -> Result<Entry, EntryError> {
             _ if server.disable_network => Vec::new(),
             hosts => hosts.unwrap_or_else(|| vec!["*".into()]),
         },
-        secrets: server.secrets.into_iter().flatten().filter_map(|it| it.env).collect(),
+        secrets: server.secrets.into_iter().flatten().filter_map(|secret| secret.env).collect(),
         env: env.filter(|(_, value)| !is_template(value)).collect(),
         tools: tools.map(|tool| (tool.name, short(tool.description))).collect(),
         ..Entry::default()
     })
+}
+
+/// Returns whether a text has a placeholder for one of Docker's configuration values.
+fn is_template(text: &str) -> bool {
+    text.contains("{{")
+}
+
+fn short(description: Option<String>) -> String {
+    human::shortened(description.unwrap_or_default().trim(), DESCRIPTION_MAX)
 }

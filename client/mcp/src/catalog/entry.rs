@@ -112,6 +112,7 @@ impl Entry {
     pub fn check(&self, name: &str) -> Result<(), EntryError> {
         check_name(name)?;
         self.check_sizes()?;
+
         match &self.service {
             None if self.image.is_empty() => return Err(EntryError::NoImage),
             None => {}
@@ -123,9 +124,16 @@ impl Entry {
                 }
             }
         }
-        self.hosts.iter().try_for_each(|host| Pattern::parse(host).map(drop))?;
-        self.secrets.iter().try_for_each(|name| check_secret_name(name))?;
-        self.user.iter().try_for_each(|user| user.parse::<UserSpec>().map(drop))?;
+
+        for host in &self.hosts {
+            Pattern::parse(host)?;
+        }
+        for secret in &self.secrets {
+            check_secret_name(secret)?;
+        }
+        if let Some(user) = &self.user {
+            user.parse::<UserSpec>()?;
+        }
         match self.env.keys().find(|name| name.is_empty() || name.contains(['=', '\0'])) {
             Some(name) => Err(EntryError::Variable(name.clone())),
             None => Ok(()),
@@ -145,6 +153,7 @@ impl Entry {
                 return Err(EntryError::TooMany(key, max));
             }
         }
+
         let mut texts = [("description", &self.description, DESCRIPTION_MAX)]
             .into_iter()
             .chain([("image", &self.image, WORD_MAX)])
@@ -159,12 +168,14 @@ impl Entry {
 }
 
 fn check_name(name: &str) -> Result<(), EntryError> {
-    let valid = name.len() <= NAME_MAX
+    let is_valid = name.len() <= NAME_MAX
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.'));
-    match valid {
-        false => Err(EntryError::Name),
-        true if RESERVED_NAMES.contains(&name) => Err(EntryError::Reserved),
-        true => Ok(()),
+    if !is_valid {
+        return Err(EntryError::Name);
     }
+    if RESERVED_NAMES.contains(&name) {
+        return Err(EntryError::Reserved);
+    }
+    Ok(())
 }

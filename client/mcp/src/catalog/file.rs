@@ -70,21 +70,29 @@ impl CatalogFile {
         let _lock = self.lock()?;
         let own = self.entries()?;
         let built_in = built_in();
+
         let mut conflicts = Vec::new();
+
+        // An entry that the file has already is neither written nor a conflict.
         new.retain(|name, entry| {
             let conflict = match own.get(name) {
                 Some(same) if same == entry => return false,
-                Some(_) => Some(Conflict::Existing),
-                None => built_in.contains_key(name).then_some(Conflict::BuiltIn),
+                _ if replace => return true,
+                Some(_) => Conflict::Existing,
+                None if built_in.contains_key(name) => Conflict::BuiltIn,
+                None => return true,
             };
-            conflicts.extend(conflict.filter(|_| !replace).map(|it| (name.clone(), it)));
-            replace || conflict.is_none()
+            conflicts.push((name.clone(), conflict));
+            false
         });
+
         if !new.is_empty() {
-            let kept = self.text_without(new.keys())?;
+            // Append the new entries as text, so that the rest of the file keeps its comments and
+            // layout.
+            let existing = self.text_without(new.keys())?;
             let added = toml::to_string(&Document { version: None, servers: new });
             let added = added.map_err(|error| self.unwritten(io::Error::other(error)))?;
-            self.write(&format!("{}\n\n{added}", kept.trim_end()))?;
+            self.write(&format!("{}\n\n{added}", existing.trim_end()))?;
         }
         Ok(conflicts)
     }
@@ -128,6 +136,8 @@ impl CatalogFile {
         if text.len() as u64 > FILE_MAX {
             return Err(self.invalid(FormatError::TooLarge));
         }
+
+        // Never write a file that could not be read back.
         parse(text).map_err(|error| self.invalid(error))?;
         // The file may be a link into a repository of dotfiles.
         let path = fs::canonicalize(&self.path).unwrap_or_else(|_| self.path.clone());

@@ -23,17 +23,21 @@ impl Tokenizer for Words {
         let mut words = Vec::new();
         for word in text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()) {
             let pairs = word.as_bytes().windows(2).enumerate();
-            let humps =
-                pairs.filter(|(_, it)| it[0].is_ascii_lowercase() && it[1].is_ascii_uppercase());
+            let humps = pairs
+                .filter(|(_, pair)| pair[0].is_ascii_lowercase() && pair[1].is_ascii_uppercase());
             let mut start = 0;
             for (before, _) in humps {
                 words.push(word[start..=before].to_lowercase());
                 start = before + 1;
             }
             words.push(word[start..].to_lowercase());
+
             // `GitHub` is also one word.
-            words.extend((start > 0).then(|| word.to_lowercase()));
+            if start > 0 {
+                words.push(word.to_lowercase());
+            }
         }
+
         words.retain(|word| !STOP_WORDS.contains(&word.as_str()));
         for word in &mut words {
             if word.len() > 3 && word.ends_with('s') && !word.ends_with("ss") {
@@ -64,18 +68,26 @@ impl Index {
         let corpus: Vec<&str> = texts.iter().map(String::as_str).collect();
         let embedder: Embedder<u64, Words> =
             EmbedderBuilder::with_tokenizer_and_fit_to_corpus(Words, &corpus).build();
+
         let mut postings: HashMap<u64, Vec<(usize, f32)>> = HashMap::new();
         for (id, text) in corpus.iter().enumerate() {
             for token in embedder.embed(text).0 {
                 postings.entry(token.index).or_default().push((id, token.value));
             }
         }
+
         for list in postings.values_mut() {
-            // Each repeat of a word already has the weight of all.
+            // A word that an entry repeats is listed once for each occurrence, every time with the
+            // weight of all of them. It must count only once.
             list.dedup_by_key(|(id, _)| *id);
-            let having = list.len() as f32;
-            let rarity = (1.0 + (corpus.len() as f32 - having + 0.5) / (having + 0.5)).ln();
-            list.iter_mut().for_each(|(_, score)| *score *= rarity);
+
+            // The inverse document frequency of BM25.
+            let entry_count = list.len() as f32;
+            let rarity =
+                (1.0 + (corpus.len() as f32 - entry_count + 0.5) / (entry_count + 0.5)).ln();
+            for (_, score) in list {
+                *score *= rarity;
+            }
         }
         Self { names: entries.keys().cloned().collect(), embedder, postings }
     }
@@ -88,13 +100,14 @@ impl Index {
         if query.is_empty() {
             return self.names.iter().map(String::as_str).collect();
         }
+
         let mut scores = vec![0f32; self.names.len()];
         for (id, score) in query.indices().filter_map(|word| self.postings.get(word)).flatten() {
             scores[*id] += score;
         }
-        let mut found: Vec<usize> = (0..scores.len()).filter(|id| scores[*id] > 0.0).collect();
-        found.sort_by(|first, second| scores[*second].total_cmp(&scores[*first]));
-        found.into_iter().map(|id| self.names[id].as_str()).collect()
+        let mut matches: Vec<usize> = (0..scores.len()).filter(|id| scores[*id] > 0.0).collect();
+        matches.sort_by(|first, second| scores[*second].total_cmp(&scores[*first]));
+        matches.into_iter().map(|id| self.names[id].as_str()).collect()
     }
 
     /// Returns an entry's tools, those that share the most words with the query first.

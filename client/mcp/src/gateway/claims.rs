@@ -58,9 +58,10 @@ impl Claims {
 
     /// Returns the form of a server's URI or template that reaches that server.
     pub(super) fn address(&self, server: &str, uri: &str) -> String {
-        match uri.starts_with("towline:") || self.servers(uri) != [server] {
-            true => format!("{QUALIFIED}{server}/{uri}"),
-            false => uri.to_owned(),
+        if uri.starts_with("towline:") || self.servers(uri) != [server] {
+            format!("{QUALIFIED}{server}/{uri}")
+        } else {
+            uri.to_owned()
         }
     }
 }

@@ -29,8 +29,10 @@ impl<H: GatewayHost> Gateway<'_, H> {
         closed: &CancellationToken,
     ) {
         let queries = futures_util::stream::poll_fn(|context| queries.poll_recv(context));
-        let answer = |query| Box::pin(self.answer_query(query));
-        queries.take_until(closed.cancelled()).for_each_concurrent(CALLS_MAX, answer).await;
+        queries
+            .take_until(closed.cancelled())
+            .for_each_concurrent(CALLS_MAX, |query| Box::pin(self.answer_query(query)))
+            .await;
     }
 
     async fn answer_query(&self, query: Query) {
@@ -39,17 +41,21 @@ impl<H: GatewayHost> Gateway<'_, H> {
             Query::Templates(reply) => self.answer_list(reply).await,
             Query::Prompts(reply) => self.answer_list(reply).await,
             Query::Read(uri, mut reply) => {
-                let read = async |rights: &Rights, record: &mut Record| {
-                    self.read(&uri, rights, record).await
-                };
-                let result = self.recorded(Feature::Resources.method(), reply.closed(), read).await;
+                let result = self
+                    .recorded(
+                        Feature::Resources.method(),
+                        reply.closed(),
+                        async |rights, record| self.read(&uri, rights, record).await,
+                    )
+                    .await;
                 let _ = reply.send(result.map_err(Into::into));
             }
             Query::Prompt(name, arguments, mut reply) => {
-                let get = async |rights: &Rights, record: &mut Record| {
-                    self.prompt(&name, arguments, rights, record).await
-                };
-                let result = self.recorded(Feature::Prompts.method(), reply.closed(), get).await;
+                let result = self
+                    .recorded(Feature::Prompts.method(), reply.closed(), async |rights, record| {
+                        self.prompt(&name, arguments, rights, record).await
+                    })
+                    .await;
                 let _ = reply.send(result.map_err(Into::into));
             }
         }
@@ -83,18 +89,24 @@ impl<H: GatewayHost> Gateway<'_, H> {
     ) -> Result<Vec<T>, GatewayError> {
         let catalog = self.catalog()?;
         let permitted = servers.iter().filter(|server| {
-            let admit = |entry| rights.admit(&server.name, entry, Some(T::FEATURE.method()));
-            let admitted = catalog.entries.get(&server.name).map(admit);
-            matches!(admitted, Some(Ok((_, plan))) if plan == server.plan)
+            let Some(entry) = catalog.entries.get(&server.name) else { return false };
+            let admitted = rights.admit(&server.name, entry, Some(T::FEATURE.method()));
+            admitted.is_ok_and(|(_, plan)| plan == server.plan)
         });
         let lists = permitted.map(async |server| (&server.name, server.list::<T>().await));
         let mut lists = join_all(lists).await;
+
+        // Record all claims before forming any address, because a URI that a later server claims too
+        // must be qualified for the earlier one as well.
         let mut claims = self.claims.borrow_mut();
         if T::FEATURE == Feature::Resources {
             for (server, items) in &mut lists {
-                items.iter_mut().for_each(|item| claims.add(server, item.address()));
+                for item in items {
+                    claims.add(server, item.address());
+                }
             }
         }
+
         for (server, items) in &mut lists {
             for address in items.iter_mut().map(T::address) {
                 *address = match T::FEATURE {
@@ -119,7 +131,8 @@ impl<H: GatewayHost> Gateway<'_, H> {
         let server = self.server_for(&name, Feature::Resources, rights, record)?;
         let mut result = server.read(uri).await?;
         // A client's cache must not outlast the caller's rights.
-        (result.ttl_ms, result.cache_scope) = (None, None);
+        result.ttl_ms = None;
+        result.cache_scope = None;
         self.claim(&name, result.contents.iter().filter_map(results::contents_uri));
         Ok(result)
     }
@@ -142,11 +155,15 @@ impl<H: GatewayHost> Gateway<'_, H> {
     /// Records the URIs that a server has given to the client.
     pub(super) fn claim<'a>(&self, server: &str, uris: impl Iterator<Item = &'a str>) {
         let mut claims = self.claims.borrow_mut();
-        uris.for_each(|uri| claims.add(server, uri));
+        for uri in uris {
+            claims.add(server, uri);
+        }
     }
 
     /// Returns the one server that claims a URI.
     async fn claimant(&self, uri: &str, rights: &Rights) -> Result<String, GatewayError> {
+        // The client may know the URI without having listed it. Listing records the claims of the
+        // running servers.
         if self.claims.borrow().servers(uri).is_empty() {
             let servers = self.live_servers();
             self.list::<Resource>(&servers, rights).await?;

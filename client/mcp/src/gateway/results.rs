@@ -11,13 +11,16 @@ const BLOCK_SIZE: usize = r#"{"type":"text","text":""},"#.len();
 /// content, which by convention repeats the text. The rest is a resource.
 pub(super) fn bounded(mut result: CallToolResult, outputs: &Outputs) -> CallToolResult {
     let mut room = INLINE_MAX;
-    let structured = result.structured_content.as_ref().map(json);
-    let note = structured.filter(|text| text.len() > INLINE_MAX).map(|text| {
+    let mut note = None;
+    if let Some(structured) = result.structured_content.as_ref().map(json)
+        && structured.len() > INLINE_MAX
+    {
         result.structured_content = None;
-        let note = format!("[the structured content is at {}]", outputs.store(&text));
-        room -= size(&note);
-        ContentBlock::text(note)
-    });
+        let text = format!("[the structured content is at {}]", outputs.store(&structured));
+        room -= size(&text);
+        note = Some(ContentBlock::text(text));
+    }
+
     cut_text(&mut result.content, room, outputs);
     result.content.extend(note);
     result
@@ -31,13 +34,17 @@ fn cut_text(blocks: &mut Vec<ContentBlock>, limit: usize, outputs: &Outputs) {
     if sizes.iter().sum::<usize>() <= limit {
         return;
     }
+
     let all = texts.iter().map(|text| text.as_str()).collect::<Vec<_>>().join("\n");
     let marker = marker(all.len() as u64, &outputs.store(&all));
-    // The two blocks that are cut take room too.
+
+    // The start and the end each get half of the room. `first` and `last` are the blocks in which
+    // those halves run out, and which take room themselves.
     let half = (limit - sent_len(&marker)) / 2 - BLOCK_SIZE;
     let (first, head_room) = whole_blocks(sizes.iter(), half);
     let (at_end, tail_room) = whole_blocks(sizes.iter().rev(), half);
     let last = sizes.len() - 1 - at_end;
+
     let start = [head(texts[first], head_room), &marker].concat();
     let end = tail(texts[last], tail_room).to_owned();
     if first == last {
@@ -46,18 +53,25 @@ fn cut_text(blocks: &mut Vec<ContentBlock>, limit: usize, outputs: &Outputs) {
         *texts[first] = start;
         *texts[last] = end;
     }
+
+    // Drop the text blocks between those two, and the last one too if nothing remains of it.
     let is_empty = texts[last].is_empty();
-    let mut kept = (0..).map(|index| index <= first || index > last || index == last && !is_empty);
-    blocks.retain_mut(|block| text_of(block).is_none() || kept.next() == Some(true));
+    let mut stays = (0..).map(|index| index <= first || index > last || index == last && !is_empty);
+    blocks.retain_mut(|block| text_of(block).is_none() || stays.next() == Some(true));
 }
 
 /// Returns the number of blocks that fit into `room`, and the room that they leave.
 fn whole_blocks<'a>(sizes: impl Iterator<Item = &'a usize>, room: usize) -> (usize, usize) {
-    let rests = sizes.scan(room, |rest, size| {
-        *rest = rest.checked_sub(*size)?;
-        Some(*rest)
-    });
-    rests.fold((0, room), |(count, _), rest| (count + 1, rest))
+    let mut count = 0;
+    let mut rest = room;
+    for &size in sizes {
+        if size > rest {
+            break;
+        }
+        rest -= size;
+        count += 1;
+    }
+    (count, rest)
 }
 
 fn size(text: &str) -> usize {
@@ -105,9 +119,12 @@ mod tests {
 
     fn block() -> impl Strategy<Value = ContentBlock> {
         let length = prop_oneof![4 => 0..20_usize, 1 => 0..9000_usize];
-        (any::<bool>(), "[a\"é\\x00]", length).prop_map(|(is_text, letter, length)| match is_text {
-            true => ContentBlock::text(letter.repeat(length)),
-            false => ContentBlock::audio("A".repeat(length), "audio/wav"),
+        (any::<bool>(), "[a\"é\\x00]", length).prop_map(|(is_text, letter, length)| {
+            if is_text {
+                ContentBlock::text(letter.repeat(length))
+            } else {
+                ContentBlock::audio("A".repeat(length), "audio/wav")
+            }
         })
     }
 

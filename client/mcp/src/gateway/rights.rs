@@ -80,29 +80,38 @@ impl Rights {
         if !decision.allowed {
             return Err(Denial { rule: decision.rule, hint: decision.hint });
         }
+
         let is_granted = self.is_user || decision.is_granted;
-        if let Some(lacked) = (!is_granted).then(|| self.lacks(entry)).flatten() {
+        if !is_granted && let Some(lacked) = self.lacks(entry) {
             return Err(Denial {
                 rule: format!("policy {}: the server needs {lacked}", self.policy()),
                 hint: format!("grant it with `allow = [\"{name}\"]` under `[mcp]` in the policy"),
             });
         }
-        let (policy, allow) = match (entry.hosts.is_empty(), wants_all(entry), is_granted) {
-            (true, _, _) => (Policy::Named("none".into()), Vec::new()),
-            (_, true, true) => (Policy::Named("public".into()), Vec::new()),
-            (_, true, false) => {
-                let lasting = self.access.allowances.iter().filter(|it| it.expires_ms == 0);
-                let allow = lasting.map(|it| it.pattern.clone()).collect();
-                (Policy::Named(self.policy().into()), allow)
-            }
-            (_, false, true) => (Policy::Minimal(Vec::new()), entry.hosts.clone()),
-            (_, false, false) => {
-                let ranges = self.rules.denied_ranges().iter().map(Pattern::to_string).collect();
-                (Policy::Minimal(ranges), entry.hosts.clone())
-            }
+
+        // A granted server gets the network that its entry asks for. Any other is confined to what
+        // the caller has.
+        let (policy, allow) = if entry.hosts.is_empty() {
+            (Policy::Named("none".into()), Vec::new())
+        } else if wants_all(entry) && is_granted {
+            (Policy::Named("public".into()), Vec::new())
+        } else if wants_all(entry) {
+            let lasting =
+                self.access.allowances.iter().filter(|allowance| allowance.expires_ms == 0);
+            let allow = lasting.map(|allowance| allowance.pattern.clone()).collect();
+            (Policy::Named(self.policy().into()), allow)
+        } else if is_granted {
+            (Policy::Minimal(Vec::new()), entry.hosts.clone())
+        } else {
+            let ranges = self.rules.denied_ranges().iter().map(Pattern::to_string).collect();
+            (Policy::Minimal(ranges), entry.hosts.clone())
         };
+
         let limit = self.rules.limits().memory_mib.unwrap_or(u64::MAX);
         let memory_mib = entry.memory_mib.unwrap_or(MEMORY_MIB).min(limit);
+
+        // The plan has only the parts that affect the sandbox, so an edited description does not stop
+        // a running server.
         let entry = Entry {
             image: entry.image.clone(),
             command: entry.command.clone(),
@@ -116,10 +125,12 @@ impl Rights {
 
     /// Describes a right that an entry needs and the caller does not have.
     fn lacks(&self, entry: &Entry) -> Option<String> {
-        let has = |name: &String| self.access.secrets.iter().any(|own| own.name == *name);
-        if let Some(secret) = entry.secrets.iter().find(|name| !has(name)) {
-            return Some(format!("the secret {secret}"));
+        for secret in &entry.secrets {
+            if !self.access.secrets.iter().any(|own| own.name == *secret) {
+                return Some(format!("the secret {secret}"));
+            }
         }
+
         if entry.hosts.is_empty() {
             return None;
         }
@@ -129,11 +140,18 @@ impl Rights {
         if self.rules.limits().egress_bytes.is_some() {
             return Some("traffic that `egress_bytes` would not count".into());
         }
-        let is_covered = |host: &String| {
-            Pattern::parse(host).is_ok_and(|it| self.rules.covers(&it, self.access.now_ms))
-        };
-        let missing = entry.hosts.iter().find(|host| !wants_all(entry) && !is_covered(host))?;
+
+        // A server that wants any host gets the caller's own network, and so needs nothing more.
+        if wants_all(entry) {
+            return None;
+        }
+        let missing = entry.hosts.iter().find(|host| !self.covers(host))?;
         Some(format!("access to {missing}"))
+    }
+
+    /// Returns whether the caller may reach everything that a pattern names.
+    fn covers(&self, pattern: &str) -> bool {
+        Pattern::parse(pattern).is_ok_and(|pattern| self.rules.covers(&pattern, self.access.now_ms))
     }
 }
 

@@ -85,6 +85,13 @@ enum State {
     Ended(Rc<Ended>),
 }
 
+impl State {
+    /// Returns whether a server in this state contributes to the lists of resources and prompts.
+    fn is_listed(&self) -> bool {
+        matches!(self, Self::Ready(peer) if features::has_any(peer))
+    }
+}
+
 /// A server that is starting, running or has ended. It never restarts.
 pub(super) struct Server {
     pub(super) name: String,
@@ -145,24 +152,26 @@ impl Server {
         if !self.is_live() {
             return;
         }
-        let is_listed =
-            |state: &State| matches!(state, State::Ready(peer) if features::has_any(peer));
-        if is_listed(&self.state.send_replace(state.clone())) || is_listed(&state) {
+
+        let before = self.state.send_replace(state.clone());
+        if before.is_listed() || state.is_listed() {
             self.changes.send_replace(());
         }
     }
 
     /// Lists the server's tools.
     pub(super) async fn tools(&self) -> Result<Vec<Tool>, GatewayError> {
-        let list = async |peer: Peer<RoleClient>| {
-            let lacks_tools =
-                peer.peer_info().is_some_and(|info| info.capabilities.tools.is_none());
-            if lacks_tools && features::has_any(&peer) {
-                return Ok(Vec::new());
-            }
-            Ok(peer.list_all_tools_with_max_pages(PAGES_MAX).await?.items)
-        };
-        let tools = self.request(HANDSHAKE_TIMEOUT, list).await?;
+        let tools = self
+            .request(HANDSHAKE_TIMEOUT, async |peer| {
+                let lacks_tools =
+                    peer.peer_info().is_some_and(|info| info.capabilities.tools.is_none());
+                if lacks_tools && features::has_any(&peer) {
+                    return Ok(Vec::new());
+                }
+                Ok(peer.list_all_tools_with_max_pages(PAGES_MAX).await?.items)
+            })
+            .await?;
+
         self.known_tools.replace(tools.iter().map(|tool| tool.name.to_string()).collect());
         Ok(tools)
     }
@@ -179,9 +188,9 @@ impl Server {
         if !is_known && !self.tools().await?.iter().any(|listed| listed.name == tool) {
             return Err(GatewayError::NoTool(self.name.clone(), tool.to_owned()));
         }
+
         let params = CallToolRequestParams::new(tool.to_owned()).with_arguments(arguments);
-        let call = async |peer: Peer<RoleClient>| peer.call_tool_once(params).await;
-        match self.request(limit, call).await? {
+        match self.request(limit, async |peer| peer.call_tool_once(params).await).await? {
             CallToolResponse::Complete(result) => Ok(result),
             _ => Err(GatewayError::Interactive),
         }
@@ -200,13 +209,14 @@ impl Server {
                 State::Starting | State::Ended(_) => None,
             });
             match timeout(limit, request(peer.await)).await {
-                // `run` is about to learn the reason.
+                // The server has gone. `run` is about to learn why, which ends the wait below.
                 Ok(Err(ServiceError::TransportClosed | ServiceError::TransportSend(_))) => {}
                 Ok(answer) => return answer,
                 Err(_) => self.stop(Ended::Unanswered(limit.as_secs())),
             }
             std::future::pending().await
         };
+
         tokio::select! {
             biased;
             answer = answering => Ok(answer?),
@@ -216,6 +226,8 @@ impl Server {
 
     /// Starts the server, serves it until it ends for any reason, and removes its sandbox.
     pub(super) async fn run(&self, host: &impl Host, settings: &Settings, outputs: &Outputs) {
+        // The name is chosen in advance, so that the sandbox can be removed even if its creation is
+        // cut short.
         let name = sandbox::new_name(&self.name);
         let serving = async {
             let starting = Box::pin(sandbox::start(host, &name, self, settings));
@@ -225,12 +237,14 @@ impl Server {
                 Err(_) => Ended::StartTimeout,
             }
         };
+
         tokio::select! {
             reason = serving => self.stop(reason),
             () = self.idle(settings.idle) => self.stop(Ended::Released),
             () = sandbox::renew(host, self, settings) => {}
             _ = self.ended() => {}
         }
+
         if let Err(error) = sandbox::remove(host, &name).await {
             tracing::debug!(%error, name, "could not remove a server's sandbox before its timeout");
         }
@@ -252,6 +266,9 @@ impl Server {
             Meter::new(stdout, &self.printed),
             Meter::new(stderr.clone(), &self.printed),
         );
+
+        // The process and the MCP session run side by side, and whichever ends first gives the
+        // reason.
         let session = async {
             let pipes = AsyncRwTransport::new_client(answers, requests);
             let listener = features::Listener(self.changes.clone());
@@ -267,10 +284,12 @@ impl Server {
                 Ok(Err(error)) => Ended::Handshake(Box::new(error)),
                 Err(_) => return Ended::Unanswered(HANDSHAKE_TIMEOUT.as_secs()),
             };
-            // An exit status and stderr explain more.
+
+            // Give the process time to exit, because its status and stderr explain more than this.
             sleep(EXIT_TIMEOUT).await;
             reason
         };
+
         tokio::select! {
             exited = process => match exited {
                 Ok(status) => Ended::Exited(status, outputs.cap_capture(&stderr, STDERR_MAX).text),
@@ -307,10 +326,10 @@ impl Server {
         .await
     }
 
-    async fn until<T>(&self, found: impl Fn(&State) -> Option<T>) -> T {
+    async fn until<T>(&self, extract: impl Fn(&State) -> Option<T>) -> T {
         let mut changes = self.state.subscribe();
         loop {
-            if let Some(value) = found(&changes.borrow_and_update()) {
+            if let Some(value) = extract(&changes.borrow_and_update()) {
                 return value;
             }
             // The sender is a field of `self`, so it outlives this call.

@@ -48,9 +48,11 @@ pub(super) struct Record {
 impl<H: GatewayHost> Gateway<'_, H> {
     /// Answers a call and records it.
     pub(super) async fn answer(&self, call: Call) -> CallToolResult {
-        let dispatch =
-            async |rights: &Rights, record: &mut Record| self.dispatch(&call, rights, record).await;
-        let result = self.recorded(&call.name, call.cancelled.cancelled(), dispatch).await;
+        let result = self
+            .recorded(&call.name, call.cancelled.cancelled(), async |rights, record| {
+                self.dispatch(&call, rights, record).await
+            })
+            .await;
         result.unwrap_or_else(failure)
     }
 
@@ -66,6 +68,7 @@ impl<H: GatewayHost> Gateway<'_, H> {
         let tool = tool.to_owned();
         let event = v1::McpCall { server, tool, allowed: true, ..Default::default() };
         let mut record = Record { call: event, server: None };
+
         let working = async {
             let rights = self.rights(RIGHTS_MAX_AGE).await?;
             record.call.rule = format!("policy {}", rights.policy());
@@ -75,12 +78,14 @@ impl<H: GatewayHost> Gateway<'_, H> {
             result = working => result,
             () = cancelled => Err(GatewayError::Cancelled),
         };
+
         let Record { call: mut event, server } = record;
         event.duration_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        // An event holds no arguments and no output, as either may be confidential.
+        // An event has no arguments and no output, as either may be confidential.
         match &result {
             Err(GatewayError::Denied(denial)) => {
-                (event.allowed, event.rule) = (false, denial.rule.clone());
+                event.allowed = false;
+                event.rule.clone_from(&denial.rule);
             }
             Err(GatewayError::Arguments(_)) => event.error = "invalid arguments".into(),
             Err(GatewayError::Server(_)) => event.error = "the server refused the request".into(),
@@ -91,11 +96,13 @@ impl<H: GatewayHost> Gateway<'_, H> {
             Ok(_) => {}
         }
         self.host.on_call(&event);
+
+        // The event goes to the feed of the calling sandbox, or else to that of the server's.
         let sandbox = match &self.settings.caller {
             Caller::Sandbox(sandbox) => Some((**sandbox).clone()),
-            Caller::User | Caller::Policy(_) => {
-                server.filter(|it| it.is_live()).and_then(|it| it.sandbox.borrow().clone())
-            }
+            Caller::User | Caller::Policy(_) => server
+                .filter(|server| server.is_live())
+                .and_then(|server| server.sandbox.borrow().clone()),
         };
         if let Some(sandbox) = sandbox {
             let _ = self.events.send((sandbox, event)).await;
@@ -122,6 +129,7 @@ impl<H: GatewayHost> Gateway<'_, H> {
             return Err(GatewayError::LongQuery(QUERY_MAX));
         }
         let limit = usize::try_from(in_range("limit", find.limit, FOUND_MAX)?).unwrap_or(1);
+
         let catalog = self.catalog()?;
         let names = catalog.index.get_or_init(|| Index::new(&catalog.entries)).search(&find.query);
         let entries = names.into_iter().filter_map(|name| Some((name, catalog.entries.get(name)?)));
@@ -129,7 +137,8 @@ impl<H: GatewayHost> Gateway<'_, H> {
             let tool = entry.service.as_ref().map(|_| SERVICE_TOOL);
             rights.admit(name, entry, tool).is_ok()
         });
-        let found = |(name, entry): (&str, &Entry)| {
+
+        let servers = usable.take(limit).map(|(name, entry)| {
             let tools = Index::rank_tools(entry, &find.query).into_iter();
             let tools = tools.filter(|(tool, _)| rights.permits(name, tool)).take(FOUND_TOOLS_MAX);
             FoundServer {
@@ -139,8 +148,8 @@ impl<H: GatewayHost> Gateway<'_, H> {
                 running: self.live_server(name).is_some(),
                 tools: tools.map(|(name, text)| summary(name, text)).collect(),
             }
-        };
-        Ok(success(&Found { servers: usable.take(limit).map(found).collect() }))
+        });
+        Ok(success(&Found { servers: servers.collect() }))
     }
 
     async fn describe(
@@ -152,29 +161,33 @@ impl<H: GatewayHost> Gateway<'_, H> {
         let Describe { server: name, tool } = describe;
         record.call.tool = format!("describe {}", human::excerpt(&name));
         let (entry, plan) = self.admit(&name, tool.as_deref(), rights, record)?;
+
         let mut tools: Vec<ToolInfo> = if entry.service.is_some() {
             entry.tools().map(|(name, text)| summary(name, text)).collect()
         } else {
             let server = record.server.insert(self.server(&name, plan)?);
-            let info = |tool: rmcp::model::Tool| ToolInfo {
+            let listed = server.tools().await?.into_iter().map(|tool| ToolInfo {
                 name: tool.name.into_owned(),
                 description: tool.description.unwrap_or_default().into_owned(),
                 input_schema: Some(JsonObject::clone(&tool.input_schema)),
-            };
-            server.tools().await?.into_iter().map(info).collect()
+            });
+            listed.collect()
         };
-        tools.retain(|it| rights.permits(&name, &it.name));
+        tools.retain(|tool| rights.permits(&name, &tool.name));
+
+        // Make the list fit into the result: first without the schemas, and then by cutting it short.
         let mut note = None;
         let sampled = if tool.is_none() { record.server.as_slice() } else { &[] };
         if let Some(tool) = tool {
-            tools.retain(|it| it.name == tool);
+            tools.retain(|info| info.name == tool);
             if tools.is_empty() {
                 return Err(GatewayError::NoTool(name, tool));
             }
         } else if results::json(&tools).len() > INLINE_MAX {
-            tools = tools.iter().map(|it| summary(&it.name, &it.description)).collect();
+            tools = tools.iter().map(|info| summary(&info.name, &info.description)).collect();
             note = Some("Pass `tool` to get a tool's input schema.".to_owned());
         }
+
         let all = results::json(&tools);
         if all.len() > INLINE_MAX {
             let uri = self.outputs.cap(all.as_bytes(), INLINE_MAX).uri.unwrap_or_default();
@@ -185,6 +198,7 @@ impl<H: GatewayHost> Gateway<'_, H> {
                 size <= INLINE_MAX
             });
         }
+
         let (resources, resource_templates, prompts) = tokio::try_join!(
             self.sample::<Resource>(sampled, rights),
             self.sample::<ResourceTemplate>(sampled, rights),
@@ -219,9 +233,11 @@ impl<H: GatewayHost> Gateway<'_, H> {
         record: &mut Record,
     ) -> Result<CallToolResult, GatewayError> {
         let Exec { server: name, tool, arguments, timeout_s } = exec;
-        (record.call.server, record.call.tool) = (human::excerpt(&name), human::excerpt(&tool));
+        record.call.server = human::excerpt(&name);
+        record.call.tool = human::excerpt(&tool);
         let limit = Duration::from_secs(in_range("timeout_s", timeout_s, TIMEOUT_MAX_S)?);
         let (entry, plan) = self.admit(&name, Some(&tool), rights, record)?;
+
         if entry.service.is_some() {
             if tool != SERVICE_TOOL {
                 return Err(GatewayError::NoTool(name, tool));
@@ -230,10 +246,14 @@ impl<H: GatewayHost> Gateway<'_, H> {
             let url = self.host.add_service(owner, &name, &entry).await?;
             return Ok(success(&Started { url, sandbox: towline_sdk::sandboxes::name(owner) }));
         }
+
         let server = record.server.insert(self.server(&name, plan)?);
         let result = server.call(&tool, arguments.unwrap_or_default(), limit).await?;
         self.claim(&name, result.content.iter().filter_map(results::block_uri));
         let mut result = results::bounded(result, &self.outputs);
+
+        // A tool may have failed because its network was blocked, which the model cannot tell from
+        // the tool's own message.
         if result.is_error == Some(true) {
             record.call.error = "the tool reported an error".into();
             let blocked = timeout(FEED_TIMEOUT, self.blocked(server)).await;
@@ -255,6 +275,8 @@ impl<H: GatewayHost> Gateway<'_, H> {
             server.stop(Ended::Released);
             return Ok(success(&Released { released: true }));
         }
+
+        // No server of this name runs, but it may be a service of the calling sandbox.
         let (entry, _) = self.admit(&name, None, rights, record)?;
         let released = match (&entry.service, &rights.sandbox) {
             (Some(_), Some(owner)) => {
@@ -288,6 +310,7 @@ impl<H: GatewayHost> Gateway<'_, H> {
     async fn blocked(&self, server: &Server) -> Option<String> {
         let sandbox = server.sandbox.borrow().clone()?;
         let entries = feed::read(&self.host.connect(&sandbox).await.ok()?, 0).await.ok()?;
+
         let mut hosts: Vec<String> = Vec::new();
         for entry in entries.iter().rev() {
             if let Some(What::Egress(decision)) = &entry.what
@@ -299,13 +322,15 @@ impl<H: GatewayHost> Gateway<'_, H> {
                 hosts.push(host);
             }
         }
-        (!hosts.is_empty()).then(|| {
-            format!(
-                "The server was blocked from reaching {}. A person can add hosts to its entry with \
-                 `tow mcp catalog add --replace --allow HOST`.",
-                hosts.join(", ")
-            )
-        })
+
+        if hosts.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "The server was blocked from reaching {}. A person can add hosts to its entry with \
+             `tow mcp catalog add --replace --allow HOST`.",
+            hosts.join(", ")
+        ))
     }
 }
 

@@ -105,13 +105,16 @@ impl Handler {
         query: impl FnOnce(Reply<T>) -> Query,
         context: &RequestContext<RoleServer>,
     ) -> Result<T, ErrorData> {
-        let unknown = || ErrorData::new(ErrorCode::METHOD_NOT_FOUND, "there are no prompts", None);
-        let relay = self.relay.as_ref().ok_or_else(unknown)?;
+        let Some(relay) = &self.relay else {
+            return Err(ErrorData::new(ErrorCode::METHOD_NOT_FOUND, "there are no prompts", None));
+        };
+
         let (reply, answer) = oneshot::channel();
         if let Err(mpsc::error::TrySendError::Full(_)) = relay.queries.try_send(query(reply)) {
             let text = "too many requests are in progress; wait until one finishes";
             return Err(ErrorData::internal_error(text, None));
         }
+
         let answer = tokio::select! {
             answer = answer => answer.ok(),
             () = context.ct.cancelled() => None,

@@ -14,8 +14,8 @@ pub fn inherit(installed: &Installed, entry: &mut Entry) {
     let (_, Some(words)) = divide(installed, entry) else { return };
     let own = entry.args.split_off(SUBCOMMAND_WORDS);
     let context = flags(&own).find(|flag| parse(flag).0 == CONTEXT);
-    let kept = flags(&words).filter(|flag| context.is_none() || parse(flag).0 != CONTEXT);
-    entry.args.extend(context.into_iter().chain(kept).flatten().cloned());
+    let inherited = flags(&words).filter(|flag| context.is_none() || parse(flag).0 != CONTEXT);
+    entry.args.extend(context.into_iter().chain(inherited).flatten().cloned());
 }
 
 /// Returns the parts of the installed command line that an entry lacks: a program that wrapped
@@ -31,22 +31,15 @@ pub fn dropped(installed: &Installed, entry: &Entry) -> Vec<String> {
 /// Returns the start of an installed command line unless that is `tow` itself, and the words of the
 /// flags if it has the entry's subcommand.
 fn divide(installed: &Installed, entry: &Entry) -> (Option<String>, Option<Vec<String>>) {
-    let is_tow =
-        |word: &String| Path::new(word).file_name() == Path::new(&entry.command).file_name();
     let mut words = installed.args.clone();
     let mut wrapper = vec![installed.command.clone()];
-    let subcommand = |words: &[String]| {
-        let verb = words.iter().position(|word| Some(word) == entry.args.get(1))?;
-        let mcp = words[..verb].iter().rposition(|word| Some(word) == entry.args.first())?;
-        Some((mcp, verb))
-    };
-    let found = subcommand(&words);
-    if let Some((mcp, verb)) = found {
+    let subcommand = find_subcommand(&words, entry);
+    if let Some((mcp, verb)) = subcommand {
         words.remove(verb);
         words.remove(mcp);
         // Global flags can stand between `tow` and the subcommand.
-        let start = match words[..mcp].iter().rposition(is_tow) {
-            _ if is_tow(&installed.command) => 0,
+        let start = match words[..mcp].iter().rposition(|word| is_tow(word, entry)) {
+            _ if is_tow(&installed.command, entry) => 0,
             Some(tow) => tow + 1,
             None => mcp,
         };
@@ -54,8 +47,23 @@ fn divide(installed: &Installed, entry: &Entry) -> (Option<String>, Option<Vec<S
     } else {
         wrapper.append(&mut words);
     }
-    let is_plain = wrapper.len() == 1 && (wrapper[0].is_empty() || is_tow(&wrapper[0]));
-    ((!is_plain).then(|| wrapper.join(" ")), found.map(|_| words))
+
+    let is_plain = wrapper.len() == 1 && (wrapper[0].is_empty() || is_tow(&wrapper[0], entry));
+    let wrapper = if is_plain { None } else { Some(wrapper.join(" ")) };
+    let flags = if subcommand.is_some() { Some(words) } else { None };
+    (wrapper, flags)
+}
+
+/// Returns whether a word names the entry's program, in any directory.
+fn is_tow(word: &str, entry: &Entry) -> bool {
+    Path::new(word).file_name() == Path::new(&entry.command).file_name()
+}
+
+/// Returns the positions of the two words of the entry's subcommand.
+fn find_subcommand(words: &[String], entry: &Entry) -> Option<(usize, usize)> {
+    let verb = words.iter().position(|word| Some(word) == entry.args.get(1))?;
+    let mcp = words[..verb].iter().rposition(|word| Some(word) == entry.args.first())?;
+    Some((mcp, verb))
 }
 
 /// Returns the words of each flag.

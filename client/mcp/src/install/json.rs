@@ -21,10 +21,12 @@ fn parse(text: &str) -> Result<CstRootNode, InstallError> {
 pub(super) fn installed(text: &str, servers: &str, name: &str) -> Result<Installed, InstallError> {
     let root = parse(text)?;
     let server = root.object_value().and_then(|top| top.object_value(servers)?.object_value(name));
-    let member = |key: &str| server.as_ref()?.get(key)?.to_serde_value();
-    let args = member("args").map(serde_json::from_value::<Vec<String>>).transpose();
+    let Some(server) = server else { return Ok(Installed::default()) };
+
+    let command = member(&server, "command");
+    let args = member(&server, "args").map(serde_json::from_value::<Vec<String>>).transpose();
     Ok(Installed {
-        command: member("command").as_ref().and_then(Value::as_str).unwrap_or_default().into(),
+        command: command.as_ref().and_then(Value::as_str).unwrap_or_default().into(),
         args: args.map_err(|_| InstallError::Type("args".into()))?.unwrap_or_default(),
     })
 }
@@ -43,18 +45,21 @@ pub(super) fn edit(
     if URL_KEYS.iter().any(|key| server.get(key).is_some()) {
         return Err(InstallError::Remote(entry.name.clone()));
     }
+
     if has_type {
         set(&server, "type", "stdio");
     }
     set(&server, "command", entry.command.as_str());
-    let existing = server.get("args").filter(|_| entry.keep_args);
-    let args = match existing.and_then(|args| args.to_serde_value()) {
+
+    let existing = if entry.keep_args { member(&server, "args") } else { None };
+    let args = match existing {
         Some(args) => {
             serde_json::from_value(args).map_err(|_| InstallError::Type("args".into()))?
         }
         None => entry.args.clone(),
     };
     set(&server, "args", args.clone());
+
     for (name, value) in &entry.env {
         let env = object(&server, "env")?;
         if env.get(name).is_none() {
@@ -62,6 +67,10 @@ pub(super) fn edit(
         }
     }
     Ok((root.to_string(), args))
+}
+
+fn member(object: &CstObject, key: &str) -> Option<Value> {
+    object.get(key)?.to_serde_value()
 }
 
 fn object(parent: &CstObject, key: &str) -> Result<CstObject, InstallError> {

@@ -8,7 +8,7 @@ use super::{Entry, InstallError, Installed, URL_KEYS};
 const TOOL_TIMEOUT_S: i64 = 3700;
 
 fn parse(text: &str) -> Result<DocumentMut, InstallError> {
-    // The parser's own message quotes the line, which may hold a secret.
+    // The parser's own message quotes the line, which may contain a secret.
     text.parse().map_err(|error: toml_edit::TomlError| {
         let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
         let line = before.split('\n').count();
@@ -19,16 +19,19 @@ fn parse(text: &str) -> Result<DocumentMut, InstallError> {
 /// Reads the entry `name` in the table `mcp_servers`.
 pub(super) fn installed(text: &str, name: &str) -> Result<Installed, InstallError> {
     let document = parse(text)?;
-    let member = |key: &str| document.get("mcp_servers")?.get(name)?.get(key);
+    let Some(server) = document.get("mcp_servers").and_then(|servers| servers.get(name)) else {
+        return Ok(Installed::default());
+    };
     Ok(Installed {
-        command: member("command").and_then(Item::as_str).unwrap_or_default().into(),
-        args: member("args").map(words).transpose()?.unwrap_or_default(),
+        command: server.get("command").and_then(Item::as_str).unwrap_or_default().into(),
+        args: server.get("args").map(words).transpose()?.unwrap_or_default(),
     })
 }
 
 fn words(args: &Item) -> Result<Vec<String>, InstallError> {
-    let text = |word: &Value| word.as_str().map(str::to_owned);
-    let words = args.as_array().and_then(|array| array.iter().map(text).collect());
+    let words = args
+        .as_array()
+        .and_then(|array| array.iter().map(|word| word.as_str().map(str::to_owned)).collect());
     words.ok_or_else(|| InstallError::Type("args".into()))
 }
 
@@ -39,6 +42,7 @@ pub(super) fn edit(text: &str, entry: &Entry) -> Result<(String, Vec<String>), I
     if URL_KEYS.iter().any(|key| server.contains_key(key)) {
         return Err(InstallError::Remote(entry.name.clone()));
     }
+
     if server.get("command").and_then(Item::as_str) != Some(&entry.command) {
         set(server, "command", entry.command.as_str().into());
     }
@@ -49,15 +53,17 @@ pub(super) fn edit(text: &str, entry: &Entry) -> Result<(String, Vec<String>), I
             entry.args.clone()
         }
     };
+
     server.entry("tool_timeout_sec").or_insert(toml_edit::value(TOOL_TIMEOUT_S));
     for (name, value) in &entry.env {
         table(server, "env")?.entry(name).or_insert(toml_edit::value(value));
     }
-    // The document is printed with line feeds.
-    let edited = match text.contains("\r\n") {
-        true => document.to_string().replace("\r\n", "\n").replace('\n', "\r\n"),
-        false => document.to_string(),
-    };
+
+    // The document is printed with line feeds, so a file with CRLF has to be converted back.
+    let mut edited = document.to_string();
+    if text.contains("\r\n") {
+        edited = edited.replace("\r\n", "\n").replace('\n', "\r\n");
+    }
     Ok((edited, args))
 }
 

@@ -31,8 +31,10 @@ impl<'a> LocalHost<'a> {
             // Restarts a supervisor that died, and reports a later `tow down` at once.
             cluster::ensure(self.frontend, Start::UnlessDown).await?;
         }
-        let open = || Box::pin(Cluster::open(self.frontend, Start::Always));
-        self.cluster.get_or_try_init(open).await.cloned()
+        self.cluster
+            .get_or_try_init(|| Box::pin(Cluster::open(self.frontend, Start::Always)))
+            .await
+            .cloned()
     }
 }
 

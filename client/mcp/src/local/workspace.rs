@@ -90,6 +90,7 @@ impl<'a> LocalWorkspace<'a> {
             let text = "the MCP server creates sandboxes from images, and does not take `--from`";
             return Err(towline_workspace::error::Failure::usage(text));
         }
+
         // Clients also start their servers outside any project, such as in the home directory.
         let start = options.folder.as_deref().unwrap_or(Path::new("."));
         let (folder, no_folder) = match ProjectFolder::find(start, user::home().as_deref()) {
@@ -102,15 +103,19 @@ impl<'a> LocalWorkspace<'a> {
                 (None, format!("{error:#}"))
             }
         };
+
         let config = folder.as_ref().map(ProjectFolder::config).transpose()?.unwrap_or_default();
-        // Volumes are outside the folder.
+        // Volumes lie outside the folder, which is all that the agent is given.
         let config = FolderConfig { volumes: Vec::new(), ..config };
-        let check = |folder| Consent::check(folder, &config, &options.spec, frontend.reporter());
-        let consent = folder.as_ref().map(check).transpose()?;
+        let consent = folder
+            .as_ref()
+            .map(|folder| Consent::check(folder, &config, &options.spec, frontend.reporter()))
+            .transpose()?;
+
         let mut wanted = options.spec;
         wanted.private = folder.is_some() && !options.no_sync;
         let environment = Environment::new(None, &wanted, folder.as_ref(), &config)?;
-        let folder = folder.filter(|_| !options.no_sync);
+        let folder = if options.no_sync { None } else { folder };
         let mut spec = environment.to_spec(folder.as_ref())?;
         spec.git =
             git::identity(folder.as_ref().map_or(Path::new("."), |folder| &folder.path)).await;
@@ -122,6 +127,7 @@ impl<'a> LocalWorkspace<'a> {
             may_pull: options.may_pull,
             keep: options.keep,
         };
+
         let project = match folder {
             Some(folder) => {
                 let settings = SyncOptions::default().resolve(&folder, &config)?;
@@ -176,6 +182,25 @@ fn problems(synced: v1::FolderSynced) -> Vec<String> {
     [vec![summary], synced.lines].concat()
 }
 
+/// Returns the local address of a sandbox's port, if it is published on the host address of `wanted`.
+async fn published_address(
+    guest: &Guest<'_>,
+    sandbox: &v1::Sandbox,
+    wanted: &v1::PortMapping,
+) -> Result<Option<String>> {
+    let request = v1::ListPorts { sandbox_id: sandbox.id.clone() };
+    for published in guest.daemon().list_ports(request).await? {
+        if let Some(asked) = &published.asked
+            && asked.host == wanted.host
+            && asked.port == wanted.port
+            && asked.udp == wanted.udp
+        {
+            return Ok(published.addresses.into_iter().next());
+        }
+    }
+    Ok(None)
+}
+
 /// Runs work whose errors are meant for a tool's result.
 fn explained<T>(
     work: impl Future<Output = Result<T>>,
@@ -218,16 +243,18 @@ impl Workspace for LocalWorkspace<'_> {
     async fn provide_image(&self, spec: &mut v1::SandboxSpec) -> Result<(), HostError> {
         explained(async {
             let cluster = self.host.cluster().await?;
-            let env = self.frontend;
+            let frontend = self.frontend;
             let name = views::image_name(spec);
             let chosen = self.chosen.borrow().clone();
             if let Some(chosen) = chosen.filter(|chosen| chosen.name() == Some(&name)) {
-                default::announce(&chosen, false, env.reporter());
-                return default::pull(&cluster, spec, &chosen, Wait::default(), env).await;
+                default::announce(&chosen, false, frontend.reporter());
+                return default::pull(&cluster, spec, &chosen, Wait::default(), frontend).await;
             }
-            match spec.image == self.image {
-                true => self.environment.provide_image(&cluster, spec, Wait::default(), env).await,
-                false => pull::ensure(&cluster, spec, env).await,
+
+            if spec.image == self.image {
+                self.environment.provide_image(&cluster, spec, Wait::default(), frontend).await
+            } else {
+                pull::ensure(&cluster, spec, frontend).await
             }
         })
         .await
@@ -236,16 +263,17 @@ impl Workspace for LocalWorkspace<'_> {
     async fn populate(&self, sandbox: &v1::Sandbox) -> Result<(), HostError> {
         let Some(project) = self.project_of(sandbox) else { return Ok(()) };
         let guest = self.connect(sandbox).await?;
-        let env = self.frontend;
+        let frontend = self.frontend;
         explained(async {
             if let (Some(consent), Some(spec)) = (project.consent.take(), &sandbox.spec) {
                 consent.store(spec)?;
             }
+
             applied_config::store(sandbox, &project.config)?;
             project.settings.apply(sandbox)?;
-            sync::before(&guest, sandbox, &project.folder, env).await?;
+            sync::before(&guest, sandbox, &project.folder, frontend).await?;
             let cluster = self.host.cluster().await?;
-            service::ensure_all(&cluster, sandbox, &project.config.services, env).await
+            service::ensure_all(&cluster, sandbox, &project.config.services, frontend).await
         })
         .await
     }
@@ -264,16 +292,26 @@ impl Workspace for LocalWorkspace<'_> {
         work: impl Future<Output = T>,
     ) -> Result<Synced<T>, HostError> {
         let Some(Project { folder, .. }) = self.project_of(sandbox) else {
-            let is_shared = |spec: &v1::SandboxSpec| spec.folder.is_some() && !spec.private_folder;
-            let is_foreign =
-                sandbox.spec.as_ref().is_some_and(is_shared) && !state::is_fork(sandbox);
-            let reason = "this server does not sync the sandbox's folder; the user runs `tow sync` \
-                          there, or starts the server with that `--folder`";
-            return Ok(Synced::new(work.await, Vec::from_iter(is_foreign.then(|| reason.into()))));
+            let is_shared = sandbox
+                .spec
+                .as_ref()
+                .is_some_and(|spec| spec.folder.is_some() && !spec.private_folder);
+            let mut not_synced = Vec::new();
+            if is_shared && !state::is_fork(sandbox) {
+                let reason = "this server does not sync the sandbox's folder; the user runs `tow sync` \
+                              there, or starts the server with that `--folder`";
+                not_synced.push(reason.to_owned());
+            }
+            return Ok(Synced::new(work.await, not_synced));
         };
+
         let guest = self.connect(sandbox).await?;
+
+        // A failure before the work is an error. One after it is only reported, so that the work's
+        // result is not lost.
         let lease = explained(sync::before_command(&guest, sandbox, folder, self.frontend)).await?;
         let output = work.await;
+
         let not_synced = match sync::final_barrier(&guest, sandbox, folder, self.frontend).await {
             Ok(Some(synced)) => problems(synced),
             // A private folder is never synced back.
@@ -296,13 +334,13 @@ impl Workspace for LocalWorkspace<'_> {
         let all = connections::blocked(entries)
             .into_iter()
             .chain(connections::held(entries, human::now_ms()));
-        let view = |(_, decision): (u64, v1::EgressDecision)| Blocked {
+        all.map(|(_, decision)| Blocked {
             attempt: events::what(&decision),
             rule: human::printable(&decision.rule),
             held: decision.held,
             to_allow: human::printable(&decision.hint),
-        };
-        all.map(view).collect()
+        })
+        .collect()
     }
 
     async fn changes(
@@ -323,28 +361,20 @@ impl Workspace for LocalWorkspace<'_> {
         let guest = self.connect(sandbox).await?;
         let host = Ipv4Addr::LOCALHOST.octets().to_vec();
         let wanted = [v1::PortMapping { host, host_port: 0, port: port.into(), udp: false }];
-        let address = async || {
-            let request = v1::ListPorts { sandbox_id: sandbox.id.clone() };
-            let all = guest.daemon().list_ports(request).await?;
-            let is_wanted = |mapping: &v1::PortMapping| {
-                (&mapping.host, mapping.port, mapping.udp)
-                    == (&wanted[0].host, wanted[0].port, false)
-            };
-            let found =
-                all.into_iter().find(|published| published.asked.as_ref().is_some_and(is_wanted));
-            Ok::<_, Failure>(found.and_then(|found| found.addresses.into_iter().next()))
-        };
+
         explained(async {
-            if let Some(address) = address().await? {
+            if let Some(address) = published_address(&guest, sandbox, &wanted[0]).await? {
                 return Ok(address);
             }
             if self.ports.borrow().len() >= PORTS_MAX {
                 let text = format!("this server has published its limit of {PORTS_MAX} ports");
                 return Err(Failure::new(text).hint("remove a sandbox that has ports"));
             }
+
             let lease = ports::lease(guest.daemon(), sandbox, &wanted, self.frontend).await?;
             self.ports.borrow_mut().push((sandbox.id.clone(), lease));
-            address().await?.context("the daemon did not publish the port; repeat the call")
+            let address = published_address(&guest, sandbox, &wanted[0]).await?;
+            address.context("the daemon did not publish the port; repeat the call")
         })
         .await
     }

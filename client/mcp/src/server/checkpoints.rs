@@ -18,10 +18,11 @@ const LISTED_MAX: usize = 100;
 /// is only logged, because an older cluster refuses the calls.
 pub async fn discard_checkpoints(client: &Client, sandbox_id: &[u8]) {
     let discard = async {
-        let found = client.sandbox_by_id(sandbox_id).await?;
-        if found.is_some_and(|found| !found.is_deleted()) {
+        let sandbox = client.sandbox_by_id(sandbox_id).await?;
+        if sandbox.is_some_and(|sandbox| !sandbox.is_deleted()) {
             return Ok(());
         }
+
         for checkpoint in client.list_checkpoints(Some(sandbox_id)).await? {
             // The removed disk is named after its sandbox, whose name may have the prefix too.
             let is_removed_disk = checkpoint.kind() == v1::CheckpointKind::Removed;
@@ -77,17 +78,20 @@ impl<W: Workspace> Server<W> {
         &self,
         request: tools::Checkpoint,
     ) -> Result<results::Checkpoint, Error> {
-        let (entry, found) = self.usable(&request.sandbox).await?;
+        let (entry, sandbox) = self.usable(&request.sandbox).await?;
         let client = self.workspace.client().await?;
         let name = format!("{PREFIX}{:08x}", u32::from_be_bytes(ids::random()));
-        let taken = client.create_checkpoint(&found, &name, &()).await?;
-        self.update(&entry.id, |entry| entry.checkpoints.push(taken.id.clone()));
+        let checkpoint = client.create_checkpoint(&sandbox, &name, &()).await?;
+        self.update(&entry.id, |entry| entry.checkpoints.push(checkpoint.id.clone()));
+
+        // Keep the newest of the agents' checkpoints. Those that a person has taken are never
+        // deleted.
         let mut earlier = self.restorable(&entry).await?;
-        earlier.retain(|other| other.name.starts_with(PREFIX) && other.id != taken.id);
+        earlier.retain(|other| other.name.starts_with(PREFIX) && other.id != checkpoint.id);
         for oldest in earlier.iter().rev().skip(KEPT_MAX - 1) {
             client.delete_checkpoint(oldest).await?;
         }
-        Ok(view(&taken))
+        Ok(view(&checkpoint))
     }
 
     pub(super) async fn checkpoints(
@@ -102,12 +106,15 @@ impl<W: Workspace> Server<W> {
     }
 
     pub(super) async fn restore(&self, request: tools::Restore) -> Result<results::Restore, Error> {
-        let (entry, found) = self.usable(&request.sandbox).await?;
+        let (entry, sandbox) = self.usable(&request.sandbox).await?;
         let all = self.restorable(&entry).await?;
         let checkpoint = all.iter().find(|checkpoint| checkpoint.name == request.checkpoint);
-        let unknown = || Error::UnknownCheckpoint(human::excerpt(&request.checkpoint));
-        let checkpoint = checkpoint.ok_or_else(unknown)?;
-        let restored = self.workspace.restore(&found, checkpoint).await?;
+        let checkpoint = checkpoint
+            .ok_or_else(|| Error::UnknownCheckpoint(human::excerpt(&request.checkpoint)))?;
+
+        let restored = self.workspace.restore(&sandbox, checkpoint).await?;
+
+        // The restore has saved the replaced disk as a checkpoint, with which the agent can undo it.
         let restoration = restored.storage.and_then(|storage| storage.restored);
         let undo = restoration.map(|done| done.replaced).filter(|name| !name.is_empty());
         if let Some(name) = &undo

@@ -86,11 +86,13 @@ impl<W: Workspace> Server<W> {
     ) -> Result<results::Exec, Error> {
         let mut start = command(&request)?;
         let limit = duration(request.timeout_s)?;
+
         let running = cancelled.run_until_cancelled(Box::pin(self.running(&request.sandbox)));
-        let (entry, found) = running.await.ok_or(Error::Cancelled)??;
-        start.env.splice(..0, self.workspace.variables(&found));
-        let transport = self.workspace.connect(&found).await?;
+        let (entry, sandbox) = running.await.ok_or(Error::Cancelled)??;
+        start.env.splice(..0, self.workspace.variables(&sandbox));
+        let transport = self.workspace.connect(&sandbox).await?;
         self.skip_earlier_events(&entry, &transport).await;
+
         let work = Box::pin(async {
             if cancelled.is_cancelled() {
                 return Err(Error::Cancelled);
@@ -99,19 +101,22 @@ impl<W: Workspace> Server<W> {
                 let exec_id = exec::start_detached(&transport, start).await?;
                 return Ok((Finished::default(), Some(exec_id.to_string())));
             }
+
+            // The command is killed at its timeout, or when the call is cancelled.
             let stop = async {
                 let _ = timeout(limit, cancelled.cancelled()).await;
             };
             let stdin = request.stdin.as_deref().unwrap_or_default().as_bytes();
             Ok((run(&transport, start, stdin, stop).await?, None))
         });
-        let synced = self.workspace.synced_with_report(&found, work).await?;
+        let synced = self.workspace.synced_with_report(&sandbox, work).await?;
         let (finished, exec_id) = synced.output?;
+
         if cancelled.is_cancelled() {
             return Err(Error::Cancelled);
         }
         let output =
-            self.output(&finished, self.blocked(&found, &transport).await, synced.not_synced);
+            self.output(&finished, self.blocked(&sandbox, &transport).await, synced.not_synced);
         Ok(results::Exec { output, timed_out: finished.was_killed, exec_id })
     }
 
@@ -125,32 +130,39 @@ impl<W: Workspace> Server<W> {
         if text.is_some_and(|text| text.is_empty() || text.len() > TEXT_MAX) {
             return Err(Error::Invalid("`text` must have 1 to 1024 bytes"));
         }
-        let (entry, found) = self.running(&request.sandbox).await?;
-        let transport = self.workspace.connect(&found).await?;
+
+        let (entry, sandbox) = self.running(&request.sandbox).await?;
+        let transport = self.workspace.connect(&sandbox).await?;
         self.skip_earlier_events(&entry, &transport).await;
+
         let mut finished = Finished::default();
-        let seen = CancellationToken::new();
-        let search = |to: &Capture| Search { to: to.clone(), text, end: Vec::new(), seen: &seen };
-        let io = (empty(), search(&finished.stdout), search(&finished.stderr));
+        let matched = CancellationToken::new();
+        let io = (
+            empty(),
+            Search::new(&finished.stdout, text, &matched),
+            Search::new(&finished.stderr, text, &matched),
+        );
         let exit = async {
             let Some(exec_id) = exec_id else { return pending().await };
-            follow(&transport, &found, exec_id, io).await
+            follow(&transport, &sandbox, exec_id, io).await
         };
         let work = Box::pin(async {
             Ok::<_, Error>(tokio::select! {
                 biased;
                 () = sleep(limit) => (Awaited::Timeout, None),
                 status = exit => (Awaited::Exit, status?),
-                () = seen.cancelled() => (Awaited::Text, None),
+                () = matched.cancelled() => (Awaited::Text, None),
                 listens = listening(&transport, request.port) => (listens?, None),
             })
         });
-        let synced = self.workspace.synced_with_report(&found, work).await?;
+        let synced = self.workspace.synced_with_report(&sandbox, work).await?;
         let (event, status) = synced.output?;
         finished.status = status;
-        let event = if seen.is_cancelled() { Awaited::Text } else { event };
+
+        // The text may have arrived together with the exit, and then takes precedence.
+        let event = if matched.is_cancelled() { Awaited::Text } else { event };
         let output =
-            self.output(&finished, self.blocked(&found, &transport).await, synced.not_synced);
+            self.output(&finished, self.blocked(&sandbox, &transport).await, synced.not_synced);
         Ok(results::Wait { event, output })
     }
 
@@ -158,9 +170,11 @@ impl<W: Workspace> Server<W> {
         &self,
         request: tools::Commands,
     ) -> Result<results::Commands, Error> {
-        let (_, found) = self.find(&request.sandbox).await?;
-        let transport = self.workspace.connect(&found).await?;
-        let mut all = commands::list(&transport, &found).await?;
+        let (_, sandbox) = self.find(&request.sandbox).await?;
+        let transport = self.workspace.connect(&sandbox).await?;
+        let mut all = commands::list(&transport, &sandbox).await?;
+
+        // Running commands sort last, so a list that is too long loses finished ones first.
         all.sort_by_key(|command| matches!(command.state, State::Running | State::Suspended));
         let mut listed = all.split_off(all.len().saturating_sub(LISTED_MAX));
         listed.sort_by_key(|command| command.info.started_unix_ms);
@@ -168,13 +182,14 @@ impl<W: Workspace> Server<W> {
     }
 
     /// Kills all processes of a command, and waits until the command has exited.
-    pub(super) async fn kill(&self, found: &v1::Sandbox, exec_id: &str) -> Result<(), Error> {
+    pub(super) async fn kill(&self, sandbox: &v1::Sandbox, exec_id: &str) -> Result<(), Error> {
         let exec_id = parse_id(exec_id)?;
-        let transport = self.workspace.connect(found).await?;
+        let transport = self.workspace.connect(sandbox).await?;
         match commands::signal(&transport, exec_id, towline_proto::signal::KILL).await {
             Err(error) if error.kind() == ErrorKind::Stream(v1::StreamErrorCode::Unsupported) => {}
             killed => return Ok(killed?),
         }
+
         // An older guest agent can kill only the process group.
         let client = attach(exec_id, true);
         let killing = exec::follow(&transport, client, (empty(), sink(), sink()), async {});
@@ -212,7 +227,12 @@ impl<W: Workspace> Server<W> {
     }
 
     async fn new_events(&self, id: &[u8], transport: &impl Transport) -> Vec<v1::FeedEntry> {
-        let after = self.entries.borrow().iter().find(|it| it.id == id).and_then(|it| it.reported);
+        let after = self
+            .entries
+            .borrow()
+            .iter()
+            .find(|entry| entry.id == id)
+            .and_then(|entry| entry.reported);
         let read = timeout(FEED_TIMEOUT, feed::read(transport, after.unwrap_or(0)));
         let Ok(Ok(events)) = read.await else { return Vec::new() };
         let last = events.last().map_or(0, |event| event.sequence);
@@ -220,8 +240,8 @@ impl<W: Workspace> Server<W> {
         events
     }
 
-    async fn blocked(&self, found: &v1::Sandbox, transport: &impl Transport) -> Vec<Blocked> {
-        let mut all = self.workspace.blocked(&self.new_events(&found.id, transport).await);
+    async fn blocked(&self, sandbox: &v1::Sandbox, transport: &impl Transport) -> Vec<Blocked> {
+        let mut all = self.workspace.blocked(&self.new_events(&sandbox.id, transport).await);
         all.split_off(all.len().saturating_sub(BLOCKED_MAX))
     }
 }
@@ -240,6 +260,7 @@ fn command(request: &tools::Exec) -> Result<v1::ExecStart, Error> {
     if request.background && (request.stdin.is_some() || request.timeout_s.is_some()) {
         return Err(Error::Invalid("a background command takes no `stdin` and no `timeout_s`"));
     }
+
     for (name, value) in request.env.iter().flatten() {
         if name.is_empty() || name.contains('=') {
             return Err(Error::Invalid("a name in `env` is empty or contains `=`"));
@@ -253,11 +274,14 @@ fn command(request: &tools::Exec) -> Result<v1::ExecStart, Error> {
         let user = user.parse::<UserSpec>();
         user.map_err(|_| Error::Invalid("`user` is USER or USER:GROUP"))?.apply(&mut start);
     }
-    let words = || start.argv.iter().chain(&start.env).chain([&start.cwd]);
-    if words().any(|word| word.contains(&0)) {
+
+    let words: Vec<_> = start.argv.iter().chain(&start.env).chain([&start.cwd]).collect();
+    if words.iter().any(|word| word.contains(&0)) {
         return Err(Error::Invalid("the command contains a NUL byte"));
     }
-    if words().map(|word| word.len() + 8).sum::<usize>() > COMMAND_MAX {
+
+    // Each word is counted with a margin for its overhead.
+    if words.iter().map(|word| word.len() + 8).sum::<usize>() > COMMAND_MAX {
         return Err(Error::Invalid("the command is over 128 KiB; use `stdin` or sandbox_write"));
     }
     Ok(start)
@@ -293,13 +317,13 @@ fn attach(exec_id: ExecId, as_owner: bool) -> ExecClient {
 /// Copies a command's output from its start until it ends, and returns its exit status if it has one.
 async fn follow<'a>(
     transport: &impl Transport,
-    found: &v1::Sandbox,
+    sandbox: &v1::Sandbox,
     exec_id: ExecId,
     mut io: (impl AsyncRead + Unpin, Search<'a>, Search<'a>),
 ) -> Result<Option<v1::ExitStatus>, Error> {
     // The spool of a background command has more than its log. Attaching to any other command would
     // take it from its client.
-    let has_spool = match commands::find(transport, found, exec_id).await {
+    let has_spool = match commands::find(transport, sandbox, exec_id).await {
         Ok(command) if command.info.detached => {
             let end = logs::read_command(transport, exec_id, u64::MAX).await;
             end.ok().is_none_or(|end| end.attachable)
@@ -309,9 +333,11 @@ async fn follow<'a>(
         Err(error) if error.kind() == ErrorKind::Stream(v1::StreamErrorCode::UnknownExec) => true,
         Err(error) => return Err(error.into()),
     };
+
     if has_spool {
         return Ok(Some(exec::follow(transport, attach(exec_id, false), io, pending()).await?));
     }
+
     let mut follower = logs::Follower::new(exec_id, 0);
     while let Some(part) = follower.next(transport).await? {
         for record in part.records {
@@ -320,7 +346,7 @@ async fn follow<'a>(
             let _ = to.write_all(&record.data).await;
         }
     }
-    Ok(commands::find(transport, found, exec_id).await?.info.exited)
+    Ok(commands::find(transport, sandbox, exec_id).await?.info.exited)
 }
 
 /// Waits until a process listens on a port. Without a port, never returns.
@@ -331,13 +357,19 @@ async fn listening(transport: &impl Transport, port: Option<u16>) -> Result<Awai
     Ok(Awaited::Port)
 }
 
-/// A writer that captures a stream, and cancels `seen` once the stream contains `text`.
+/// A writer that captures a stream, and cancels `matched` once the stream contains `text`.
 struct Search<'a> {
     to: Capture,
     text: Option<&'a [u8]>,
     /// The last bytes, in which a match may begin.
     end: Vec<u8>,
-    seen: &'a CancellationToken,
+    matched: &'a CancellationToken,
+}
+
+impl<'a> Search<'a> {
+    fn new(to: &Capture, text: Option<&'a [u8]>, matched: &'a CancellationToken) -> Self {
+        Self { to: to.clone(), text, end: Vec::new(), matched }
+    }
 }
 
 impl AsyncWrite for Search<'_> {
@@ -349,8 +381,10 @@ impl AsyncWrite for Search<'_> {
         if let Some(text) = self.text {
             self.end.extend_from_slice(bytes);
             if memchr::memmem::find(&self.end, text).is_some() {
-                self.seen.cancel();
+                self.matched.cancel();
             }
+
+            // Retain as many bytes as the text has, because a match can span two writes.
             let searched = self.end.len().saturating_sub(text.len());
             self.end.drain(..searched);
         }
@@ -376,7 +410,7 @@ mod tests {
     async fn a_text_is_found_across_writes() {
         let to = Capture::default();
         let seen = CancellationToken::new();
-        let mut search = Search { to, text: Some(b"ready"), end: Vec::new(), seen: &seen };
+        let mut search = Search { to, text: Some(b"ready"), end: Vec::new(), matched: &seen };
         for part in ["server is r", "e", "ad"] {
             search.write_all(part.as_bytes()).await.unwrap();
             assert!(!seen.is_cancelled());

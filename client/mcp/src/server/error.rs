@@ -69,5 +69,5 @@ impl From<BoxError> for Error {
 
 /// Returns an argument that must be from 1 to `max`.
 pub(super) fn within(argument: &'static str, value: u64, max: u64) -> Result<u64, Error> {
-    (1..=max).contains(&value).then_some(value).ok_or(Error::OutOfRange { argument, max })
+    if (1..=max).contains(&value) { Ok(value) } else { Err(Error::OutOfRange { argument, max }) }
 }

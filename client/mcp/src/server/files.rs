@@ -48,12 +48,14 @@ impl<W: Workspace> Server<W> {
             let encoding = Encoding::Text;
             return Ok(results::Read { content, encoding, size, next_offset });
         }
+
         let sandbox = sandbox.ok_or(Error::Invalid("a path needs `sandbox`"))?;
         // One more byte shows whether the file goes on. The size of a file in /proc does not.
         let first = offset.saturating_add(1);
         let count = INLINE_MAX + 1;
         let arguments = [&path[..], &first.to_string(), &count.to_string()];
         let printed = self.script(&sandbox, ("read", READ_SCRIPT), &arguments, &[]).await?.output;
+
         let mut parts = printed.splitn(2, |&byte| byte == b'\n');
         let size = parts.next().and_then(|line| str::from_utf8(line).ok()?.parse().ok());
         let bytes = parts.next().unwrap_or_default();
@@ -78,7 +80,7 @@ impl<W: Workspace> Server<W> {
     /// Runs a script whose first argument is a path, and returns its output.
     async fn script(
         &self,
-        sandbox: &str,
+        name: &str,
         (verb, script): (&'static str, &str),
         arguments: &[&str],
         stdin: &[u8],
@@ -87,12 +89,14 @@ impl<W: Workspace> Server<W> {
         if path.is_empty() || path.len() > PATH_MAX || path.contains('\0') {
             return Err(Error::Invalid("`path` is empty, too long, or contains a NUL byte"));
         }
-        let (_, found) = self.running(sandbox).await?;
-        let transport = self.workspace.connect(&found).await?;
+
+        let (_, sandbox) = self.running(name).await?;
+        let transport = self.workspace.connect(&sandbox).await?;
         let start = exec::command(["/bin/sh", "-c", script, "sh"].iter().chain(arguments).copied());
         let work = Box::pin(run(&transport, start, stdin, tokio::time::sleep(FILE_TIMEOUT)));
-        let synced = self.workspace.synced_with_report(&found, work).await?;
+        let synced = self.workspace.synced_with_report(&sandbox, work).await?;
         let finished = synced.output?;
+
         let cause = match finished.exit_code() {
             Some(0) => return Ok(Synced::new(finished.stdout.bytes(), synced.not_synced)),
             _ if finished.was_killed => "timed out".to_owned(),
@@ -102,11 +106,12 @@ impl<W: Workspace> Server<W> {
     }
 
     pub(super) async fn diff(&self, request: tools::Diff) -> Result<results::Diff, Error> {
-        let (entry, found) = self.running(&request.sandbox).await?;
-        if found.spec.as_ref().is_none_or(|spec| spec.folder.is_none()) {
-            return self.diff_image(&found).await;
+        let (entry, sandbox) = self.running(&request.sandbox).await?;
+        if sandbox.spec.as_ref().is_none_or(|spec| spec.folder.is_none()) {
+            return self.diff_image(&sandbox).await;
         }
-        let (mut files, diff) = self.workspace.changes(&found).await?;
+
+        let (mut files, diff) = self.workspace.changes(&sandbox).await?;
         let total = files.len() as u64;
         let diff = self.outputs.cap(diff.as_bytes(), INLINE_MAX);
         files.truncate(FILES_MAX);
@@ -114,24 +119,27 @@ impl<W: Workspace> Server<W> {
         Ok(results::Diff { files, total, diff: diff.text, diff_uri: diff.uri, to_apply })
     }
 
-    async fn diff_image(&self, found: &v1::Sandbox) -> Result<results::Diff, Error> {
+    async fn diff_image(&self, sandbox: &v1::Sandbox) -> Result<results::Diff, Error> {
         let mut files = Vec::new();
         let mut total = 0;
-        let file = |change: &v1::FileChange| ChangedFile {
-            path: human::excerpt(&String::from_utf8_lossy(&change.path)),
-            status: match change.kind() {
-                FileChangeKind::Added => "added",
-                FileChangeKind::Changed => "modified",
-                FileChangeKind::Removed | FileChangeKind::Unspecified => "deleted",
-            },
-        };
-        towline_sdk::diff::diff(&self.workspace.connect(found).await?, |part| {
+        towline_sdk::diff::diff(&self.workspace.connect(sandbox).await?, |part| {
             total += part.changes.len() as u64;
-            files.extend(part.changes.iter().take(FILES_MAX - files.len()).map(file));
+            files.extend(part.changes.iter().take(FILES_MAX - files.len()).map(changed_file));
             Ok::<_, Error>(())
         })
         .await?;
         Ok(results::Diff { files, total, diff: String::new(), diff_uri: None, to_apply: None })
+    }
+}
+
+fn changed_file(change: &v1::FileChange) -> ChangedFile {
+    ChangedFile {
+        path: human::excerpt(&String::from_utf8_lossy(&change.path)),
+        status: match change.kind() {
+            FileChangeKind::Added => "added",
+            FileChangeKind::Changed => "modified",
+            FileChangeKind::Removed | FileChangeKind::Unspecified => "deleted",
+        },
     }
 }
 

@@ -8,10 +8,10 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, Desired};
 use towline_sdk::images::{self, SaveOutcome};
 use towline_sdk::sandboxes::name;
-use towline_sdk::{human, ids, views};
+use towline_sdk::{Client, human, ids, views};
 
 use super::error::{Error, within};
-use super::hold::{Hold, hold_on};
+use super::halt::{Halt, halt_of};
 use super::{RENEWED_TIMEOUT_S, Server, Workspace, discard_checkpoints, results, rights, tools};
 
 /// Maximum number of images in a list.
@@ -46,6 +46,8 @@ impl<W: Workspace> Server<W> {
         request: tools::Create,
         cancelled: &CancellationToken,
     ) -> Result<results::Sandbox, Error> {
+        // The preparation can be cancelled, because no sandbox exists yet. The reservation counts
+        // against the limit during a long pull.
         let prepare = Box::pin(async {
             let images = self.workspace.client().await?.list_images().await?;
             let mut spec = self.rights_with_image().await?.spec_for(request, &images)?;
@@ -58,6 +60,7 @@ impl<W: Workspace> Server<W> {
         });
         let (spec, reservation) =
             cancelled.run_until_cancelled(prepare).await.ok_or(Error::Cancelled)??;
+
         // Only the response names the sandbox, so this request is never abandoned.
         let created = [self.workspace.create(spec).await?];
         let start = Box::pin(async {
@@ -79,32 +82,39 @@ impl<W: Workspace> Server<W> {
         if !source.sleeps_and_cannot_fork() {
             (_, source) = self.running(&request.sandbox).await?;
         }
+
         let reservation = self.reserve(count as usize).await?;
         let name = request.name.unwrap_or_default();
         let copies = self.workspace.fork(&source, count, name).await?;
-        let start = async |copy: &v1::Sandbox| {
-            let running = self.workspace.start(copy.clone()).await?;
-            let has_timeout = running.spec.as_ref().is_some_and(|spec| spec.timeout_s != 0);
-            if self.renews_timeouts() && !has_timeout {
-                self.workspace.client().await?.set_ttl(&running, RENEWED_TIMEOUT_S).await?;
-            }
-            Ok::<_, Error>(view(&running, false))
-        };
-        let start = try_join_all(copies.iter().map(|copy| Box::pin(start(copy))));
+
+        let start = try_join_all(copies.iter().map(|copy| Box::pin(self.start_copy(copy))));
         let sandboxes = self.adopt(&copies, reservation, start, cancelled).await?;
         Ok(results::Fork { sandboxes })
     }
 
+    async fn start_copy(&self, copy: &v1::Sandbox) -> Result<results::Sandbox, Error> {
+        let running = self.workspace.start(copy.clone()).await?;
+        let has_timeout = running.spec.as_ref().is_some_and(|spec| spec.timeout_s != 0);
+        if self.renews_timeouts() && !has_timeout {
+            self.workspace.client().await?.set_ttl(&running, RENEWED_TIMEOUT_S).await?;
+        }
+        Ok(view(&running, false))
+    }
+
+    /// Returns whether the agent may have `count` more sandboxes.
+    fn has_room_for(&self, count: usize) -> bool {
+        self.own_entries().len() + self.reserved.get() + count <= self.rights.sandboxes_max
+    }
+
     async fn reserve(&self, count: usize) -> Result<Reservation<'_>, Error> {
-        let max = self.rights.sandboxes_max;
-        let fits = || self.own_entries().len() + self.reserved.get() + count <= max;
-        if !fits() {
-            // A person may have removed some.
+        if !self.has_room_for(count) {
+            // A person may have removed some. Reading the records forgets those.
             self.records().await?;
         }
-        if !fits() {
-            return Err(Error::TooManySandboxes(max));
+        if !self.has_room_for(count) {
+            return Err(Error::TooManySandboxes(self.rights.sandboxes_max));
         }
+
         self.reserved.set(self.reserved.get() + count);
         Ok(Reservation { reserved: &self.reserved, count })
     }
@@ -118,13 +128,13 @@ impl<W: Workspace> Server<W> {
         cancelled: &CancellationToken,
     ) -> Result<T, Error> {
         let started = cancelled.run_until_cancelled(start).await.unwrap_or(Err(Error::Cancelled));
-        let keep_or_remove = async |sandbox: &v1::Sandbox| {
+        join_all(sandboxes.iter().map(async |sandbox| {
             // One that cannot be removed now is removed when the server exits.
             if started.is_ok() || self.workspace.remove(sandbox).await.is_err() {
                 self.register(sandbox, true);
             }
-        };
-        join_all(sandboxes.iter().map(&keep_or_remove)).await;
+        }))
+        .await;
         started
     }
 
@@ -132,7 +142,7 @@ impl<W: Workspace> Server<W> {
         let entries = self.entries.borrow().clone();
         let mut all = Vec::new();
         for entry in entries {
-            all.extend(self.record(&entry).await?.map(|found| view(&found, !entry.is_own)));
+            all.extend(self.record(&entry).await?.map(|sandbox| view(&sandbox, !entry.is_own)));
         }
         Ok(all)
     }
@@ -147,33 +157,38 @@ impl<W: Workspace> Server<W> {
 
     pub(super) async fn port(&self, request: tools::Port) -> Result<results::Port, Error> {
         within("port", request.port.into(), u16::MAX.into())?;
-        let (_, found) = self.running(&request.sandbox).await?;
-        let address = self.workspace.publish(&found, request.port).await?;
+        let (_, sandbox) = self.running(&request.sandbox).await?;
+        let address = self.workspace.publish(&sandbox, request.port).await?;
         Ok(results::Port { url: format!("http://{address}"), address })
     }
 
     pub(super) async fn save(&self, request: tools::Save) -> Result<results::Save, Error> {
-        let (_, found) = self.running(&request.sandbox).await?;
+        let (_, sandbox) = self.running(&request.sandbox).await?;
         let client = self.workspace.client().await?;
-        let allowed_name = async || {
-            let images = client.list_images().await?;
-            rights::image_name(&request.name, &images, &self.saved.borrow())
-        };
-        allowed_name().await?;
+        self.allowed_image_name(&client, &request.name).await?;
+
         let compression = v1::LayerCompression::ZstdFrames.into();
         let open = v1::SaveOpen { compression, ..Default::default() };
-        let saved = match images::save(&self.workspace.connect(&found).await?, open, &()).await? {
+        let saved = match images::save(&self.workspace.connect(&sandbox).await?, open, &()).await? {
             SaveOutcome::Saved(saved) => saved,
             SaveOutcome::Secrets(secrets) => {
-                let place = |it: &v1::SecretFinding| {
-                    human::excerpt(&format!("{} ({})", String::from_utf8_lossy(&it.place), it.rule))
-                };
-                let places: Vec<String> = secrets.findings.iter().map(place).collect();
+                let places: Vec<String> = secrets
+                    .findings
+                    .iter()
+                    .map(|finding| {
+                        human::excerpt(&format!(
+                            "{} ({})",
+                            String::from_utf8_lossy(&finding.place),
+                            finding.rule
+                        ))
+                    })
+                    .collect();
                 return Err(Error::Secrets(places.join(", ")));
             }
         };
+
         // Somebody may have taken the name during the save.
-        let image = allowed_name().await?;
+        let image = self.allowed_image_name(&client, &request.name).await?;
         self.saved.borrow_mut().insert(image.clone());
         let v1::Saved { digest, bytes, layers, .. } = saved;
         client
@@ -191,38 +206,47 @@ impl<W: Workspace> Server<W> {
         Ok(results::Save { image, digest, bytes })
     }
 
+    /// Returns the full name for an image that the agent saves, if it may use that name now.
+    async fn allowed_image_name(&self, client: &Client, wanted: &str) -> Result<String, Error> {
+        let images = client.list_images().await?;
+        rights::image_name(wanted, &images, &self.saved.borrow())
+    }
+
     pub(super) async fn stop(&self, request: tools::Stop) -> Result<results::Stop, Error> {
-        let (entry, found) = self.find(&request.sandbox).await?;
+        let (entry, sandbox) = self.find(&request.sandbox).await?;
+
         let mut discarded = Vec::new();
         let mut recovery = None;
         let phase = match (request.remove, request.exec_id) {
             (true, Some(_)) => return Err(Error::Invalid("give `remove` or `exec_id`, not both")),
             (true, None) if !entry.is_own => return Err(Error::NotOwn(entry.name)),
             (true, None) => {
-                let losses = self.workspace.examine_and_remove(&found).await?;
+                let losses = self.workspace.examine_and_remove(&sandbox).await?;
                 discarded.extend(losses.iter().take(DISCARDED_MAX).map(ToString::to_string));
-                self.forget(&found.id);
+                self.forget(&sandbox.id);
 
                 let client = self.workspace.client().await?;
-                discard_checkpoints(&client, &found.id).await;
+                discard_checkpoints(&client, &sandbox.id).await;
                 if losses.iter().any(towline_sdk::removal::Loss::is_on_disk) {
-                    recovery = Some(super::checkpoints::recovery(&client, &found.id).await);
+                    recovery = Some(super::checkpoints::recovery(&client, &sandbox.id).await);
                 }
                 "removed"
             }
             // A restart must not undo a person's pause.
-            _ if hold_on(&found) == Some(Hold::Paused) => {
+            _ if halt_of(&sandbox) == Some(Halt::Paused) => {
                 return Err(Error::Paused(entry.name));
             }
             (false, Some(exec_id)) => {
-                self.kill(&found, &exec_id).await?;
+                self.kill(&sandbox, &exec_id).await?;
                 "running"
             }
             (false, None) => {
-                let was_up = hold_on(&found).is_none() && !found.is_lost();
+                // The agent may start the sandbox again only if it was the one to stop it, and not a
+                // person.
+                let was_up = halt_of(&sandbox).is_none() && !sandbox.is_lost();
                 let client = self.workspace.client().await?;
-                let stopping = client.set_desired(&found, Desired::Stopped).await?;
-                self.update(&found.id, |entry| entry.may_start |= was_up);
+                let stopping = client.set_desired(&sandbox, Desired::Stopped).await?;
+                self.update(&sandbox.id, |entry| entry.may_start |= was_up);
                 if !stopping.is_down() {
                     client.wait_stopped(&stopping, &()).await?;
                 }

@@ -51,29 +51,38 @@ impl Rights {
             Some(true) if spec.folder.is_none() => {
                 return Err(Error::NoFolder(self.no_folder.clone()));
             }
-            Some(false) => (spec.folder, spec.private_folder) = (None, false),
+            Some(false) => {
+                spec.folder = None;
+                spec.private_folder = false;
+            }
             _ => {}
         }
+
         let default = towline_sdk::views::image_name(&self.spec);
         if let Some(image) = request.image.filter(|image| *image != default) {
             if image == "local" {
                 return Err(Error::LocalImage);
             }
-            if !self.may_pull && !images.iter().any(|it| has_name(it, &image) || it.digest == image)
+            if !self.may_pull
+                && !images.iter().any(|known| has_name(known, &image) || known.digest == image)
             {
                 return Err(Error::UnknownImage(human::excerpt(&image)));
             }
             spec.image = Some(v1::ImageRef { source: Some(Source::Oci(image)) });
-            (spec.user, spec.env) = (None, self.variables.clone());
+            spec.user = None;
+            spec.env.clone_from(&self.variables);
         }
+
+        // The agent may lower a size that the person has set, but not raise it.
         let shape = spec.shape.get_or_insert_default();
-        let or = |set: u64, open: u64| if set == 0 { open } else { set };
         if let Some(cpus) = request.cpus {
-            within("cpus", cpus.into(), or(shape.cpus.into(), CPUS_MAX))?;
+            let max = if shape.cpus == 0 { CPUS_MAX } else { shape.cpus.into() };
+            within("cpus", cpus.into(), max)?;
             shape.cpus = cpus;
         }
         if let Some(mib) = request.memory_mib {
-            shape.memory_mib = within("memory_mib", mib, or(shape.memory_mib, MEMORY_MIB_MAX))?;
+            let max = if shape.memory_mib == 0 { MEMORY_MIB_MAX } else { shape.memory_mib };
+            shape.memory_mib = within("memory_mib", mib, max)?;
         }
         Ok(spec)
     }
@@ -81,6 +90,15 @@ impl Rights {
 
 fn has_name(image: &v1::Image, name: &str) -> bool {
     ImageName::resolves_to(name, &image.name)
+}
+
+/// Returns whether a name or a tag has only lower-case letters and digits, with single separators.
+fn is_word(word: &str) -> bool {
+    word.len() <= IMAGE_WORD_MAX
+        && word.split(['-', '_', '.']).all(|part| {
+            !part.is_empty()
+                && part.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
+        })
 }
 
 /// Returns the full name under which an agent may save an image. `saved` are its earlier names.
@@ -91,18 +109,14 @@ pub(super) fn image_name(
 ) -> Result<String, Error> {
     let short = wanted.strip_prefix(SAVED_PREFIX).unwrap_or(wanted);
     let short = ImageName::new(short);
-    let is_part = |part: &str| {
-        !part.is_empty() && part.bytes().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit())
-    };
-    let is_word = |it: &str| it.len() <= IMAGE_WORD_MAX && it.split(['-', '_', '.']).all(is_part);
     if !is_word(short.repository()) || !is_word(short.tag()) {
         return Err(Error::Invalid("`name` is NAME or NAME:TAG in lower case, such as web-deps:2"));
     }
+
     let full = format!("{SAVED_PREFIX}{short}");
-    let is_same = |image: &v1::Image| ImageName::new(&image.name) == ImageName::new(&full);
     if saved.contains(&full) {
         Ok(full)
-    } else if images.iter().any(is_same) {
+    } else if images.iter().any(|image| ImageName::new(&image.name) == ImageName::new(&full)) {
         Err(Error::ImageExists(full))
     } else if saved.len() >= SAVED_MAX {
         Err(Error::TooManyImages(SAVED_MAX))

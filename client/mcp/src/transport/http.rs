@@ -53,7 +53,7 @@ impl Token {
         let text = text.trim();
         let is_word = text.bytes().all(|byte| byte.is_ascii_graphic());
         let is_valid = is_word && TOKEN_LENGTHS.contains(&text.len());
-        is_valid.then(|| Self(text.to_owned())).ok_or(InvalidToken)
+        if is_valid { Ok(Self(text.to_owned())) } else { Err(InvalidToken) }
     }
 
     /// Returns the secret.
@@ -99,6 +99,7 @@ pub async fn http(
     let sessions = Arc::new(sessions);
     let service =
         StreamableHttpService::new(move || Ok(handler.clone()), Arc::clone(&sessions), config);
+
     let respond = move |request: Request| async move {
         if token.is_some_and(|token| !token.admits(request.headers())) {
             let text = "send the server's token in the header `Authorization: Bearer TOKEN`\n";
@@ -108,6 +109,7 @@ pub async fn http(
         limit_sessions(&sessions).await;
         service.handle(request).await.into_response()
     };
+
     let router = Router::new().route(PATH, axum::routing::any(respond));
     let serving =
         axum::serve(listener, router).with_graceful_shutdown(stop.clone().cancelled_owned());

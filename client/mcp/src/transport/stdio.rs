@@ -38,10 +38,15 @@ pub async fn stdio(handler: Handler, stop: CancellationToken) -> Result<(), Tran
     let (messages, received) = mpsc::channel(1);
     let lines = Lines { input: Arc::new(received.into()), output: Arc::new(output.into()) };
     let _reader = AbortOnDropHandle::new(tokio::spawn(read(input, messages, lines.clone())));
+
     loop {
         match handler.clone().serve_with_ct(lines.clone(), stop.child_token()).await {
             Ok(session) => {
-                return session.waiting().await.map(drop).map_err(|it| TransportError(it.into()));
+                return session
+                    .waiting()
+                    .await
+                    .map(drop)
+                    .map_err(|error| TransportError(error.into()));
             }
             // A notification before the first request, or a refused handshake. The client may retry.
             Err(
@@ -122,6 +127,8 @@ async fn next_line(input: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Option
     if line.len() <= MESSAGE_MAX || line.ends_with(b"\n") {
         return Ok(Some(parse(&line)));
     }
+
+    // The line is too long. Skip the rest of it, and retain only its end, where the id may be.
     let id = leading_id(&line);
     while !line.ends_with(b"\n") {
         line.drain(..line.len().saturating_sub(END_MAX));
@@ -129,6 +136,7 @@ async fn next_line(input: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Option
             break;
         }
     }
+
     let text = format!("the message is over the limit of {} MiB", MESSAGE_MAX >> 20);
     let id = id.or_else(|| trailing_id(&line[line.len().saturating_sub(END_MAX)..]));
     Ok(Some(Line::Refused(ErrorData::invalid_request(text, None), id)))

@@ -132,8 +132,8 @@ impl Server {
     pub(crate) async fn read(&self, uri: &str) -> Result<ReadResourceResult, GatewayError> {
         self.require(Feature::Resources).await?;
         let params = ReadResourceRequestParams::new(uri);
-        let read = async |peer: Peer<RoleClient>| peer.read_resource_once(params).await;
-        match self.request(READ_TIMEOUT, read).await? {
+        match self.request(READ_TIMEOUT, async |peer| peer.read_resource_once(params).await).await?
+        {
             ReadResourceResponse::Complete(result) => Ok(result),
             _ => Err(GatewayError::Interactive),
         }
@@ -148,8 +148,7 @@ impl Server {
         self.require(Feature::Prompts).await?;
         let mut params = GetPromptRequestParams::new(name);
         params.arguments = arguments;
-        let get = async |peer: Peer<RoleClient>| peer.get_prompt_once(params).await;
-        match self.request(READ_TIMEOUT, get).await? {
+        match self.request(READ_TIMEOUT, async |peer| peer.get_prompt_once(params).await).await? {
             GetPromptResponse::Complete(result) => Ok(result),
             _ => Err(GatewayError::Interactive),
         }
@@ -157,9 +156,11 @@ impl Server {
 
     /// Waits until the server is ready, and fails unless it declares a feature.
     async fn require(&self, feature: Feature) -> Result<(), GatewayError> {
-        match self.request(READ_TIMEOUT, async |peer| Ok(feature.is_offered(&peer))).await? {
-            true => Ok(()),
-            false => Err(GatewayError::NotOffered(self.name.clone(), feature.method())),
+        let is_offered =
+            self.request(READ_TIMEOUT, async |peer| Ok(feature.is_offered(&peer))).await?;
+        if !is_offered {
+            return Err(GatewayError::NotOffered(self.name.clone(), feature.method()));
         }
+        Ok(())
     }
 }

@@ -55,6 +55,7 @@ pub(super) async fn start<H: Host>(
     };
     // The gateway removes an idle server, whatever the project's default is.
     towline_sdk::sleep::set_idle(&mut spec, 0);
+
     let created = host.create(spec).await?;
     server.sandbox.replace(Some(created.clone()));
     let running = host.start(created).await?;
@@ -71,7 +72,7 @@ async fn minimal_policy(client: &Client, ranges: &[String]) -> towline_sdk::Resu
     let name = format!("mcp-servers-{}", &blake3::hash(document.as_bytes()).to_hex()[..12]);
     let admin = client.admin();
     let spec = v1::PolicySpec { document };
-    if admin.get::<v1::PolicySpec>(&name).await?.is_none_or(|found| found.spec != spec) {
+    if admin.get::<v1::PolicySpec>(&name).await?.is_none_or(|stored| stored.spec != spec) {
         admin.put(&name, spec, Expect::Any).await?;
     }
     Ok(name)

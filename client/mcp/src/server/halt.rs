@@ -6,7 +6,7 @@ use towline_proto::v1;
 
 /// The reason why a sandbox does not run for an agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Hold {
+pub(super) enum Halt {
     /// Only a person resumes it.
     Paused,
     /// An agent starts it only if that agent has stopped it.
@@ -14,20 +14,16 @@ pub(super) enum Hold {
 }
 
 /// Returns what keeps a sandbox from running, unless it runs or will do so when it is used.
-pub(super) fn hold_on(sandbox: &v1::Sandbox) -> Option<Hold> {
+pub(super) fn halt_of(sandbox: &v1::Sandbox) -> Option<Halt> {
     if sandbox.has_requested(Action::Pause) && !sandbox.wakes_on_use() {
-        return Some(Hold::Paused);
+        return Some(Halt::Paused);
     }
-    let of_target = |target| match target {
-        Target::Running | Target::Asleep(Wakes::OnUse) => None,
-        Target::Paused => Some(Hold::Paused),
-        Target::Stopped | Target::Asleep(Wakes::OnStart) => Some(Hold::Stopped),
-    };
+
     match sandbox.lifecycle() {
         Lifecycle::Starting | Lifecycle::Running | Lifecycle::Resuming => None,
         // The command fails with the reason of the rule, or waits for the node.
         Lifecycle::Paused(PausedBy::Rule | PausedBy::Node) => None,
-        Lifecycle::Pausing | Lifecycle::Paused(PausedBy::User) => Some(Hold::Paused),
+        Lifecycle::Pausing | Lifecycle::Paused(PausedBy::User) => Some(Halt::Paused),
         Lifecycle::FallingAsleep(wakes) | Lifecycle::Asleep(wakes, _) => {
             of_target(Target::Asleep(wakes))
         }
@@ -40,6 +36,14 @@ pub(super) fn hold_on(sandbox: &v1::Sandbox) -> Option<Hold> {
         | Lifecycle::Failed
         | Lifecycle::Leaving
         | Lifecycle::Arriving
-        | Lifecycle::Deleting => Some(Hold::Stopped),
+        | Lifecycle::Deleting => Some(Halt::Stopped),
+    }
+}
+
+fn of_target(target: Target) -> Option<Halt> {
+    match target {
+        Target::Running | Target::Asleep(Wakes::OnUse) => None,
+        Target::Paused => Some(Halt::Paused),
+        Target::Stopped | Target::Asleep(Wakes::OnStart) => Some(Halt::Stopped),
     }
 }
