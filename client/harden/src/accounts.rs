@@ -1,5 +1,7 @@
 //! An image's users and groups.
 
+use std::collections::BTreeMap;
+
 use towline_images::rootfs::Files;
 
 use crate::{Result, text};
@@ -28,6 +30,18 @@ fn line_with_id(text: &str, id: u32) -> Option<&str> {
     text.lines().find(|line| field(line, 2).parse() == Ok(id))
 }
 
+/// Resolves a name or a number in the text of `/etc/passwd` or `/etc/group`.
+fn id_of(text: &str, name: &str) -> Option<u32> {
+    match name {
+        "" | "root" => Some(0),
+        _ => name.parse().ok().or_else(|| field(line_of(text, name)?, 2).parse().ok()),
+    }
+}
+
+fn by_name(text: &str) -> BTreeMap<&str, &str> {
+    text.lines().map(|line| (field(line, 0), line)).collect()
+}
+
 impl Accounts {
     pub(crate) fn of(files: &Files) -> Result<Self> {
         Ok(Self { passwd: text(files, PASSWD)?, group: text(files, GROUP)? })
@@ -36,13 +50,15 @@ impl Accounts {
     /// Resolves `user[:group]` to its ids. An empty user is root.
     pub(crate) fn resolve(&self, spec: &str) -> Option<(u32, u32)> {
         let (user, group) = spec.split_once(':').unwrap_or((spec, ""));
-        let id = |text: &str, name: &str| match name {
-            "" | "root" => Some(0),
-            _ => name.parse().ok().or_else(|| field(line_of(text, name)?, 2).parse().ok()),
+        let uid = id_of(&self.passwd, user)?;
+        let gid = if group.is_empty() {
+            let primary =
+                line_with_id(&self.passwd, uid).and_then(|line| field(line, 3).parse().ok());
+            primary.unwrap_or(0)
+        } else {
+            id_of(&self.group, group)?
         };
-        let uid = id(&self.passwd, user)?;
-        let own = || line_with_id(&self.passwd, uid).and_then(|line| field(line, 3).parse().ok());
-        Some((uid, if group.is_empty() { own().unwrap_or(0) } else { id(&self.group, group)? }))
+        Some((uid, gid))
     }
 
     pub(crate) fn user_name(&self, uid: u32) -> Option<&str> {
@@ -60,12 +76,11 @@ impl Accounts {
 
 /// Applies the differences between `old` and `changed` to `new`, by name and field.
 pub(crate) fn merge(old: &str, changed: &str, new: &str) -> String {
-    let by_name = |text| -> std::collections::BTreeMap<&str, &str> {
-        str::lines(text).map(|line| (field(line, 0), line)).collect()
-    };
     let before = by_name(old);
     let after = by_name(changed);
     let in_new = by_name(new);
+
+    // Go through the accounts of `new`: drop the deleted ones, and apply the changed fields.
     let mut lines = Vec::new();
     for line in new.lines() {
         let name = field(line, 0);
@@ -82,10 +97,14 @@ pub(crate) fn merge(old: &str, changed: &str, new: &str) -> String {
             }
         }
     }
-    let is_own = |line: &&str| {
-        !in_new.contains_key(field(line, 0)) && before.get(field(line, 0)) != Some(line)
-    };
-    lines.extend(changed.lines().filter(is_own).map(str::to_owned));
+
+    // Append the accounts that were added or changed, and that `new` lacks.
+    for line in changed.lines() {
+        let name = field(line, 0);
+        if !in_new.contains_key(name) && before.get(name) != Some(&line) {
+            lines.push(line.to_owned());
+        }
+    }
     lines.iter().flat_map(|line| [line.as_str(), "\n"]).collect()
 }
 

@@ -37,6 +37,12 @@ pub struct Finding {
     pub detail: String,
 }
 
+impl Finding {
+    fn at(path: &Path, id: &'static str, detail: String) -> Self {
+        Self { id, path: shown(path), detail }
+    }
+}
+
 pub(crate) fn is_shell(name: &str) -> bool {
     SHELLS.split(' ').any(|shell| shell == name)
 }
@@ -49,10 +55,12 @@ pub fn is_package_manager(name: &str) -> bool {
 
 /// Returns the way in which a file raises the privileges of the process that executes it.
 pub(crate) fn privilege(entry: &Entry) -> Option<&'static str> {
-    match entry.content().map(|_| entry.mode)? {
+    entry.content()?;
+    match entry.mode {
         mode if mode & 0o4000 != 0 => Some("setuid"),
         mode if mode & 0o2000 != 0 => Some("setgid"),
-        _ => entry.xattrs.iter().any(|(name, _)| name == CAPABILITIES).then_some("capabilities"),
+        _ if entry.xattrs.iter().any(|(name, _)| name == CAPABILITIES) => Some("capabilities"),
+        _ => None,
     }
 }
 
@@ -67,53 +75,59 @@ pub(crate) fn is_world_writable(entry: &Entry) -> bool {
 
 /// Runs every check on an image, its layers and the tree that they produce.
 pub fn check(image: &Image, layers: &[Layer], files: &Files) -> Result<Vec<Finding>> {
-    let mut found = check_files(files);
+    let mut findings = check_files(files);
     let user = &image.settings.user;
     if Accounts::of(files)?.resolve(user).is_some_and(|(uid, _)| uid == 0) {
         let detail = if user.is_empty() { "no user is set" } else { "the user is root" }.into();
-        found.push(Finding { id: ROOT_USER, path: "config: User".into(), detail });
+        findings.push(Finding { id: ROOT_USER, path: "config: User".into(), detail });
     }
-    check_documents(image, &mut found);
+
+    check_documents(image, &mut findings);
     for (index, layer) in layers.iter().enumerate() {
-        check_layer(index + 1, layer, files, &mut found)?;
+        check_layer(index + 1, layer, files, &mut findings)?;
     }
-    found.sort_by_key(|finding| IDS.iter().position(|id| *id == finding.id));
-    Ok(found)
+
+    findings.sort_by_key(|finding| IDS.iter().position(|id| *id == finding.id));
+    Ok(findings)
 }
 
 fn check_files(files: &Files) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for (path, entry) in files.iter() {
-        let mut add = |id, detail| found.push(Finding { id, path: shown(path), detail });
         if let Some(privilege) = privilege(entry) {
-            add(SETUID, format!("{privilege}, owned by {}:{}", entry.uid, entry.gid));
+            findings.push(Finding::at(
+                path,
+                SETUID,
+                format!("{privilege}, owned by {}:{}", entry.uid, entry.gid),
+            ));
         }
         if is_world_writable(entry) {
-            add(WORLD_WRITABLE, format!("mode {:04o}", entry.mode));
+            findings.push(Finding::at(path, WORLD_WRITABLE, format!("mode {:04o}", entry.mode)));
         }
+
         let name = file_name(path);
         if is_shell(name) && is_program(files, path) {
-            add(SHELL, "runs arbitrary commands".into());
+            findings.push(Finding::at(path, SHELL, "runs arbitrary commands".into()));
         }
         let is_pip = path.ends_with("pip/__main__.py");
         if is_pip || is_package_manager(name) && is_program(files, path) {
-            add(PACKAGE_MANAGER, "installs software".into());
+            findings.push(Finding::at(path, PACKAGE_MANAGER, "installs software".into()));
         }
     }
-    found
+    findings
 }
 
 fn is_program(files: &Files, path: &Path) -> bool {
-    let is_runnable = |entry: &Entry| entry.content().is_some() && entry.mode & 0o111 != 0;
     let is_in_bin = path.parent().is_some_and(|dir| matches!(file_name(dir), "bin" | "sbin" | ""));
-    files.find(path).is_some_and(|(_, entry)| is_runnable(entry) && is_in_bin)
+    let Some((_, entry)) = files.find(path) else { return false };
+    is_in_bin && entry.content().is_some() && entry.mode & 0o111 != 0
 }
 
-fn check_documents(image: &Image, found: &mut Vec<Finding>) {
+fn check_documents(image: &Image, findings: &mut Vec<Finding>) {
     let config = &image.config["config"];
     let mut texts = Vec::new();
     for key in ["Env", "Entrypoint", "Cmd"] {
-        let words = config[key].as_array().into_iter().flatten().filter_map(|it| it.as_str());
+        let words = config[key].as_array().into_iter().flatten().filter_map(|word| word.as_str());
         let separator = if key == "Env" { "\n" } else { " " };
         texts.push((format!("config: {key}"), words.collect::<Vec<_>>().join(separator)));
     }
@@ -125,12 +139,13 @@ fn check_documents(image: &Image, found: &mut Vec<Finding>) {
             ["created_by", "comment"].map(|key| event[key].as_str().unwrap_or("")).join("\n");
         texts.push((format!("config: history {}", index + 1), text));
     }
+
     for (path, text) in texts {
         let secrets = secrets::scan_text(&path, &text).into_iter();
-        found.extend(secrets.map(|it| Finding {
+        findings.extend(secrets.map(|secret| Finding {
             id: SECRET,
             path: path.clone(),
-            detail: it.rule.into(),
+            detail: secret.rule.into(),
         }));
     }
 }
@@ -140,7 +155,7 @@ fn check_layer(
     number: usize,
     layer: &Layer,
     files: &Files,
-    found: &mut Vec<Finding>,
+    findings: &mut Vec<Finding>,
 ) -> Result<()> {
     let mut buffer = vec![0; 64 << 10];
     for (path, content) in layer.files() {
@@ -149,9 +164,12 @@ fn check_layer(
         while let len @ 1.. = reader.read(&mut buffer)? {
             scan.data(&buffer[..len]);
         }
+
         // GnuTLS, which every Debian image has, contains the published keys of its self-test.
         let is_gnutls = file_name(&path).starts_with("libgnutls.so.");
-        for secret in scan.finish().iter().filter(|it| !(is_gnutls && it.rule == "private-key")) {
+        for secret in
+            scan.finish().iter().filter(|secret| !(is_gnutls && secret.rule == "private-key"))
+        {
             let mut detail = secret.rule.to_owned();
             if secret.line > 0 {
                 detail += &format!(", line {}", secret.line);
@@ -159,7 +177,7 @@ fn check_layer(
             if files.find(&path).and_then(|(_, entry)| entry.content()) != Some(content) {
                 detail += &format!(", hidden but still in layer {number}");
             }
-            found.push(Finding { id: SECRET, path: shown(&path), detail });
+            findings.push(Finding { id: SECRET, path: shown(&path), detail });
         }
     }
     Ok(())

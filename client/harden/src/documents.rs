@@ -40,26 +40,34 @@ pub fn base_layers(
     old: Option<&Image>,
     (name, new): (&str, &Image),
 ) -> Result<usize> {
-    let shared = |base: &Image| {
-        image.diff_ids.iter().zip(&base.diff_ids).take_while(|(a, b)| a == b).count()
-    };
     if let Some(old) = old {
-        return Some(shared(old))
-            .filter(|count| *count == old.layers.len())
-            .ok_or(Error::OtherBase);
+        let count = shared_layers(image, old);
+        return if count == old.layers.len() { Ok(count) } else { Err(Error::OtherBase) };
     }
+
     let history = list(&image.config["history"]);
+
+    // Without the old base, the history shows which layers were saved on top of it.
     let parent = image.manifest["annotations"][BASE_NAME].as_str().unwrap_or_default();
     let saves = if repository(parent) == repository(name) { 1 } else { usize::MAX };
-    let is_saved = |event: &&Value| event["created_by"] == SAVE || event["created_by"] == REBASE;
-    let saved: Vec<_> = history.iter().rev().take_while(is_saved).take(saves).collect();
+    let newest_first = history.iter().rev();
+    let saved: Vec<_> = newest_first
+        .take_while(|event| event["created_by"] == SAVE || event["created_by"] == REBASE)
+        .take(saves)
+        .collect();
+
     // A rebase moved all of the image's own layers, so any earlier save belongs to its base.
     let last = saved.iter().position(|event| event["created_by"] == REBASE).unwrap_or(saved.len());
     let own = saved.iter().take(last + 1).filter(|event| event["empty_layer"] != true).count();
     match image.layers.len().saturating_sub(own) {
         count if count == 0 || saved.is_empty() => Err(Error::NoBase),
-        count => Ok(count.max(shared(new))),
+        count => Ok(count.max(shared_layers(image, new))),
     }
+}
+
+/// Returns the number of layers with which both images start.
+fn shared_layers(image: &Image, base: &Image) -> usize {
+    image.diff_ids.iter().zip(&base.diff_ids).take_while(|(a, b)| a == b).count()
 }
 
 /// Replaces a layout's image with its hardened form, which has one layer.
@@ -95,8 +103,17 @@ fn write(
 ) -> Result<Image> {
     let nothing = Files::default();
     let layer = layout.write_layer(base.map_or(&nothing, |base| base.2), files)?;
-    let of_base = |pick: fn(&Image) -> &Value| base.map(|it| list(pick(it.1))).unwrap_or_default();
-    let mut layers = of_base(|base| &base.manifest["layers"]);
+
+    // The new layer goes on top of the base's layers and history, if there is a base.
+    let mut layers = Vec::new();
+    let mut diff_ids = Vec::new();
+    let mut history = Vec::new();
+    if let Some((_, base, _)) = base {
+        layers = list(&base.manifest["layers"]);
+        diff_ids = list(&base.config["rootfs"]["diff_ids"]);
+        history = list(&base.config["history"]);
+    }
+
     for layer in &mut layers {
         let oci = layer["mediaType"].as_str().and_then(towline_images::rootfs::oci_layer);
         if let Some(oci) = oci {
@@ -108,10 +125,9 @@ fn write(
         "digest": layer.digest.to_string(),
         "size": layer.bytes,
     }));
-    let mut diff_ids = of_base(|base| &base.config["rootfs"]["diff_ids"]);
     diff_ids.push(json!(layer.diff_id.to_string()));
-    let mut history = of_base(|base| &base.config["history"]);
     history.push(json!({"created_by": if base.is_some() { REBASE } else { HARDEN }}));
+
     let mut config = image.config.clone();
     config["config"] = Value::Object(settings);
     config["history"] = json!(history);
@@ -129,36 +145,55 @@ fn merge(
     new: Map<String, Value>,
 ) -> Map<String, Value> {
     own.retain(|_, value| !value.is_null() && *value != json!("") && *value != json!([]));
-    let is_set = |key: &str| own.get(key).is_some_and(|value| old.get(key) != Some(value));
-    // The command is the arguments of the entrypoint, so both come from the same image.
-    let has_command = is_set("Entrypoint") || is_set("Cmd");
-    let is_command = |key: &str| matches!(key, "Entrypoint" | "Cmd");
-    let env = |of: &Map<String, Value>| of.get("Env").map(list).unwrap_or_default();
+
+    // A variable that the image has added or changed replaces the new base's of the same name.
     let old_env = env(old);
     let mut variables = env(&new);
     for variable in env(&own).into_iter().filter(|variable| !old_env.contains(variable)) {
-        let name =
-            |pair: &Value| pair.as_str().and_then(|it| Some(it.split_once('=')?.0.to_owned()));
-        variables.retain(|other| name(other) != name(&variable));
+        variables.retain(|other| variable_name(other) != variable_name(&variable));
         variables.push(variable);
     }
+
+    // The command is the arguments of the entrypoint, so both come from the same image.
+    let has_command = is_set(&own, old, "Entrypoint") || is_set(&own, old, "Cmd");
     let mut merged = new;
     merged.retain(|key, _| !(has_command && is_command(key)));
+
+    // An object, such as the labels, is merged by name. Any other setting of the image replaces the
+    // new base's, unless it was only inherited.
     for (key, value) in &own {
         match (merged.get_mut(key), value) {
             (Some(Value::Object(theirs)), Value::Object(mine)) => {
-                let is_own = |(name, value): &(String, Value)| {
-                    old.get(key).and_then(|it| it.get(name)) != Some(value)
-                };
-                theirs.extend(mine.clone().into_iter().filter(is_own));
+                for (name, value) in mine {
+                    if old.get(key).and_then(|inherited| inherited.get(name)) != Some(value) {
+                        theirs.insert(name.clone(), value.clone());
+                    }
+                }
             }
-            (Some(_), _) if !is_set(key) => {}
+            (Some(_), _) if !is_set(&own, old, key) => {}
             (None, _) if is_command(key) && !has_command => {}
             _ => drop(merged.insert(key.clone(), value.clone())),
         }
     }
     merged.insert("Env".into(), json!(variables));
     merged
+}
+
+/// Returns whether the image has a setting that it did not inherit from its old base.
+fn is_set(own: &Map<String, Value>, old: &Map<String, Value>, key: &str) -> bool {
+    own.get(key).is_some_and(|value| old.get(key) != Some(value))
+}
+
+fn is_command(key: &str) -> bool {
+    matches!(key, "Entrypoint" | "Cmd")
+}
+
+fn env(settings: &Map<String, Value>) -> Vec<Value> {
+    settings.get("Env").map(list).unwrap_or_default()
+}
+
+fn variable_name(pair: &Value) -> Option<&str> {
+    Some(pair.as_str()?.split_once('=')?.0)
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::num::NonZero;
 
-use object::elf::{self, Dyn64, FileHeader64, Verdaux, Verdef, Vernaux, Verneed};
+use object::elf::{self, Dyn64, FileHeader64, ProgramHeader64, Verdaux, Verdef, Vernaux, Verneed};
 use object::read::elf::{Dyn as _, FileHeader as _, ProgramHeader as _};
 use object::{Endianness, Pod, ReadCache, ReadRef, StringTable};
 use towline_images::rootfs::Content;
@@ -24,13 +24,13 @@ pub(crate) struct Elf {
 
 /// Parses a file. A malformed one yields the information before the fault.
 pub(crate) fn parse(content: &Content) -> Elf {
-    let mut found = Elf::default();
-    let _ = read(content, &mut found);
-    found
+    let mut parsed = Elf::default();
+    let _ = read(content, &mut parsed);
+    parsed
 }
 
 /// Reads the segments, as the loader does. A file need not have section headers.
-fn read(content: &Content, found: &mut Elf) -> Option<()> {
+fn read(content: &Content, parsed: &mut Elf) -> Option<()> {
     let data = &ReadCache::new(content.reader());
     let header = FileHeader64::<Endianness>::parse(data).ok()?;
     let endian = header.endian().ok()?;
@@ -38,53 +38,68 @@ fn read(content: &Content, found: &mut Elf) -> Option<()> {
     let segments = &segments[..segments.len().min(ENTRIES_MAX)];
     let mut short_segments = segments.iter().filter(|segment| segment.p_filesz(endian) <= 4096);
     let interpreter = short_segments.find_map(|segment| segment.interpreter(endian, data).ok()?);
-    found.interpreter = interpreter.map(text);
+    parsed.interpreter = interpreter.map(text);
 
     let dynamic = segments.iter().find(|segment| segment.p_type(endian) == elf::PT_DYNAMIC)?;
     let size = usize::try_from(dynamic.p_filesz(endian)).ok()?;
     let count = ENTRIES_MAX.min(size / size_of::<Dyn64<Endianness>>());
     let entries: &[Dyn64<Endianness>] = data.read_slice_at(dynamic.p_offset(endian), count).ok()?;
     let entries = entries.split(|entry| entry.tag(endian) == elf::DT_NULL).next()?;
-    // Returns the position in the file of the table whose address an entry holds.
-    let position_of = |tag| {
-        let address = entries.iter().find(|entry| entry.tag(endian) == tag)?.val(endian);
-        let mut loaded = segments.iter().filter(|segment| segment.p_type(endian) == elf::PT_LOAD);
-        loaded.find_map(|segment| {
-            let offset = address.checked_sub(segment.p_vaddr(endian))?;
-            segment
-                .p_offset(endian)
-                .checked_add(offset)
-                .filter(|_| offset < segment.p_filesz(endian))
-        })
-    };
-    let strings = StringTable::lazy(data, position_of(elf::DT_STRTAB)?, data.len().ok()?);
-    let string = |offset: u32| strings.get(offset).ok().map(text);
+
+    // The entries give the addresses of the tables in memory, so their positions are looked up.
+    let [string_table, needs, definitions] =
+        [elf::DT_STRTAB, elf::DT_VERNEED, elf::DT_VERDEF].map(|tag| {
+            let address = entries.iter().find(|entry| entry.tag(endian) == tag)?.val(endian);
+            position_of(address, segments, endian)
+        });
+    let strings = StringTable::lazy(data, string_table?, data.len().ok()?);
 
     for entry in entries {
         let list = match entry.tag(endian) {
-            elf::DT_NEEDED => &mut found.libraries,
-            elf::DT_RUNPATH | elf::DT_RPATH => &mut found.search_paths,
+            elf::DT_NEEDED => &mut parsed.libraries,
+            elf::DT_RUNPATH | elf::DT_RPATH => &mut parsed.search_paths,
             _ => continue,
         };
-        list.push(string(entry.val32(endian)?)?);
+        list.push(text(strings.get(entry.val32(endian)?).ok()?));
     }
-    let next_need = |need: &Verneed<_>| need.vn_next.get(endian);
-    for (position, need) in linked_list(data, position_of(elf::DT_VERNEED), next_need) {
-        let library = string(need.vn_file.get(endian))?;
+
+    for (position, need) in linked_list(data, needs, |need: &Verneed<_>| need.vn_next.get(endian)) {
+        let library = text(strings.get(need.vn_file.get(endian)).ok()?);
         let first = position.checked_add(need.vn_aux.get(endian).into());
         let versions =
             linked_list(data, first, |version: &Vernaux<_>| version.vna_next.get(endian));
-        for (_, version) in versions.take(ENTRIES_MAX - found.needed_versions.len()) {
-            found.needed_versions.push((library.clone(), string(version.vna_name.get(endian))?));
+        for (_, version) in versions.take(ENTRIES_MAX - parsed.needed_versions.len()) {
+            let version = text(strings.get(version.vna_name.get(endian)).ok()?);
+            parsed.needed_versions.push((library.clone(), version));
         }
     }
-    let next_definition = |definition: &Verdef<_>| definition.vd_next.get(endian);
-    for (position, definition) in linked_list(data, position_of(elf::DT_VERDEF), next_definition) {
+
+    for (position, definition) in
+        linked_list(data, definitions, |definition: &Verdef<_>| definition.vd_next.get(endian))
+    {
         let name: &Verdaux<_> =
             data.read_at(position + u64::from(definition.vd_aux.get(endian))).ok()?;
-        found.defined_versions.push(string(name.vda_name.get(endian))?);
+        parsed.defined_versions.push(text(strings.get(name.vda_name.get(endian)).ok()?));
     }
     Some(())
+}
+
+/// Returns the position in the file of an address in one of the loaded segments.
+fn position_of(
+    address: u64,
+    segments: &[ProgramHeader64<Endianness>],
+    endian: Endianness,
+) -> Option<u64> {
+    for segment in segments {
+        if segment.p_type(endian) == elf::PT_LOAD
+            && let Some(offset) = address.checked_sub(segment.p_vaddr(endian))
+            && offset < segment.p_filesz(endian)
+            && let Some(position) = segment.p_offset(endian).checked_add(offset)
+        {
+            return Some(position);
+        }
+    }
+    None
 }
 
 /// Iterates over records and their positions. Each record has the distance to the next, or else 0.
@@ -93,11 +108,15 @@ fn linked_list<'a, T: Pod>(
     first: Option<u64>,
     distance: impl Fn(&T) -> u32,
 ) -> impl Iterator<Item = (u64, &'a T)> {
-    let read = move |position| Some((position, data.read_at::<T>(position).ok()?));
-    let records = std::iter::successors(first.and_then(read), move |(position, record)| {
-        read(position + u64::from(NonZero::new(distance(record))?.get()))
+    let first = first.and_then(|position| record_at(data, position));
+    let records = std::iter::successors(first, move |(position, record)| {
+        record_at(data, position + u64::from(NonZero::new(distance(record))?.get()))
     });
     records.take(ENTRIES_MAX)
+}
+
+fn record_at<'a, T: Pod>(data: impl ReadRef<'a>, position: u64) -> Option<(u64, &'a T)> {
+    Some((position, data.read_at(position).ok()?))
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -106,9 +125,9 @@ fn text(bytes: &[u8]) -> String {
 
 /// Fuzz entry point: parses arbitrary bytes as an ELF file.
 pub fn fuzz(bytes: &[u8]) {
-    let found = parse(&bytes.to_vec().into());
-    assert!(found.libraries.len() + found.search_paths.len() <= ENTRIES_MAX);
-    assert!(found.needed_versions.len().max(found.defined_versions.len()) <= ENTRIES_MAX);
+    let parsed = parse(&bytes.to_vec().into());
+    assert!(parsed.libraries.len() + parsed.search_paths.len() <= ENTRIES_MAX);
+    assert!(parsed.needed_versions.len().max(parsed.defined_versions.len()) <= ENTRIES_MAX);
 }
 
 #[cfg(test)]

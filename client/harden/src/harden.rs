@@ -48,6 +48,7 @@ impl Options {
         if let Some(path) = self.keep.iter().find(|path| files.find(path).is_none()) {
             return Err(Error::NoSuchPath(shown(path)));
         }
+
         let accounts = Accounts::of(files)?;
         let has_own = accounts.resolve(&settings.user).is_some_and(|(uid, _)| uid != 0);
         let default = if has_own { settings.user.as_str() } else { DEFAULT_USER };
@@ -82,6 +83,8 @@ impl Selection<'_> {
                     new.push(passed.to_owned());
                 }
             });
+
+            // Each file that is new to the selection brings in its loader and its libraries.
             for path in new {
                 let Some(content) = self.files.get(&path).and_then(Entry::content) else {
                     continue;
@@ -97,65 +100,86 @@ impl Selection<'_> {
         self.add(path);
         let files = self.files;
         let Some((path, entry)) = files.find(path) else { return Ok(()) };
-        files.beneath(path).for_each(|(path, _)| self.add(path));
-        if let Some(content) = entry.content().filter(|_| entry.mode & 0o111 != 0) {
-            let needs = self.system.interpreters(content)?;
-            needs.iter().filter_map(|need| need.found.as_ref()).for_each(|path| self.add(path));
+        for (descendant, _) in files.beneath(path) {
+            self.add(descendant);
+        }
+
+        if entry.mode & 0o111 != 0
+            && let Some(content) = entry.content()
+        {
+            for interpreter in
+                self.system.interpreters(content)?.into_iter().filter_map(|need| need.found)
+            {
+                self.add(&interpreter);
+            }
         }
         Ok(())
     }
 
     fn has_any_beneath(&self, directory: &Path) -> bool {
-        let mut after = self.paths.range(directory.to_owned()..).skip_while(|it| *it == directory);
+        let mut after =
+            self.paths.range(directory.to_owned()..).skip_while(|path| *path == directory);
         after.next().is_some_and(|path| path.starts_with(directory))
     }
 
     fn has_part_of(&self, key: &Key, package: &Package) -> bool {
-        match package.files.is_empty() {
-            // Without a list of its files, a package counts as present.
-            true if key.manager == Manager::Pip => self.has_any_beneath(Path::new(&key.scope)),
-            true => key.manager == Manager::Dpkg && package.metadata.is_empty(),
-            false => package.files.iter().any(|path| self.paths.contains(path)),
+        if !package.files.is_empty() {
+            return package.files.iter().any(|path| self.paths.contains(path));
+        }
+
+        // Without a list of its files, a package that may be present counts as present.
+        match key.manager {
+            Manager::Pip => self.has_any_beneath(Path::new(&key.scope)),
+            Manager::Dpkg => package.metadata.is_empty(),
+            Manager::Apk | Manager::Npm => false,
         }
     }
 
     /// Adds the metadata of each package of which a file remains, and returns those packages.
     fn add_metadata(&mut self, mut others: Packages) -> Packages {
-        let mut kept = Packages::new();
-        // One package's metadata can be another's file.
+        let mut retained = Packages::new();
+        // One package's metadata can be another's file, so repeat until no further package is present.
         loop {
-            let found: Vec<_> =
-                others.extract_if(.., |key, it| self.has_part_of(key, it)).collect();
-            if found.is_empty() {
-                return kept;
+            let present: Vec<_> =
+                others.extract_if(.., |key, package| self.has_part_of(key, package)).collect();
+            if present.is_empty() {
+                return retained;
             }
-            for (key, package) in found {
-                let is_script =
-                    |path: &&PathBuf| self.files.get(path).is_some_and(is_maintainer_script);
-                let wanted = package
-                    .metadata
-                    .iter()
-                    .filter(|path| key.manager != Manager::Dpkg || !is_script(path));
-                wanted.collect::<Vec<_>>().into_iter().for_each(|path| self.add(path));
+
+            for (key, package) in present {
+                for path in &package.metadata {
+                    let is_script = key.manager == Manager::Dpkg
+                        && self.files.get(path).is_some_and(is_maintainer_script);
+                    if !is_script {
+                        self.add(path);
+                    }
+                }
                 if key.manager == Manager::Dpkg {
                     self.add(&Path::new("/usr/share/doc").join(&key.name).join("copyright"));
                 }
-                kept.insert(key, package);
+                retained.insert(key, package);
             }
         }
     }
 
     /// Adds the metadata that is not parsed, for all packages near a remaining file.
     fn add_opaque_metadata(&mut self) -> Result<()> {
-        OPAQUE.iter().try_for_each(|path| self.add_whole(Path::new(path)))?;
+        for path in OPAQUE {
+            self.add_whole(Path::new(path))?;
+        }
+
         for (path, _) in self.files.iter() {
+            // Conda, RubyGems and Composer keep their metadata in one place for a whole tree. It
+            // stays if anything in that tree does.
             let is_metadata = matches!(file_name(path), "conda-meta" | "specifications")
                 || path.ends_with("composer/installed.json");
             let levels = if file_name(path) == "installed.json" { 2 } else { 1 };
-            let root = path.ancestors().nth(levels).filter(|_| is_metadata);
-            if root.is_some_and(|root| self.has_any_beneath(root)) {
+            if is_metadata
+                && path.ancestors().nth(levels).is_some_and(|root| self.has_any_beneath(root))
+            {
                 self.add_whole(path)?;
             }
+
             let is_project = matches!(file_name(path), "package.json");
             if is_project && path.parent().is_some_and(|dir| self.has_any_beneath(dir)) {
                 self.add(path);
@@ -180,24 +204,34 @@ pub fn harden(
     let system = System::new(files, settings)?;
     let command = system.command(settings).and_then(|need| need.found);
     let mut selection = Selection { files, system, paths: BTreeSet::new() };
+
+    // Select what the test used, what the image declares, and what the user wants to keep.
     let declared = settings.volumes.iter().chain([&settings.workdir]);
     let declared = declared.map(|path| PathBuf::from(&*String::from_utf8_lossy(path)));
     let home = Accounts::of(files)?.home(uid).map(PathBuf::from);
     let fixed: Vec<_> = ALWAYS.split(' ').map(PathBuf::from).chain(declared).chain(home).collect();
-    used.iter().chain(&fixed).chain(&options.chown).for_each(|path| selection.add(path));
-    options.keep.iter().chain(&command).try_for_each(|path| selection.add_whole(path))?;
+    for path in used.iter().chain(&fixed).chain(&options.chown) {
+        selection.add(path);
+    }
+    for path in options.keep.iter().chain(&command) {
+        selection.add_whole(path)?;
+    }
+
+    // Add the metadata of the packages that remain, so that scanners still find them.
     selection.add_opaque_metadata()?;
+
     let all = packages::of(files)?;
     let before = all.len();
-    let kept = selection.add_metadata(all);
+    let retained = selection.add_metadata(all);
     let databases = DATABASES.map(|(manager, path)| {
-        let own = kept.iter().filter(|(key, _)| key.manager == manager);
+        let own = retained.iter().filter(|(key, _)| key.manager == manager);
         (path, packages::database(own.map(|(_, package)| package)))
     });
     for (path, _) in databases.iter().filter(|(_, text)| !text.is_empty()) {
         selection.add(Path::new(path));
     }
 
+    // Copy the selected files without their privileges.
     let mut result = Files::default();
     let mut stripped = Vec::new();
     for (path, entry) in files.iter().filter(|(path, _)| selection.paths.contains(*path)) {
@@ -212,41 +246,47 @@ pub fn harden(
         }
         result.insert(path, entry);
     }
+
+    // Each database lists only the packages that remain.
     for (path, text) in &databases {
         if result.find(path).is_some() {
             write_text(&mut result, path, text);
         }
     }
     add_user(&mut result, (uid, gid))?;
-    options.chown.iter().for_each(|path| chown(&mut result, path, (uid, gid)));
+    for path in &options.chown {
+        chown(&mut result, path, (uid, gid));
+    }
     let user = format!("{uid}:{gid}");
-    Ok(Hardened { files: result, user, stripped, packages: (before, kept.len()) })
+    Ok(Hardened { files: result, user, stripped, packages: (before, retained.len()) })
 }
 
 /// Adds the user and the group to the account files, unless they have these ids.
 fn add_user(files: &mut Files, (uid, gid): (u32, u32)) -> Result<()> {
     let accounts = Accounts::of(files)?;
-    let append = |text: &str, line: String| -> String {
-        text.lines().chain([line.as_str()]).flat_map(|line| [line, "\n"]).collect()
-    };
+
     let is_taken = accounts.resolve("nonroot").is_some();
     let name = if is_taken { format!("user{uid}") } else { "nonroot".into() };
     if accounts.user_name(uid).is_none() {
         let line = format!("{name}:x:{uid}:{gid}::/home/{name}:/sbin/nologin");
-        write_text(files, PASSWD, &append(&accounts.passwd, line));
+        write_text(files, PASSWD, &with_line(&accounts.passwd, &line));
         chown(files, &Path::new("/home").join(&name), (uid, gid));
     }
     if !accounts.has_group(gid) {
-        write_text(files, GROUP, &append(&accounts.group, format!("{name}:x:{gid}:")));
+        write_text(files, GROUP, &with_line(&accounts.group, &format!("{name}:x:{gid}:")));
     }
     Ok(())
+}
+
+fn with_line(text: &str, line: &str) -> String {
+    text.lines().chain([line]).flat_map(|line| [line, "\n"]).collect()
 }
 
 fn chown(files: &mut Files, path: &Path, (uid, gid): (u32, u32)) {
     let Some(path) = files.walk(path, |_| ()) else { return };
     let top = files.get(&path).cloned().unwrap_or_else(|| Entry::new(Kind::Directory, 0o755));
     let inside: Vec<_> =
-        files.beneath(&path).map(|(path, it)| (path.clone(), it.clone())).collect();
+        files.beneath(&path).map(|(path, entry)| (path.clone(), entry.clone())).collect();
     for (path, entry) in [(path, top)].into_iter().chain(inside) {
         files.insert(&path, Entry { uid, gid, ..entry });
     }

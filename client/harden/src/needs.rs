@@ -84,8 +84,12 @@ pub struct MissingSet(BTreeMap<(Kind, String), Missing>);
 impl MissingSet {
     /// Records that `dependent` needs `name`.
     pub fn add(&mut self, kind: Kind, name: &str, dependent: String) {
-        let new = || Missing { kind, name: name.into(), needed_by: Vec::new(), count: 0 };
-        let missing = self.0.entry((kind, name.into())).or_insert_with(new);
+        let missing = self.0.entry((kind, name.into())).or_insert_with(|| Missing {
+            kind,
+            name: name.into(),
+            needed_by: Vec::new(),
+            count: 0,
+        });
         missing.count += 1;
         if missing.needed_by.len() < NEEDED_BY_MAX {
             missing.needed_by.push(dependent);
@@ -112,24 +116,27 @@ pub struct System<'a> {
 
 fn directories(list: &str) -> impl Iterator<Item = PathBuf> {
     list.split([':', '\n'])
-        .filter(|it| it.starts_with('/'))
+        .filter(|path| path.starts_with('/'))
         .take(DIRECTORIES_MAX)
         .map(PathBuf::from)
+}
+
+/// Returns the value of an image's variable. `prefix` is its name with the `=`.
+fn variable(settings: &ImageConfig, prefix: &[u8]) -> Option<String> {
+    let value = settings.env.iter().rev().find_map(|pair| pair.strip_prefix(prefix))?;
+    Some(String::from_utf8_lossy(value).into_owned())
 }
 
 impl<'a> System<'a> {
     /// Reads the search paths from an image's settings and files.
     pub fn new(files: &'a Files, settings: &ImageConfig) -> Result<Self> {
-        let variable = |prefix: &[u8]| {
-            let value = settings.env.iter().rev().find_map(|pair| pair.strip_prefix(prefix));
-            value.map(|value| String::from_utf8_lossy(value).into_owned())
-        };
         let mut configured = text(files, "/etc/ld.so.conf")?;
         for (path, _) in files.beneath(Path::new("/etc/ld.so.conf.d")).take(DIRECTORIES_MAX) {
             configured.extend(["\n", &text(files, path)?]);
         }
-        let programs = variable(b"PATH=");
-        let libraries = variable(b"LD_LIBRARY_PATH=");
+
+        let programs = variable(settings, b"PATH=");
+        let libraries = variable(settings, b"LD_LIBRARY_PATH=");
         let lists = [libraries.as_deref().unwrap_or_default(), &configured, LIBRARY_PATH];
         Ok(Self {
             files,
@@ -180,6 +187,9 @@ impl<'a> System<'a> {
         let line = String::from_utf8_lossy(line);
         let mut words = line.lines().next().unwrap_or_default().split_whitespace();
         let Some(first) = words.next() else { return Ok(Vec::new()) };
+
+        // With `#!/usr/bin/env`, the real interpreter is the first word that is neither an option nor
+        // an assignment.
         let is_env = file_name(Path::new(first)) == "env";
         let second = words.find(|word| is_env && !word.starts_with('-') && !word.contains('='));
         let names = [first].into_iter().chain(second);
@@ -189,10 +199,14 @@ impl<'a> System<'a> {
     /// Returns the loader and the libraries of an ELF file at `path`.
     pub fn libraries(&mut self, path: &Path, content: &Content) -> Vec<Need> {
         let elf = elf::parse(content);
+
+        // The file's own search paths come before the system's. `$ORIGIN` in them is the file's
+        // directory.
         let origin = shown(path.parent().unwrap_or(path));
         let own = elf.search_paths.iter().take(2).map(|list| list.replace("${ORIGIN}", "$ORIGIN"));
         let own = own.collect::<Vec<_>>().join(":").replace("$ORIGIN", &origin);
         let own: Vec<PathBuf> = directories(&own).collect();
+
         let loader = elf.interpreter.iter().map(|name| self.program(name, Kind::Interpreter));
         let mut needs: Vec<Need> = loader.collect();
         for name in elf.libraries {
@@ -214,9 +228,10 @@ impl<'a> System<'a> {
     /// Returns whether a library satisfies a symbol version. One without versions satisfies all.
     fn defines(&mut self, library: &Path, version: &str) -> bool {
         let content = self.content(library);
-        let read = || content.map(|it| elf::parse(it).defined_versions).unwrap_or_default();
-        let defined = self.versions.entry(library.to_owned()).or_insert_with(read);
-        defined.is_empty() || defined.iter().any(|it| it == version)
+        let defined = self.versions.entry(library.to_owned()).or_insert_with(|| {
+            content.map(|content| elf::parse(content).defined_versions).unwrap_or_default()
+        });
+        defined.is_empty() || defined.iter().any(|name| name == version)
     }
 
     /// Returns all requirements of a file. Only an executable one is taken for a script.

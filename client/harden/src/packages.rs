@@ -48,7 +48,7 @@ impl Manager {
 pub(crate) struct Key {
     pub(crate) manager: Manager,
     pub(crate) name: String,
-    /// A foreign architecture, or the directory that holds a language's packages.
+    /// A foreign architecture, or the directory with a language's packages.
     pub(crate) scope: String,
 }
 
@@ -78,7 +78,8 @@ pub(crate) fn of(files: &Files) -> Result<Packages> {
 pub(crate) fn outermost(files: &Files) -> Result<Packages> {
     let mut packages = of(files)?;
     let of_system = packages.iter().filter(|(key, _)| key.manager.is_system());
-    let owned: BTreeSet<PathBuf> = of_system.flat_map(|(_, it)| it.files.clone()).collect();
+    let owned: BTreeSet<PathBuf> =
+        of_system.flat_map(|(_, package)| package.files.clone()).collect();
     packages.retain(|key, package| {
         let is_nested = key.scope.matches("/node_modules").count() > 1;
         let is_owned = package.metadata.iter().any(|path| owned.contains(path));
@@ -94,14 +95,18 @@ pub(crate) fn is_newer(manager: Manager, version: &str, other: &str) -> bool {
 
 /// Returns the text of a database with these packages.
 pub(crate) fn database<'a>(packages: impl Iterator<Item = &'a Package>) -> String {
-    packages.filter_map(|it| it.record.as_deref()).flat_map(|record| [record, "\n\n"]).collect()
+    packages
+        .filter_map(|package| package.record.as_deref())
+        .flat_map(|record| [record, "\n\n"])
+        .collect()
 }
 
 /// Returns the place of a listed path, unless it is missing or leads to a directory. Many packages
 /// list `/lib`, which is a symlink.
 fn existing(files: &Files, listed: &Path) -> Option<PathBuf> {
     let path = files.locate(listed);
-    let is_directory = || files.find(&path).is_some_and(|(_, entry)| entry.is_directory());
     let entry = files.get(&path)?;
-    (entry.content().is_some() || !is_directory()).then_some(path)
+    let is_directory = entry.content().is_none()
+        && files.find(&path).is_some_and(|(_, target)| target.is_directory());
+    if is_directory { None } else { Some(path) }
 }

@@ -43,9 +43,8 @@ pub struct Rebased {
 /// Copies the entry at `path` from `source`, with any parents that `to` lacks. Symlinks among the
 /// parents in `to` are followed, so that `/lib/x` lands in `/usr/lib` on a base that has merged them.
 fn copy(source: &Files, path: &Path, to: &mut Files) {
-    let is_directory =
-        |to: &Files, path: &Path| to.find(path).is_some_and(|it| it.1.is_directory());
     let Some(entry) = source.get(path) else { return };
+
     let above = path.ancestors().skip(1).filter(|above| above.parent().is_some());
     let missing: Vec<_> = above.take_while(|above| !is_directory(to, above)).collect();
     for above in missing.into_iter().rev() {
@@ -53,9 +52,18 @@ fn copy(source: &Files, path: &Path, to: &mut Files) {
             to.insert(&to.locate(above), directory.clone());
         }
     }
-    let existing = to.find(path).filter(|it| entry.is_directory() && it.1.is_directory());
+
+    let existing = if entry.is_directory() {
+        to.find(path).filter(|(_, existing)| existing.is_directory())
+    } else {
+        None
+    };
     let place = existing.map_or_else(|| to.locate(path), |(place, _)| place.clone());
     to.insert(&place, entry.clone());
+}
+
+fn is_directory(files: &Files, path: &Path) -> bool {
+    files.find(path).is_some_and(|(_, entry)| entry.is_directory())
 }
 
 fn has_same_content(a: &Entry, b: &Entry) -> Result<bool> {
@@ -76,27 +84,44 @@ impl Trees<'_> {
         }
     }
 
+    /// Returns whether the image's own layers deleted a path of the old base. Of a deleted tree, only
+    /// its top counts.
+    fn is_deleted(&self, path: &Path) -> bool {
+        let parent = path.parent().filter(|parent| parent.parent().is_some());
+        self.image.get(path).is_none()
+            && parent.is_none_or(|parent| self.image.get(parent).is_some_and(Entry::is_directory))
+    }
+
     /// Rebases the image's files.
     pub fn rebase(self) -> Result<Rebased> {
         let Self { old, image, new } = self;
         let changed = image.iter().map(|(path, _)| path).filter(|path| self.is_changed(path));
         let mut moved: Vec<PathBuf> = changed.cloned().collect();
-        let is_deleted = |path: &&PathBuf| {
-            let parent = path.parent().filter(|parent| parent.parent().is_some());
-            image.get(path).is_none()
-                && parent.is_none_or(|it| image.get(it).is_some_and(Entry::is_directory))
-        };
-        let deleted: Vec<_> = old.iter().map(|(path, _)| path).filter(is_deleted).collect();
+        let deleted: Vec<_> =
+            old.iter().map(|(path, _)| path).filter(|path| self.is_deleted(path)).collect();
+
+        // These databases cannot be merged, so the image's layers must have left them alone.
         for database in OPAQUE.map(Path::new) {
-            let touches = |path: &PathBuf| path.starts_with(database) || database.starts_with(path);
             let is_written = moved.iter().any(|path| path.starts_with(database));
-            if is_written || new.find(database).is_some() && deleted.iter().copied().any(touches) {
+            let is_deleted = new.find(database).is_some()
+                && deleted
+                    .iter()
+                    .any(|path| path.starts_with(database) || database.starts_with(path));
+            if is_written || is_deleted {
                 return Err(Error::Unmergeable(shown(database)));
             }
         }
+
+        // Apply the image's changes to the new base.
         let mut files = new.clone();
-        deleted.iter().for_each(|path| files.remove(&files.locate(path)));
-        moved.iter().for_each(|path| copy(image, path, &mut files));
+        for path in deleted {
+            files.remove(&files.locate(path));
+        }
+        for path in &moved {
+            copy(image, path, &mut files);
+        }
+
+        // Both sides may have changed the accounts and the packages, so those are merged.
         for path in accounts::FILES {
             if self.is_changed(Path::new(path)) && files.find(path).is_some() {
                 let merged =
@@ -105,9 +130,12 @@ impl Trees<'_> {
             }
         }
         let packages = reconcile::reconcile(self, &mut files, &mut moved)?;
-        let moved: BTreeSet<PathBuf> = moved.into_iter().collect();
-        let is_from_image = |path: &PathBuf| files.get(&files.locate(path)) == image.get(path);
-        let moved: Vec<PathBuf> = moved.into_iter().filter(is_from_image).collect();
+
+        // The merges have replaced some of the moved entries, which then no longer count.
+        let mut moved: BTreeSet<PathBuf> = moved.into_iter().collect();
+        moved.retain(|path| files.get(&files.locate(path)) == image.get(path));
+        let moved: Vec<PathBuf> = moved.into_iter().collect();
+
         let mut hidden = Vec::new();
         for path in &moved {
             if self.hides(path)? {
@@ -141,19 +169,24 @@ impl Rebased {
         let mut now = System::new(&self.files, after)?;
         let had = Accounts::of(image)?;
         let has = Accounts::of(&self.files)?;
+
         let mut missing = MissingSet::default();
         if !now.has_user(&after.user) {
             missing.add(needs::Kind::User, &after.user, "the image's user".into());
         }
+
         for (path, entry) in self.moved.iter().filter_map(|path| Some((path, image.get(path)?))) {
             let mut lacking = now.needs(&self.files.locate(path), entry)?;
             lacking.retain(|need| need.found.is_none());
+
+            // A need is reported only if the image satisfied it before the rebase.
             let earlier = if lacking.is_empty() { Vec::new() } else { was.needs(path, entry)? };
             for need in lacking {
-                if earlier.iter().any(|it| it.name == need.name && it.found.is_some()) {
+                if earlier.iter().any(|before| before.name == need.name && before.found.is_some()) {
                     missing.add(need.kind, &need.name, shown(path));
                 }
             }
+
             if entry.uid != 0
                 && has.user_name(entry.uid).is_none()
                 && let Some(name) = had.user_name(entry.uid)
@@ -161,18 +194,26 @@ impl Rebased {
                 missing.add(needs::Kind::User, name, shown(path));
             }
         }
+
+        // Collect the programs that are run by name: the command, and the Python of a moved package.
         let mut named = Vec::new();
-        // An image that only inherited its base's shell as its command does not need it.
-        let is_bare_shell = |need: &needs::Need| {
-            need.kind == needs::Kind::Shell && after.entrypoint.is_empty() && after.cmd.len() == 1
-        };
-        let command = now.command(after).filter(|need| !is_bare_shell(need));
-        named.extend(command.map(|need| (need, "the image's command".to_owned())));
-        for package in self.packages.iter().filter(|it| it.decision == Decision::Moved) {
-            let python = package.scope.split('/').find(|name| name.starts_with("python3."));
-            let need = python.map(|name| now.program(name, needs::Kind::Interpreter));
-            named.extend(need.map(|need| (need, format!("the package {}", package.name))));
+        if let Some(need) = now.command(after) {
+            // An image that only inherited its base's shell as its command does not need it.
+            let is_bare_shell = need.kind == needs::Kind::Shell
+                && after.entrypoint.is_empty()
+                && after.cmd.len() == 1;
+            if !is_bare_shell {
+                named.push((need, "the image's command".to_owned()));
+            }
         }
+        for package in self.packages.iter().filter(|package| package.decision == Decision::Moved) {
+            if let Some(python) = package.scope.split('/').find(|name| name.starts_with("python3."))
+            {
+                let need = now.program(python, needs::Kind::Interpreter);
+                named.push((need, format!("the package {}", package.name)));
+            }
+        }
+
         for (need, dependent) in named {
             if need.found.is_none() && was.program(&need.name, need.kind).found.is_some() {
                 missing.add(need.kind, &need.name, dependent);

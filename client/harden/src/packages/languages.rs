@@ -9,7 +9,8 @@ use crate::{Result, file_name, shown, text};
 
 pub(super) fn read(files: &Files, packages: &mut Packages) -> Result<()> {
     for (path, _) in files.iter() {
-        let (name, Some(parent)) = (file_name(path), path.parent()) else { continue };
+        let Some(parent) = path.parent() else { continue };
+        let name = file_name(path);
         if let Some(stem) = name.strip_suffix(".dist-info").or(name.strip_suffix(".egg-info")) {
             let (name, version) = stem.split_once('-').unwrap_or((stem, ""));
             let name = name.to_lowercase().replace('.', "_");
@@ -35,14 +36,16 @@ fn python_files(files: &Files, site: &Path, info: &Path) -> Result<Vec<PathBuf>>
             .filter_map(|path| existing(files, &site.join(path.trim_matches('"'))))
             .collect());
     }
+
     let modules = text(files, info.join("top_level.txt"))?;
     let own = file_name(info).to_lowercase();
-    let mut found = Vec::new();
-    for module in modules.lines().chain(own.split(['-', '.']).next()).filter(|it| is_module(it)) {
-        found.extend(existing(files, &site.join(format!("{module}.py"))));
-        found.extend(files_beneath(files, &site.join(module)));
+    let mut paths = Vec::new();
+    for module in modules.lines().chain(own.split(['-', '.']).next()).filter(|name| is_module(name))
+    {
+        paths.extend(existing(files, &site.join(format!("{module}.py"))));
+        paths.extend(files_beneath(files, &site.join(module)));
     }
-    Ok(found)
+    Ok(paths)
 }
 
 fn is_module(name: &str) -> bool {
@@ -50,9 +53,12 @@ fn is_module(name: &str) -> bool {
 }
 
 fn npm_package(files: &Files, directory: &Path) -> Result<Option<(Key, Package)>> {
-    let is_root = |dir: &&Path| matches!(file_name(dir), "node_modules" | "nodejs");
     let scoped = directory.parent().filter(|dir| file_name(dir).starts_with('@'));
-    let Some(root) = scoped.unwrap_or(directory).parent().filter(is_root) else { return Ok(None) };
+    let Some(root) = scoped.unwrap_or(directory).parent() else { return Ok(None) };
+    if !matches!(file_name(root), "node_modules" | "nodejs") {
+        return Ok(None);
+    }
+
     let manifest = directory.join("package.json");
     let json: serde_json::Value =
         serde_json::from_str(&text(files, &manifest)?).unwrap_or_default();

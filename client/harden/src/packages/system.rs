@@ -24,7 +24,9 @@ fn records(text: &str) -> impl Iterator<Item = &str> {
 
 pub(super) fn read(files: &Files, packages: &mut Packages) -> Result<()> {
     read_dpkg(files, packages)?;
+
     for record in records(&text(files, APK)?) {
+        // An `F` line names a directory, and each `R` line after it a file in that directory.
         let mut directory = PathBuf::from("/");
         let mut listed = Vec::new();
         for line in record.lines() {
@@ -34,6 +36,7 @@ pub(super) fn read(files: &Files, packages: &mut Packages) -> Result<()> {
                 _ => {}
             }
         }
+
         let key =
             Key { manager: Manager::Apk, name: field(record, "P").into(), scope: String::new() };
         let version = field(record, "V").into();
@@ -57,6 +60,7 @@ fn read_dpkg(files: &Files, packages: &mut Packages) -> Result<()> {
             info.entry(stem).or_default().push(path.clone());
         }
     }
+
     for database in databases {
         for record in records(&text(files, &database)?) {
             let name = field(record, "Package");
@@ -65,15 +69,18 @@ fn read_dpkg(files: &Files, packages: &mut Packages) -> Result<()> {
             if name.is_empty() || matches!(state, Some("config-files" | "not-installed")) {
                 continue;
             }
+
             let stems = [format!("{name}:{architecture}"), name.to_owned()];
             let metadata = stems.iter().find_map(|stem| info.remove(&**stem)).unwrap_or_default();
             let version = field(record, "Version").into();
             let mut package = Package { version, metadata, ..Package::default() };
             package.files = dpkg_files(files, &package.metadata)?;
-            match database == Path::new(DPKG) {
-                true => package.record = Some(record.into()),
-                false => package.metadata.push(database.clone()),
+            if database == Path::new(DPKG) {
+                package.record = Some(record.into());
+            } else {
+                package.metadata.push(database.clone());
             }
+
             // A package can change between `all` and the native architecture.
             let is_native = matches!(architecture, "all" | "amd64" | "arm64");
             let scope = if is_native { "" } else { architecture }.into();
@@ -84,12 +91,19 @@ fn read_dpkg(files: &Files, packages: &mut Packages) -> Result<()> {
 }
 
 fn dpkg_files(files: &Files, metadata: &[PathBuf]) -> Result<Vec<PathBuf>> {
-    let named = |extension: &str| metadata.iter().find(|path| file_name(path).ends_with(extension));
-    let Some(list) = named(".list").or_else(|| named(".md5sums")) else { return Ok(Vec::new()) };
+    let list = [".list", ".md5sums"]
+        .into_iter()
+        .find_map(|extension| metadata.iter().find(|path| file_name(path).ends_with(extension)));
+    let Some(list) = list else { return Ok(Vec::new()) };
+
+    // A line of `.list` is an absolute path, and one of `.md5sums` a checksum and a relative path.
     let list = text(files, list)?;
-    let paths = list.lines().map(|line| match line.starts_with('/') {
-        true => line,
-        false => line.split_once("  ").map_or("", |(_, path)| path),
+    let paths = list.lines().map(|line| {
+        if line.starts_with('/') {
+            line
+        } else {
+            line.split_once("  ").map_or("", |(_, path)| path)
+        }
     });
     Ok(paths.filter_map(|path| existing(files, &Path::new("/").join(path))).collect())
 }
@@ -97,13 +111,15 @@ fn dpkg_files(files: &Files, metadata: &[PathBuf]) -> Result<Vec<PathBuf>> {
 /// Returns the distribution and its release, such as `debian 12` or `alpine 3.20`.
 pub(crate) fn release(files: &Files) -> Result<String> {
     let text = text(files, "/etc/os-release")? + "\n" + &text(files, "/usr/lib/os-release")?;
-    let value = |name: &str| {
-        let value = text.lines().find_map(|line| line.strip_prefix(name));
-        value.unwrap_or_default().trim_matches(['"', '\''])
-    };
-    let version: Vec<&str> = value("VERSION_ID=").split('.').take(2).collect();
-    Ok(match value("ID=") {
+    let version: Vec<&str> = release_value(&text, "VERSION_ID=").split('.').take(2).collect();
+    Ok(match release_value(&text, "ID=") {
         "" => "an unknown distribution".into(),
         id => format!("{id} {}", version.join(".")).trim_end().into(),
     })
+}
+
+/// Returns the first value in `os-release` whose line starts with `prefix`, without its quotes.
+fn release_value<'a>(text: &'a str, prefix: &str) -> &'a str {
+    let value = text.lines().find_map(|line| line.strip_prefix(prefix));
+    value.unwrap_or_default().trim_matches(['"', '\''])
 }

@@ -45,12 +45,17 @@ fn next_run<'a>(rest: &mut &'a str) -> (Vec<i32>, usize, &'a str) {
     let digits = after.bytes().take_while(u8::is_ascii_digit).count();
     let number = after[..digits].trim_start_matches('0');
     *rest = &after[digits..];
-    let weight = |byte: u8| match byte {
+    (text.bytes().map(weight).chain([0]).collect(), number.len(), number)
+}
+
+/// Returns a character's place in the order. `~` sorts before the end of the text, which is 0, and
+/// letters before all other characters.
+fn weight(byte: u8) -> i32 {
+    match byte {
         b'~' => -1,
         _ if byte.is_ascii_alphabetic() => i32::from(byte),
         _ => i32::from(byte) + 256,
-    };
-    (text.bytes().map(weight).chain([0]).collect(), number.len(), number)
+    }
 }
 
 #[cfg(test)]

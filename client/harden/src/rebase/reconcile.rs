@@ -29,7 +29,7 @@ pub struct PackageChange {
     pub manager: &'static str,
     /// The package's name.
     pub name: String,
-    /// A foreign architecture, or the directory that holds a language's packages.
+    /// A foreign architecture, or the directory with a language's packages.
     pub scope: String,
     /// The version in the image.
     pub image_version: Option<String>,
@@ -44,9 +44,16 @@ fn is_configuration(path: &Path) -> bool {
     path.starts_with("/etc")
 }
 
+/// Returns whether the image's own layers changed a package's file that is not configuration.
+fn is_edited(trees: Trees<'_>, path: &Path) -> bool {
+    trees.is_changed(path) && !is_configuration(path)
+}
+
 fn remove(package: &Package, files: &mut Files) {
     let own = package.files.iter().filter(|path| !is_configuration(path));
-    own.chain(&package.metadata).for_each(|path| files.remove(&files.locate(path)));
+    for path in own.chain(&package.metadata) {
+        files.remove(&files.locate(path));
+    }
 }
 
 /// Makes a path as it is in the new base.
@@ -70,26 +77,36 @@ pub(super) fn reconcile(
     let new = packages::outermost(trees.new)?;
     let decisions = decide(trees, &old, &own, &new);
     check_release(trees, &decisions)?;
+
+    // Take out the new base's packages that the image replaces or has removed.
     let mut result: Packages = new.clone();
     for (key, _) in decisions.iter().filter(|(_, decision)| *decision != Decision::Superseded) {
         if let Some(replaced) = result.remove(*key) {
             remove(&replaced, files);
         }
     }
+
+    // The new base's version of each other package stays, so undo the image's changes to it.
     for (key, theirs) in &result {
         if let Some(mine) = own.get(key).filter(|mine| mine.version != theirs.version) {
-            let written =
-                mine.files.iter().filter(|it| trees.is_changed(it) && !is_configuration(it));
-            written.chain(&mine.metadata).for_each(|path| restore(trees.new, path, files));
+            let written = mine.files.iter().filter(|path| is_edited(trees, path));
+            for path in written.chain(&mine.metadata) {
+                restore(trees.new, path, files);
+            }
             // An upgrade in the layers may have deleted files that the new base's version has.
             if old.get(key).is_none_or(|before| before.version != mine.version) {
-                let needed = theirs.files.iter().filter(|path| !is_configuration(path));
-                needed.for_each(|path| copy(trees.new, path, files));
+                for path in theirs.files.iter().filter(|path| !is_configuration(path)) {
+                    copy(trees.new, path, files);
+                }
             }
         }
-        theirs.metadata.iter().for_each(|path| copy(trees.new, path, files));
+        for path in &theirs.metadata {
+            copy(trees.new, path, files);
+        }
     }
-    // A layer omits the files of a package that the old base had unchanged.
+
+    // Copy each moved package as a whole, because a layer omits the files that the old base had
+    // unchanged.
     for (key, _) in decisions.iter().filter(|(_, decision)| *decision == Decision::Moved) {
         let package = &own[*key];
         for path in package.metadata.iter().chain(&package.files) {
@@ -98,6 +115,8 @@ pub(super) fn reconcile(
         }
         result.insert((*key).clone(), package.clone());
     }
+
+    // Each database is the new base's, unless its set of packages has changed.
     restore(trees.new, Path::new("/var/lib/dpkg/status-old"), files);
     for (manager, path) in DATABASES {
         restore(trees.new, Path::new(path), files);
@@ -107,18 +126,19 @@ pub(super) fn reconcile(
             write_text(files, path, &packages::database(listed.map(|(_, package)| package)));
         }
     }
+
     // Maintainer scripts need a shell only while a package is installed or removed.
     moved.retain(|path| !path.starts_with("/var/lib/dpkg/info"));
-    let version = |of: &Packages, key: &Key| of.get(key).map(|package| package.version.clone());
-    let describe = |(key, decision): (&Key, Decision)| PackageChange {
+
+    let changes = decisions.into_iter().map(|(key, decision)| PackageChange {
         manager: key.manager.name(),
         name: key.name.clone(),
         scope: key.scope.clone(),
-        image_version: version(&own, key),
-        base_version: version(&new, key),
+        image_version: own.get(key).map(|package| package.version.clone()),
+        base_version: new.get(key).map(|package| package.version.clone()),
         decision,
-    };
-    Ok(decisions.into_iter().map(describe).collect())
+    });
+    Ok(changes.collect())
 }
 
 fn decide<'a>(
@@ -130,8 +150,9 @@ fn decide<'a>(
     let mut decisions = Vec::new();
     for (key, mine) in own {
         let is_installed = old.get(key).is_none_or(|before| before.version != mine.version);
-        let is_edited =
-            || mine.files.iter().any(|it| trees.is_changed(it) && !is_configuration(it));
+
+        // A package that the layers installed moves along, unless the new base has a newer version.
+        // One that they only edited yields to another version in the new base.
         match new.get(key).filter(|theirs| theirs.version != mine.version) {
             Some(theirs)
                 if is_installed && is_newer(key.manager, &theirs.version, &mine.version) =>
@@ -139,20 +160,26 @@ fn decide<'a>(
                 decisions.push((key, Decision::Superseded));
             }
             _ if is_installed => decisions.push((key, Decision::Moved)),
-            Some(_) if is_edited() => decisions.push((key, Decision::Superseded)),
+            Some(_) if mine.files.iter().any(|path| is_edited(trees, path)) => {
+                decisions.push((key, Decision::Superseded));
+            }
             _ => {}
         }
     }
-    // Layers that delete a whole database, or only a package's metadata, uninstall nothing.
-    let has_database = |key: &Key| own.keys().any(|other| other.manager == key.manager);
+
     for (key, before) in
         old.iter().filter(|(key, _)| !own.contains_key(key) && new.contains_key(key))
     {
-        let is_gone = |path: &PathBuf| is_configuration(path) || trees.image.get(path).is_none();
-        let is_removed = match key.manager.is_system() && has_database(key) {
-            true => true,
-            false => !before.files.is_empty() && before.files.iter().all(is_gone),
-        };
+        // Layers that delete a whole database, or only a package's metadata, uninstall nothing. A
+        // package counts as removed if its database remains without it, or if all its files are gone.
+        let has_database =
+            key.manager.is_system() && own.keys().any(|other| other.manager == key.manager);
+        let is_removed = has_database
+            || !before.files.is_empty()
+                && before
+                    .files
+                    .iter()
+                    .all(|path| is_configuration(path) || trees.image.get(path).is_none());
         if is_removed {
             decisions.push((key, Decision::Removed));
         }
@@ -162,13 +189,14 @@ fn decide<'a>(
 
 /// Refuses to move a distribution's packages to another, whose advisories would not apply to them.
 fn check_release(trees: Trees<'_>, decisions: &[(&Key, Decision)]) -> Result<()> {
-    let moved =
-        decisions.iter().filter(|(key, it)| key.manager.is_system() && *it == Decision::Moved);
+    let moved = decisions
+        .iter()
+        .filter(|(key, decision)| key.manager.is_system() && *decision == Decision::Moved);
     let names: Vec<&str> = moved.map(|(key, _)| key.name.as_str()).take(5).collect();
     let from = packages::release(trees.image)?;
     let onto = packages::release(trees.new)?;
-    match names.is_empty() || from == onto {
-        true => Ok(()),
-        false => Err(Error::OtherRelease { from, onto, packages: names.join(", ") }),
+    if names.is_empty() || from == onto {
+        return Ok(());
     }
+    Err(Error::OtherRelease { from, onto, packages: names.join(", ") })
 }
