@@ -50,11 +50,13 @@ pub(crate) async fn run(
             let _ = sender.try_send(Control::Signal(towline_proto::signal::HUP));
         }
     };
+
     let running = Box::pin(exec::run_controlled(sandbox, start, stdin, stdout, stderr, controls));
     let ended = tokio::select! {
         ended = running => ended,
         () = hang_up => return None,
     };
+
     Some(ended.map_err(|error| match error.kind() {
         ErrorKind::Stream(StreamErrorCode::CommandNotFound) if is_builtin => Error::new(
             ErrorKind::Stream(StreamErrorCode::Unsupported),

@@ -2,7 +2,7 @@
 
 /// The end of the host names that select a sandbox.
 pub const HOST_SUFFIX: &str = ".tow";
-/// The name of the file in `~/.ssh` that holds the configuration.
+/// The name of the file in `~/.ssh` that contains the configuration.
 pub const FILE_NAME: &str = "towline_config";
 /// The SSH user that stands for the sandbox's own.
 pub(crate) const DEFAULT_USER: &str = "tow";

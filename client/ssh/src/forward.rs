@@ -56,7 +56,10 @@ pub(crate) async fn connect(sandbox: &impl Sandbox, channels: &Channels, request
     let controls = mpsc::channel(1);
     let running =
         command::run(sandbox, *start, stdin, (stdout, stderr), controls, channels.closed(id));
+
     let receiving = async {
+        // The program writes a first word once it is connected. Without one, the request is rejected
+        // below.
         if chunks.read_u32().await.is_err() {
             return Some(reply);
         }
@@ -68,12 +71,16 @@ pub(crate) async fn connect(sandbox: &impl Sandbox, channels: &Channels, request
         command::discard(chunks).await;
         None
     };
+
+    // The program's standard error says why a connection failed. It comes from the guest, so only its
+    // start is used.
     let reason = async {
         let mut reason = Vec::new();
         let _ = (&mut errors).take(REASON_MAX).read_to_end(&mut reason).await;
         command::discard(errors).await;
         human::printable(String::from_utf8_lossy(&reason).trim())
     };
+
     let (ended, unanswered, reason) = tokio::join!(running, receiving, reason);
     match unanswered {
         None => drop(writer.close().await),
@@ -117,20 +124,28 @@ pub(crate) async fn listen(
         Err(error) => return sandbox.warn(&sandbox.explain(error).await),
     };
     let _ = bound.send(port);
-    let open = async || handle.channel_open_forwarded_tcpip(&*address, port, "127.0.0.1", 0).await;
-    relay_all(listening, channels, open, async { drop(cancelled.await) }).await;
+    relay_all(
+        listening,
+        channels,
+        async || handle.channel_open_forwarded_tcpip(&*address, port, "127.0.0.1", 0).await,
+        async { drop(cancelled.await) },
+    )
+    .await;
 }
 
 async fn bind<S: Sandbox>(sandbox: &S, wanted: u32) -> Result<(u32, Listening), S::Error> {
     let mut attempt = 1;
     loop {
-        let any = || u32::from_le_bytes(ids::random()) % (FREE_PORTS.end - FREE_PORTS.start);
-        let port = if wanted == 0 { FREE_PORTS.start + any() } else { wanted };
+        let port = if wanted == 0 { random_port() } else { wanted };
         match sandbox.listen(Listener::Port(v1::PortListener { port })).await {
             Err(_) if wanted == 0 && attempt < PORT_ATTEMPTS => attempt += 1,
             listening => return Ok((port, listening?)),
         }
     }
+}
+
+fn random_port() -> u32 {
+    FREE_PORTS.start + u32::from_le_bytes(ids::random()) % (FREE_PORTS.end - FREE_PORTS.start)
 }
 
 /// Relays each of a listener's connections to a new channel. Once `stop` completes, closes the
@@ -141,27 +156,36 @@ pub(crate) async fn relay_all(
     open: impl AsyncFn() -> Result<Channel<Msg>, russh::Error>,
     stop: impl Future<Output = ()>,
 ) {
-    let carry = async |socket| match open().await {
-        Ok(channel) => relay(socket, channel, channels).await,
-        Err(error) => tracing::debug!(%error, "the client refused a forwarded connection"),
-    };
     let mut connections = FuturesUnordered::new();
     let mut stop = std::pin::pin!(stop);
     loop {
         tokio::select! {
-            Some(socket) = listening.connections.recv() => connections.push(carry(socket)),
-            Some(()) = connections.next() => {}
-            () = &mut stop => break,
-        }
+        Some(socket) = listening.connections.recv() => connections.push(carry(socket, &open, channels)),
+                    Some(()) = connections.next() => {}
+                    () = &mut stop => break,
+                }
     }
+
     drop(listening);
     while connections.next().await.is_some() {}
+}
+
+async fn carry(
+    socket: UnixStream,
+    open: &impl AsyncFn() -> Result<Channel<Msg>, russh::Error>,
+    channels: &Channels,
+) {
+    match open().await {
+        Ok(channel) => relay(socket, channel, channels).await,
+        Err(error) => tracing::debug!(%error, "the client refused a forwarded connection"),
+    }
 }
 
 async fn relay(mut socket: UnixStream, channel: Channel<Msg>, channels: &Channels) {
     let id = channel.id();
     let (mut reader, writer) = channel.split();
     let (mut from_sandbox, mut to_sandbox) = socket.split();
+
     let inward = async {
         let _ = tokio::io::copy(&mut Box::pin(reader.make_reader()), &mut to_sandbox).await;
         let _ = to_sandbox.shutdown().await;
@@ -173,10 +197,13 @@ async fn relay(mut socket: UnixStream, channel: Channel<Msg>, channels: &Channel
             () = channels.closed(id) => {}
         }
     };
+
+    // After the client has closed the channel, the sandbox gets a limited time to read what is left.
     let abandoned = async {
         channels.closed(id).await;
         tokio::time::sleep(LINGER_TIMEOUT).await;
     };
+
     tokio::select! {
         _ = async { tokio::join!(inward, outward) } => drop(writer.close().await),
         () = abandoned => {}

@@ -95,7 +95,9 @@ impl Handler {
     /// Returns a command without arguments that runs as the connection's user.
     fn command(&self) -> v1::ExecStart {
         let mut start = v1::ExecStart { no_entrypoint: true, ..Default::default() };
-        self.user.iter().for_each(|user| user.apply(&mut start));
+        if let Some(user) = &self.user {
+            user.apply(&mut start);
+        }
         start
     }
 
@@ -274,9 +276,10 @@ impl russh::server::Handler for Handler {
         session: &mut Session,
     ) -> Result {
         if let Some(terminal) =
-            self.unstarted.get_mut(&id).and_then(|it| it.start.terminal.as_mut())
+            self.unstarted.get_mut(&id).and_then(|unstarted| unstarted.start.terminal.as_mut())
         {
-            (terminal.rows, terminal.columns) = (rows, columns);
+            terminal.rows = rows;
+            terminal.columns = columns;
         }
         self.channels.control(id, Control::Resize { rows, columns });
         session.channel_success(id)

@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use russh::server::Handle;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
@@ -81,6 +82,7 @@ pub async fn serve(
     config.keys = vec![key.0];
     config.inactivity_timeout = None;
     config.channel_buffer_size = REQUESTS_MAX;
+
     let channels = Channels::default();
     let (queue, mut jobs) = mpsc::unbounded_channel();
     let handler = Handler::new(channels.clone(), queue);
@@ -88,20 +90,18 @@ pub async fn serve(
         russh::server::start_stream(Arc::new(config), stream, handler).await?;
     let mut connection = Box::pin(connection);
     let mut stop = std::pin::pin!(stop);
-    let run = async |job| match job {
-        Job::Session(request) => session::run(sandbox, &handle, &channels, *request).await,
-        Job::Connect(request) => forward::connect(sandbox, &channels, request).await,
-        Job::Listen(request) => forward::listen(sandbox, &handle, &channels, request).await,
-    };
+
     let mut running = FuturesUnordered::new();
     let ended = loop {
         tokio::select! {
-            ended = &mut connection => break ended,
-            () = &mut stop => break Ok(()),
-            Some(job) = jobs.recv() => running.push(Box::pin(run(job))),
-            Some(()) = running.next() => {}
-        }
+                    ended = &mut connection => break ended,
+                    () = &mut stop => break Ok(()),
+        Some(job) = jobs.recv() => running.push(Box::pin(run(job, sandbox, &handle, &channels))),
+                    Some(()) = running.next() => {}
+                }
     };
+
+    // Closing the channels hangs up the jobs. Wait for them, so that they can clean up.
     drop(connection);
     channels.close_all();
     while running.next().await.is_some() {}
@@ -109,5 +109,13 @@ pub async fn serve(
         // A client may exit without a goodbye.
         Ok(()) | Err(russh::Error::IO(_) | russh::Error::Disconnect) => Ok(()),
         Err(error) => Err(error.into()),
+    }
+}
+
+async fn run(job: Job, sandbox: &impl Sandbox, handle: &Handle, channels: &Channels) {
+    match job {
+        Job::Session(request) => session::run(sandbox, handle, channels, *request).await,
+        Job::Connect(request) => forward::connect(sandbox, channels, request).await,
+        Job::Listen(request) => forward::listen(sandbox, handle, channels, request).await,
     }
 }

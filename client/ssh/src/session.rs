@@ -51,7 +51,7 @@ pub(crate) fn signal_number(signal: &Sig) -> Option<i32> {
         Sig::Custom(name) => name.clone(),
         known => format!("{known:?}"),
     };
-    signal::parse(&name).filter(|_| SIGNALS.contains(&name.as_str()))
+    if SIGNALS.contains(&name.as_str()) { signal::parse(&name) } else { None }
 }
 
 /// Completes a command. Programs expect to start in the home directory, as under sshd. A person at
@@ -65,11 +65,13 @@ fn with_program(start: v1::ExecStart, program: Program, shell: Vec<Vec<u8>>) -> 
         Program::Shell => Vec::new(),
         Program::Command(line) => vec![b"-c".to_vec(), line],
     };
+
     let stays = arguments.is_empty() && start.terminal.is_some();
     let (cwd, prefix) = if stays { ("", "exec") } else { ("/", "cd 2>/dev/null; exec") };
     let mut script = vec![prefix.into()];
     script.extend(shell.iter().map(|word| quoted(word)));
     script.push(br#""$@""#.to_vec());
+
     let argv = ["/bin/sh".into(), "-c".into(), script.join(&b' '), program_name(LOGIN).into()];
     let argv = argv.into_iter().chain(arguments).collect();
     let env = [CONNECTION.map(Vec::from).into(), start.env].concat();
@@ -94,22 +96,31 @@ pub(crate) async fn run<S: Sandbox>(
     let (mut reader, writer) = channel.split();
     let line_end = if start.terminal.is_some() { "\r\n" } else { "\n" };
     let mut start = with_program(start, program, sandbox.shell());
+
     let work = async {
         tokio::select! {
             synced = sandbox.before(&mut start) => synced?,
             () = channels.closed(id) => return Ok(None),
         }
-        let agent = match forwards_agent {
-            true => Some(sandbox.listen(Listener::SshAgent(v1::SshAgentListener {})).await?),
-            false => None,
-        };
-        start.env.extend(agent.iter().map(|it| [b"SSH_AUTH_SOCK=".as_slice(), &it.path].concat()));
+
+        let mut agent = None;
+        if forwards_agent {
+            let listening = sandbox.listen(Listener::SshAgent(v1::SshAgentListener {})).await?;
+            start.env.push([b"SSH_AUTH_SOCK=".as_slice(), &listening.path].concat());
+            agent = Some(listening);
+        }
+
         // The agent's channels must be closed, not dropped: the client exits only when it has none.
         let (is_running, has_ended) = oneshot::channel::<()>();
         let serve_agent = async {
             if let Some(agent) = agent {
-                let open = async || handle.channel_open_agent().await;
-                forward::relay_all(agent, channels, open, async { drop(has_ended.await) }).await;
+                forward::relay_all(
+                    agent,
+                    channels,
+                    async || handle.channel_open_agent().await,
+                    async { drop(has_ended.await) },
+                )
+                .await;
             }
         };
         let run_command = async {
@@ -117,10 +128,12 @@ pub(crate) async fn run<S: Sandbox>(
             drop(is_running);
             ended
         };
+
         let (ended, ()) = tokio::join!(run_command, serve_agent);
         let Some(status) = ended.transpose()? else { return Ok(None) };
         Ok::<_, S::Error>(Some((status, sandbox.after().await.err())))
     };
+
     let (status, error) = match work.await {
         Ok(None) => return channels.close(id),
         Ok(Some((status, None))) => (status, None),
@@ -128,6 +141,8 @@ pub(crate) async fn run<S: Sandbox>(
         Ok(Some((status, error))) if !status.success() => (status, error),
         Ok(Some((_, Some(error)))) | Err(error) => (ExitStatus::Code(FAILED), Some(error)),
     };
+
+    // Tell the client how the session ended, unless it closes the channel first.
     let report = async {
         if let Some(error) = error {
             let text = (sandbox.explain(error).await + "\n").replace('\n', line_end);
@@ -154,14 +169,18 @@ async fn relay(
     controls: Controls,
     channels: &Channels,
 ) -> Option<towline_sdk::Result<ExitStatus>> {
-    let closed = || channels.closed(writer.id());
+    let id = writer.id();
     let (stdout, from_stdout) = command::pipe();
     let (stderr, from_stderr) = command::pipe();
     let stdin = Box::pin(reader.make_reader());
     let (ended, (), ()) = tokio::join!(
-        command::run(sandbox, start, stdin, (stdout, stderr), controls, closed()),
-        command::deliver(from_stdout, Box::pin(writer.make_writer()), closed()),
-        command::deliver(from_stderr, Box::pin(writer.make_writer_ext(Some(STDERR))), closed()),
+        command::run(sandbox, start, stdin, (stdout, stderr), controls, channels.closed(id)),
+        command::deliver(from_stdout, Box::pin(writer.make_writer()), channels.closed(id)),
+        command::deliver(
+            from_stderr,
+            Box::pin(writer.make_writer_ext(Some(STDERR))),
+            channels.closed(id)
+        ),
     );
     ended
 }
