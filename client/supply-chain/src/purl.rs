@@ -6,12 +6,14 @@ use towline_sdk::images::ImageName;
 
 /// Returns whether `package` has the name of `pattern`, and any version and qualifiers that it has.
 pub(crate) fn names_package(pattern: &PackageUrl<'_>, package: &PackageUrl<'_>) -> bool {
-    let has_qualifier = |(key, value)| package.qualifiers().get(key) == Some(value);
     pattern.ty() == package.ty()
         && pattern.namespace().map(str::to_lowercase) == package.namespace().map(str::to_lowercase)
         && pattern.name().eq_ignore_ascii_case(package.name())
         && pattern.version().is_none_or(|version| Some(version) == package.version())
-        && pattern.qualifiers().iter().all(has_qualifier)
+        && pattern
+            .qualifiers()
+            .iter()
+            .all(|(key, value)| package.qualifiers().get(key) == Some(value))
 }
 
 /// Returns whether a URL names an image. A digest does so wherever the image is stored.
@@ -22,18 +24,23 @@ pub(crate) fn names_image(pattern: &PackageUrl<'_>, image: &v1::Image) -> bool {
     if let Some(digest) = pattern.version() {
         return digest == image.digest;
     }
+
     let name = ImageName::new(&image.name);
     let repository = familiar(name.repository());
     let last_part = repository.rsplit('/').next().unwrap_or_default();
-    // Some tools leave the image's own name out of the URL.
-    let is_repository = |url: &str| {
-        let url = url.trim_start_matches("https://").trim_end_matches('/').to_lowercase();
-        familiar(&url) == repository || familiar(&format!("{url}/{last_part}")) == repository
-    };
     let qualifiers = pattern.qualifiers();
     pattern.name().eq_ignore_ascii_case(last_part)
         && qualifiers.get("tag").is_none_or(|tag| tag == name.tag())
-        && qualifiers.get("repository_url").is_none_or(|url| is_repository(url))
+        && qualifiers
+            .get("repository_url")
+            .is_none_or(|url| names_repository(url, repository, last_part))
+}
+
+/// Returns whether a `repository_url` names a repository. Some tools leave the last part of the
+/// repository's name out of the URL.
+fn names_repository(url: &str, repository: &str, last_part: &str) -> bool {
+    let url = url.trim_start_matches("https://").trim_end_matches('/').to_lowercase();
+    familiar(&url) == repository || familiar(&format!("{url}/{last_part}")) == repository
 }
 
 /// Returns a repository's name without the prefixes that Docker implies.

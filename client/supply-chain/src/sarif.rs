@@ -21,9 +21,14 @@ pub fn log(scan: &Scan<'_>) -> Value {
     for finding in &scan.findings {
         rules.entry(&finding.found.id).or_insert_with(|| rule(finding.found));
     }
-    let notification = |text: String| json!({ "level": "warning", "message": message(&text) });
-    let notifications: Vec<_> = scan.warnings().into_iter().map(notification).collect();
+
+    let notifications: Vec<_> = scan
+        .warnings()
+        .iter()
+        .map(|text| json!({ "level": "warning", "message": message(text) }))
+        .collect();
     let results: Vec<_> = scan.findings.iter().map(|finding| result(scan, finding)).collect();
+
     json!({
         "$schema": "https://json.schemastore.org/sarif-2.1.0.json",
         "version": "2.1.0",
@@ -70,40 +75,43 @@ fn message(text: &str) -> Value {
     json!({ "text": text.replace('{', "{{").replace('}', "}}") })
 }
 
-fn rule(found: &v1::ScanMatch) -> Value {
-    let description = if found.description.is_empty() { &found.id } else { &found.description };
+fn rule(advisory: &v1::ScanMatch) -> Value {
+    let description =
+        if advisory.description.is_empty() { &advisory.id } else { &advisory.description };
     let mut rule = json!({
-        "id": found.id,
-        "shortDescription": message(&found.id),
+        "id": advisory.id,
+        "shortDescription": message(&advisory.id),
         "fullDescription": message(description),
         "help": message(description),
-        "properties": { "security-severity": level(found.severity()).1, "tags": ["security"] },
+        "properties": { "security-severity": level(advisory.severity()).1, "tags": ["security"] },
     });
-    if found.url.starts_with("https://") && !found.url.contains(' ') {
-        rule["helpUri"] = json!(found.url);
+    if advisory.url.starts_with("https://") && !advisory.url.contains(' ') {
+        rule["helpUri"] = json!(advisory.url);
     }
     rule
 }
 
 fn result(scan: &Scan<'_>, finding: &Finding<'_>) -> Value {
-    let found = finding.found;
-    let v1::ScanMatch { id, package, version, path, .. } = found;
-    let fix = match found.fixed_in.as_str() {
+    let advisory = finding.found;
+    let v1::ScanMatch { id, package, version, path, .. } = advisory;
+    let fix = match advisory.fixed_in.as_str() {
         "" => "There is no fix.".to_owned(),
         fixed_in => format!("It is fixed in {fixed_in}."),
     };
     let image = &scan.image.name;
-    let severity = severity_name(found.severity());
+    let severity = severity_name(advisory.severity());
     let text = format!("{package} {version} in {image} has {id} ({severity}). {fix}");
+
     let relative = Some(path.trim_start_matches('/')).filter(|path| !path.is_empty());
     let uri = utf8_percent_encode(relative.unwrap_or(image), ESCAPED).to_string();
     let suppressions = finding.suppressed_by.iter().map(|statement| {
         let justification = format!("{}: {}", statement.status(), statement.justification());
         json!({ "kind": "external", "status": "accepted", "justification": justification })
     });
+
     json!({
         "ruleId": id,
-        "level": level(found.severity()).0,
+        "level": level(advisory.severity()).0,
         "message": message(&text),
         "locations": [{
             "physicalLocation": { "artifactLocation": { "uri": uri }, "region": { "startLine": 1 } },

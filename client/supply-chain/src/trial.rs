@@ -112,10 +112,12 @@ impl<'a> Trial<'a> {
         let name = format!("{CANDIDATE}:{:016x}", u64::from_le_bytes(ids::random()));
         let candidate = self.cluster.tag_image(&name, imported).await?;
         self.candidate = Some(candidate.clone());
+
         let access = self.cluster.policy_access("", self.test.policy()).await?;
         let documents = Rules::new(&access).map_err(Failure::other)?.image_rules();
         let mut required = documents.iter().flat_map(|(_, rules)| &rules.require);
-        // Admission applies to the test too. Any user of the project may sign its images anyway.
+        // The policy's admission rules apply to the test's sandbox too, so the candidate may need a
+        // signature. That grants nothing new: any user of the project may sign its images.
         if required
             .any(|requirement| matches!(requirement, Requirement::Signature | Requirement::Sbom))
         {
@@ -135,10 +137,13 @@ impl<'a> Trial<'a> {
         let Self { cluster, test, frontend, .. } = *self;
         let mut spec = test.spec(&image.digest)?;
         spec.policy = test.policy().to_owned();
+
+        // If `tow` is killed, the cluster removes the sandbox some time after the test's own timeout.
         if test.timeout_s > 0 {
             spec.timeout_s = test.timeout_s.saturating_add(SANDBOX_GRACE_S);
             spec.remove_on_timeout = true;
         }
+
         let rules = cluster.file_rules("", &spec.policy).await?;
         let created =
             self.sandbox.insert(sandbox::create(cluster, spec, frontend.reporter()).await?);
@@ -148,6 +153,7 @@ impl<'a> Trial<'a> {
             cluster.clone(),
             &running.context("the test's sandbox did not start")?,
         )?;
+
         if let Some(from) = &test.files {
             let from = from.join(".");
             let progress = frontend.reporter().progress("copying the test's files");
@@ -161,6 +167,7 @@ impl<'a> Trial<'a> {
             );
             copy.await.context("could not copy the test's files")?;
         }
+
         let commands = Commands { guest: &guest, test, settings, is_traced, frontend };
         let run = commands.run(&image.digest).await?;
         if let Some(done) = &self.sandbox {
@@ -182,10 +189,13 @@ impl<'a> Trial<'a> {
         let results = vec![v1::ClientResult { kind: kind.into(), json: result.to_string() }];
         let request =
             v1::AttestImage { name: name.into(), sbom: true, results, ..Default::default() };
+
+        // The image has passed its test, so it gets its name even if it cannot be attested.
         let attested = attest::attach(cluster, &candidate.digest, None, &request, frontend).await;
         if let Err(error) = &attested {
             frontend.reporter().warning(format!("{name} has no attestations: {error:#}"));
         }
+
         let image = v1::ImageImported {
             digest: candidate.digest.clone(),
             bytes: candidate.bytes,
@@ -200,25 +210,26 @@ impl<'a> Trial<'a> {
 
     /// Removes the sandbox and the candidate's name.
     pub async fn finish(self) {
-        let warn = |what: String, error: &dyn std::fmt::Display| {
-            self.frontend
-                .reporter()
-                .warning(format!("could not clean up: {error}; `{what}` does it"));
-        };
         let cleanup = async {
             if let Some(image) = &self.candidate
                 && let Err(error) = self.cluster.delete_image(image).await
             {
-                warn(format!("tow image rm {}", image.name), &error);
+                self.warn_of_leftover(&format!("tow image rm {}", image.name), &error);
             }
             if let Some(sandbox) = &self.sandbox
                 && let Err(error) = self.cluster.remove_sandbox(sandbox, &()).await
             {
-                warn(format!("tow rm {}", sandboxes::name(sandbox)), &error);
+                self.warn_of_leftover(&format!("tow rm {}", sandboxes::name(sandbox)), &error);
             }
         };
         if let Err(error) = tokio::time::timeout(CLEANUP_TIMEOUT, cleanup).await {
-            warn("tow prune".into(), &error);
+            self.warn_of_leftover("tow prune", &error);
         }
+    }
+
+    fn warn_of_leftover(&self, command: &str, error: &dyn std::fmt::Display) {
+        self.frontend
+            .reporter()
+            .warning(format!("could not clean up: {error}; `{command}` does it"));
     }
 }

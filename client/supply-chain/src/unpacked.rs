@@ -27,7 +27,7 @@ const LEFTOVER_AGE: Duration = Duration::from_secs(24 * 3600);
 #[derive(Debug)]
 pub struct Unpacked {
     folder: TempDir,
-    /// The OCI layout that holds the copy.
+    /// The OCI layout that contains the copy.
     pub layout: Layout,
     /// The manifest and the settings.
     pub image: Image,
@@ -48,6 +48,7 @@ impl Unpacked {
         config::ensure_private_dir(&cache)?;
         remove_leftovers(&cache);
         let folder = tempfile::Builder::new().prefix(PREFIX).tempdir_in(cache)?;
+
         let path = folder.path().join("layout");
         export::write(
             cluster,
@@ -57,6 +58,7 @@ impl Unpacked {
             frontend,
         )
         .await?;
+
         let layout = Layout::new(&path);
         let digest = record.digest.parse().map_err(Failure::other)?;
         compute(format!("reading {}", human::printable(&record.name)), frontend, move || {

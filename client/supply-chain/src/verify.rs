@@ -53,23 +53,32 @@ pub enum Unverified {
 
 /// Succeeds if no attestation is invalid, at least one is valid, and the valid ones meet `required`.
 pub fn check(all: &[CheckedAttestation], required: &[Requirement]) -> Result<(), Unverified> {
-    let with = |verdict| all.iter().filter(move |checked| checked.verdict() == verdict);
     if all.is_empty() {
         return Err(Unverified::Unsigned);
     }
-    if let Some(invalid) = with(AttestationVerdict::Invalid).next() {
+    if let Some(invalid) = with_verdict(all, AttestationVerdict::Invalid).next() {
         return Err(Unverified::Invalid(invalid.clone()));
     }
-    if with(AttestationVerdict::Valid).next().is_none() {
-        let is_retired = with(AttestationVerdict::RetiredKey).next().is_some();
+    if with_verdict(all, AttestationVerdict::Valid).next().is_none() {
+        let is_retired = with_verdict(all, AttestationVerdict::RetiredKey).next().is_some();
         return Err(if is_retired { Unverified::RetiredKey } else { Unverified::UnknownKey });
     }
+
     for &requirement in required {
-        if !with(AttestationVerdict::Valid).any(|checked| requirement.is_met_by(checked)) {
+        if !with_verdict(all, AttestationVerdict::Valid)
+            .any(|checked| requirement.is_met_by(checked))
+        {
             return Err(Unverified::Missing(requirement));
         }
     }
     Ok(())
+}
+
+fn with_verdict(
+    all: &[CheckedAttestation],
+    verdict: AttestationVerdict,
+) -> impl Iterator<Item = &CheckedAttestation> {
+    all.iter().filter(move |checked| checked.verdict() == verdict)
 }
 
 /// Returns the printable name of an attestation's kind.

@@ -95,6 +95,8 @@ impl Vex {
             return Err(VexError::TooLarge);
         }
         let Document { timestamp, mut statements } = serde_json::from_str(text)?;
+
+        // Validate all statements before adding any.
         for statement in &mut statements {
             let name = &statement.vulnerability.name;
             if statement.status == Status::NotAffected && statement.justification().is_empty() {
@@ -104,6 +106,7 @@ impl Vex {
             let time = time.map(|time| time.parse()).transpose();
             statement.time = time.map_err(|_| VexError::Timestamp(name.clone()))?;
         }
+
         for statement in statements {
             let Vulnerability { name, aliases } = &statement.vulnerability;
             for id in aliases.iter().chain([name]) {
@@ -118,11 +121,13 @@ impl Vex {
     pub(crate) fn suppressing(
         &self,
         image: &v1::Image,
-        found: &v1::ScanMatch,
+        finding: &v1::ScanMatch,
     ) -> Option<&Statement> {
-        let ids = found.aliases.iter().chain([&found.id]);
+        let ids = finding.aliases.iter().chain([&finding.id]);
         let candidates = ids.filter_map(|id| self.by_id.get(&id.to_uppercase())).flatten();
-        let covering = candidates.filter(|index| self.statements[**index].covers(image, found));
+        let covering = candidates.filter(|index| self.statements[**index].covers(image, finding));
+
+        // Of statements with the same time, the one that was added last counts.
         let latest = covering.max_by_key(|index| (self.statements[**index].time, **index))?;
         let latest = &self.statements[*latest];
         matches!(latest.status, Status::NotAffected | Status::Fixed).then_some(latest)
@@ -145,18 +150,13 @@ impl Statement {
         self.justification.as_ref().or(self.impact_statement.as_ref()).map_or("", String::as_str)
     }
 
-    fn covers(&self, image: &v1::Image, found: &v1::ScanMatch) -> bool {
-        let package = found.purl.parse::<PackageUrl<'_>>().ok();
-        let names_it = |id: &str| match (id.parse(), &package) {
-            (Ok(pattern), Some(package)) => purl::names_package(&pattern, package),
-            // A scanner can report a URL that the specification does not allow.
-            _ => !id.is_empty() && id == found.purl,
-        };
-        let is_package = |component: &Component| component.ids().any(names_it);
+    fn covers(&self, image: &v1::Image, finding: &v1::ScanMatch) -> bool {
+        let package = finding.purl.parse::<PackageUrl<'_>>().ok();
         self.products.iter().any(|product| {
             let parts = &product.subcomponents;
-            (product.is_image(image) || is_package(product))
-                && (parts.is_empty() || parts.iter().any(is_package))
+            (product.is_image(image) || product.is_package(package.as_ref(), &finding.purl))
+                && (parts.is_empty()
+                    || parts.iter().any(|part| part.is_package(package.as_ref(), &finding.purl)))
         })
     }
 }
@@ -166,13 +166,22 @@ impl Component {
         self.id.iter().chain(self.identifiers.get("purl")).map(String::as_str)
     }
 
+    /// Returns whether this is the package with the URL `text`. `parsed` is that URL, if it is valid.
+    fn is_package(&self, parsed: Option<&PackageUrl<'_>>, text: &str) -> bool {
+        self.ids().any(|id| match (id.parse(), parsed) {
+            (Ok(pattern), Some(package)) => purl::names_package(&pattern, package),
+            // A scanner can report a URL that the specification does not allow.
+            _ => !id.is_empty() && id == text,
+        })
+    }
+
     fn is_image(&self, image: &v1::Image) -> bool {
         let hash = self.hashes.get("sha-256").map(|hex| format!("sha256:{hex}"));
-        let names_it = |id: &str| match id.parse() {
-            Ok(pattern) => purl::names_image(&pattern, image),
-            Err(_) => id == image.name || id.rsplit('@').next() == Some(image.digest.as_str()),
-        };
-        hash.as_ref() == Some(&image.digest) || self.ids().any(names_it)
+        hash.as_ref() == Some(&image.digest)
+            || self.ids().any(|id| match id.parse() {
+                Ok(pattern) => purl::names_image(&pattern, image),
+                Err(_) => id == image.name || id.rsplit('@').next() == Some(image.digest.as_str()),
+            })
     }
 }
 

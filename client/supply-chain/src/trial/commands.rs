@@ -33,6 +33,8 @@ pub fn parse(text: &str) -> Result<Words, String> {
     if text.len() > COMMAND_MAX {
         return Err(format!("it is longer than {} KiB: use --test-files", COMMAND_MAX >> 10));
     }
+
+    // Look for shell operators outside quotes. `shlex` would take them for ordinary characters.
     let mut quote = None;
     let mut chars = text.trim().chars();
     while let Some(c) = chars.next() {
@@ -47,6 +49,7 @@ pub fn parse(text: &str) -> Result<Words, String> {
             _ => {}
         }
     }
+
     match shlex::split(text) {
         None => Err("a quote is not closed".into()),
         Some(words) if words.is_empty() => Err("the command is empty".into()),
@@ -95,13 +98,20 @@ fn builtin(name: &str, arguments: impl IntoIterator<Item = Vec<u8>>) -> v1::Exec
 impl Commands<'_> {
     pub(super) async fn run(&self, digest: &str) -> Result<Run> {
         let mut run = Run { image: digest.into(), serve: self.test.serve, ..Run::default() };
-        let limit = Duration::from_secs(
-            Some(self.test.timeout_s).filter(|seconds| *seconds > 0).unwrap_or(1 << 30),
-        );
-        let ended = tokio::time::timeout(limit, self.serve_and_test(&mut run.commands)).await;
-        let late =
-            || format!("it did not finish within {} (--timeout)", human::timeout(limit.as_secs()));
-        run.failure = ended.unwrap_or_else(|_| Ok(Some(late())))?;
+        let limit = Duration::from_secs(if self.test.timeout_s > 0 {
+            self.test.timeout_s
+        } else {
+            1 << 30
+        });
+        run.failure =
+            match tokio::time::timeout(limit, self.serve_and_test(&mut run.commands)).await {
+                Ok(failure) => failure?,
+                Err(_) => Some(format!(
+                    "it did not finish within {} (--timeout)",
+                    human::timeout(limit.as_secs())
+                )),
+            };
+
         if self.is_traced && run.failure.is_none() {
             let log = exec::output(self.guest, builtin(TRACE_LOG, [])).await?;
             if !(log.status.success()) {
@@ -121,6 +131,9 @@ impl Commands<'_> {
             let failure = Failure::usage("--serve needs an image with a command");
             return Err(failure.hint("`tow save --cmd` sets one"));
         }
+
+        // Start the image's command, and run the tests once it listens. It runs only while its future
+        // is polled.
         let mut server = Box::pin(self.execute(argv));
         tokio::select! {
             code = &mut server => {
@@ -128,6 +141,7 @@ impl Commands<'_> {
             }
             ready = self.wait_for_port(port) => ready?,
         }
+
         let mut test = Box::pin(self.test(ended));
         tokio::select! {
             failure = &mut test => failure,
@@ -183,6 +197,7 @@ impl Commands<'_> {
             Ok(ExitStatus::Signal(signal)) => Exit::of_signal(signal).0.into(),
             Err(cause) => self.exit_code_of(cause)?.into(),
         };
+
         if code != 0 || !is_quiet {
             out.fail();
             err.fail();
