@@ -143,8 +143,11 @@ impl<R: Read> Reader<R> {
         if kind != Type::Regular && kind != Type::HardLink && size != 0 {
             return bad("data in an entry that is not a regular file");
         }
+        let Some(padded) = data.checked_next_multiple_of(BLOCK as u64) else {
+            return bad(format!("entry of {data} bytes is too large"));
+        };
         self.remaining = data;
-        self.padding = data.next_multiple_of(BLOCK as u64) - data;
+        self.padding = padded - data;
 
         let device = match kind {
             Type::Character | Type::Block => {
@@ -568,6 +571,15 @@ mod tests {
             device: (0, 0),
             xattrs: vec![(b"security.capability".to_vec(), vec![0, 10, b'=', 0xff])],
         }
+    }
+
+    #[test]
+    fn a_size_that_overflows_with_its_padding_is_refused() {
+        let mut archive = Vec::new();
+        Writer::new(&mut archive).header(&header(Type::Regular, b"huge", u64::MAX - 1)).unwrap();
+
+        let error = Reader::new(archive.as_slice()).next().unwrap_err();
+        assert!(error.to_string().contains("too large"), "{error}");
     }
 
     #[test]
