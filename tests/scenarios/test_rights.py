@@ -92,11 +92,31 @@ class Generated(unittest.TestCase):
         owner = world.people[0]
         world.back_up()
         world.create(owner)
-        world.restore(world.backups[0])
+        world.restore(world.backups[-1])
 
         world.back_up()
         world.reuse_project_name(owner.project, False)
-        world.restore(world.backups[1])
+        world.restore(world.backups[-1])
+        world.finish()
+
+    @long_only
+    def test_restoring_too_old_a_backup_first_undoes_no_removal(self) -> None:
+        world = World()
+        owner = world.people[0]
+        heir = next(person for person in world.people[1:] if person.project is owner.project)
+        world.back_up()
+        world.create(owner)
+        world.build(owner, "web")
+        world.back_up()
+
+        [sandbox] = world.live("sandbox")
+        world.hand_over(sandbox, heir)
+        for thing in world.live("sandbox", "template"):
+            world.remove(thing)
+        world.wait_for_removals(owner.project)
+
+        for backup in world.backups[-2:]:
+            world.restore(backup)
         world.finish()
 
     @long_only

@@ -10123,6 +10123,20 @@ pub struct RightsRecord {
     pub object_owners: ::prost::alloc::vec::Vec<u32>,
     #[prost(string, repeated, tag = "17")]
     pub owners: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Present for as long as the state has the record that its latest recovery adopted.
+    #[prost(message, optional, tag = "18")]
+    pub lost: ::core::option::Option<LostObjects>,
+}
+/// The limits of what a state may have lost in its `forgotten` windows. Any other object that was created
+/// in one of them, and that the state lacks, was removed.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LostObjects {
+    /// The fingerprints of the objects that an adopted record had and the state lacks, ascending.
+    #[prost(fixed64, repeated, tag = "1")]
+    pub objects: ::prost::alloc::vec::Vec<u64>,
+    /// The times of which no adopted record knew. Their `generation` is 0.
+    #[prost(message, repeated, tag = "2")]
+    pub unknown: ::prost::alloc::vec::Vec<Forgotten>,
 }
 /// Adopts the rights that a node has stored.
 #[derive(Clone, PartialEq, ::prost::Message)]

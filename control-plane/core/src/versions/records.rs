@@ -98,6 +98,7 @@ pub(super) fn of_rights(rights: &v1::RightsRecord) -> Feature {
         objects: _,
         object_owners: _,
         owners: _,
+        lost: _,
     } = rights;
 
     newest([

@@ -70,8 +70,39 @@ impl State {
         };
 
         self.add_objects(&mut record);
+        record.lost = self.lost_objects(&record.objects);
         self.add_policies_and_secrets(&mut record);
         record
+    }
+
+    /// Returns what the latest recovery may have lost, given the objects that the state has now.
+    ///
+    /// An operator who has restored too old a backup may restore a newer one next. That one has objects
+    /// of which this state has never heard, and only this tells whether they had been removed.
+    fn lost_objects(&self, present: &[u64]) -> Option<v1::LostObjects> {
+        let adopted = self.adopted_rights.as_ref()?;
+        let latest_window = self.forgotten.last()?;
+
+        // The adopted record may itself come from a recovered state.
+        let mut lost = adopted.lost.clone().unwrap_or_else(|| v1::LostObjects {
+            objects: Vec::new(),
+            unknown: adopted
+                .forgotten
+                .iter()
+                .map(|it| v1::Forgotten { generation: 0, ..*it })
+                .collect(),
+        });
+        lost.unknown.push(v1::Forgotten {
+            from_ms: adopted.now_ms,
+            until_ms: latest_window.until_ms,
+            generation: 0,
+        });
+
+        lost.objects.extend(&adopted.objects);
+        lost.objects.retain(|object| present.binary_search(object).is_err());
+        lost.objects.sort_unstable();
+        lost.objects.dedup();
+        Some(lost)
     }
 
     /// Returns the projects and the removed users, as nodes are told.

@@ -2,7 +2,7 @@
 //!
 //! An object that is older than a record, and is not in it, was removed. A removed image name, named
 //! disk or checkpoint is removed again, because nodes may still have its data. A removed sandbox has
-//! none, and is reported as missing.
+//! none: it loses its owner, and is reported as missing.
 
 use towline_proto::ids::{DiskId, SandboxId};
 use towline_proto::v1::{self, CheckpointKind, RightsRecord};
@@ -57,7 +57,14 @@ impl State {
         // object that the backup has.
         let is_in_backup = self.adopted_rights.iter().any(|base| owner_in(base, object).is_some());
         let continues_backup = record.forgotten.iter().all(|it| self.forgotten.contains(it));
-        let was_known = !was_forgotten || (is_in_backup && continues_backup);
+
+        // A record of any other history may say exactly what its recovery has lost.
+        let is_not_among_lost = record.lost.as_ref().is_some_and(|lost| {
+            let is_unknown =
+                lost.unknown.iter().any(|it| (it.from_ms..=it.until_ms).contains(&created_ms));
+            !is_unknown && lost.objects.binary_search(&object).is_err()
+        });
+        let was_known = !was_forgotten || (is_in_backup && continues_backup) || is_not_among_lost;
 
         let is_older = self.recovery.iter().all(|recovery| created_ms < recovery.since_ms);
         is_older && created_ms < record.now_ms && was_known && owner_in(record, object).is_none()
@@ -74,6 +81,7 @@ impl State {
         self.follow_workloads(&owners, changes);
         self.follow_disks(&owners, changes);
         self.follow_checkpoints(&owners, changes);
+        self.disown_removed_sandboxes(newer, changes);
 
         let mut removed = Vec::new();
         for image in self.images.iter() {
@@ -110,6 +118,37 @@ impl State {
             if let Ok(set) = run_set_id(&id).and_then(|id| self.run_sets.get_mut(id)) {
                 set.owner = owner;
                 set.revision = self.revision;
+            }
+        }
+    }
+
+    /// Leaves the records of removed sandboxes to the operators. Such a sandbox may have been handed
+    /// over before its removal, which no record shows any more, so its last owner is unknown.
+    fn disown_removed_sandboxes(&mut self, newer: &RightsRecord, changes: &mut Changes) {
+        let mut removed = Vec::new();
+        for (id, record) in self.sandboxes.after(None) {
+            let Some(sandbox) = &record.sandbox else { continue };
+            if !sandbox.owner.is_empty()
+                && self.is_withheld(sandbox)
+                && self.was_removed(newer, of_id(&sandbox.id), id.unix_ms())
+            {
+                removed.push(id);
+            }
+        }
+
+        for id in removed {
+            // A change of owner includes the sandbox's checkpoints, but those that have outlived it
+            // have a known owner and must keep them.
+            let survivors: Vec<(Vec<u8>, String)> = self
+                .checkpoints
+                .of_sandbox(id)
+                .filter(|checkpoint| owner_in(newer, of_id(&checkpoint.id)).is_some())
+                .map(|checkpoint| (checkpoint.id.clone(), checkpoint.owner.clone()))
+                .collect();
+
+            self.set_owner(id.as_bytes(), "", changes);
+            for (checkpoint, owner) in survivors {
+                self.edit_checkpoint(&checkpoint, changes, |checkpoint| checkpoint.owner = owner);
             }
         }
     }
