@@ -59,9 +59,9 @@ pub async fn guard(
     let drained =
         until_done("draining the node", async || drain::drain(config, timeout / 2, timeout).await);
     tokio::select! {
-            () = drained => {}
-    () = async { while pod_stays(&api, pod).await {} } => {}
-        }
+        () = drained => {}
+        () = async { while pod_stays(&api, pod).await {} } => {}
+    }
     Ok(())
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A record stores what was requested ([`Desired`]), what the node has reported ([`Phase`]), and any
 //! sleep, move or restore. A [`Lifecycle`] is derived from all of these, and is never stored. Only
-//! this module and the node agent interpret `Desired` and `Phase`, which `tests/tidy` checks.
+//! this module and the node agent match on `Desired` and `Phase`, which `tests/tidy` checks.
 //!
 //! ```
 //! use towline_proto::lifecycle::{Action, Lifecycle, Obstacle};

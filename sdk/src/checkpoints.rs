@@ -53,7 +53,7 @@ pub fn describe_progress(checkpoint: &v1::Checkpoint) -> Option<String> {
 
 /// Chooses the checkpoint for a restore that names none, among those of the sandbox, oldest first.
 fn choose_default(sandbox: &v1::Sandbox, all: Vec<v1::Checkpoint>) -> Option<v1::Checkpoint> {
-    let needs_recovery = sandbox.is_lost() || sandbox.is_unreachable();
+    let needs_recovery = sandbox.is_lost() || sandbox.phase() == v1::Phase::Unknown;
     let usable = all.into_iter().filter(|checkpoint| {
         checkpoint.state() == CheckpointState::Ready
             && !matches!(checkpoint.kind(), CheckpointKind::BeforeRestore | CheckpointKind::Disk)

@@ -77,7 +77,9 @@ pub fn describe(sandbox: &v1::Sandbox) -> String {
 /// Returns whether the sandbox's removal waits for the final checkpoint of the disks that it writes.
 pub(crate) fn is_saving_disks(sandbox: &v1::Sandbox) -> bool {
     let mounts = sandbox.spec.as_ref().map_or(&[][..], v1::SandboxSpec::disk_mounts);
-    sandbox.is_deleted() && !sandbox.is_gone() && mounts.iter().any(|mount| !mount.clone)
+    sandbox.is_deleted()
+        && sandbox.phase() != Phase::Gone
+        && mounts.iter().any(|mount| !mount.clone)
 }
 
 /// Returns the spec of a sandbox that runs an OCI image with the cluster's defaults.

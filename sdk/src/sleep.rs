@@ -56,7 +56,7 @@ pub fn has_memory(sandbox: &v1::Sandbox) -> bool {
 /// Returns whether a sandbox is on its way to running on its own disk, as it is after a wake.
 pub fn is_starting(sandbox: &v1::Sandbox) -> bool {
     let is_pending = match sandbox.lifecycle() {
-        Lifecycle::Starting | Lifecycle::Resuming => sandbox.should_run(),
+        Lifecycle::Starting | Lifecycle::Resuming => sandbox.desired() == v1::Desired::Running,
         // The node may still act on an earlier request, such as a sleep that was withdrawn.
         Lifecycle::Running => !sandbox.is_acknowledged(),
         _ => false,

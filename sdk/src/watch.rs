@@ -40,9 +40,9 @@ impl Client {
         self.wait(sandbox, progress, |now, is_current| match now.lifecycle() {
             state if state.is_interrupted() => Ok(false),
             // It has run, even if somebody has already asked for another state.
-            _ if is_current && now.guest_runs() => Ok(true),
+            _ if is_current && now.phase() == v1::Phase::Running => Ok(true),
             _ if now.generation > sandbox.generation && is_current && has_idled(now) => Ok(true),
-            Lifecycle::Starting if now.should_run() => Ok(false),
+            Lifecycle::Starting if now.desired() == v1::Desired::Running => Ok(false),
             _ if now.is_lost() => Err(lost(now)),
             _ if is_current && now.is_down() => Err(failed(now)),
             Lifecycle::Paused(PausedBy::Rule) if is_current => {
@@ -50,7 +50,7 @@ impl Client {
                     format!("sandbox {} is paused until it is resumed: {}", name(now), reason(now));
                 Err(Error::new(ErrorKind::SandboxChanged, message))
             }
-            _ if !now.should_run() => {
+            _ if now.desired() != v1::Desired::Running => {
                 let cause = match now.desired_reason.as_str() {
                     "" => "another client requested it".into(),
                     cause => human::printable(cause),
@@ -71,7 +71,7 @@ impl Client {
         progress: &impl Progress,
     ) -> Result<v1::Sandbox> {
         self.wait(sandbox, progress, |now, is_current| match now.lifecycle() {
-            _ if is_current && now.guest_is_frozen() => Ok(true),
+            _ if is_current && now.phase() == v1::Phase::Paused => Ok(true),
             Lifecycle::Lost => Err(lost(now)),
             _ if !now.has_requested(Action::Pause) => {
                 Err(not_paused(now, "another client requested a different state"))
@@ -93,12 +93,13 @@ impl Client {
         progress: &impl Progress,
     ) -> Result<v1::Sandbox> {
         self.wait(sandbox, progress, |now, is_current| {
-            let is_not_frozen = now.has_requested(Action::Pause) && now.guest_runs();
+            let is_not_frozen =
+                now.has_requested(Action::Pause) && now.phase() == v1::Phase::Running;
             if now.is_lost() {
                 Err(lost(now))
             } else if now.sleep.is_none() {
                 Ok(true)
-            } else if is_current && (now.has_failed() || is_not_frozen) {
+            } else if is_current && (now.phase() == v1::Phase::Failed || is_not_frozen) {
                 let message = format!("sandbox {} did not fall asleep: {}", name(now), reason(now));
                 Err(Error::new(ErrorKind::SandboxChanged, message).with_sandbox(name(now)))
             } else {
@@ -116,7 +117,7 @@ impl Client {
     ) -> Result<v1::Sandbox> {
         self.wait(sandbox, progress, |now, is_current| {
             let starts_again = match now.lifecycle() {
-                Lifecycle::Starting => now.should_run(),
+                Lifecycle::Starting => now.desired() == v1::Desired::Running,
                 state => state.is_interrupted(),
             };
             Ok(is_current && now.is_down() && !starts_again)
@@ -132,7 +133,11 @@ impl Client {
         progress: &impl Progress,
     ) -> Result<v1::Sandbox> {
         let placed = self.wait(sandbox, progress, |now, _| has_succeeded(sandbox, now)).await?;
-        if placed.should_run() { self.wait_running(&placed, progress).await } else { Ok(placed) }
+        if placed.desired() == v1::Desired::Running {
+            self.wait_running(&placed, progress).await
+        } else {
+            Ok(placed)
+        }
     }
 
     /// Waits until a deleted sandbox is gone. Returns the freed bytes if the node reported them.
@@ -141,7 +146,7 @@ impl Client {
         sandbox: &v1::Sandbox,
         progress: &impl Progress,
     ) -> Result<Option<u64>> {
-        match self.wait(sandbox, progress, |now, _| Ok(now.is_gone())).await {
+        match self.wait(sandbox, progress, |now, _| Ok(now.phase() == v1::Phase::Gone)).await {
             Ok(last) => Ok(last.observed.map(|observed| observed.freed_bytes)),
             Err(error) if error.kind() == ErrorKind::SandboxRemoved => Ok(None),
             Err(error) => Err(error),
@@ -257,7 +262,7 @@ impl Client {
             return stalled(sandbox, STALL_TIMEOUT);
         }
 
-        let is_silent = sandbox.is_unreachable();
+        let is_silent = sandbox.phase() == v1::Phase::Unknown;
         let timeout = if is_silent { STALL_TIMEOUT } else { TRANSFER_STALL_TIMEOUT };
         let mut last_progress = None;
         let mut changed_at = Instant::now();

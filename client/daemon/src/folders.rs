@@ -24,7 +24,7 @@ use towline_proto::lifecycle::BootStep;
 use towline_proto::v1::daemon_answer::Answer;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{
-    FilesOpen, FolderSynced, FolderSyncing, GetSandboxRequest, HeldPath, StreamErrorCode,
+    Desired, FilesOpen, FolderSynced, FolderSyncing, GetSandboxRequest, HeldPath, StreamErrorCode,
     StreamOpen, SyncFolder, SyncOutcome, Volume, get_sandbox_request,
 };
 use towline_sdk::transport::{Connector, TransportError};
@@ -492,7 +492,7 @@ impl Opener for SandboxOpener {
 async fn is_relocating(cluster: &Connector, sandbox: SandboxId) -> bool {
     let Some(record) = record(cluster, sandbox).await else { return false };
     let is_fetching = record.awaits_disk() && record.boot_step() == Some(BootStep::Preparing);
-    record.lifecycle().is_interrupted() || (record.should_run() && is_fetching)
+    record.lifecycle().is_interrupted() || (record.desired() == Desired::Running && is_fetching)
 }
 
 #[cfg(test)]

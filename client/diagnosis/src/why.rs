@@ -39,7 +39,7 @@ impl Why {
         let guest = Guest::of(frontend, cluster, &sandbox)?;
 
         let execs = async {
-            if !sandbox.guest_runs() {
+            if sandbox.phase() != v1::Phase::Running {
                 return Some(Vec::new());
             }
             let listing = tokio::time::timeout(LIST_TIMEOUT, execs(&guest)).await;

@@ -248,9 +248,9 @@ impl<W: Workspace> Server<W> {
     /// Restarts a sandbox's timeout, unless a person has changed it.
     async fn renew(&self, entry: &Entry) -> Result<(), Error> {
         if let Some(sandbox) = self.record(entry).await?
-&& sandbox.spec.as_ref().is_some_and(|spec| spec.timeout_s == RENEWED_TIMEOUT_S)
+            && sandbox.spec.as_ref().is_some_and(|spec| spec.timeout_s == RENEWED_TIMEOUT_S)
             // The timeout keeps running while an idle sandbox sleeps.
-            && (sandbox.should_run() || sandbox.wakes_on_use())
+            && (sandbox.desired() == v1::Desired::Running || sandbox.wakes_on_use())
         {
             self.workspace.client().await?.set_ttl(&sandbox, RENEWED_TIMEOUT_S).await?;
         }

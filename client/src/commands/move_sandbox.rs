@@ -73,7 +73,7 @@ pub(super) async fn run(args: MoveArgs, env: &Env) -> Outcome {
     let line;
     if args.cancel {
         current = cluster.cancel_relocation(&sandbox).await?;
-        if current.should_run() {
+        if current.desired() == v1::Desired::Running {
             current = sandbox::wait_running(&cluster, &current, &env.printer).await?;
         }
         line = format!("{name} stays on its node");
@@ -106,7 +106,7 @@ pub(super) async fn run(args: MoveArgs, env: &Env) -> Outcome {
     }
 
     env.printer.result(&json::sandbox(&current), line)?;
-    if current.should_run() {
+    if current.desired() == v1::Desired::Running {
         session::resume(&cluster, &current, env, &Terminal::for_hooks(env)).await?;
     }
     Ok(Exit::OK)
@@ -142,7 +142,7 @@ async fn report(outcome: transit::Outcome, env: &Env) -> Outcome {
              `tow --context {context} ...`, or after `tow context use {context}`"
         ));
     }
-    if sandbox.should_run() {
+    if sandbox.desired() == v1::Desired::Running {
         session::resume(&cluster, &sandbox, env, &Terminal::for_hooks(env)).await?;
     }
     Ok(Exit::OK)

@@ -46,7 +46,7 @@ pub(super) async fn run(args: RestoreArgs, env: &Env) -> Outcome {
         notes(&restored).iter().for_each(|note| env.printer.note(note));
     }
 
-    if restored.should_run() {
+    if restored.desired() == v1::Desired::Running {
         session::resume(&cluster, &restored, env, &Terminal::for_hooks(env)).await?;
     }
     Ok(Exit::OK)
@@ -60,7 +60,7 @@ fn notes(restored: &v1::Sandbox) -> Vec<String> {
         let replaced = human::printable(&restoration.replaced);
         notes.push(format!("`tow restore {replaced}` undoes this, until the sandbox is removed"));
     }
-    if !restored.should_run() && !restored.wakes_on_use() {
+    if restored.desired() != v1::Desired::Running && !restored.wakes_on_use() {
         notes.push(format!("`tow start {}` starts it", sandbox::name(restored)));
     }
     if restored.spec.as_ref().is_some_and(|spec| spec.folder.is_some()) {

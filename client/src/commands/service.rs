@@ -174,8 +174,8 @@ async fn view<'a>(
     service: &'a v1::ServiceRef,
 ) -> anyhow::Result<ServiceView<'a>> {
     let sandbox = service::find(cluster, service).await?;
-    let has_exited =
-        sandbox.guest_runs() && sandbox.observed.as_ref().is_some_and(|it| it.main_exit.is_some());
+    let has_exited = sandbox.phase() == v1::Phase::Running
+        && sandbox.observed.as_ref().is_some_and(|it| it.main_exit.is_some());
     Ok(ServiceView {
         name: &service.name,
         sandbox: sandbox::name(&sandbox),

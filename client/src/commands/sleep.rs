@@ -46,7 +46,7 @@ pub(super) async fn run(args: SleepArgs, env: &Env) -> Outcome {
 /// Describes any outcome other than the requested one.
 fn surprise(sandbox: &v1::Sandbox, args: &SleepArgs) -> Option<String> {
     Some(match sandbox.sleeping_memory() {
-        _ if sandbox.should_run() => "was woken again at once".to_owned(),
+        _ if sandbox.desired() == v1::Desired::Running => "was woken again at once".to_owned(),
         None => "was stopped or removed meanwhile".to_owned(),
         Some(Memory::Frozen) => "cannot save its memory, so it is frozen and keeps its \
                                  reservation; `--discard-memory` frees that"

@@ -114,7 +114,7 @@ async fn stop_sandboxes(layout: &Layout) -> anyhow::Result<usize> {
 
 fn has_vm(sandbox: &v1::Sandbox) -> bool {
     let has_begun = sandbox.boot_step().is_some_and(|step| step != BootStep::Waiting);
-    has_begun || sandbox.has_guest() || sandbox.guest_shuts_down()
+    has_begun || sandbox.has_guest() || sandbox.phase() == v1::Phase::Stopping
 }
 
 pub(super) async fn list(admin: &mut Admin) -> anyhow::Result<Vec<v1::Sandbox>> {

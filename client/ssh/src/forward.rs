@@ -160,10 +160,10 @@ pub(crate) async fn relay_all(
     let mut stop = std::pin::pin!(stop);
     loop {
         tokio::select! {
-        Some(socket) = listening.connections.recv() => connections.push(carry(socket, &open, channels)),
-                    Some(()) = connections.next() => {}
-                    () = &mut stop => break,
-                }
+            Some(socket) = listening.connections.recv() => connections.push(carry(socket, &open, channels)),
+            Some(()) = connections.next() => {}
+            () = &mut stop => break,
+        }
     }
 
     drop(listening);

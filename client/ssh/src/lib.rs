@@ -94,11 +94,11 @@ pub async fn serve(
     let mut running = FuturesUnordered::new();
     let ended = loop {
         tokio::select! {
-                    ended = &mut connection => break ended,
-                    () = &mut stop => break Ok(()),
-        Some(job) = jobs.recv() => running.push(Box::pin(run(job, sandbox, &handle, &channels))),
-                    Some(()) = running.next() => {}
-                }
+            ended = &mut connection => break ended,
+            () = &mut stop => break Ok(()),
+            Some(job) = jobs.recv() => running.push(Box::pin(run(job, sandbox, &handle, &channels))),
+            Some(()) = running.next() => {}
+        }
     };
 
     // Closing the channels hangs up the jobs. Wait for them, so that they can clean up.

@@ -89,7 +89,7 @@ async fn default_of(cluster: &Cluster, name: &str) -> Result<(v1::Checkpoint, v1
     let sandbox = sandbox::find(cluster, name).await?;
     let Some(checkpoint) = cluster.default_checkpoint(&sandbox).await? else {
         let name = sandbox::name(&sandbox);
-        let text = if sandbox.is_lost() || sandbox.is_unreachable() {
+        let text = if sandbox.is_lost() || sandbox.phase() == v1::Phase::Unknown {
             format!("sandbox {name} has no checkpoint off its node")
         } else {
             format!("sandbox {name} has no checkpoint to go back to")
@@ -124,8 +124,9 @@ pub async fn restore(
         for disk in disks::written_by(sandbox) {
             let disk = human::printable(disk);
             reporter.warning(format!(
-"the restore takes back the project's disk {disk} too, with all later changes; {fate}"
-));
+                "the restore takes back the project's disk {disk} too, with all later changes; \
+                 {fate}"
+            ));
         }
     }
 
@@ -171,7 +172,8 @@ async fn save_work(
         .retain(|loss| !matches!(loss, Loss::ServiceData(_) | Loss::Restorable | Loss::Results(_)));
 
     // The examination may have started the sandbox. Return it to its earlier state.
-    let now = cluster.sandbox_by_id(&sandbox.id).await?.filter(v1::Sandbox::should_run);
+    let now = cluster.sandbox_by_id(&sandbox.id).await?;
+    let now = now.filter(|now| now.desired() == v1::Desired::Running);
     match (Target::of(sandbox), now) {
         (Some(Target::Asleep(wakes)), Some(now)) => {
             // The restore would discard its memory anyway.

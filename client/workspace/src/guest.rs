@@ -325,7 +325,7 @@ impl<'a> Guest<'a> {
             tokio::time::sleep(ANNOUNCE_DELAY).await;
             if let Ok(Some(sandbox)) = self.record().await
                 && sleep::is_starting(&sandbox)
-                && !sandbox.guest_runs()
+                && sandbox.phase() != v1::Phase::Running
             {
                 self.reporter().notice(format!("waiting for sandbox {} to start", self.name()));
             }
@@ -350,7 +350,7 @@ impl<'a> Guest<'a> {
         let now = tokio::time::timeout(REASON_TIMEOUT, fetch).await.ok()?.ok()??;
         let reason = sandbox::reason(&now);
         let is_unchanged = reason.is_empty() || reason == sandbox::reason(before);
-        (!is_unchanged && now.guest_runs()).then_some(reason)
+        (!is_unchanged && now.phase() == v1::Phase::Running).then_some(reason)
     }
 }
 

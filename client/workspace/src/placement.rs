@@ -22,7 +22,7 @@ fn restoration(sandbox: &v1::Sandbox) -> Option<&v1::Restoration> {
 /// Returns whether a sandbox runs no command now, but will run again with a disk from a checkpoint,
 /// or with its own if that fails.
 pub(crate) fn is_switching_disks(sandbox: &v1::Sandbox) -> bool {
-    let is_starting = sandbox.should_run() && sandbox.boot_step().is_some();
+    let is_starting = sandbox.desired() == v1::Desired::Running && sandbox.boot_step().is_some();
     sandbox.lifecycle().is_interrupted() || (is_starting && sandbox.awaits_disk())
 }
 
@@ -45,7 +45,8 @@ impl Placement {
     pub(crate) fn is_interrupted(self, now: &v1::Sandbox) -> bool {
         let is_replaced = self.epoch.is_some_and(|epoch| now.epoch > epoch)
             || self.new_restoration(now).is_some();
-        is_switching_disks(now) || is_replaced && now.storage.is_some() && now.should_run()
+        is_switching_disks(now)
+            || is_replaced && now.storage.is_some() && now.desired() == v1::Desired::Running
     }
 
     /// Describes the interruption, given the record of the sandbox that runs again.

@@ -270,7 +270,8 @@ pub async fn dispose(cluster: &Cluster, id: &str, frontend: &dyn Frontend) -> Re
 
     // The sandbox stays, but must not go on running.
     let current = cluster.find_sandbox(id).await?;
-    if let Some(running) = current.filter(|current| current.should_run() || current.sleep.is_some())
+    if let Some(running) =
+        current.filter(|current| current.desired() == Desired::Running || current.sleep.is_some())
     {
         cluster.set_desired(&running, Desired::Stopped).await?;
     }

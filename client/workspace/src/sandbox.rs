@@ -36,7 +36,7 @@ pub fn must_run(sandbox: &v1::Sandbox, action: &str) -> Result<(), Failure> {
     let state = sandbox.lifecycle();
     let hint = match state.permits(Action::Use).map_err(|obstacle| obstacle.remedy(&name)) {
         // If the state is unknown, the operation itself finds out.
-        _ if state.is_running() || sandbox.is_unreachable() => return Ok(()),
+        _ if state.is_running() || sandbox.phase() == v1::Phase::Unknown => return Ok(()),
         Ok(()) | Err(Some(Remedy::StartSandbox { .. })) => format!("`tow start {name}`"),
         Err(Some(Remedy::ResumeSandbox { .. })) => format!("`tow resume {name}`"),
         Err(_) => format!("it is {}; `tow why {name}` has the details", state.name()),
@@ -134,7 +134,7 @@ pub async fn wake(
         return Ok(running);
     }
 
-    if towline_sdk::sleep::is_starting(&sandbox) && !sandbox.guest_runs() {
+    if towline_sdk::sleep::is_starting(&sandbox) && sandbox.phase() != v1::Phase::Running {
         sandbox = wait_running(cluster, &sandbox, reporter).await?;
     }
     sleep::report_lost_memory(None, &sandbox, reporter);
@@ -214,12 +214,12 @@ pub async fn ensure_running(
 pub(crate) async fn until_reported_ended(cluster: &Cluster, listed: &v1::Sandbox) -> v1::Sandbox {
     loop {
         tokio::time::sleep(ENDED_POLL_INTERVAL).await;
-        if listed.guest_runs()
+        if listed.phase() == v1::Phase::Running
             && let Ok(Some(now)) = cluster.sandbox_by_id(&listed.id).await
             && now.generation == listed.generation
             && now.is_down()
             && !now.is_lost()
-            && !now.has_failed()
+            && now.phase() != v1::Phase::Failed
         {
             return now;
         }
@@ -240,7 +240,9 @@ pub async fn settle(
                 // record.
                 let now = cluster.sandbox_by_id(&sandbox.id).await?;
                 match now.filter(|now| !now.is_deleted()) {
-                    Some(now) if now.should_run() => wait_running(cluster, &now, reporter).await?,
+                    Some(now) if now.desired() == Desired::Running => {
+                        wait_running(cluster, &now, reporter).await?
+                    }
                     Some(now) => now,
                     None => return Err(error),
                 }
@@ -297,7 +299,8 @@ async fn prepare_boot(
     reporter: &dyn Reporter,
 ) -> Result<()> {
     // A guest that still exists, or that resumes from its memory, does not boot.
-    let has_guest = sandbox.is_lost() || !(sandbox.is_down() || sandbox.guest_shuts_down());
+    let has_guest =
+        sandbox.is_lost() || !(sandbox.is_down() || sandbox.phase() == v1::Phase::Stopping);
     if has_guest || sandbox.memory_id != 0 {
         return Ok(());
     }

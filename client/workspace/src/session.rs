@@ -150,9 +150,9 @@ impl Session<'_> {
         // say that the sandbox runs; the preparation then begins again with the corrected record.
         let preparing = async {
             let ended = tokio::select! {
-                            prepared = self.prepare(&guest, sandbox) => return prepared,
-            ended = sandbox::until_reported_ended(self.cluster, sandbox) => ended,
-                        };
+                prepared = self.prepare(&guest, sandbox) => return prepared,
+                ended = sandbox::until_reported_ended(self.cluster, sandbox) => ended,
+            };
             self.prepare(&guest, &ended).await
         };
         let prepared = match signals.or(Box::pin(preparing)).await {

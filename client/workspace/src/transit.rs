@@ -276,7 +276,8 @@ impl<'a> Mover<'a> {
                 self.flush(source).await;
 
                 // A repeated move finds the sandbox already stopped, and must not forget that it ran.
-                journal.was_running |= source.should_run() || source.wakes_on_use();
+                journal.was_running |=
+                    source.desired() == Desired::Running || source.wakes_on_use();
                 journal.store(&source.id)
             }
             (Step::Arrive, Some(copy)) => self.hand_over(source, copy, journal).await,

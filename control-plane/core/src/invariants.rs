@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use towline_proto::ids::NodeId;
 use towline_proto::limits::SHARES_MAX;
-use towline_proto::v1::{Attempt, AttemptState, Sandbox};
+use towline_proto::v1::Desired;
+use towline_proto::v1::{Attempt, AttemptState, Desired, Sandbox};
 
 use crate::capacity::resources::Resources;
 use crate::state::State;
@@ -159,7 +159,7 @@ fn timeouts_are_tracked(state: &State) -> Result<(), Violation> {
 fn sleep_is_consistent(state: &State) -> Result<(), Violation> {
     for (id, record) in state.sandboxes.after(None) {
         let Some(sandbox) = &record.sandbox else { continue };
-        let is_down = !sandbox.should_run() && !sandbox.is_deleted();
+        let is_down = sandbox.desired() != Desired::Running && !sandbox.is_deleted();
         if sandbox.sleep.is_some() && !(is_down && sandbox.run_set.is_empty()) {
             return Err(Violation(format!("{id} is asleep, and should not be")));
         }

@@ -8,7 +8,6 @@ pub(crate) mod document_features;
 use std::collections::BTreeMap;
 
 use towline_policy::Document;
-use towline_proto::lifecycle::Action;
 use towline_proto::v1;
 
 use self::document_features::{DocumentFeatures, check_node_of};
@@ -116,7 +115,7 @@ impl PolicyChecks {
         set: &v1::SetDesiredCommand,
     ) -> Result<(), Refusal> {
         state.check_not_drained(set)?;
-        let starts = set.desired().action() == Some(Action::Start)
+        let starts = set.desired() == v1::Desired::Running
             && owned(state, &set.id, &set.owner).is_some_and(needs_boot);
         if starts { self.check_may_run(state, &set.id, &set.owner) } else { Ok(()) }
     }

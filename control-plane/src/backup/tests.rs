@@ -147,10 +147,12 @@ impl Destination for Faulty {
     }
 
     fn put(&self, name: &str, bytes: Vec<u8>) -> Result<()> {
-        match self.has_failed() {
-            true if self.truncates => self.inner.put(name, bytes[..20].to_vec()),
-            true => bail!("failed"),
-            false => self.inner.put(name, bytes),
+        if !self.has_failed() {
+            self.inner.put(name, bytes)
+        } else if self.truncates {
+            self.inner.put(name, bytes[..20].to_vec())
+        } else {
+            bail!("failed")
         }
     }
 

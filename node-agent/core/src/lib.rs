@@ -6,9 +6,9 @@
 //!   time ────────────────────┘                       └─▶ Effect ──▶ reports
 //! ```
 //! The core does no IO, reads no clock and uses no randomness. Suggested reading order: `input`,
-//! `lifecycle` (one sandbox), `start` (the ways to start its VM), `agent` (all sandboxes), `reports`, `capacity`, `metrics`,
-//! `invariants`. The pool of ready guests in `ready`, the checkpoint work in `duties` and the garbage
-//! collection in `space` are independent.
+//! `lifecycle` (one sandbox), `start` (the ways to start its VM), `agent` (all sandboxes), `reports`,
+//! `capacity`, `metrics`, `invariants`. The pool of ready guests in `ready`, the checkpoint work in
+//! `duties` and the garbage collection in `space` are independent.
 
 mod agent;
 mod capacity;

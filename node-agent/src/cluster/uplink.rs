@@ -255,56 +255,56 @@ impl Uplink {
 
         loop {
             tokio::select! {
-                            directive = down.message() => {
-                                let directive = directive?.ok_or(SessionError::Ended)?;
-                                if let Some(Directive::Heartbeat(answer)) = &directive.directive {
-                                    answered = Duration::from_millis(answer.sent_boottime_ms).min(boottime());
-                                }
-                                self.directive(session, directive).await?;
-                            }
-                            () = &mut rotation => {}
-                            Ok(()) = register.changed() => return Err(SessionError::Outdated),
-                            Ok(()) = usage.changed() => {
-                                let report = Report::Usage(usage.borrow_and_update().clone());
-                                // Drop the report if the queue is full: the next one replaces it.
-                                let _ = up.try_send(NodeReport { report: Some(report) });
-                            }
-                            _ = health_due.tick() => self.publish_expiry(),
-                            Ok(()) = health.changed() => {
-                                let report = health.borrow_and_update().clone();
-            // The heartbeat carries the pressure, so send one at once when that changes.
-                                if disk_pressure != has_pressure(&report) {
-                                    disk_pressure = !disk_pressure;
-                                    beat.reset_immediately();
-                                }
-                                // Drop the report if the queue is full: the next one replaces it.
-                                let _ = up.try_send(NodeReport { report: Some(Report::Health(report)) });
-                            }
-                            _ = beat.tick() => {
-                                if boottime().saturating_sub(answered) > IDLE_TIMEOUT {
-                                    return Err(SessionError::Unanswered);
-                                }
-                                let sent_boottime_ms = u64::try_from(boottime().as_millis()).unwrap_or(u64::MAX);
-                                let key_generation = self.membership.ca.generation();
-                                let heartbeat = Heartbeat { sent_boottime_ms, key_generation, disk_pressure };
-                                let report = Report::Heartbeat(heartbeat);
-                                // Drop the heartbeat if the queue is full: the next one follows soon.
-                                let _ = up.try_send(NodeReport { report: Some(report) });
-                            }
-                            outgoing = reports.recv() => {
-                                let outgoing = outgoing.ok_or(SessionError::Stopping)?;
+                directive = down.message() => {
+                    let directive = directive?.ok_or(SessionError::Ended)?;
+                    if let Some(Directive::Heartbeat(answer)) = &directive.directive {
+                        answered = Duration::from_millis(answer.sent_boottime_ms).min(boottime());
+                    }
+                    self.directive(session, directive).await?;
+                }
+                () = &mut rotation => {}
+                Ok(()) = register.changed() => return Err(SessionError::Outdated),
+                Ok(()) = usage.changed() => {
+                    let report = Report::Usage(usage.borrow_and_update().clone());
+                    // Drop the report if the queue is full: the next one replaces it.
+                    let _ = up.try_send(NodeReport { report: Some(report) });
+                }
+                _ = health_due.tick() => self.publish_expiry(),
+                Ok(()) = health.changed() => {
+                    let report = health.borrow_and_update().clone();
+                    // The heartbeat carries the pressure, so send one at once when that changes.
+                    if disk_pressure != has_pressure(&report) {
+                        disk_pressure = !disk_pressure;
+                        beat.reset_immediately();
+                    }
+                    // Drop the report if the queue is full: the next one replaces it.
+                    let _ = up.try_send(NodeReport { report: Some(Report::Health(report)) });
+                }
+                _ = beat.tick() => {
+                    if boottime().saturating_sub(answered) > IDLE_TIMEOUT {
+                        return Err(SessionError::Unanswered);
+                    }
+                    let sent_boottime_ms = u64::try_from(boottime().as_millis()).unwrap_or(u64::MAX);
+                    let key_generation = self.membership.ca.generation();
+                    let heartbeat = Heartbeat { sent_boottime_ms, key_generation, disk_pressure };
+                    let report = Report::Heartbeat(heartbeat);
+                    // Drop the heartbeat if the queue is full: the next one follows soon.
+                    let _ = up.try_send(NodeReport { report: Some(report) });
+                }
+                outgoing = reports.recv() => {
+                    let outgoing = outgoing.ok_or(SessionError::Stopping)?;
 
-                                // A report for an earlier session is obsolete: each session sends
-                                // the full state.
-                                if outgoing.session == session {
-                                    let report = Some(self.with_access(outgoing.report));
-                                    timeout(IDLE_TIMEOUT, up.send(NodeReport { report }))
-                                        .await
-                                        .map_err(|_| SessionError::Unanswered)?
-                                        .map_err(|_| SessionError::Ended)?;
-                                }
-                            }
-                        }
+                    // A report for an earlier session is obsolete: each session sends
+                    // the full state.
+                    if outgoing.session == session {
+                        let report = Some(self.with_access(outgoing.report));
+                        timeout(IDLE_TIMEOUT, up.send(NodeReport { report }))
+                            .await
+                            .map_err(|_| SessionError::Unanswered)?
+                            .map_err(|_| SessionError::Ended)?;
+                    }
+                }
+            }
         }
     }
 

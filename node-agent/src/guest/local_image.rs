@@ -140,10 +140,10 @@ pub(crate) async fn serve<R, W>(
         .for_each_concurrent(PREFETCH_MAX, |wanted| image.prefetch(wanted, &window, &ahead));
 
     tokio::select! {
-            () = reads.learn_in_pauses() => {}
-    _ = requests => {}
-    () = prefetches => {}
-        }
+        () = reads.learn_in_pauses() => {}
+        _ = requests => {}
+        () = prefetches => {}
+    }
 }
 
 /// The files that a guest has read on one stream. They extend the hot layer whenever the guest stops

@@ -298,30 +298,30 @@ impl HostImageExport {
         let mut pending: BTreeMap<_, Vec<oneshot::Sender<LocalContent>>> = BTreeMap::new();
         loop {
             tokio::select! {
-                            request = waiting.recv(), if pending.len() < IN_FLIGHT_MAX => {
-                                // The guard holds a sender, so the queue never closes.
-                                let Some(BlockRequest { wanted, answer }) = request else { return };
-                                let waiters = pending.entry((wanted.entry, wanted.block)).or_default();
-                                waiters.push(answer);
-                                // Requests are small, so all in flight fit the send buffer.
-                                let request = Frame::message(FrameKind::LocalContentWanted, &wanted);
-                                if waiters.len() == 1 && writer.send(&request).await.is_err() {
-                                    return;
-                                }
-                            }
-                            frame = reader.next() => {
-                                let Ok(Some(frame)) = frame else { return };
-            if !frame.is(FrameKind::LocalContent) {
-                                    return;
-                                }
-                                let Ok(content) = frame.decode::<LocalContent>() else { return };
-                                let wanted = content.wanted.unwrap_or_default();
-                                let waiters = pending.remove(&(wanted.entry, wanted.block)).unwrap_or_default();
-                                for answer in waiters {
-                                    let _ = answer.send(content.clone());
-                                }
-                            }
-                        }
+                request = waiting.recv(), if pending.len() < IN_FLIGHT_MAX => {
+                    // The guard holds a sender, so the queue never closes.
+                    let Some(BlockRequest { wanted, answer }) = request else { return };
+                    let waiters = pending.entry((wanted.entry, wanted.block)).or_default();
+                    waiters.push(answer);
+                    // Requests are small, so all in flight fit the send buffer.
+                    let request = Frame::message(FrameKind::LocalContentWanted, &wanted);
+                    if waiters.len() == 1 && writer.send(&request).await.is_err() {
+                        return;
+                    }
+                }
+                frame = reader.next() => {
+                    let Ok(Some(frame)) = frame else { return };
+                    if !frame.is(FrameKind::LocalContent) {
+                        return;
+                    }
+                    let Ok(content) = frame.decode::<LocalContent>() else { return };
+                    let wanted = content.wanted.unwrap_or_default();
+                    let waiters = pending.remove(&(wanted.entry, wanted.block)).unwrap_or_default();
+                    for answer in waiters {
+                        let _ = answer.send(content.clone());
+                    }
+                }
+            }
         }
     }
 }

@@ -47,9 +47,12 @@ impl ImageAccess {
         let Some(user) = &self.user else { return Ok(()) };
         let request = AuthorizeImageReadRequest { user: user.clone(), digest: digest.to_owned() };
         let call = self.cluster.call_control_plane(|channel| {
-let request = request.clone();
-async move { if_known(grpc::control_plane(channel).authorize_image_read(request).await) }
-});
+            let request = request.clone();
+            async move {
+                let mut client = grpc::control_plane(channel);
+                if_known(client.authorize_image_read(request).await)
+            }
+        });
         call.await.map(drop).map_err(refused)
     }
 

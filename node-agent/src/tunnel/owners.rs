@@ -47,9 +47,9 @@ impl Tunnel {
         let access_ended = access
             .until(|current| if current.admits_owner(&owner, purpose) { None } else { Some(()) });
         tokio::select! {
-                    biased;
-        () = access_ended => tracing::info!(owner, "stream ended with its owner's access"),
-                    () = self.dispatch(ticket, open, stream, stalled) => {}
-                }
+            biased;
+            () = access_ended => tracing::info!(owner, "stream ended with its owner's access"),
+            () = self.dispatch(ticket, open, stream, stalled) => {}
+        }
     }
 }

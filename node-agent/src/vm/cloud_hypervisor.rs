@@ -308,10 +308,10 @@ impl CloudHypervisor {
 
         let vm = self.spawn(&spec, start)?;
         let result = tokio::select! {
-                    biased;
-                    result = self.initialize(&spec, start) => result,
-        exit = vm.wait_exit() => Err(early_exit(&spec.dir, &exit)),
-                };
+            biased;
+            result = self.initialize(&spec, start) => result,
+            exit = vm.wait_exit() => Err(early_exit(&spec.dir, &exit)),
+        };
         let Err(error) = result else { return Ok(vm) };
 
         // A dying VMM closes its socket shortly before its exit is visible, and its log has the

@@ -1,7 +1,8 @@
 //! Facts about a sandbox that hold across several states.
 //!
 //! Prefer a match on [`Lifecycle`]. These serve code that must look beneath a state, such as whether
-//! the node of a moving sandbox has stopped it yet.
+//! the node of a moving sandbox has stopped it yet. A question about a single phase or
+//! request is a comparison of `phase()` or `desired()`, and has no method of its own.
 
 use super::{Lifecycle, Memory, Target};
 use crate::v1::{Desired, Observed, Phase, Sandbox};
@@ -38,16 +39,6 @@ impl Sandbox {
         self.desired() == Desired::Deleted
     }
 
-    /// Returns whether the node has finished deleting the sandbox.
-    pub fn is_gone(&self) -> bool {
-        self.phase().is_gone()
-    }
-
-    /// Returns whether the latest request was that the sandbox runs.
-    pub fn should_run(&self) -> bool {
-        self.desired() == Desired::Running
-    }
-
     /// Returns whether the sandbox should run or be paused, and has not ended.
     pub fn is_live(&self) -> bool {
         self.desired().is_up() && !self.has_ended()
@@ -63,19 +54,9 @@ impl Sandbox {
         self.is_down() && self.is_acknowledged()
     }
 
-    /// Returns whether the node last reported a failure.
-    pub fn has_failed(&self) -> bool {
-        self.phase() == Phase::Failed
-    }
-
     /// Returns whether the sandbox's disk is gone with its node.
     pub fn is_lost(&self) -> bool {
         self.phase() == Phase::Lost
-    }
-
-    /// Returns whether the sandbox's node or its guest does not respond.
-    pub fn is_unreachable(&self) -> bool {
-        self.phase() == Phase::Unknown
     }
 
     /// Returns the progress of a start, while the node is at one.
@@ -99,21 +80,6 @@ impl Sandbox {
     /// Returns whether a guest has booted and has not begun to shut down. It may be frozen.
     pub fn has_guest(&self) -> bool {
         matches!(self.phase(), Phase::Running | Phase::Paused | Phase::Unknown)
-    }
-
-    /// Returns whether the guest runs, whatever has been requested since.
-    pub fn guest_runs(&self) -> bool {
-        self.phase() == Phase::Running
-    }
-
-    /// Returns whether the guest is frozen, whatever has been requested since.
-    pub fn guest_is_frozen(&self) -> bool {
-        self.phase() == Phase::Paused
-    }
-
-    /// Returns whether the guest shuts down.
-    pub fn guest_shuts_down(&self) -> bool {
-        self.phase() == Phase::Stopping
     }
 
     /// Returns where the memory of a sandbox is that has finished falling asleep, also during a move.

@@ -1,6 +1,6 @@
 //! What the control plane needs to know about the values that it stores.
 
-use crate::v1::{Desired, Observed, Phase};
+use crate::v1::{Desired, Phase};
 
 impl Phase {
     /// Returns the phase's name, such as `running`.
@@ -70,13 +70,5 @@ impl Desired {
             Self::Unspecified | Self::Running | Self::Stopped | Self::Deleted => 1,
             Self::Paused => 3,
         }
-    }
-}
-
-impl Observed {
-    /// Returns whether the report marks the guest as unresponsive.
-    #[doc(hidden)] // internal
-    pub fn is_unresponsive(&self) -> bool {
-        self.phase() == Phase::Unknown
     }
 }

@@ -79,7 +79,7 @@ pub async fn list(transport: &impl Transport, sandbox: &v1::Sandbox) -> Result<V
         stored => stored?,
     };
 
-    let has_memory = sleep::has_memory(sandbox) || sandbox.guest_is_frozen();
+    let has_memory = sleep::has_memory(sandbox) || sandbox.phase() == v1::Phase::Paused;
     Ok(merge(live, stored, has_memory))
 }
 

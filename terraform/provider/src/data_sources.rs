@@ -122,12 +122,12 @@ async fn cluster(op: &Operation<'_>) -> Result<Value> {
     });
 
     Ok(object! {
-            id: status.cluster_id,
-            version: status.version,
-            leader: members.iter().find(|it| it.leads).map(|it| it.name.as_str()),
-            healthy: members.iter().all(|it| it.answers),
-    members: member_objects.collect::<Vec<_>>(),
-        })
+        id: status.cluster_id,
+        version: status.version,
+        leader: members.iter().find(|it| it.leads).map(|it| it.name.as_str()),
+        healthy: members.iter().all(|it| it.answers),
+        members: member_objects.collect::<Vec<_>>(),
+    })
 }
 
 fn nodes_schema() -> Schema {

@@ -128,7 +128,7 @@ async fn watch(
             Some(Ok(now)) => {
                 *has_received = true;
                 is_deleted = now.is_deleted();
-                if now.is_gone() {
+                if now.phase() == v1::Phase::Gone {
                     return WatchEnd::Gone;
                 }
                 let runs = (now.desired().is_up() || now.sleep.is_some()) && !now.is_lost();

@@ -345,9 +345,12 @@ impl Layout {
         let mut command = git(&worktree.git_directory, &worktree.top);
         command.args(["ls-files", "-z", "--cached"]).args(arguments).current_dir(directory);
         let names = Handle::current().block_on(output(command, b"")).unwrap_or_else(|error| {
-tracing::warn!(%error, "`git ls-files` failed; tracked files that are ignored do not sync");
-Vec::new()
-});
+            tracing::warn!(
+                %error,
+                "`git ls-files` failed; tracked files that are ignored do not sync"
+            );
+            Vec::new()
+        });
 
         let top = self.inside(directory).map_or(Vec::new(), |top| [top.as_bytes(), b"/"].concat());
         let paths = names.split(|byte| *byte == 0).map(|name| [&top[..], name].concat());

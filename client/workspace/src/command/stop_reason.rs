@@ -60,8 +60,10 @@ fn stop_reason(record: &v1::Sandbox) -> Option<&str> {
         // It is already starting on another node.
         Target::Running if record.boot_step().is_some() => &record.desired_reason,
         // It is still on the node that is being drained.
-        Target::Running if record.guest_shuts_down() => &observed.reason,
-        Target::Running if record.guest_runs() && !record.is_acknowledged() => &observed.reason,
+        Target::Running if record.phase() == v1::Phase::Stopping => &observed.reason,
+        Target::Running if record.phase() == v1::Phase::Running && !record.is_acknowledged() => {
+            &observed.reason
+        }
         Target::Running | Target::Paused | Target::Asleep(_) => return None,
     };
     Some(reason.as_str()).filter(|reason| !reason.is_empty())

@@ -46,7 +46,7 @@ pub fn known(sandbox: v1::Sandbox) -> (Facts, Option<ProjectFolder>) {
         (None, _) => "its folder was moved or deleted, or is on another machine",
         (_, None) if is_synced => "another user or machine syncs its folder",
         (_, Some(state)) if is_synced && !sync::has_synced(&state) => return (facts, None),
-        _ if sandbox.is_unreachable() => {
+        _ if sandbox.phase() == v1::Phase::Unknown => {
             facts.losses.push(Loss::Unavailable("its node does not answer".to_owned()));
             return (facts, None);
         }

@@ -39,7 +39,7 @@ pub(super) fn report_lost_memory(
 
 /// Returns why a sandbox has woken without its memory, if it has. The text may be empty.
 fn lost_memory(before: Option<&v1::Sandbox>, running: &v1::Sandbox) -> Option<String> {
-    if !running.guest_runs() {
+    if running.phase() != v1::Phase::Running {
         return None;
     }
     let observed = running.observed.as_ref()?;

@@ -66,7 +66,7 @@ impl towline_sdk::Progress for Status<'_> {
         self.line.sandbox(sandbox);
         *self.state.lock() = sandboxes::describe(sandbox);
         *self.transfer.lock() = None;
-        let is_silent = !sandbox.is_acknowledged() || sandbox.is_unreachable();
+        let is_silent = !sandbox.is_acknowledged() || sandbox.phase() == v1::Phase::Unknown;
         *self.unanswered.lock() = is_silent.then(|| sandboxes::name(sandbox));
     }
 

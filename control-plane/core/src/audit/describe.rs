@@ -335,13 +335,14 @@ pub(super) fn of_command(state: &State, command: &v1::Command) -> Option<AuditEv
     Some(match command.what.as_ref()? {
         What::InitCluster(id) => system_event("cluster.create", id),
         What::Storage(command) => storage::of_command(state, command)?,
-What::ReplaceSandbox(it) => system_move(state, "sandbox.reschedule", &it.id, &it.node_id),
-What::LeaveNode(it) => system_move(state, "sandbox.evict", &it.id, &it.node_id),
-What::PreemptSandbox(it) => system_change(state, "sandbox.preempt", &it.id),
-What::AdoptSandbox(it) => {
-system_change(state, "sandbox.adopt", &it.sandbox.as_ref()?.desired.as_ref()?.sandbox_id)
-}
-What::SetDesired(it) => system_change(state, desired_action(it.desired()), &it.id),
+        What::ReplaceSandbox(it) => system_move(state, "sandbox.reschedule", &it.id, &it.node_id),
+        What::LeaveNode(it) => system_move(state, "sandbox.evict", &it.id, &it.node_id),
+        What::PreemptSandbox(it) => system_change(state, "sandbox.preempt", &it.id),
+        What::AdoptSandbox(it) => {
+            let id = &it.sandbox.as_ref()?.desired.as_ref()?.sandbox_id;
+            system_change(state, "sandbox.adopt", id)
+        }
+        What::SetDesired(it) => system_change(state, desired_action(it.desired()), &it.id),
         What::ScalePool(it) => AuditEvent {
             detail: format!("to {} nodes", it.desired_size),
             ..system_event("pool.scale", &it.name)

@@ -106,7 +106,7 @@ impl ControlPlane {
         if self.cluster_version() < UNRESPONSIVE_GUESTS {
             // Some members do not support this phase. If it persists, the next session reports it
             // again.
-            observed.retain(|observed| !observed.is_unresponsive());
+            observed.retain(|observed| observed.phase() != v1::Phase::Unknown);
         }
         self.strip_report(session.node, &mut observed);
 

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use prost::Message;
-use towline_proto::v1::{AuditNote, Command, CommandBatch, command::What};
+use towline_proto::v1::{AuditNote, Command, CommandBatch, Phase, command::What};
 
 use crate::versions::{self, Feature};
 
@@ -128,7 +128,7 @@ pub fn decode(index: u64, data: &[u8]) -> Result<CommandBatch, Halt> {
         // of that build ignore such a report, so this one must too, or their states would diverge.
         for command in &mut batch.commands {
             if let Some(What::ReportObserved(report)) = &mut command.what {
-                report.observed.retain(|observed| !observed.is_unresponsive());
+                report.observed.retain(|observed| observed.phase() != Phase::Unknown);
             }
         }
     }
@@ -142,7 +142,7 @@ pub(crate) fn internal(what: What) -> Command {
 
 #[cfg(test)]
 mod tests {
-    use towline_proto::v1::{Observed, OnNodeLoss, Phase, SandboxSpec};
+    use towline_proto::v1::{Observed, OnNodeLoss, SandboxSpec};
 
     use towline_proto::v1::{Desired, TokenRole};
 

@@ -71,7 +71,7 @@ impl ControlPlane {
 
     /// Returns whether a request deletes a sandbox whose node can set the disk aside.
     fn can_keep_disk(&self, set: &v1::SetDesiredRequest) -> bool {
-        set.desired().action() == Some(Action::Delete)
+        set.desired() == Desired::Deleted
             && self.state.sandbox(&set.id).is_some_and(|sandbox| self.state.can_keep_disk(sandbox))
     }
 
@@ -84,7 +84,7 @@ impl ControlPlane {
         set: &v1::SetDesiredRequest,
         owner: &str,
     ) -> Result<(), Refusal> {
-        let is_deletion = set.desired().action() == Some(Action::Delete);
+        let is_deletion = set.desired() == Desired::Deleted;
         if set.knows_sleep || set.expect_generation != 0 || !is_deletion {
             return Ok(());
         }
@@ -133,7 +133,7 @@ impl ControlPlane {
             is_spared_by_sleep(sandbox)
                 && [0, sandbox.generation].contains(&command.expect_generation)
         });
-        if command.desired().action() != Some(Action::Stop) || !is_spared {
+        if command.desired() != Desired::Stopped || !is_spared {
             return What::SetDesired(command);
         }
 

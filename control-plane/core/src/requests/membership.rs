@@ -25,7 +25,7 @@ use crate::state::tenants::policies::key_of;
 pub(super) fn left_project(sandbox: &v1::Sandbox) -> Refusal {
     let v1::Sandbox { project, owner, .. } = sandbox;
     let name = sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str());
-    let next_step = if sandbox.should_run() && !sandbox.has_ended() {
+    let next_step = if sandbox.desired() == v1::Desired::Running && !sandbox.has_ended() {
         "sync or copy its files and remove it"
     } else {
         "ask an operator to start it so that you can fetch its files"

@@ -6,7 +6,6 @@
 mod manage;
 
 use towline_proto::ids::{SandboxId, TokenId};
-use towline_proto::lifecycle::Action;
 use towline_proto::v1::get_checkpoint_request::Which;
 use towline_proto::v1::{self, ResourceKind, ScopedToken, TokenRole, TokenScope, Verb};
 
@@ -234,7 +233,7 @@ impl ControlPlane {
                 check.on_sandbox(Verb::Create, &it.id).map(|()| &mut it.idempotency_key)
             }
             Request::SetDesired(it) => {
-                let deletes = it.desired().action() == Some(Action::Delete);
+                let deletes = it.desired() == v1::Desired::Deleted;
                 let verb = if deletes { Verb::Remove } else { Verb::Stop };
                 check.on_sandbox(verb, &it.id).map(|()| &mut it.idempotency_key)
             }

@@ -103,7 +103,7 @@ impl Scheduler<'_> {
     fn awaits_restart(&self, sandbox: &v1::Sandbox, node: NodeId) -> bool {
         let cause = sandbox.observed.as_ref().map(v1::Observed::cause);
         cause == Some(v1::Cause::Sleep)
-            && !sandbox.guest_runs()
+            && sandbox.phase() != v1::Phase::Running
             && self.time_ms() < sandbox.since_ms.saturating_add(RESTART_TIMEOUT_MS)
             && !self.state.nodes.get(node).is_some_and(is_declared_lost)
     }

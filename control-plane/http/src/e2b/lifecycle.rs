@@ -81,7 +81,7 @@ pub(super) async fn pause(
     // still runs.
     let is_paused = match &sandbox.sleep {
         Some(sleep) => sleep.trigger() != SleepTrigger::Idle,
-        None => !sandbox.should_run() && sandbox.expires_ms == 0,
+        None => sandbox.desired() != Desired::Running && sandbox.expires_ms == 0,
     };
     if is_paused {
         return Err(Error::new(StatusCode::CONFLICT, "the sandbox is already paused"));

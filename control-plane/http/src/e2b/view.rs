@@ -34,7 +34,7 @@ pub(super) fn state(sandbox: &v1::Sandbox) -> Option<State> {
     let runs = match sandbox.lifecycle() {
         Lifecycle::Lost | Lifecycle::Deleting => return None,
         Lifecycle::Running | Lifecycle::Resuming => true,
-        Lifecycle::Starting | Lifecycle::Stopping => sandbox.should_run(),
+        Lifecycle::Starting | Lifecycle::Stopping => sandbox.desired() == v1::Desired::Running,
         // A move is none of the caller's doing, and a connection waits for its end.
         Lifecycle::Moving(target, _)
         | Lifecycle::Restoring(target)

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use tonic::async_trait;
 use towline_proto::ids::SandboxId;
 use towline_proto::lifecycle::{Action, Target};
+use towline_proto::v1::Desired;
 use towline_sdk::admin::{Expect, Object, ResourceName};
 use towline_sdk::v1::{self, Desired, SandboxSettings};
 use towline_sdk::{Reason, ids};
@@ -215,7 +216,7 @@ fn steps(current: SandboxSettings, is_down: bool, wanted: SandboxSettings) -> Ve
 
     // Only a running sandbox can be paused.
     let is_stopped = steps.last().is_some_and(|last| !last.desired().is_up());
-    if is_stopped && wanted.desired().action() == Some(Action::Pause) {
+    if is_stopped && wanted.desired() == Desired::Paused {
         steps.push(with_state(wanted, Desired::Running));
     }
 

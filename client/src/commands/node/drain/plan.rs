@@ -77,7 +77,8 @@ fn obstacle(
             && other.pool == spec.pool
     });
     // A sandbox that is replaced on node loss can restart from its image, without its disks.
-    let is_replaced = spec.on_node_loss() == OnNodeLoss::Replace && sandbox.should_run();
+    let is_replaced =
+        spec.on_node_loss() == OnNodeLoss::Replace && sandbox.desired() == v1::Desired::Running;
     let is_temporary = (spec.remove_on_exit || spec.remove_on_timeout) && !spec.needs_lease();
     let has_feature = node.features().any(|feature| feature == NodeFeature::Checkpoints);
     // A sandbox that is still starting may be paused as soon as it runs.

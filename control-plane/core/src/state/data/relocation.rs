@@ -119,7 +119,8 @@ impl State {
             status.problem.clear();
         });
 
-        // A running sandbox copies most of its disk first, which shortens its stop. Any other stops at once.
+        // A running sandbox copies most of its disk first, which shortens its stop. Any other stops at
+        // once.
         if command.restore_id.is_empty() && record.computing {
             let checkpoint = self.order(id, CheckpointKind::Move, "", changes);
             self.enter_step(id, RelocationStep::Copying, checkpoint.id, changes);

@@ -10,7 +10,6 @@
 use std::collections::BTreeSet;
 
 use towline_proto::ids::{NodeId, SandboxId};
-use towline_proto::lifecycle::Action;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Desired, Drain, Move, Phase, SandboxRecord};
 
@@ -124,7 +123,7 @@ impl State {
         let Some(sandbox) = record.and_then(|(_, record)| record.sandbox.as_ref()) else {
             return Ok(());
         };
-        let starts = set.desired().action() == Some(Action::Start) && needs_boot(sandbox);
+        let starts = set.desired() == Desired::Running && needs_boot(sandbox);
         if !starts || sandbox.relocation().is_some() {
             return Ok(());
         }

@@ -21,7 +21,7 @@ use crate::state::{ApplyResult, Changes, State};
 pub(crate) fn may_be_replaced(record: &SandboxRecord) -> bool {
     record.sandbox.as_ref().is_some_and(|sandbox| {
         sandbox.spec.as_ref().is_some_and(is_replaced)
-            && sandbox.should_run()
+            && sandbox.desired() == Desired::Running
             && !sandbox.has_ended()
     })
 }

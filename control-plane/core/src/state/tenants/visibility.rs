@@ -42,8 +42,8 @@ pub(crate) fn find<'a>(
     match &which.which {
         Some(Which::Id(bytes)) => {
             let id = sandbox_id(bytes)?;
-            // A client deletes its state for a sandbox that it is told does not exist. Just after a recovery
-            // a node may yet offer this one, so the client is told to try again instead.
+            // A client deletes its state for a sandbox that it is told does not exist. Just after a
+            // recovery a node may yet offer this one, so the client is told to try again instead.
             if state.sandboxes.get(id).is_none() && state.may_have_forgotten(id) {
                 state.check_not_holding()?;
             }

@@ -34,7 +34,8 @@ pub(crate) fn trigger_of(sandbox: &v1::Sandbox) -> Option<SleepTrigger> {
 
 /// Returns whether a user or a rule on its events has paused a sandbox. No wake may undo that.
 pub(in crate::state) fn is_held_paused(sandbox: &v1::Sandbox) -> bool {
-    sandbox.sleep.is_none() && (sandbox.has_requested(Action::Pause) || sandbox.guest_is_frozen())
+    sandbox.sleep.is_none()
+        && (sandbox.has_requested(Action::Pause) || sandbox.phase() == v1::Phase::Paused)
 }
 
 /// Returns whether the node may still refuse the stop, because it has been ordered for idleness.
@@ -55,7 +56,7 @@ pub(in crate::state) fn desired_sleep(sandbox: &v1::Sandbox) -> Option<v1::Desir
 /// Returns whether a checkpoint was taken during a sandbox's sleep in a pause, and so is current.
 pub(crate) fn is_of_paused_sleep(checkpoint: &v1::Checkpoint, sandbox: &v1::Sandbox) -> bool {
     sandbox.sleep.is_some()
-        && sandbox.guest_is_frozen()
+        && sandbox.phase() == v1::Phase::Paused
         && checkpoint.state() == v1::CheckpointState::Ready
         && created_ms(checkpoint) > sandbox.since_ms
 }
@@ -183,7 +184,7 @@ impl State {
     fn wake(&mut self, sandbox: &v1::Sandbox, changes: &mut Changes) -> Result<(), Refusal> {
         let sandbox = self.woken_with(sandbox).clone();
         // Callers that arrive together all ask, and only the first finds it asleep.
-        if sandbox.should_run() {
+        if sandbox.desired() == Desired::Running {
             return Ok(());
         }
 
@@ -296,7 +297,7 @@ impl State {
         let reported = changes.sandboxes.iter().filter_map(|id| {
             let record = self.sandboxes.get(*id)?;
             let sandbox = record.sandbox.as_ref()?;
-            if !sandbox.is_acknowledged() || !sandbox.guest_runs() {
+            if !sandbox.is_acknowledged() || sandbox.phase() != v1::Phase::Running {
                 return None;
             }
 
@@ -305,7 +306,7 @@ impl State {
                 Use::Unspecified => false,
                 Use::Resumed => stops_if_idle(sandbox),
                 Use::Idle => {
-                    sandbox.should_run()
+                    sandbox.desired() == Desired::Running
                         && sandbox.spec.as_ref().is_some_and(|spec| spec.idle_s() != 0)
                         && sandbox.job.is_none()
                         && check_may_sleep(sandbox).is_ok()

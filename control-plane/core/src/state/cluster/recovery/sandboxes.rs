@@ -5,7 +5,6 @@
 //! `offered_access` decides its owner and its network.
 
 use towline_proto::ids::{NodeId, SandboxId};
-use towline_proto::lifecycle::Action;
 use towline_proto::v1::{
     self, Desired, NodeFeature, RecoveryNoteKind, SandboxRecord, TransitState,
 };
@@ -68,8 +67,8 @@ impl State {
         let observed = offered.observed.unwrap_or_default();
         let offer = Offer { id, node, desired, observed, access: offered.access };
 
-        let is_deleted = offer.desired.desired().action() == Some(Action::Delete)
-            || offer.observed.phase().is_deletion();
+        let is_deleted =
+            offer.desired.desired() == Desired::Deleted || offer.observed.phase().is_deletion();
         // A recovery by an earlier release has no progress, and adopts only new sandboxes.
         let is_reconciled = self.recovery.is_some();
         if is_deleted || !(is_reconciled || self.may_have_forgotten(id)) {
@@ -376,7 +375,7 @@ impl State {
     fn wanted_by(&self, offer: &Offer, sandbox: &v1::Sandbox) -> DesiredState {
         let desired = &offer.desired;
         let wanted = if offer.has_ended() { Desired::Stopped } else { desired.desired() };
-        let is_stopped = desired.desired().action() == Some(Action::Stop);
+        let is_stopped = desired.desired() == Desired::Stopped;
 
         let terms = desired.sleep.and_then(|sleep| sleep.terms);
         // An older node keeps no terms, and neither does a record that an older member has sent.
@@ -388,7 +387,8 @@ impl State {
         } else if knows_terms || terms.is_some() {
             terms
         } else {
-            // The backup's sleep still applies, unless the node has been told to be up in another way since.
+            // The backup's sleep still applies, unless the node has been told to be up in another way
+            // since.
             let is_record_current =
                 !desired.desired().is_up() || sandbox.desired == desired.desired;
             match (sandbox.sleep.as_deref(), desired.sleep) {

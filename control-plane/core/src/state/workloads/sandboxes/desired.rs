@@ -210,7 +210,7 @@ impl State {
         sandbox.revision = self.revision;
 
         // The report on the previous run must not be taken for the outcome of this start.
-        if sandbox.should_run() && !continues_run {
+        if sandbox.desired() == Desired::Running && !continues_run {
             let observed = sandbox.observed.get_or_insert_default();
             observed.set_phase(Phase::Placed);
             observed.generation = sandbox.generation;

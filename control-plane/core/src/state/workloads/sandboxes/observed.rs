@@ -83,8 +83,8 @@ impl State {
         sandbox.observed = Some(observed);
 
         let has_ended = sandbox.has_ended()
-            || (sandbox.guest_is_frozen() && is_planted(Planted::PauseFreesRoom));
-        let is_up = sandbox.is_acknowledged() && sandbox.guest_runs();
+            || (sandbox.phase() == Phase::Paused && is_planted(Planted::PauseFreesRoom));
+        let is_up = sandbox.is_acknowledged() && sandbox.phase() == Phase::Running;
         let leaves = move_target(record).is_some();
         // A sandbox that is stopped for a move or a restore must be able to start here again.
         let keeps_room = is_interrupted(record);

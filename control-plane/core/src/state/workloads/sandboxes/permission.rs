@@ -51,7 +51,7 @@ fn is_tolerated(record: &SandboxRecord, sandbox: &v1::Sandbox, action: Action) -
     let stays = sandbox.relocation().is_none() && sandbox.transit().is_none();
     match action {
         _ if sandbox.is_deleted() => false,
-        Action::Pause => state == Lifecycle::Stopping && sandbox.should_run(),
+        Action::Pause => state == Lifecycle::Stopping && sandbox.desired() == v1::Desired::Running,
         Action::AddService => state == Lifecycle::Stopping && sandbox.desired().is_up(),
         Action::Sleep => state == Lifecycle::Lost && sandbox.sleep.is_some(),
         Action::Resize => !record.computing,
@@ -83,7 +83,7 @@ fn hidden_obstacle(
         Action::Move if record.r#move.is_some() => Some(Obstacle::Moving),
         // What a move reserves on its target depends on whether the sandbox runs, so the node must
         // have acted on the latest request.
-        Action::Move if sandbox.should_run() && record.computing => {
+        Action::Move if sandbox.desired() == v1::Desired::Running && record.computing => {
             (!sandbox.is_acknowledged()).then_some(Obstacle::Starting)
         }
         Action::Move => (record.computing || !sandbox.has_ended()).then_some(Obstacle::Stopping),

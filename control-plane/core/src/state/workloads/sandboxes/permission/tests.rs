@@ -72,10 +72,16 @@ fn can_exist(record: &SandboxRecord) -> bool {
         (sandbox.sleep.is_some(), matches!(desired, Desired::Stopped | Desired::Paused)),
         (sandbox.phase().uses_compute() || sandbox.is_live(), record.computing),
         (sandbox.has_ended() && record.computing, is_halted),
-        (step == Some(RelocationStep::Copying), sandbox.should_run() && !sandbox.has_ended()),
+        (
+            step == Some(RelocationStep::Copying),
+            sandbox.desired() == Desired::Running && !sandbox.has_ended(),
+        ),
         (step.is_some(), !sandbox.is_deleted()),
         (sandbox.transit().is_some(), !desired.is_up() && sandbox.sleep.is_none()),
-        (record.r#move.is_some() && step.is_none(), sandbox.should_run() && !sandbox.has_ended()),
+        (
+            record.r#move.is_some() && step.is_none(),
+            sandbox.desired() == Desired::Running && !sandbox.has_ended(),
+        ),
     ];
     implications.into_iter().all(|(condition, consequence)| !condition || consequence)
 }
