@@ -225,7 +225,8 @@ impl<'a> CommandLine<'a> {
             return Some(words);
         }
 
-        // In `tow save REF`, the sandbox is omitted before a required argument.
+        // In `tow save REF`, the sandbox is omitted before a required argument. The word `CURRENT`
+        // takes its place, and stands for the folder's sandbox.
         if lacks_argument
             && let Some((path, start)) = self.known_command(false)
             && omitted(&path) == Some(Omitted::Current)
@@ -235,7 +236,8 @@ impl<'a> CommandLine<'a> {
         }
 
         // In `tow exec -- CMD`, clap takes the command's first word for the sandbox. The command then
-        // has fewer words than follow the separator, or is missing.
+        // has fewer words than follow the separator, or is missing. The word `UNNAMED` fills the
+        // sandbox's place, so that the command gets all of its words.
         if self.command(0) != "exec" {
             return None;
         }

@@ -113,7 +113,8 @@ impl Bucket {
         let client = self.client().await?;
 
         let mut received = 0;
-        // The first round may fetch only the manifest, and the last one only syncs.
+        // The packs are known only from the manifest, so the first round may fetch just that. The
+        // second fetches the packs. In the third, `missing` finds the part complete and flushes it.
         for _ in 0..3 {
             let missing = blocking(store, move |store| store.missing(part)).await?;
             if missing.is_empty() {

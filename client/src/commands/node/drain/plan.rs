@@ -95,9 +95,11 @@ fn obstacle(
         _ if has_live_memory => Obstacle::HoldsMemory.cause(),
         _ if is_running && is_temporary => "it is temporary, and a move would end its command",
         _ if !has_open_node => "its pool has no other open node",
+        // An old node cannot copy disks, so the drain restarts such a sandbox from its image instead.
         _ if is_replaced && !has_feature => return None,
         _ if !has_feature => "its node agent is too old to move disks",
         _ if node.state() != v1::NodeState::Ready => "its node does not respond",
+        // The drain has nothing left to do, and no other reason applies.
         _ if node.drain.is_some_and(|drain| drain.unfinished == 0) => {
             "no other node has room for it"
         }

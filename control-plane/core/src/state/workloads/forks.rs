@@ -96,6 +96,8 @@ impl State {
     pub(crate) fn can_be_forked(&self, origin: &v1::Sandbox) -> Result<(), Refusal> {
         let is_silent = self.node_record(&origin.node_id).is_some_and(is_silent);
         let phase = if is_silent && !origin.is_down() { Phase::Unknown } else { origin.phase() };
+        // For a sleeping sandbox, the table's refusal would say to wake it. That is no help to one that
+        // cannot be forked awake either, so it goes on to the refusals below, which name the real cause.
         if !origin.sleeps_and_cannot_fork() {
             let permitted = Lifecycle::with_phase(origin, phase).permits(Action::Fork);
             permitted.map_err(|obstacle| refusal(origin, Action::Fork, obstacle))?;
