@@ -48,8 +48,12 @@ impl Fleet {
     /// Like [`Self::start`], with a prepared client and the given nodes.
     #[track_caller]
     pub fn of(laptop: Cluster, members: &[&str], nodes: &[&str], on: On) -> Self {
-        let (processes, builds) = Default::default();
-        Self { laptop, processes, lan: None, builds }.with(members, nodes, on)
+        Self::without_servers(laptop).with(members, nodes, on)
+    }
+
+    /// Returns a fleet on loopback in which nothing runs yet.
+    pub fn without_servers(laptop: Cluster) -> Self {
+        Self { laptop, processes: Mutex::default(), lan: None, builds: Mutex::default() }
     }
 
     /// Starts each server, and the client as `laptop`, on its own host of a simulated LAN. Nodes
@@ -68,10 +72,16 @@ impl Fleet {
     ) -> Result<Self, String> {
         let lan = Lan::new(&[&["laptop"], members, nodes].concat())?;
         let laptop = Cluster::prepare()?.within(lan.netns("laptop"));
-        let servers = members.iter().chain(nodes);
-        let builds = servers.filter_map(|name| Some(((*name).to_owned(), build?.to_owned())));
-        let builds = Mutex::new(builds.collect());
-        let fleet = Self { laptop, processes: Mutex::default(), lan: Some(lan), builds };
+
+        let mut builds = BTreeMap::new();
+        if let Some(build) = build {
+            for name in members.iter().chain(nodes) {
+                builds.insert((*name).to_owned(), build.to_owned());
+            }
+        }
+
+        let fleet =
+            Self { lan: Some(lan), builds: Mutex::new(builds), ..Self::without_servers(laptop) };
         Ok(fleet.with(members, nodes, On::OtherMachine))
     }
 
@@ -79,8 +89,11 @@ impl Fleet {
     #[track_caller]
     pub fn on_given_lan(lan: Lan, laptop: Cluster, members: &[&str], nodes: &[&str]) -> Self {
         let laptop = laptop.within(lan.netns("laptop"));
-        let (processes, builds) = Default::default();
-        Self { laptop, processes, lan: Some(lan), builds }.with(members, nodes, On::OtherMachine)
+        Self { lan: Some(lan), ..Self::without_servers(laptop) }.with(
+            members,
+            nodes,
+            On::OtherMachine,
+        )
     }
 
     /// Returns the simulated LAN. Panics if the fleet runs on loopback.
@@ -90,18 +103,18 @@ impl Fleet {
 
     #[track_caller]
     fn with(self, members: &[&str], nodes: &[&str], on: On) -> Self {
-        let fleet = self;
         for name in members {
-            fleet.join(name);
+            self.join(name);
         }
         for node in nodes {
-            fleet.start_node(node, on);
+            self.start_node(node, on);
         }
-        fleet.log_in("fleet", "user");
+
+        self.log_in("fleet", "user");
         for node in nodes {
-            fleet.until_node_is(node, "ready");
+            self.until_node_is(node, "ready");
         }
-        fleet
+        self
     }
 
     /// Returns a node's entry in `tow node ls --json`.
@@ -174,14 +187,14 @@ impl Fleet {
     /// Creates a token through a member's admin socket and writes it to `file`.
     #[track_caller]
     fn token(&self, arguments: &[&str], file: &Path) {
-        let made = wait_for("a member to make a token", SHORT, || {
+        let creation = wait_for("a member to make a token", SHORT, || {
             self.members().iter().find_map(|member| {
                 let socket = self.dir(member).join("admin.sock").display().to_string();
                 let command = arguments.iter().copied().chain(["--admin-socket", &socket]);
                 Some(self.laptop.tow(command).finish(SHORT)).filter(|done| done.code == 0)
             })
         });
-        write(file, made.out()).expect("a token's file");
+        write(file, creation.out()).expect("a token's file");
     }
 
     /// Starts the founding member or adds another, and waits until it is a voter.
@@ -195,18 +208,23 @@ impl Fleet {
             let join: Vec<String> = others.iter().map(|other| self.endpoint(other)).collect();
             more = format!("join = {join:?}\ntoken_file = {token:?}\n");
         }
+
         self.configure(name, &self.listen_address(name, 7420), &more);
         self.start_member(name);
-        // Pin the address for later restarts.
+        // On loopback, the member has chosen a free port. The others know it by that address, so it
+        // must use the same one after a restart.
         let endpoint = self.endpoint(name);
         self.configure(name, &endpoint, "");
+
         if !others.is_empty() {
             let socket = self.dir(&others[0]).join("admin.sock").display().to_string();
             wait_for("the new member to become a voter", BOOT, || {
                 let command = ["member", "ls", "--json", "--admin-socket", &socket];
-                let seen = self.laptop.tow(command).finish(SHORT).out();
-                let mut seen = seen.lines().filter_map(|line| serde_json::from_str(line).ok());
-                seen.any(|member: Value| member["name"] == name && member["role"] == "voter")
+                let listing = self.laptop.tow(command).finish(SHORT).out();
+                let mut members =
+                    listing.lines().filter_map(|line| serde_json::from_str(line).ok());
+                members
+                    .any(|member: Value| member["name"] == name && member["role"] == "voter")
                     .then_some(())
             });
         }
@@ -239,6 +257,7 @@ impl Fleet {
         let config = self.dir(name).with_extension("toml");
         let log = self.dir(name).with_extension("log");
         let log = File::options().create(true).append(true).open(log).expect("a log");
+
         let builds = self.builds.lock();
         let program = builds.get(name).map_or(self.laptop.bin(), PathBuf::as_path).join(program);
         drop(builds);
@@ -248,6 +267,7 @@ impl Fleet {
                 self.laptop.command_within(Some(lan.netns(name)), program, self.laptop.root())
             }
         };
+
         command.arg("--config").arg(config).env("TOWLINE_LOG", "info");
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         let child = command.spawn().expect("a server starts");
@@ -276,9 +296,10 @@ impl Fleet {
     #[track_caller]
     pub fn until_caught_up(&self, members: usize) {
         wait_for("all members to have caught up", SHORT, || {
-            let seen = self.list_members();
-            let is_caught_up = |member: &Value| member["answers"] == true && member["behind"] == 0;
-            (seen.len() == members && seen.iter().all(is_caught_up)).then_some(())
+            let listed = self.list_members();
+            let are_caught_up =
+                listed.iter().all(|member| member["answers"] == true && member["behind"] == 0);
+            (listed.len() == members && are_caught_up).then_some(())
         });
     }
 
@@ -286,8 +307,10 @@ impl Fleet {
     #[track_caller]
     pub fn until_has_image(&self, node: &str) {
         let images = self.dir(node).join("cache/images/images");
-        let count = || std::fs::read_dir(&images).map_or(0, Iterator::count);
-        wait_for(&format!("the image on {node}"), SHORT, || (count() == 1).then_some(()));
+        wait_for(&format!("the image on {node}"), SHORT, || {
+            let count = std::fs::read_dir(&images).map_or(0, Iterator::count);
+            (count == 1).then_some(())
+        });
     }
 
     fn start_node(&self, name: &str, on: On) {
@@ -306,10 +329,12 @@ impl Fleet {
                 cache
             }
         };
+
         let token = self.laptop.root().join(format!("{name}.token"));
         self.token(&["token", "create", "--role", "node", "--name", name], &token);
         let members: Vec<String> =
             self.members().iter().map(|member| self.endpoint(member)).collect();
+
         let text = format!(
             "name = {name:?}\ndata_dir = {dir:?}\ncache_dir = {cache:?}\ncontrol_plane = {members:?}\n\
              token_file = {token:?}\nlink_listen = {:?}\nembedded = {embedded}\n\
@@ -368,9 +393,10 @@ impl Fleet {
     /// Waits for a leader and returns its name.
     #[track_caller]
     pub fn leader(&self) -> String {
-        let leads = |member: &Value| {
-            member["leads"].as_bool()?.then(|| member["name"].as_str().map(str::to_owned))?
-        };
-        wait_for("a leader", SHORT, || self.list_members().iter().find_map(leads))
+        wait_for("a leader", SHORT, || {
+            let members = self.list_members();
+            let leader = members.iter().find(|member| member["leads"] == true)?;
+            leader["name"].as_str().map(str::to_owned)
+        })
     }
 }

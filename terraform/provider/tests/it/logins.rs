@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::run::wait_for;
 use towline_end_to_end::terraform::Workspace;
-use towline_end_to_end::{Cluster, Running};
+use towline_end_to_end::{Cluster, Fleet, Running};
 
-use crate::new_cluster::Member;
+use crate::new_cluster::start_member;
 use crate::support::{assert_fails, with_both_programs};
 
 const ENDPOINT: &str = "127.0.0.1:7420";
@@ -34,25 +34,26 @@ resource "towline_node_pool" "late" { name = terraform_data.pause.output }
 
 /// One member, and the operator `ops`.
 struct Office {
-    _member: Member,
-    cluster: Cluster,
+    fleet: Fleet,
     program: &'static str,
 }
 
 impl Office {
     fn start(program: &'static str) -> Self {
-        let cluster = Cluster::prepare().unwrap();
-        let member = Member::start(&cluster, "member");
-        let secret = cluster.root().join("operator.secret");
+        let fleet = Fleet::without_servers(Cluster::prepare().unwrap());
+        start_member(&fleet);
+        let secret = fleet.laptop.root().join("operator.secret");
         let login = ["login", ENDPOINT, "--user=ops", "--token-file", secret.to_str().unwrap()];
-        wait_for("a login", BOOT, || (cluster.tow(login).finish(SHORT).code == 0).then_some(()));
-        Self { _member: member, cluster, program }
+        wait_for("a login", BOOT, || {
+            (fleet.laptop.tow(login).finish(SHORT).code == 0).then_some(())
+        });
+        Self { fleet, program }
     }
 
     /// Returns a configuration whose provider keeps its files on `machine`.
     fn workspace(&self, name: &str, machine: &str, token_file: &str) -> Workspace<'_> {
-        let root = self.cluster.root();
-        let mut workspace = Workspace::new(&self.cluster, self.program, name).unwrap();
+        let root = self.fleet.laptop.root();
+        let mut workspace = Workspace::new(&self.fleet.laptop, self.program, name).unwrap();
         workspace.set("XDG_STATE_HOME", root.join(machine).to_str().unwrap());
         workspace.set("TOWLINE_ENDPOINT", ENDPOINT);
         workspace.set("TOWLINE_TOKEN_FILE", root.join(token_file).to_str().unwrap());
@@ -61,16 +62,22 @@ impl Office {
     }
 
     fn write_token(&self, file: &str) {
-        let create = self.cluster.tow(["token", "create", "--role=operator", "--name=terraform"]);
-        std::fs::write(self.cluster.root().join(file), create.finish(SHORT).ok().out()).unwrap();
+        let create =
+            self.fleet.laptop.tow(["token", "create", "--role=operator", "--name=terraform"]);
+        std::fs::write(self.fleet.laptop.root().join(file), create.finish(SHORT).ok().out())
+            .unwrap();
     }
 
     fn lists(&self, user: &str) -> bool {
-        self.cluster.json(["access", "ls", "--json"]).iter().any(|access| access["name"] == user)
+        self.fleet
+            .laptop
+            .json(["access", "ls", "--json"])
+            .iter()
+            .any(|access| access["name"] == user)
     }
 
     fn files(&self, machine: &str) -> Vec<PathBuf> {
-        let dir = self.cluster.root().join(machine).join("towline/terraform");
+        let dir = self.fleet.laptop.root().join(machine).join("towline/terraform");
         dir.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect()
     }
 }
@@ -124,7 +131,7 @@ fn the_operator_secret_locks_nobody_out(program: &'static str) {
 
     // A machine that starts empty applies a saved plan.
     one.run(&["plan", "-destroy", "-out=plan"]).ok();
-    one.set("XDG_STATE_HOME", office.cluster.root().join("runner3").to_str().unwrap());
+    one.set("XDG_STATE_HOME", office.fleet.laptop.root().join("runner3").to_str().unwrap());
     one.run(&["apply", "plan"]).ok();
     let is_gone = !office.lists("terraform") && office.files("runner3").is_empty();
     two.write("go", "");

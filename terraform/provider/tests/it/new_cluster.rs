@@ -1,13 +1,9 @@
 //! A cluster that the same apply creates: the provider block is unknown during the plan, the token
 //! file does not exist yet, and the control plane starts late.
 
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt as _;
-use std::process::{Child, Stdio};
-
 use towline_end_to_end::cluster::BOOT;
 use towline_end_to_end::terraform::Workspace;
-use towline_end_to_end::{Cluster, Running};
+use towline_end_to_end::{Cluster, Fleet, Running};
 
 use crate::support::{assert_fails, until_waiting, with_both_programs};
 
@@ -47,49 +43,16 @@ resource "terraform_data" "joined" {
 }
 "#;
 
-/// A control plane of one member, which is killed on drop.
-pub(crate) struct Member(Child);
-
-impl Member {
-    pub(crate) fn start(cluster: &Cluster, data: &str) -> Self {
-        let root = cluster.root();
-        let member = root.join("member.secret");
-        let operator = root.join("operator.secret");
-        for (path, secret) in [(&member, "m".repeat(32).as_str()), (&operator, SECRET)] {
-            std::fs::write(path, secret).unwrap();
-            std::fs::set_permissions(path, Permissions::from_mode(0o600)).unwrap();
-        }
-        let data = root.join("data").join(data);
-        let address = "127.0.0.1:7420";
-        let config = format!(
-            "data_dir = {data:?}\nlisten = {address:?}\nadvertise = {address:?}\n\
-             member_name = \"m1\"\ninitial_members = [{address:?}]\n\
-             member_secret_file = {member:?}\noperator_secret_file = {operator:?}\n"
-        );
-        std::fs::write(root.join("member.toml"), config).unwrap();
-        let mut command = cluster.command(cluster.bin().join("towline-control-plane"), root);
-        command.args(["--config", "member.toml"]).stdin(Stdio::null()).stdout(Stdio::null());
-        Self(
-            command
-                .stderr(std::fs::File::create(data.with_extension("log")).unwrap())
-                .spawn()
-                .unwrap(),
-        )
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
+/// Founds a control plane of one member at the address in `CONFIG`, with `SECRET` for its operator.
+pub(crate) fn start_member(fleet: &Fleet) {
+    fleet.found_alone("m1", "127.0.0.1:7420", SECRET);
 }
 
 with_both_programs!(one_apply_is_enough);
 
 fn one_apply_is_enough(program: &'static str) {
-    let cluster = Cluster::prepare().unwrap();
-    let mut workspace = Workspace::new(&cluster, program, "module").unwrap();
+    let fleet = Fleet::without_servers(Cluster::prepare().unwrap());
+    let mut workspace = Workspace::new(&fleet.laptop, program, "module").unwrap();
     workspace.set("TF_LOG", "TRACE");
     workspace.set("TF_LOG_PATH", "trace.log");
     workspace.set("TF_VAR_secret", SECRET);
@@ -99,17 +62,17 @@ fn one_apply_is_enough(program: &'static str) {
     workspace.write("main.tf", CONFIG);
     let apply = Running::start(&mut workspace.command(&["apply", "-auto-approve"]), None);
     until_waiting(&workspace, "could not log in");
-    let member = Member::start(&cluster, "first");
+    start_member(&fleet);
     apply.finish(BOOT).ok();
     workspace.assert_converged();
     assert!(workspace.read("joined").starts_with("tow1."));
 
-    drop(member);
+    fleet.lose_disk("m1");
     let impatient = workspace.run(&["plan", "-var=connect_timeout=2s"]);
     assert_fails(impatient, &["127.0.0.1:7420"]);
 
     // A new cluster at the same address rejects the kept certificate, so the provider logs in again.
-    let _member = Member::start(&cluster, "second");
+    start_member(&fleet);
     workspace.set("TF_VAR_generation", "2");
     assert!(workspace.apply().ok().out().contains("were not refreshed"));
     assert_eq!(workspace.plan(), ["towline_node_pool.cpu create", "towline_token.node create"]);

@@ -1,6 +1,7 @@
 //! A fleet that starts from static configuration and bootstrap secrets, as Terraform starts it.
 
-use std::fs::write;
+use std::fs::{Permissions, set_permissions, write};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use super::Fleet;
@@ -13,8 +14,8 @@ impl Fleet {
     /// name and extra configuration. The test must have its own network namespace.
     #[track_caller]
     pub fn unattended(members: &[&str], nodes: &[(&str, &str)]) -> Result<Self, String> {
-        let (processes, builds) = Default::default();
-        let fleet = Self { laptop: Cluster::prepare()?, processes, lan: None, builds };
+        let fleet = Self::without_servers(Cluster::prepare()?);
+
         let addresses: Vec<String> =
             (1..=members.len()).map(|number| format!("127.0.1.{number}:7420")).collect();
         let mut more = format!("initial_members = {addresses:?}\n");
@@ -23,6 +24,8 @@ impl Fleet {
             write(&file, format!("{role}-{}\n", "0123456789".repeat(4))).expect("a secret's file");
             more.push_str(&format!("{role}_secret_file = {file:?}\n"));
         }
+
+        // The nodes start first, so they have to wait for the control plane.
         for (name, more) in nodes {
             let dir = fleet.dir(name);
             let secret = fleet.secret_file("node");
@@ -36,15 +39,35 @@ impl Fleet {
             write(dir.with_extension("toml"), text).expect("a configuration");
             fleet.start_node_agent(name);
         }
+
         for (name, address) in members.iter().zip(&addresses) {
             fleet.configure(name, address, &more);
             fleet.start_member(name);
         }
+
         wait_for("the operator's login", BOOT, || {
             (fleet.log_in_with_secret("ops").code == 0).then_some(())
         });
-        nodes.iter().for_each(|(name, _)| fleet.until_node_is(name, "ready"));
+        for (name, _) in nodes {
+            fleet.until_node_is(name, "ready");
+        }
         Ok(fleet)
+    }
+
+    /// Founds a control plane of one member, without waiting for it or logging in. The operator's
+    /// secret is written to `operator.secret` in the client's root directory.
+    #[track_caller]
+    pub fn found_alone(&self, member: &str, address: &str, operator_secret: &str) {
+        let mut keys = format!("advertise = {address:?}\ninitial_members = [{address:?}]\n");
+        for (role, secret) in [("member", "m".repeat(32).as_str()), ("operator", operator_secret)] {
+            let file = self.secret_file(role);
+            write(&file, secret).expect("a secret's file");
+            set_permissions(&file, Permissions::from_mode(0o600)).expect("a secret's file");
+            keys.push_str(&format!("{role}_secret_file = {file:?}\n"));
+        }
+
+        self.configure(member, address, &keys);
+        self.start_member(member);
     }
 
     /// Logs in with the operator secret, as a user and context of this name.
