@@ -30,9 +30,10 @@ async fn refusal(server: &Server) -> String {
 
 fn init(server: &Server) -> Result<serde_json::Value, String> {
     let output = server.command().args(["init", "--json"]).output().unwrap();
-    match output.status.success() {
-        true => Ok(serde_json::from_slice(&output.stdout).unwrap()),
-        false => Err(String::from_utf8(output.stderr).unwrap()),
+    if output.status.success() {
+        Ok(serde_json::from_slice(&output.stdout).unwrap())
+    } else {
+        Err(String::from_utf8(output.stderr).unwrap())
     }
 }
 

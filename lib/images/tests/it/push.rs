@@ -421,10 +421,14 @@ async fn errors_quote_the_registrys_message() {
     ] {
         let storage = Storage::default();
         let answers = storage.clone();
-        let fake = Fake::start(move |seen| match seen.method == on {
-            true if on == "HEAD" => Reply::new(status, ""),
-            true => Reply::new(status, said).with("location", "/elsewhere"),
-            false => answers.answer(seen),
+        let fake = Fake::start(move |seen| {
+            if seen.method != on {
+                answers.answer(seen)
+            } else if on == "HEAD" {
+                Reply::new(status, "")
+            } else {
+                Reply::new(status, said).with("location", "/elsewhere")
+            }
         })
         .await;
         let error = node.refused(format!("{}/x", fake.address)).await;
@@ -432,12 +436,14 @@ async fn errors_quote_the_registrys_message() {
         assert!(storage.manifest("x", "latest").is_none());
     }
     let answers = Storage::default();
-    let fake = Fake::start(move |seen| match seen.method == "POST" {
-        true => Reply::new(403, said),
-        false if seen.header("authorization").is_none() => {
+    let fake = Fake::start(move |seen| {
+        if seen.method == "POST" {
+            Reply::new(403, said)
+        } else if seen.header("authorization").is_none() {
             Reply::new(401, "").with("www-authenticate", "Basic realm=\"r\"")
+        } else {
+            answers.answer(seen)
         }
-        false => answers.answer(seen),
     })
     .await;
     let error = node.push_as(format!("{}/x", fake.address), alice("s3cret"), &[]).await;
@@ -494,9 +500,12 @@ async fn expired_token_is_renewed_with_push_scope() {
 #[tokio::test]
 async fn token_request_falls_back_to_the_required_scope() {
     needs_mksquashfs!();
-    let tokens = Fake::start(|seen| match seen.path.contains("base") {
-        true => Reply::new(403, ""),
-        false => Reply::new(200, r#"{"token":"t"}"#),
+    let tokens = Fake::start(|seen| {
+        if seen.path.contains("base") {
+            Reply::new(403, "")
+        } else {
+            Reply::new(200, r#"{"token":"t"}"#)
+        }
     })
     .await;
     let storage = Storage::default();

@@ -53,9 +53,10 @@ impl Registry {
         let at = folder.path().display();
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let address = format!("127.0.0.1:{port}");
-        let auth = match login {
-            true => format!("auth:\n  htpasswd:\n    realm: test\n    path: {at}/htpasswd\n"),
-            false => String::new(),
+        let auth = if login {
+            format!("auth:\n  htpasswd:\n    realm: test\n    path: {at}/htpasswd\n")
+        } else {
+            String::new()
         };
         let config = format!(
             "version: 0.1\nlog:\n  level: error\nstorage:\n  filesystem:\n    rootdirectory: \

@@ -278,18 +278,20 @@ async fn manifests_are_not_trusted() {
         ),
     ];
     for (reply, expected) in cases {
-        let fake = Fake::start(move |seen| match seen.path.contains("manifests") {
-            true => reply.clone(),
-            false => Reply::new(200, "{}"),
+        let fake = Fake::start(move |seen| {
+            if seen.path.contains("manifests") { reply.clone() } else { Reply::new(200, "{}") }
         })
         .await;
         let error = Node::without_retries().refused(format!("{}/x", fake.address)).await;
         assert!(error.contains(expected), "{expected}: {error}");
     }
     // A manifest requested by digest must match that digest.
-    let fake = Fake::start(move |seen| match seen.path.contains("manifests") {
-        true => Reply::new(200, r#"{"schemaVersion":2,"layers":[]}"#),
-        false => Reply::new(200, "{}"),
+    let fake = Fake::start(move |seen| {
+        if seen.path.contains("manifests") {
+            Reply::new(200, r#"{"schemaVersion":2,"layers":[]}"#)
+        } else {
+            Reply::new(200, "{}")
+        }
     })
     .await;
     let error = Node::new().refused(format!("{}/x@{}", fake.address, image.manifest)).await;
@@ -357,9 +359,10 @@ async fn an_identity_token_is_exchanged_and_an_old_token_renewed() {
         let good = seen.method == "POST"
             && seen.text().contains("grant_type=refresh_token")
             && seen.text().contains("refresh_token=r3fresh");
-        match good {
-            true => Reply::new(200, format!(r#"{{"access_token":"t{}"}}"#, times())),
-            false => Reply::new(401, ""),
+        if good {
+            Reply::new(200, format!(r#"{{"access_token":"t{}"}}"#, times()))
+        } else {
+            Reply::new(401, "")
         }
     })
     .await;
@@ -440,9 +443,12 @@ async fn redirects_obey_the_address_policy() {
         ("/v2/x/manifests/latest", "too many redirects"),
         ("http://", "redirect location is not a valid URL"),
     ] {
-        let fake = Fake::start(move |seen| match seen.path.contains("manifests") {
-            true => Reply::new(302, "").with("location", location),
-            false => Reply::new(200, "{}"),
+        let fake = Fake::start(move |seen| {
+            if seen.path.contains("manifests") {
+                Reply::new(302, "").with("location", location)
+            } else {
+                Reply::new(200, "{}")
+            }
         })
         .await;
         let error = Node::new().refused(format!("{}/x", fake.address)).await;

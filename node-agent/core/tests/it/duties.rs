@@ -131,10 +131,13 @@ proptest! {
                     }
                     DutyInput::Listed(listed.clone())
                 }
-                (1, Some(job), _) => match busy.remove(&job).unwrap().1 {
-                    true => DutyInput::Reported { job, is_answered: succeeds },
-                    false => DutyInput::Finished { job, outcome },
-                },
+                (1, Some(job), _) => {
+                    if busy.remove(&job).unwrap().1 {
+                        DutyInput::Reported { job, is_answered: succeeds }
+                    } else {
+                        DutyInput::Finished { job, outcome }
+                    }
+                }
                 (2, _, Some(job)) => DutyInput::Finished { job: *job, outcome },
                 _ => {
                     now += at(dice[0].into());

@@ -76,9 +76,10 @@ proptest! {
             prop_assert_ne!(deleted.class, Class::Pinned);
             for index in unpinned(&inventory).into_iter().filter(|index| !plan.contains(index)) {
                 let kept = &inventory.items[index];
-                match is_hot(kept) == is_hot(deleted) {
-                    true => prop_assert!(kept.idle <= deleted.idle),
-                    false => prop_assert!(is_hot(kept)),
+                if is_hot(kept) == is_hot(deleted) {
+                    prop_assert!(kept.idle <= deleted.idle);
+                } else {
+                    prop_assert!(is_hot(kept));
                 }
             }
         }

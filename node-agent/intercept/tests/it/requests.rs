@@ -162,9 +162,10 @@ async fn a_change_ends_only_the_requests_that_it_revokes() {
         events.send(data("one\n")).unwrap();
         assert_eq!(read(&mut body, 4).await, "one\n");
 
-        match removes_secret {
-            true => world.set_secrets(Vec::new()),
-            false => _ = world.denied.send_replace("/events"),
+        if removes_secret {
+            world.set_secrets(Vec::new());
+        } else {
+            world.denied.send_replace("/events");
         }
         assert!(matches!(served.await.unwrap(), Err(ServeError::Revoked)));
         assert!(body.collect().await.is_err());

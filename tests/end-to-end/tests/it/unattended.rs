@@ -106,17 +106,19 @@ fn metadata_service() -> (String, Arc<AtomicBool>) {
                 && has("x-aws-ec2-metadata-token: session");
             let is_google = has("get /computemetadata/v1/instance/preempted ")
                 && has("metadata-flavor: google");
-            let (status, body) = match has_notice.load(Ordering::Relaxed) {
-                _ if has("put /latest/api/token ")
-                    && has("x-aws-ec2-metadata-token-ttl-seconds:") =>
-                {
-                    (200, "session")
-                }
-                true if is_aws => (200, r#"{"action": "stop", "time": "2030-01-01T08:22:00Z"}"#),
-                false if is_aws => (404, ""),
-                true if is_google => (200, "TRUE"),
-                false if is_google => (200, "FALSE"),
-                _ => (401, ""),
+            let is_login =
+                has("put /latest/api/token ") && has("x-aws-ec2-metadata-token-ttl-seconds:");
+            let is_preempted = has_notice.load(Ordering::Relaxed);
+            let (status, body) = if is_login {
+                (200, "session")
+            } else if is_aws && is_preempted {
+                (200, r#"{"action": "stop", "time": "2030-01-01T08:22:00Z"}"#)
+            } else if is_aws {
+                (404, "")
+            } else if is_google {
+                (200, if is_preempted { "TRUE" } else { "FALSE" })
+            } else {
+                (401, "")
             };
             let length = body.len();
             let _ = write!(stream, "HTTP/1.1 {status} -\r\nContent-Length: {length}\r\n\r\n{body}");

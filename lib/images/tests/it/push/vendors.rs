@@ -33,9 +33,12 @@ async fn a_size_limit_leads_to_chunks_that_fit() {
     for vendor in [Vendor::Ghcr, Vendor::Ecr] {
         let storage = Storage::default();
         let answers = storage.clone();
-        let fake = Fake::start(move |seen| match seen.body.len() > MIB {
-            true => Reply::new(413, "<html>Request Entity Too Large</html>"),
-            false => vendor.answer(&answers, seen),
+        let fake = Fake::start(move |seen| {
+            if seen.body.len() > MIB {
+                Reply::new(413, "<html>Request Entity Too Large</html>")
+            } else {
+                vendor.answer(&answers, seen)
+            }
         })
         .await;
         node.push(format!("{}/x", fake.address)).await.unwrap();
@@ -44,9 +47,8 @@ async fn a_size_limit_leads_to_chunks_that_fit() {
     }
     // A limit below the smallest chunk is reported.
     let answers = Storage::default();
-    let fake = Fake::start(move |seen| match seen.body.len() > 1000 {
-        true => Reply::new(413, ""),
-        false => answers.answer(seen),
+    let fake = Fake::start(move |seen| {
+        if seen.body.len() > 1000 { Reply::new(413, "") } else { answers.answer(seen) }
     })
     .await;
     let error = node.push(format!("{}/x", fake.address)).await.unwrap_err();

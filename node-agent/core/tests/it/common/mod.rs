@@ -209,9 +209,10 @@ impl World {
             }
             Effect::Prepare { run, assignment } => {
                 let sandbox = assignment.sandbox;
-                self.input(match succeed {
-                    true => Input::Prepared { sandbox, run, image_digest: "sha256:1".into() },
-                    false => Input::PrepareFailed { sandbox, run, failure: failure() },
+                self.input(if succeed {
+                    Input::Prepared { sandbox, run, image_digest: "sha256:1".into() }
+                } else {
+                    Input::PrepareFailed { sandbox, run, failure: failure() }
                 });
             }
             Effect::AdoptVm { run, assignment }
@@ -273,9 +274,10 @@ impl World {
             Effect::HibernateVm { sandbox, run, .. } => {
                 self.input(Input::MemoryNotSaved { sandbox, run, reason: "no space".into() });
             }
-            Effect::Probe { sandbox, run } => self.input(match succeed {
-                true => Input::ProbeAnswered { sandbox, run },
-                false => Input::ProbeFailed { sandbox, run, reason: "silence".into() },
+            Effect::Probe { sandbox, run } => self.input(if succeed {
+                Input::ProbeAnswered { sandbox, run }
+            } else {
+                Input::ProbeFailed { sandbox, run, reason: "silence".into() }
             }),
             Effect::StopVm { sandbox, run, .. } | Effect::KillVm { sandbox, run } => {
                 self.alive.remove(&sandbox);
