@@ -61,13 +61,16 @@ async fn start(
         dir: folder.path().to_owned(),
         console: false,
     };
+
     let start = Instant::now();
-    let vm = match is_warm {
-        true => driver.restore(&spec).await?.context("the cache has no template of this shape")?,
-        false => driver.boot(&spec).await?,
+    let vm = if is_warm {
+        driver.restore(&spec).await?.context("the cache has no template of this shape")?
+    } else {
+        driver.boot(&spec).await?
     };
     let link = GuestLink::connect(&vm, [7; 32], HELLO_TIMEOUT).await;
     let took = start.elapsed();
+
     vm.kill().context("killing the guest")?;
     vm.wait_exit().await;
     link.map(|_| took).context("waiting for the guest agent's hello")
@@ -77,9 +80,9 @@ async fn start(
 pub(crate) fn describe_vmm(cache: &Path, guest_agent: &Path) -> anyhow::Result<String> {
     let runtime = tokio::runtime::Runtime::new().context("starting the runtime")?;
     let driver = runtime.block_on(driver(cache.to_owned(), guest_agent))?;
-    let found = driver.capabilities();
-    let accelerator = if found.accel == Accel::Kvm { "KVM" } else { "emulation" };
-    Ok(format!("{} {} with {accelerator}", found.driver, found.version))
+    let capabilities = driver.capabilities();
+    let accelerator = if capabilities.accel == Accel::Kvm { "KVM" } else { "emulation" };
+    Ok(format!("{} {} with {accelerator}", capabilities.driver, capabilities.version))
 }
 
 async fn driver(cache_dir: PathBuf, guest_agent: &Path) -> anyhow::Result<Box<dyn Hypervisor>> {

@@ -83,6 +83,7 @@ impl Chart {
                 bars.iter().map(|(_, at)| numbers.get(*at).copied()).collect();
             let values = values.with_context(|| format!("`{result}` has too few numbers"))?;
             let longest = values.iter().map(|(_, value)| *value).fold(f64::MIN_POSITIVE, f64::max);
+
             y += ROW + 8;
             writeln!(body, r#"<text x="12" y="{y}" font-weight="bold">{title}</text>"#)?;
             for (number, ((name, _), (text, value))) in bars.iter().zip(values).enumerate() {
@@ -99,6 +100,7 @@ impl Chart {
                 writeln!(body, r#"<text x="{end:.0}" y="{y}">{text} {unit}</text>"#)?;
             }
         }
+
         let height = y + ROW;
         Ok(format!(
             r##"<svg xmlns="http://www.w3.org/2000/svg" width="720" viewBox="0 0 720 {height}" font-family="sans-serif" font-size="13" fill="#1f2328">

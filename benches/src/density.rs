@@ -28,20 +28,23 @@ pub(crate) fn measure(bin_dir: &Path, sandboxes: u32) -> anyhow::Result<Vec<Row>
     cluster.configure_node(CAPACITY);
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     cold::import(&cluster)?;
+
     // Exclude the first sandbox, which creates state that the others share.
     create(&cluster, "first");
+
     let node_agent = cluster.process(&["towline-node-agent", "--config"]);
     let before = sample(&node_agent);
     for number in 0..sandboxes {
         create(&cluster, &format!("idle-{number}"));
     }
     let after = sample(&node_agent);
-    let each = |after: f64, before: f64| (after - before) / f64::from(sandboxes);
-    let mib = each(after.mib, before.mib);
-    let wake_ups = each(after.wake_ups, before.wake_ups);
+
+    let mib = (after.mib - before.mib) / f64::from(sandboxes);
+    let wake_ups = (after.wake_ups - before.wake_ups) / f64::from(sandboxes);
     let guests = cluster.processes().into_iter().filter(is_guest);
     let guest_kib: u64 = guests.map(|guest| pss_kib(guest.pid)).sum();
     let guest_mib = guest_kib as f64 / 1024.0 / f64::from(sandboxes + 1);
+
     Ok(vec![
         Row {
             label: "node agent: memory (PSS) for each of 200 idle `process` sandboxes",
@@ -86,11 +89,12 @@ fn sample(process: &Process) -> Sample {
 /// Returns the voluntary context switches of a process's threads. Each implies a wake-up.
 pub(crate) fn switches(pid: i32) -> u64 {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    let of = |path: std::path::PathBuf| {
-        let text = std::fs::read_to_string(path.join("status")).unwrap_or_default();
+    let mut total = 0;
+    for thread in threads {
+        let text = std::fs::read_to_string(thread.path().join("status")).unwrap_or_default();
         let line = text.lines().find(|line| line.starts_with("voluntary_ctxt_switches:"));
         let count = line.and_then(|line| line.split_whitespace().nth(1)?.parse::<u64>().ok());
-        count.unwrap_or_default()
-    };
-    threads.map(|thread| of(thread.path())).sum()
+        total += count.unwrap_or_default();
+    }
+    total
 }

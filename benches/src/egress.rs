@@ -38,6 +38,7 @@ pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
     let mut wire = Wire::new(&[NEAR], &[FAR]).map_err(anyhow::Error::msg)?;
     let mut server = wire.command(Side::Far, "/usr/bin/python3");
     wire.serve(server.args(["-c", SERVE, FAR, PORT]).stdout(Stdio::null()));
+
     // A node that builds a template meanwhile would take one of the cores.
     let cluster = crate::booting(bin_dir)?;
     let cluster = cluster.with("TOWLINE_ISOLATION_PROCESS", "1").within(wire.name(Side::Node));
@@ -46,6 +47,7 @@ pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
         let create = ["create", "--no-sync", "--name", isolation, "--isolation", isolation];
         cluster.tow(create.iter().chain(&["--image", "local"])).finish(BOOT).ok();
     }
+
     let folder = cluster.root().join("work");
     let mut ours = ISOLATIONS.map(|_| Vec::new());
     let mut direct = Vec::new();
@@ -56,6 +58,7 @@ pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
             samples.push(run_client(&mut cluster.tow_command(&folder, exec))?);
         }
     }
+
     let [process, vm] = ours;
     let label = "egress through the node, from a microVM";
     let in_vm = Row { label, goal: Row::NO_GOAL, ..throughput(&vm, &direct) };
@@ -67,29 +70,40 @@ fn run_client(command: &mut Command) -> anyhow::Result<Sample> {
     let output = command.stdin(Stdio::null()).output().context("starting the client")?;
     let text = String::from_utf8_lossy(&output.stderr);
     anyhow::ensure!(output.status.success(), "the client failed: {text}");
+
     let text: Value =
         serde_json::from_slice(&output.stdout).context("parsing the client's output")?;
-    let seconds = |key: &str| -> anyhow::Result<Duration> {
-        Ok(Duration::from_secs_f64(
-            text[key].as_f64().context("missing duration in the client's output")?,
-        ))
-    };
-    Ok(Sample { down: seconds("d")?, up: seconds("u")?, connect: seconds("c")? })
+    Ok(Sample {
+        down: seconds(&text["d"])?,
+        up: seconds(&text["u"])?,
+        connect: seconds(&text["c"])?,
+    })
+}
+
+fn seconds(value: &Value) -> anyhow::Result<Duration> {
+    Ok(Duration::from_secs_f64(value.as_f64().context("missing duration in the client's output")?))
 }
 
 fn median_of(samples: &[Sample], of: impl Fn(&Sample) -> Duration) -> Duration {
     median(&samples.iter().map(of).collect::<Vec<_>>())
 }
 
+/// Returns our share of the direct rate in one direction, and the text of both rates.
+fn compare_rates(
+    ours: &[Sample],
+    direct: &[Sample],
+    direction: fn(&Sample) -> Duration,
+) -> (f64, String) {
+    let ours = median_of(ours, direction);
+    let direct = median_of(direct, direction);
+    let our_rate = BYTES as f64 / 1e6 / ours.as_secs_f64();
+    let direct_rate = BYTES as f64 / 1e6 / direct.as_secs_f64();
+    (ratio(direct, ours), format!("{our_rate:.0} against {direct_rate:.0} MB/s"))
+}
+
 fn throughput(ours: &[Sample], direct: &[Sample]) -> Row {
-    let way = |of: fn(&Sample) -> Duration| {
-        let ours = median_of(ours, of);
-        let direct = median_of(direct, of);
-        let rate = |took: Duration| BYTES as f64 / 1e6 / took.as_secs_f64();
-        (ratio(direct, ours), format!("{:.0} against {:.0} MB/s", rate(ours), rate(direct)))
-    };
-    let down = way(|sample| sample.down);
-    let up = way(|sample| sample.up);
+    let down = compare_rates(ours, direct, |sample| sample.down);
+    let up = compare_rates(ours, direct, |sample| sample.up);
     Row {
         label: "egress through the node, `process` driver, a server in another network namespace",
         goal: "≥ 0.7 × direct TCP down",
@@ -107,9 +121,8 @@ fn throughput(ours: &[Sample], direct: &[Sample]) -> Row {
 }
 
 fn connect(ours: &[Sample], direct: &[Sample]) -> Row {
-    let of = |sample: &Sample| sample.connect;
-    let ours = median_of(ours, of);
-    let direct = median_of(direct, of);
+    let ours = median_of(ours, |sample| sample.connect);
+    let direct = median_of(direct, |sample| sample.connect);
     Row {
         label: "egress: connect, p50",
         goal: "≤ direct + 1 ms",

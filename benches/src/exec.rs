@@ -19,20 +19,23 @@ pub(crate) fn measure(cluster: &Cluster, runs: usize) -> anyhow::Result<Vec<Row>
     cluster.tow(create).finish(BOOT).ok();
     let folder = cluster.root().join("work");
     let ssh = Ssh::start(cluster.root())?;
-    let exec = || cluster.tow_command(&folder, ["exec", NAME, "--", "true"]);
+    let exec = ["exec", NAME, "--", "true"];
+
     // Warm up the daemon, its link and the page cache.
     for _ in 0..5 {
-        timed(&mut exec())?;
+        timed(&mut cluster.tow_command(&folder, exec))?;
         timed(&mut ssh.command("true"))?;
     }
+
     let mut ours = Vec::new();
     let mut theirs = Vec::new();
     let mut start_only = Vec::new();
     for _ in 0..runs {
-        ours.push(timed(&mut exec())?);
+        ours.push(timed(&mut cluster.tow_command(&folder, exec))?);
         theirs.push(timed(&mut ssh.command("true"))?);
         start_only.push(timed(&mut cluster.tow_command(&folder, ["version"]))?);
     }
+
     let p50 = median(&ours);
     let peer = median(&theirs);
     let start = median(&start_only);

@@ -33,19 +33,15 @@ pub(crate) fn measure(cluster: &Cluster, runs: usize, goals: &Goals) -> anyhow::
         copied.push(measure_four(cluster, "copy", fork)?);
     }
     cluster.tow(["rm", "original"]).finish(SHORT).ok();
-    let time = |costs: &[Cost]| median(&costs.iter().map(|took| took.time).collect::<Vec<_>>());
-    let memory = |costs: &[Cost]| {
-        let mut kib: Vec<_> = costs.iter().map(|took| took.memory_kib).collect();
-        kib.sort_unstable();
-        kib.get(kib.len() / 2).copied().unwrap_or(0)
-    };
-    let share = ratio(time(&copied), time(&booted));
-    let copies_kib = memory(&copied);
-    let booted_kib = memory(&booted);
+
+    let share = ratio(median_time(&copied), median_time(&booted));
+    let copies_kib = median_memory_kib(&copied);
+    let booted_kib = median_memory_kib(&booted);
     anyhow::ensure!(copies_kib > 0 && booted_kib > 0, "the VMMs' memory could not be read");
     let memory_share = copies_kib as f64 / booted_kib.max(1) as f64;
-    let took = ms(time(&copied));
-    let cold = ms(time(&booted));
+    let took = ms(median_time(&copied));
+    let cold = ms(median_time(&booted));
+
     Ok(vec![
         Row {
             label: "`tow fork -n 4`, until all four answer `tow exec`",
@@ -64,6 +60,16 @@ pub(crate) fn measure(cluster: &Cluster, runs: usize, goals: &Goals) -> anyhow::
             met: memory_share <= 0.5,
         },
     ])
+}
+
+fn median_time(costs: &[Cost]) -> Duration {
+    median(&costs.iter().map(|cost| cost.time).collect::<Vec<_>>())
+}
+
+fn median_memory_kib(costs: &[Cost]) -> u64 {
+    let mut kib: Vec<_> = costs.iter().map(|cost| cost.memory_kib).collect();
+    kib.sort_unstable();
+    kib.get(kib.len() / 2).copied().unwrap_or(0)
 }
 
 fn run<'a>(name: &'a str, rest: &[&'a str]) -> Vec<&'a str> {
@@ -86,9 +92,11 @@ fn measure_four(
 ) -> anyhow::Result<Cost> {
     let before = vmms(cluster);
     let names: Vec<_> = (1..=COPIES).map(|number| format!("{kind}-{number}")).collect();
+
     let begun = Instant::now();
     make(cluster, &names)?;
     let time = begun.elapsed();
+
     let new = vmms(cluster).into_iter().filter(|pid| !before.contains(pid));
     let memory_kib = new.map(idle::pss_kib).sum();
     let remove = ["rm", "--force"].into_iter().chain(names.iter().map(String::as_str));
@@ -114,8 +122,11 @@ fn run_all<'a>(
     commands: impl Iterator<Item = Vec<&'a str>>,
 ) -> anyhow::Result<()> {
     let folder = cluster.root().join("work");
-    let spawn = |command| cluster.tow_command(&folder, command).spawn().context("starting `tow`");
-    let children: Vec<Child> = commands.map(spawn).collect::<Result<_, _>>()?;
+    let mut children: Vec<Child> = Vec::new();
+    for command in commands {
+        children.push(cluster.tow_command(&folder, command).spawn().context("starting `tow`")?);
+    }
+
     for mut child in children {
         anyhow::ensure!(child.wait()?.success(), "`tow` failed");
     }
@@ -123,7 +134,8 @@ fn run_all<'a>(
 }
 
 fn vmms(cluster: &Cluster) -> Vec<i32> {
-    let is_vmm = |line: &str| VMMS.iter().any(|vmm| line.contains(vmm));
     let processes = cluster.processes().into_iter();
-    processes.filter(|process| is_vmm(&process.command_line)).map(|process| process.pid).collect()
+    let vmms =
+        processes.filter(|process| VMMS.iter().any(|vmm| process.command_line.contains(vmm)));
+    vmms.map(|process| process.pid).collect()
 }

@@ -131,6 +131,7 @@ impl Row {
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     let bin_dir = args.bin_dir.canonicalize().context("resolving --bin-dir")?;
+
     if args.nested {
         let cluster = booting(&bin_dir)?;
         let mut rows = starts(&cluster, &bin_dir, &args, &Goals::NESTED)?;
@@ -139,35 +140,42 @@ fn main() -> anyhow::Result<()> {
         println!("Warm, ready and their cold starts: {}", Goals::NESTED.shape.join(" "));
         return Ok(());
     }
+
     if let Some(socket) = &args.fill {
         return control::fill(socket, &args.control_args);
     }
+
     if args.control {
         let rows = control::measure(&bin_dir, &args.control_args)?;
         let writes = args.write && args.control_args.parts.is_empty();
         return publish(&rows, None, writes.then_some("make bench-control"));
     }
+
     if args.link {
         let (first, others) = link::measure(&args.link_args)?;
         publish(&first, Some(&describe_vmm(&bin_dir)?), args.write.then_some(page::FIRST_SYNC))?;
         let writes = args.write && args.link_args.only.is_empty();
         return publish(&others, None, writes.then_some("make bench-link"));
     }
+
     if args.terraform {
         println!("{}", table(&terraform::measure(&bin_dir)?, None));
         return Ok(());
     }
+
     if args.save {
         let rows = save::measure(&bin_dir, args.save_runs)?;
         println!("{}", table(&rows, None));
         return Ok(());
     }
+
     let vmm = describe_vmm(&bin_dir)?;
     let mut all = Vec::new();
     let measured = measure_local(&bin_dir, &args, &mut |name, rows| {
         all.extend_from_slice(&rows);
         if args.write { page::write(name, &machine::describe(Some(&vmm)), &rows) } else { Ok(()) }
     });
+
     // The results so far are worth posting even if a later benchmark has failed.
     println!(
         "\nBenchmarks of Towline {}. This report names no user, host or path.",
@@ -186,6 +194,7 @@ fn measure_local(
 ) -> anyhow::Result<()> {
     let root = rustix::process::geteuid().is_root();
     let runs_all = !(args.start || args.pull || args.egress);
+
     if args.egress || runs_all && root {
         record(page::TRANSFERS, report(egress::measure(bin_dir, args.egress_runs)?))?;
     }
@@ -197,22 +206,25 @@ fn measure_local(
         rows.extend(report(forks(bin_dir, args.fork_runs)?));
         record(page::START, rows)?;
     }
+
     if args.start || !runs_all {
         return Ok(());
     }
-    let many = if root {
+
+    let density_rows = if root {
         report(density::measure(bin_dir, args.idle_sandboxes)?)
     } else {
         eprintln!("SKIPPED: outbound traffic and the `process` driver's figures need root");
         Default::default()
     };
+
     let cluster = booting(bin_dir)?;
     let rows = [
         starts(&cluster, bin_dir, args, &Goals::EMULATED)?,
         report(exec::measure(&cluster, args.exec_runs)?),
         report(throughput::measure(&cluster)?),
         report(idle::measure(&cluster)?),
-        many,
+        density_rows,
     ];
     record("make bench", rows.concat())
 }
@@ -294,10 +306,12 @@ fn table(rows: &[Row], vmm: Option<&str>) -> String {
     let mut text = format!("{}\n\n", machine::describe(vmm));
     text += "| figure | goal | measured | met |\n|---|---|---|---|\n";
     for row in rows {
-        let met = match row.met {
-            _ if row.goal == Row::NO_GOAL => "-",
-            true => "yes",
-            false => "**no**",
+        let met = if row.goal == Row::NO_GOAL {
+            "-"
+        } else if row.met {
+            "yes"
+        } else {
+            "**no**"
         };
         text += &format!("| {} | {} | {} | {met} |\n", row.label, row.goal, row.measured);
     }

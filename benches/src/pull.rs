@@ -32,14 +32,17 @@ pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
     registry.push(&folder, NAME);
     let reference = format!("{}/{NAME}", registry.address());
     let bytes: u64 = registry.layers(NAME).iter().map(|digest| size(&registry.blob(digest))).sum();
+
     let [mut ours, mut pulls, mut baselines] = [const { Vec::new() }; 3];
     for _ in 0..runs {
         let cluster = Cluster::prepare_in(bin_dir).map_err(anyhow::Error::msg)?.with_own_images();
         cluster.tow(["up", "--detach"]).finish(BOOT).ok();
         cold::import(&cluster)?;
         warm::wait_for_template(&cluster, "bench:1", &[])?;
+
         rustix::fs::sync();
         baselines.push(peer(cluster.root(), &reference)?);
+
         let start = Instant::now();
         cluster.tow(["image", "pull", &reference]).finish(BOOT).ok();
         pulls.push(start.elapsed());
@@ -47,6 +50,7 @@ pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
         cluster.tow(first).finish(BOOT).ok();
         ours.push(start.elapsed());
     }
+
     let ours = median(&ours);
     let pull = median(&pulls);
     let peer = median(&baselines);
@@ -77,6 +81,7 @@ fn make(folder: &Path) -> anyhow::Result<()> {
         File { path: "bin/true", mode: 0o755, content: &busybox },
         File { path: "bin/sh", mode: 0o755, content: &busybox },
     ])];
+
     for number in 0..LAYERS {
         let content = noise.bytes(LAYER_BYTES);
         // With equal sizes, mksquashfs would spend its time on the search for duplicates.
@@ -92,6 +97,7 @@ fn make(folder: &Path) -> anyhow::Result<()> {
             .collect();
         layers.push(layer(&files));
     }
+
     layout(folder, &layers, &json!({"Env": ["PATH=/bin"]}));
     Ok(())
 }
@@ -121,11 +127,13 @@ impl Noise {
 fn peer(root: &Path, reference: &str) -> anyhow::Result<Duration> {
     let folder = tempfile::tempdir_in(root)?;
     let copied = folder.path().join("image");
+
     let start = Instant::now();
     let mut skopeo = Command::new("skopeo");
     skopeo.args(["copy", "--quiet", "--insecure-policy", "--src-tls-verify=false"]);
     skopeo.arg(format!("docker://{reference}")).arg(format!("dir:{}", copied.display()));
     run(&mut skopeo)?;
+
     let manifest: serde_json::Value =
         serde_json::from_slice(&std::fs::read(copied.join("manifest.json"))?)?;
     for (number, layer) in manifest["layers"].as_array().context("layers")?.iter().enumerate() {

@@ -45,14 +45,16 @@ fn large_change(cluster: &Cluster, runs: usize) -> anyhow::Result<Vec<Row>> {
     start(cluster, &base)?;
     let umoci = Umoci::prepare(cluster.root(), &base, &changed)?;
     let buildah = Buildah::prepare(cluster.root(), &base, &changed)?;
+
+    // A second thread samples the node agent's memory during all runs.
     let node_agent = cluster.process(&["towline-node-agent", "--config"]).pid;
     let before_kib = idle::pss_kib(node_agent);
-    let over = AtomicBool::new(false);
+    let is_over = AtomicBool::new(false);
     let peak_kib = AtomicU64::new(0);
     let [mut ours, mut packed, mut repacked, mut committed] = [const { Vec::new() }; 4];
     let watched = std::thread::scope(|scope| {
         scope.spawn(|| {
-            while !over.load(Ordering::Relaxed) {
+            while !is_over.load(Ordering::Relaxed) {
                 peak_kib.fetch_max(idle::pss_kib(node_agent), Ordering::Relaxed);
                 std::thread::sleep(Duration::from_millis(20));
             }
@@ -70,10 +72,11 @@ fn large_change(cluster: &Cluster, runs: usize) -> anyhow::Result<Vec<Row>> {
             }
             anyhow::Ok(())
         });
-        over.store(true, Ordering::Relaxed);
+        is_over.store(true, Ordering::Relaxed);
         result
     });
     watched?;
+
     let ours = median(&ours);
     let packed = median(&packed);
     let share = ratio(ours, packed);

@@ -55,6 +55,7 @@ impl<'a> Ssh<'a> {
         std::fs::create_dir_all(&folder)?;
         // sshd requires its privilege separation directory, but only when it runs as root.
         drop(std::fs::create_dir_all("/run/sshd"));
+
         for key in ["host", "user"] {
             let status = Command::new("ssh-keygen")
                 .args(["-q", "-t", "ed25519", "-N", "", "-f"])
@@ -64,6 +65,7 @@ impl<'a> Ssh<'a> {
             anyhow::ensure!(status.success(), "ssh-keygen failed");
         }
         std::fs::copy(folder.join("user.pub"), folder.join("authorized"))?;
+
         let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
         let at = folder.display();
         std::fs::write(
@@ -74,6 +76,7 @@ impl<'a> Ssh<'a> {
                  PermitRootLogin yes\nPasswordAuthentication no\n"
             ),
         )?;
+
         let server = server
             .args(["-D", "-e", "-f"])
             .arg(folder.join("config"))

@@ -107,6 +107,7 @@ fn first_syncs(
         smalls.push(run(cluster, small, OCI));
         std::thread::sleep(warm::REFILL_TIME);
         larges.push(run(cluster, large, OCI));
+
         // The copies stay until the end: ext4 is slow to reuse inodes that were just freed.
         let copy = cluster.root().join(format!("copy-{number}"));
         fs::create_dir(&copy)?;

@@ -25,21 +25,23 @@ pub(crate) fn measure(cluster: &Cluster) -> anyhow::Result<Vec<Row>> {
     let folder = cluster.root().join("work");
     let create = ["create", "--no-sync", "--name", NAME, "--image", "local", "--cpus", "2"];
     cluster.tow(create).finish(BOOT).ok();
+
     let mut command = cluster.tow_command(&folder, ["exec", NAME, "--", "wc", "-c"]);
-    let over = AtomicBool::new(false);
+    let is_over = AtomicBool::new(false);
     let peak_kib = AtomicU64::new(0);
     let (took, counted) = std::thread::scope(|scope| {
         scope.spawn(|| {
-            while !over.load(Ordering::Relaxed) {
+            while !is_over.load(Ordering::Relaxed) {
                 peak_kib.fetch_max(idle::memory_kib(cluster), Ordering::Relaxed);
                 std::thread::sleep(Duration::from_millis(200));
             }
         });
         let result = push(&mut command);
-        over.store(true, Ordering::Relaxed);
+        is_over.store(true, Ordering::Relaxed);
         result
     })?;
     anyhow::ensure!(counted == BYTES, "{counted} bytes arrived of {BYTES}");
+
     let rate = BYTES as f64 / 1e6 / took.as_secs_f64();
     let peak_mib = peak_kib.load(Ordering::Relaxed) >> 10;
     Ok(vec![

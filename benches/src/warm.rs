@@ -36,14 +36,12 @@ pub(crate) fn measure(
     restoring.configure_node("ready_guests = 0\n");
     let waiting = Cluster::prepare_in(bin_dir).map_err(anyhow::Error::msg)?;
     waiting.configure_node("ready_guests = 1\n");
-    let bring_up = |cluster: &Cluster| {
-        cluster.tow(["up", "--detach"]).finish(BOOT).ok();
-        cold::import(cluster)
-    };
+
     bring_up(&restoring)?;
     wait_for_template(&restoring, IMAGES[0].0, goals.shape)?;
     // The clusters share a cache, which already has the template.
     bring_up(&waiting)?;
+
     let mut rows = Vec::new();
     for (image, warm_text, ready_text) in IMAGES {
         let mut warm = Vec::new();
@@ -54,6 +52,7 @@ pub(crate) fn measure(
             warm.push(once(&restoring, image, goals.shape, "warm")?);
             ready.push(once_ready(&waiting, image, goals.shape)?);
         }
+
         let cold = median(&cold);
         for (label, took, (goal_share, goal, goal_text)) in
             [(warm_text, &warm, goals.warm), (ready_text, &ready, goals.ready)]
@@ -69,6 +68,12 @@ pub(crate) fn measure(
         }
     }
     Ok(rows)
+}
+
+/// Starts a cluster, and imports the benchmarks' image.
+fn bring_up(cluster: &Cluster) -> anyhow::Result<()> {
+    cluster.tow(["up", "--detach"]).finish(BOOT).ok();
+    cold::import(cluster)
 }
 
 /// Times a start that uses a ready guest.

@@ -37,18 +37,23 @@ impl Opener for Guest {
         open: FilesOpen,
         _was_refused: bool,
     ) -> Result<Stream<Self::Reader, Self::Writer>, OpenError> {
-        let framed = |end| {
-            let (reader, writer) = split(end);
-            (FrameReader::new(reader), FrameWriter::new(writer))
-        };
-        let [(reader, writer), far] = <[_; 2]>::from(duplex(64 << 10)).map(framed);
+        let (near, far) = duplex(64 << 10);
+        let (reader, writer) = split(near);
+        let (far_reader, far_writer) = split(far);
+
         let folder = self.0.clone();
         let uid = rustix::process::getuid().as_raw();
         let gid = rustix::process::getgid().as_raw();
         tokio::spawn(async move {
-            towline_guest_agent::files::serve(open, far.0, far.1, &folder, uid, gid).await;
+            let reader = FrameReader::new(far_reader);
+            let writer = FrameWriter::new(far_writer);
+            towline_guest_agent::files::serve(open, reader, writer, &folder, uid, gid).await;
         });
-        Ok(Stream { reader, writer, held: None })
+        Ok(Stream {
+            reader: FrameReader::new(reader),
+            writer: FrameWriter::new(writer),
+            held: None,
+        })
     }
 }
 
@@ -97,16 +102,19 @@ fn median_ms(mut times: Vec<Duration>) -> f64 {
 #[expect(clippy::print_stdout, reason = "the program's output is the figures")]
 async fn main() -> anyhow::Result<()> {
     ensure!(Calls::selected() == Calls::Portable, "set {CALLS_VARIABLE}=portable");
+
     let scratch = tempfile::tempdir()?;
     let [folder, guest, state] = ["folder", "guest", "state"].map(|it| scratch.path().join(it));
     create_repository(&folder)?;
     fs::create_dir(&guest)?;
+
     let session = SyncSession::start(Target { folder: folder.clone(), state }, Guest(guest), false);
     let handle = session.handle();
     ensure!(barrier(&handle, Direction::Up).await?.went_up > FILES, "files are missing");
     git(&folder, "status --porcelain")?;
     barrier(&handle, Direction::Down).await?;
     tokio::time::sleep(SETTLE).await;
+
     let mut times = [const { Vec::new() }; 3];
     for _ in 0..RUNS {
         let start = Instant::now();
@@ -118,13 +126,16 @@ async fn main() -> anyhow::Result<()> {
             times[index].push(start.elapsed());
         }
     }
-    // No watcher of the folder hears of a write through a link outside of it.
+
+    // Check that the barrier really scans: no watcher of the folder notices a write through a hard
+    // link outside of it.
     let link = scratch.path().join("link");
     fs::hard_link(file(&folder, FILES / 2), &link)?;
     fs::write(link, "edited")?;
     ensure!(barrier(&handle, Direction::Up).await?.went_up == 1, "the barrier does not scan");
     drop(handle);
     session.end().await;
+
     let [status, before, after] = times.map(median_ms);
     let ratio = before.max(after) / status;
     println!(

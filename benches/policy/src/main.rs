@@ -13,7 +13,6 @@ const ROUNDS: usize = 100;
 
 /// Returns the policy. All HTTP rules name one host, which is the slowest arrangement.
 fn document() -> String {
-    let list = |rule: fn(usize) -> String| (0..EACH).map(rule).collect::<Vec<_>>().join(",");
     let names = list(|n| format!("'*.team{n}.corp.example'"));
     let ranges = list(|n| format!("'11.{n}.0.0/16:443'"));
     let deny = list(|n| format!("'hr.team{n}.corp.example'"));
@@ -22,12 +21,18 @@ fn document() -> String {
     format!("[egress]\nallow=[{names},{ranges}]\ndeny=[{deny}]\nask=[{ask}]\nhttp=[{http}]")
 }
 
+/// Returns the rules of one kind, separated by commas.
+fn list(rule: fn(usize) -> String) -> String {
+    (0..EACH).map(rule).collect::<Vec<_>>().join(",")
+}
+
 #[expect(clippy::print_stdout, reason = "the program's output is the figures")]
 fn main() -> anyhow::Result<()> {
     let document = document();
     anyhow::ensure!(Document::parse(&document)?.rule_count() == 5 * EACH, "rules are missing");
     let access = SandboxAccess { policy: "bench".into(), document, ..SandboxAccess::default() };
     let rules = Rules::new(&access)?;
+
     let mut times = Vec::new();
     for n in (0..EACH).cycle().take(EACH * ROUNDS) {
         for (host, path, expected) in [
@@ -44,14 +49,16 @@ fn main() -> anyhow::Result<()> {
                 Some(path) => Request::Http { host, port: 443, method: "GET", path },
                 None => Request::Connect { host, port: 443, udp: false },
             };
+
             let start = Instant::now();
             let decision = black_box(rules.decide(black_box(request), 0));
             times.push(start.elapsed());
             anyhow::ensure!(decision.verdict == expected, "{host}: {}", decision.rule);
         }
     }
+
     times.sort();
-    let micros = |percent: usize| times[times.len() * percent / 100].as_secs_f64() * 1e6;
-    println!("{:.2} {:.2}", micros(50), micros(99));
+    let [p50, p99] = [50, 99].map(|percent| times[times.len() * percent / 100].as_secs_f64() * 1e6);
+    println!("{p50:.2} {p99:.2}");
     Ok(())
 }

@@ -28,12 +28,14 @@ pub(crate) fn measure() -> anyhow::Result<Vec<Row>> {
     let same = [shape(1, 2)];
     let mixed: Vec<v1::Shape> =
         (0..100).map(|kind| shape(1 + kind % 10, 1 + u64::from(kind) / 3)).collect();
+
     let identical = per_second(NODES, &same)?;
     let various = per_second(NODES, &mixed)?;
     let few = per_second(100, &mixed)?;
     let many = per_second(10_000, &mixed)?;
     let gangs = gangs()?;
     let slowest = percentile(&gangs, 0.99);
+
     Ok(vec![
         Row {
             label: "placement decisions among 5,000 nodes, identical requests, one core",
@@ -78,21 +80,23 @@ fn per_second(nodes: usize, shapes: &[v1::Shape]) -> anyhow::Result<f64> {
     let mut reserved = BTreeMap::new();
     let mut took = Duration::ZERO;
     let mut placed = 0;
+
     while placed < DECISIONS {
         let began = Instant::now();
         for shape in shapes.iter().cycle() {
             let want = want(*shape);
             let view = View { nodes: &state.nodes, in_flight: &reserved, demand: &demand };
-            let Some(found) = ranking.find(view, &want) else { break };
-            let usage: &mut Resources = reserved.entry(found.node).or_default();
-            *usage = usage.plus(found.takes);
-            ranking.note(found.node);
+            let Some(placement) = ranking.find(view, &want) else { break };
+            let usage: &mut Resources = reserved.entry(placement.node).or_default();
+            *usage = usage.plus(placement.takes);
+            ranking.note(placement.node);
             placed += 1;
             if placed == DECISIONS {
                 break;
             }
         }
         took += began.elapsed();
+
         anyhow::ensure!(!reserved.is_empty(), "nothing fits an empty cluster");
         for node in std::mem::take(&mut reserved).into_keys() {
             ranking.note(node);
@@ -103,7 +107,8 @@ fn per_second(nodes: usize, shapes: &[v1::Shape]) -> anyhow::Result<f64> {
 
 /// Returns a state with nodes of three sizes.
 fn cluster(nodes: usize) -> State {
-    let node = |number: usize| {
+    let mut commands = Vec::new();
+    for number in 0..nodes {
         let size = [1, 2, 4][number % 3];
         let capacity = v1::Capacity { cpus: 32 * size, memory_mib: 128 << 10, disk_mib: 1 << 20 };
         let driver = v1::Driver { isolation: Isolation::Vm.into(), ..Default::default() };
@@ -113,10 +118,10 @@ fn cluster(nodes: usize) -> State {
             drivers: vec![driver],
             ..Default::default()
         };
-        register(number, node)
-    };
+        commands.push(register(number, node));
+    }
+
     let mut state = State::default();
-    let commands = (0..nodes).map(node).collect();
     state.apply(&CommandBatch { version: 1, now_ms: 1, commands, audit: vec![] });
     state
 }
@@ -135,26 +140,29 @@ fn gangs() -> anyhow::Result<Vec<Duration>> {
     let mut ranking = Ranking::default();
     let mut reserved = BTreeMap::<_, Resources>::new();
     let mut took = Vec::new();
+
     for number in 0..GANGS {
         let kind = u32::try_from(number % 20)?;
         let want = want(shape(1 + kind, 1 + u64::from(kind)));
+
         let began = Instant::now();
         let mut members = Vec::new();
         for _ in 0..GANG {
             let view = View { nodes: &state.nodes, in_flight: &reserved, demand: &demand };
-            let found = ranking.find(view, &want).context("no room for a gang")?;
-            let usage = reserved.entry(found.node).or_default();
-            *usage = usage.plus(found.takes);
-            ranking.note(found.node);
-            members.push(found);
+            let placement = ranking.find(view, &want).context("no room for a gang")?;
+            let usage = reserved.entry(placement.node).or_default();
+            *usage = usage.plus(placement.takes);
+            ranking.note(placement.node);
+            members.push(placement);
         }
         took.push(began.elapsed());
+
         // Release most gangs, so that the cluster does not fill.
         if number % 8 != 0 {
-            for found in members {
-                let usage = reserved.entry(found.node).or_default();
-                *usage = usage.minus(found.takes);
-                ranking.note(found.node);
+            for placement in members {
+                let usage = reserved.entry(placement.node).or_default();
+                *usage = usage.minus(placement.takes);
+                ranking.note(placement.node);
             }
         }
     }

@@ -2,6 +2,7 @@
 //! time to reschedule the sandboxes of failed nodes.
 
 use std::collections::BTreeMap;
+use std::fs::read_to_string;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -34,6 +35,7 @@ const OBSERVATION_TIME: Duration = Duration::from_millis(300);
 pub(crate) fn measure(bin_dir: &Path, runtime: &Runtime) -> anyhow::Result<Vec<Row>> {
     let fleet = members(bin_dir)?;
     let mut hollow = runtime.block_on(add_nodes(&fleet, NODES))?;
+
     let mut hand_overs = Vec::new();
     let mut crashes = Vec::new();
     let mut stops = Vec::new();
@@ -48,9 +50,11 @@ pub(crate) fn measure(bin_dir: &Path, runtime: &Runtime) -> anyhow::Result<Vec<R
             fleet.start_member(name);
         }
     }
+
     fleet.until_caught_up(MEMBERS.len());
     let moved = runtime.block_on(lose_nodes(&fleet, &mut hollow))?;
-    let handed = median(&hand_overs);
+
+    let hand_over_p50 = median(&hand_overs);
     let moved_p50 = median(&moved);
     let moved_p99 = percentile(&moved, 0.99);
     Ok(vec![
@@ -59,8 +63,8 @@ pub(crate) fn measure(bin_dir: &Path, runtime: &Runtime) -> anyhow::Result<Vec<R
         Row {
             label: "leadership transfer: time until the next acknowledged write",
             goal: "≤ 100 ms",
-            measured: ms(handed),
-            met: handed <= Duration::from_millis(100),
+            measured: ms(hand_over_p50),
+            met: hand_over_p50 <= Duration::from_millis(100),
         },
         Row {
             label: "8 of 40 nodes fail: time to reschedule a sandbox, with leases",
@@ -94,28 +98,37 @@ pub(super) async fn end_leader(
     signal: Signal,
 ) -> anyhow::Result<(&'static str, Duration)> {
     let login = fleet.laptop.root().join("config/towline/contexts/fleet");
-    let read = |name: &str| std::fs::read_to_string(login.join(name));
-    let ca = CaCertificate::from_pem(&read("ca.pem")?)?;
+    let ca = CaCertificate::from_pem(&read_to_string(login.join("ca.pem"))?)?;
     let endpoints = MEMBERS.map(|member| fleet.endpoint(member)).to_vec();
-    let session = Session::in_memory(&read("cert.pem")?, &read("key.pem")?, ca, endpoints)?;
-    let write = async || {
-        let request = &create();
-        let began = Instant::now();
-        let call =
-            |mut client: RpcClient| async move { client.create_sandbox(request.clone()).await };
-        session.call(call).await.map(|_| began.elapsed())
-    };
-    write().await?;
+    let certificate = read_to_string(login.join("cert.pem"))?;
+    let private_key = read_to_string(login.join("key.pem"))?;
+    let session = Session::in_memory(&certificate, &private_key, ca, endpoints)?;
+
+    // The first write opens the connection, which is not part of the outage.
+    timed_write(&session).await?;
+
     let (name, _) = leader(fleet).await?;
+
     fleet.signal(name, signal);
     let began = Instant::now();
     let mut slowest = Duration::ZERO;
     while began.elapsed() < OBSERVATION_TIME {
-        slowest = slowest.max(write().await?);
+        slowest = slowest.max(timed_write(&session).await?);
     }
+
     fleet.kill(name);
     // The leader may have led until now, if the signal had no effect.
-    Ok((name, slowest.max(write().await?)))
+    Ok((name, slowest.max(timed_write(&session).await?)))
+}
+
+/// Creates a sandbox, and returns how long that took with all retries.
+async fn timed_write(session: &Session) -> anyhow::Result<Duration> {
+    let request = &create();
+    let began = Instant::now();
+    session
+        .call(|mut client: RpcClient| async move { client.create_sandbox(request.clone()).await })
+        .await?;
+    Ok(began.elapsed())
 }
 
 /// Creates a sandbox, trying each member until one succeeds.
@@ -151,7 +164,7 @@ async fn hand_over(fleet: &Fleet) -> anyhow::Result<Duration> {
 /// Stops some nodes and returns the time taken to reschedule each of their sandboxes.
 async fn lose_nodes(fleet: &Fleet, hollow: &mut Hollow) -> anyhow::Result<Vec<Duration>> {
     let (_, mut client) = leader(fleet).await?;
-    let mut on: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
+    let mut node_of_sandbox: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
     for _ in 0..SANDBOXES {
         let mut request = create();
         let spec = request.spec.get_or_insert_default();
@@ -162,27 +175,30 @@ async fn lose_nodes(fleet: &Fleet, hollow: &mut Hollow) -> anyhow::Result<Vec<Du
             ..spec.shape.unwrap_or_default()
         };
         spec.shape = Some(shape);
-        let made = client.create_sandbox(request).await?.into_inner();
-        on.insert(made.id, made.node_id);
+        let sandbox = client.create_sandbox(request).await?.into_inner();
+        node_of_sandbox.insert(sandbox.id, sandbox.node_id);
     }
+
+    // `Hollow::lose` stops the last nodes, so only their sandboxes will move.
     let nodes = client.list_nodes(v1::ListNodesRequest {}).await?.into_inner().nodes;
     let dead: Vec<Vec<u8>> = (NODES - LOST..NODES)
         .filter_map(|number| nodes.iter().find(|node| node.name == format!("hollow-{number}")))
         .map(|node| node.id.clone())
         .collect();
-    on.retain(|_, node| dead.contains(node));
-    anyhow::ensure!(!on.is_empty(), "the nodes chosen to fail have no sandboxes");
+    node_of_sandbox.retain(|_, node| dead.contains(node));
+    anyhow::ensure!(!node_of_sandbox.is_empty(), "the nodes chosen to fail have no sandboxes");
+
     let mut events = client.watch(v1::WatchRequest { after_revision: 0 }).await?.into_inner();
     let began = Instant::now();
     hollow.lose(LOST);
     let mut moved = Vec::new();
-    while !on.is_empty() {
+    while !node_of_sandbox.is_empty() {
         let event = tokio::time::timeout(RECOVERY_TIMEOUT, events.next()).await?;
         let Some(Event::Changed(sandbox)) = event.transpose()?.and_then(|event| event.event) else {
             continue;
         };
-        if on.get(&sandbox.id).is_some_and(|before| *before != sandbox.node_id) {
-            on.remove(&sandbox.id);
+        if node_of_sandbox.get(&sandbox.id).is_some_and(|before| *before != sandbox.node_id) {
+            node_of_sandbox.remove(&sandbox.id);
             moved.push(began.elapsed());
         }
     }

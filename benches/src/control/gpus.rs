@@ -108,15 +108,14 @@ pub(crate) fn measure() -> anyhow::Result<Vec<Row>> {
             );
             continue;
         }
+
         let nodes = nodes(&files[0])?;
         let tasks = tasks(&files[1])?;
         let runs: Vec<Run> = SEEDS.map(|seed| fill(&nodes, 1, &tasks, seed)).collect();
-        let mean = |of: fn(&Run) -> f64| runs.iter().map(of).sum::<f64>() / runs.len() as f64;
-        let percent = |value: f64| (value, format!("{value:.2} %"));
         for &(label, goal, least, measure) in figures {
             let (value, measured) = match measure {
-                Measure::AtFull => percent(mean(|run| run.at_full)),
-                Measure::AtEnd => percent(mean(|run| run.at_end)),
+                Measure::AtFull => mean_percent(&runs, |run| run.at_full),
+                Measure::AtEnd => mean_percent(&runs, |run| run.at_end),
                 Measure::Rate => {
                     let large = fill(&nodes, COPIES, &tasks, *SEEDS.start());
                     let rate = large.decisions as f64 / large.took.as_secs_f64();
@@ -129,6 +128,12 @@ pub(crate) fn measure() -> anyhow::Result<Vec<Row>> {
     Ok(rows)
 }
 
+/// Returns the mean of a percentage over all runs, and its text.
+fn mean_percent(runs: &[Run], percentage: fn(&Run) -> f64) -> (f64, String) {
+    let mean = runs.iter().map(percentage).sum::<f64>() / runs.len() as f64;
+    (mean, format!("{mean:.2} %"))
+}
+
 struct Run {
     /// Allocated GPUs, as a percentage of all GPUs.
     at_full: f64,
@@ -139,65 +144,68 @@ struct Run {
 
 fn lines(path: &Path) -> anyhow::Result<Vec<Vec<String>>> {
     let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
-    let fields = |line: &str| line.split(',').map(str::to_owned).collect();
-    Ok(text.lines().skip(1).map(fields).collect())
+    Ok(text.lines().skip(1).map(|line| line.split(',').map(str::to_owned).collect()).collect())
 }
 
 fn nodes(path: &Path) -> anyhow::Result<Vec<v1::RegisterNode>> {
-    let node = |line: Vec<String>| {
-        let [name, cpus, memory_mib, count, model] = line.as_slice() else {
-            anyhow::bail!("a node row has {} fields", line.len());
-        };
-        let cpus = cpus.parse()?;
-        let memory_mib = memory_mib.parse()?;
-        let gpu = |id: usize| v1::Gpu {
-            id: id.to_string(),
-            model: model.clone(),
-            shared: true,
-            ..Default::default()
-        };
-        let isolation = Isolation::Vm.into();
-        Ok(v1::RegisterNode {
-            name: name.clone(),
-            capacity: Some(v1::Capacity { cpus, memory_mib, disk_mib: 1 << 30 }),
-            drivers: vec![v1::Driver { isolation, gpu: true, ..Default::default() }],
-            gpus: (0..count.parse()?).map(gpu).collect(),
-            ..Default::default()
-        })
+    lines(path)?.iter().map(|line| parse_node(line)).collect()
+}
+
+fn parse_node(line: &[String]) -> anyhow::Result<v1::RegisterNode> {
+    let [name, cpus, memory_mib, count, model] = line else {
+        anyhow::bail!("a node row has {} fields", line.len());
     };
-    lines(path)?.into_iter().map(node).collect()
+    let cpus = cpus.parse()?;
+    let memory_mib = memory_mib.parse()?;
+    let gpus = (0..count.parse::<usize>()?).map(|id| v1::Gpu {
+        id: id.to_string(),
+        model: model.clone(),
+        shared: true,
+        ..Default::default()
+    });
+
+    let isolation = Isolation::Vm.into();
+    Ok(v1::RegisterNode {
+        name: name.clone(),
+        capacity: Some(v1::Capacity { cpus, memory_mib, disk_mib: 1 << 30 }),
+        drivers: vec![v1::Driver { isolation, gpu: true, ..Default::default() }],
+        gpus: gpus.collect(),
+        ..Default::default()
+    })
 }
 
 fn tasks(path: &Path) -> anyhow::Result<Vec<Task>> {
-    let task = |line: Vec<String>| {
-        let [_, cpus, memory_mib, count, share, rest @ ..] = line.as_slice() else {
-            anyhow::bail!("a task row has {} fields", line.len());
-        };
-        let cpus = cpus.parse()?;
-        let memory_mib = memory_mib.parse()?;
-        let count: u32 = count.parse()?;
-        let share_milli = if count == 1 { share.parse()? } else { 1000 };
-        let models = rest
-            .first()
-            .map_or("", String::as_str)
-            .split('|')
-            .filter(|model| !model.is_empty())
-            .map(str::to_owned);
-        let (whole, share_milli) = if share_milli < 1000 { (0, share_milli) } else { (count, 0) };
-        let gpus =
-            v1::GpuRequest { count: whole, share_milli, models: models.collect(), all: false };
-        let milli = if whole == 0 { share_milli } else { whole * 1000 };
-        Ok(Task {
-            want: Requirements {
-                shape: v1::Shape { cpus, memory_mib, disk_mib: 1, processes_max: 0 },
-                isolation: Isolation::Vm,
-                gpus: (count != 0).then_some(gpus),
-                ..Requirements::default()
-            },
-            milli: if count == 0 { 0 } else { milli.into() },
-        })
+    lines(path)?.iter().map(|line| parse_task(line)).collect()
+}
+
+fn parse_task(line: &[String]) -> anyhow::Result<Task> {
+    let [_, cpus, memory_mib, count, share, rest @ ..] = line else {
+        anyhow::bail!("a task row has {} fields", line.len());
     };
-    lines(path)?.into_iter().map(task).collect()
+    let cpus = cpus.parse()?;
+    let memory_mib = memory_mib.parse()?;
+    let count: u32 = count.parse()?;
+    let share_milli = if count == 1 { share.parse()? } else { 1000 };
+    let models = rest
+        .first()
+        .map_or("", String::as_str)
+        .split('|')
+        .filter(|model| !model.is_empty())
+        .map(str::to_owned);
+
+    // A task asks either for whole GPUs or for a share of one.
+    let (whole, share_milli) = if share_milli < 1000 { (0, share_milli) } else { (count, 0) };
+    let gpus = v1::GpuRequest { count: whole, share_milli, models: models.collect(), all: false };
+    let milli = if whole == 0 { share_milli } else { whole * 1000 };
+    Ok(Task {
+        want: Requirements {
+            shape: v1::Shape { cpus, memory_mib, disk_mib: 1, processes_max: 0 },
+            isolation: Isolation::Vm,
+            gpus: (count != 0).then_some(gpus),
+            ..Requirements::default()
+        },
+        milli: if count == 0 { 0 } else { milli.into() },
+    })
 }
 
 /// Places tasks until the requested GPUs are 1.3 times the cluster's.
@@ -213,6 +221,7 @@ fn fill(nodes: &[v1::RegisterNode], times: usize, tasks: &[Task], seed: u64) -> 
         commands: commands.collect(),
         audit: vec![],
     });
+
     let total = nodes.iter().map(|node| node.gpus.len() as u64 * 1000).sum::<u64>() * times as u64;
     let mut ranking = Ranking::default();
     let mut demand = Demand::default();
@@ -222,28 +231,31 @@ fn fill(nodes: &[v1::RegisterNode], times: usize, tasks: &[Task], seed: u64) -> 
     let mut allocated = 0;
     let mut at_full = None;
     let mut decisions = 0;
+
     let began = Instant::now();
     while requested * 10 < total * 13 {
         let task = &tasks[draw(&mut random, tasks.len())];
         let view = View { nodes: &state.nodes, in_flight: &reserved, demand: &demand };
         decisions += 1;
         requested += task.milli;
-        if let Some(found) = ranking.find(view, &task.want) {
-            let usage = reserved.entry(found.node).or_default();
-            *usage = usage.plus(found.takes);
-            ranking.note(found.node);
+        if let Some(placement) = ranking.find(view, &task.want) {
+            let usage = reserved.entry(placement.node).or_default();
+            *usage = usage.plus(placement.takes);
+            ranking.note(placement.node);
             allocated += task.milli;
             if let Some(gpus) = &task.want.gpus {
-                demand.note_placement(&state.nodes, gpus, &found);
+                demand.note_placement(&state.nodes, gpus, &placement);
             }
         }
+
         if requested >= total {
             at_full.get_or_insert(allocated);
         }
     }
-    let percent = |allocated: u64| 100.0 * allocated as f64 / total as f64;
-    let at_full = percent(at_full.unwrap_or(allocated));
-    Run { at_full, at_end: percent(allocated), decisions, took: began.elapsed() }
+
+    let at_full = 100.0 * at_full.unwrap_or(allocated) as f64 / total as f64;
+    let at_end = 100.0 * allocated as f64 / total as f64;
+    Run { at_full, at_end, decisions, took: began.elapsed() }
 }
 
 /// SplitMix64 (Steele et al., 2014).

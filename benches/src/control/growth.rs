@@ -21,6 +21,7 @@ pub(crate) fn measure(
     let fleet = members(bin_dir)?;
     let mut memory = Vec::new();
     let mut restarts = Vec::new();
+
     runtime.block_on(async {
         let _hollow = add_nodes(&fleet, nodes).await?;
         let (name, mut client) = leader(&fleet).await?;
@@ -28,8 +29,10 @@ pub(crate) fn measure(
         for size in QUARTERS.map(|quarters| sandboxes * quarters / 4) {
             add_sandboxes(&mut client, size - created).await?;
             created = size;
+
             until_no_snapshot(&fleet).await?;
             memory.push(resident_mib(fleet.pid(name)) as f64);
+
             let known = revision(&fleet.admin_socket(name), None).await?;
             // The followers' snapshots differ in age, so take the mean of both.
             let mut mean = 0.0;
@@ -42,6 +45,7 @@ pub(crate) fn measure(
         }
         anyhow::Ok(())
     })?;
+
     Ok(vec![
         row("250,000, 500,000 and 1,000,000 sandboxes: memory of the leader", &memory, 0, "MiB"),
         row("at those sizes: restart of a killed follower", &restarts, 1, "s"),

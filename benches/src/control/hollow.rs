@@ -72,12 +72,15 @@ impl Hollow {
                     channels.push(grpc::connect_unix(socket).await?);
                 }
             }
+
             let offset = Duration::from_millis((number / NODES_PER_CONNECTION * 10 % 1000) as u64);
             let mut node = JoinSet::new();
             let name = format!("hollow-{number}");
-            let own = match enrollment.as_ref().filter(|_| number % storage::ONE_IN == 0) {
-                Some(enrollment) => enrollment.channels(&name).await?,
-                None => Vec::new(),
+            let own = match &enrollment {
+                Some(enrollment) if number % storage::ONE_IN == 0 => {
+                    enrollment.channels(&name).await?
+                }
+                _ => Vec::new(),
             };
             node.spawn(run_node(name, channels.clone(), own, began + offset));
             nodes.push(node);
@@ -104,6 +107,8 @@ async fn run_node(name: String, members: Vec<Channel>, own: Vec<Channel>, phase:
 fn register(name: &str, keeps_checkpoints: bool) -> v1::RegisterNode {
     let isolation = v1::Isolation::Vm.into();
     let driver = v1::Driver { name: "hollow".to_owned(), isolation, ..Default::default() };
+    let features =
+        if keeps_checkpoints { vec![v1::NodeFeature::Checkpoints.into()] } else { Vec::new() };
     v1::RegisterNode {
         name: name.to_owned(),
         boot_id: "boot".to_owned(),
@@ -112,12 +117,13 @@ fn register(name: &str, keeps_checkpoints: bool) -> v1::RegisterNode {
         drivers: vec![driver],
         machine_cpus: CAPACITY.cpus,
         keeps_leases: true,
-        features: keeps_checkpoints
-            .then_some(v1::NodeFeature::Checkpoints.into())
-            .into_iter()
-            .collect(),
+        features,
         ..Default::default()
     }
+}
+
+fn wrap(report: Report) -> v1::NodeReport {
+    v1::NodeReport { report: Some(report) }
 }
 
 async fn session(
@@ -128,10 +134,10 @@ async fn session(
     backoff: &mut RetrySchedule,
 ) -> anyhow::Result<()> {
     let (up, outgoing) = mpsc::channel(16);
-    let wrap = |report: Report| v1::NodeReport { report: Some(report) };
     up.send(wrap(Report::Register(register(name, own.is_some())))).await?;
     let mut uplink = grpc::node_uplink(member);
     let mut down = uplink.session(ReceiverStream::new(outgoing)).await?.into_inner();
+
     let first = phase + Duration::from_secs(phase.elapsed().as_secs() + 1);
     let mut beat = interval_at(first.into(), HEARTBEAT_INTERVAL);
     beat.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -141,6 +147,7 @@ async fn session(
     let mut sequence = 0;
     let mut due = None;
     let mut in_flight = false;
+
     loop {
         let at = due.unwrap_or_else(|| Instant::now() + HEARTBEAT_INTERVAL);
         tokio::select! {
@@ -172,7 +179,9 @@ async fn session(
                 beats += 1;
             }
             () = sleep_until(at.into()), if due.is_some() && !in_flight => {
-                (sequence, due, in_flight) = (sequence + 1, None, true);
+                sequence += 1;
+                due = None;
+                in_flight = true;
                 let observed = std::mem::take(&mut pending);
                 up.send(wrap(Report::Observed(v1::ObservedBatch { sequence, observed }))).await?;
             }

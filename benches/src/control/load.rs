@@ -27,6 +27,7 @@ where
             anyhow::Ok(took)
         });
     }
+
     let mut all = Vec::new();
     while let Some(ended) = tasks.join_next().await {
         all.extend(ended??);
@@ -36,14 +37,15 @@ where
 
 /// Returns the total user and system CPU time of the processes.
 pub(crate) fn cpu(pids: &[u32]) -> Duration {
-    let ticks = |pid: &u32| -> u64 {
-        let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        // The command name can contain any character, and ends at the last parenthesis.
-        let fields = text.rsplit(')').next().unwrap_or_default().split_whitespace();
-        fields.skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum()
-    };
-    let all: u64 = pids.iter().map(ticks).sum();
+    let all: u64 = pids.iter().copied().map(cpu_ticks).sum();
     Duration::from_secs_f64(all as f64 / rustix::param::clock_ticks_per_second() as f64)
+}
+
+fn cpu_ticks(pid: u32) -> u64 {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    // The command name can contain any character, and ends at the last parenthesis.
+    let fields = text.rsplit(')').next().unwrap_or_default().split_whitespace();
+    fields.skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum()
 }
 
 /// Returns a process's resident set size.

@@ -67,12 +67,8 @@ async fn round(
     theirs: &[Channel],
     etcds: &[u32],
 ) -> anyhow::Result<()> {
-    let at = |channels: &[Channel], caller: usize| channels[caller % channels.len()].clone();
-    let each = |calls: usize, spent: Duration| spent.as_secs_f64() * 1e6 / calls.max(1) as f64;
-    let rate = |calls: usize| calls as f64 / ROUND.as_secs_f64();
-
     let calls = drive(BATCHES, ROUND, |caller| {
-        let client = grpc::control_plane(at(ours, caller));
+        let client = grpc::control_plane(channel_of(ours, caller));
         move || {
             let mut client = client.clone();
             async move { create_many(&mut client, BATCH).await.map(drop) }
@@ -80,28 +76,42 @@ async fn round(
     });
     results.batched.push(rate(calls.await?.len() * BATCH));
 
-    let one = |caller: usize| {
-        let client = grpc::control_plane(at(ours, caller));
+    let create_one = |caller: usize| {
+        let client = grpc::control_plane(channel_of(ours, caller));
         move || {
             let mut client = client.clone();
             async move { Ok(client.create_sandbox(create()).await.map(drop)?) }
         }
     };
     let before = cpu(pids);
-    let calls = drive(CALLERS, ROUND, one).await?;
-    results.cpu_us.push(each(calls.len(), cpu(pids) - before));
-    results.alone.extend(drive(1, ROUND, one).await?);
+    let calls = drive(CALLERS, ROUND, create_one).await?;
+    results.cpu_us.push(micros_per_call(calls.len(), cpu(pids) - before));
+    results.alone.extend(drive(1, ROUND, create_one).await?);
 
-    let one = |caller: usize| {
-        let channel = at(theirs, caller);
+    let put_one = |caller: usize| {
+        let channel = channel_of(theirs, caller);
         move || etcd::put(channel.clone(), new_key())
     };
     let before = cpu(etcds);
-    let calls = drive(CALLERS, ROUND, one).await?;
-    results.etcd_cpu_us.push(each(calls.len(), cpu(etcds) - before));
+    let calls = drive(CALLERS, ROUND, put_one).await?;
+    results.etcd_cpu_us.push(micros_per_call(calls.len(), cpu(etcds) - before));
     results.etcd.push(rate(calls.len()));
-    results.etcd_alone.extend(drive(1, ROUND, one).await?);
+    results.etcd_alone.extend(drive(1, ROUND, put_one).await?);
     Ok(())
+}
+
+/// Spreads the callers evenly over the members.
+fn channel_of(channels: &[Channel], caller: usize) -> Channel {
+    channels[caller % channels.len()].clone()
+}
+
+fn micros_per_call(calls: usize, spent: Duration) -> f64 {
+    spent.as_secs_f64() * 1e6 / calls.max(1) as f64
+}
+
+/// Returns the calls per second of a round.
+fn rate(calls: usize) -> f64 {
+    calls as f64 / ROUND.as_secs_f64()
 }
 
 fn new_key() -> Put {
@@ -132,6 +142,7 @@ fn rows(results: &Results, sync: Duration) -> Vec<Row> {
     let etcd_us = median_f64(&results.etcd_cpu_us);
     let p50 = median(&results.alone);
     let p99 = percentile(&results.alone, 0.99);
+
     vec![
         Row {
             label: "durable placements through 3 members, 500 a call",

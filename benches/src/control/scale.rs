@@ -162,7 +162,10 @@ async fn watch(fleet: &Fleet, leader: &str) -> anyhow::Result<Latencies> {
     // Watch from the current revision, so that existing sandboxes are not replayed.
     let after_revision = revision(socket, None).await?;
     let mut events = client.watch(v1::WatchRequest { after_revision }).await?.into_inner();
-    let (answered, notified): (Timestamps, Timestamps) = Default::default();
+
+    // Record when each sandbox's creation is answered, and when its first event arrives.
+    let answered = Timestamps::default();
+    let notified = Timestamps::default();
     let noted = Arc::clone(&notified);
     let watcher = tokio::spawn(async move {
         while let Some(Ok(event)) = events.next().await {
@@ -172,6 +175,7 @@ async fn watch(fleet: &Fleet, leader: &str) -> anyhow::Result<Latencies> {
             }
         }
     });
+
     let channel = grpc::connect_unix(socket).await?;
     let call = |_| {
         let client = grpc::control_plane(channel.clone());
@@ -180,13 +184,15 @@ async fn watch(fleet: &Fleet, leader: &str) -> anyhow::Result<Latencies> {
             let mut client = client.clone();
             let answered = Arc::clone(&answered);
             async move {
-                let made = client.create_sandbox(create()).await?.into_inner();
+                let sandbox = client.create_sandbox(create()).await?.into_inner();
                 let mut timestamps = answered.lock();
-                timestamps.insert(made.id, Instant::now());
+                timestamps.insert(sandbox.id, Instant::now());
                 Ok(())
             }
         }
     };
+
+    // Keep calling until the leader has taken a whole snapshot, so that its effect is measured.
     let began = Instant::now();
     let first = snapshots(fleet, leader);
     let mut latencies = Latencies::default();
@@ -195,19 +201,23 @@ async fn watch(fleet: &Fleet, leader: &str) -> anyhow::Result<Latencies> {
         anyhow::ensure!(began.elapsed() < 2 * SLOW_TIMEOUT, "the leader took no snapshot");
         let calls = drive(4, SAMPLE_INTERVAL, call).await?;
         let is_busy = is_snapshotting(fleet);
-        match was_busy || is_busy {
-            true => latencies.during_snapshots.extend(calls),
-            false => latencies.between_snapshots.extend(calls),
+        if was_busy || is_busy {
+            latencies.during_snapshots.extend(calls);
+        } else {
+            latencies.between_snapshots.extend(calls);
         }
         was_busy = is_busy;
     }
+
+    // Let the last events arrive.
     tokio::time::sleep(Duration::from_secs(2)).await;
     watcher.abort();
     let notified = notified.lock();
     let answered = answered.lock();
-    let lag =
-        |(id, at): (&Vec<u8>, &Instant)| Some(notified.get(id)?.saturating_duration_since(*at));
-    let lags: Vec<Duration> = answered.iter().filter_map(lag).collect();
+    let lags: Vec<Duration> = answered
+        .iter()
+        .filter_map(|(id, at)| Some(notified.get(id)?.saturating_duration_since(*at)))
+        .collect();
     anyhow::ensure!(lags.len() * 100 >= answered.len() * 99, "events are missing");
     Ok(Latencies { events: lags, ..latencies })
 }

@@ -27,8 +27,11 @@ impl Enrollment {
         let (_, node) = enroll::enroll_at_leader(&self.endpoints, &self.token, name).await?;
         let store = CertStore::new(&node.certificate_pem, &node.key_pem, &node.ca)?;
         let tls = tls::client_config(Some(&store), Trust::Ca(node.ca), Role::Member, &[ALPN_H2])?;
-        let connect = |endpoint: &String| grpc::connect_lazy(endpoint, std::sync::Arc::clone(&tls));
-        Ok(self.endpoints.iter().map(connect).collect::<Result<_, _>>()?)
+        let channels = self
+            .endpoints
+            .iter()
+            .map(|endpoint| grpc::connect_lazy(endpoint, std::sync::Arc::clone(&tls)));
+        Ok(channels.collect::<Result<_, _>>()?)
     }
 }
 
@@ -49,10 +52,12 @@ pub(super) fn report(
         let taken = v1::CheckpointTaken { parts: vec![part], ..Default::default() };
         (order.checkpoint_id, Outcome::Taken(taken))
     });
+
     let fetched = duties.hold.into_iter().filter(|copy| copy.fetch);
-    let held = fetched.map(|copy| (copy.checkpoint_id, Outcome::Held(true)));
+    let copies = fetched.map(|copy| (copy.checkpoint_id, Outcome::Held(true)));
+
     let before = std::mem::take(reported);
-    for (checkpoint_id, outcome) in taken.chain(held) {
+    for (checkpoint_id, outcome) in taken.chain(copies) {
         reported.insert(checkpoint_id.clone());
         if !before.contains(&checkpoint_id) {
             let mut client = grpc::control_plane(member.clone());

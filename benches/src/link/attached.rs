@@ -38,6 +38,7 @@ impl<'a> Attached<'a> {
         let laptop = &bench.fleet.laptop;
         bench.lan().become_like(Link::default());
         folders::sandbox(laptop, folder, name, size);
+
         let run = ["run", "--"].into_iter().chain(COMMAND.split(' '));
         let mut running = laptop.tow_in(folder, run);
         let process = wait_for("the command to run", INITIAL_SYNC_TIMEOUT, || {
@@ -48,6 +49,7 @@ impl<'a> Attached<'a> {
         let Some(process) = process else {
             anyhow::bail!("the command did not run: {}", running.finish(SHORT).err());
         };
+
         // The sandbox shares this kernel, so its files are visible through `/proc`.
         let root = format!("/proc/{}/root", process.pid);
         let remote = Path::new(&root)

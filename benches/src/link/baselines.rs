@@ -84,6 +84,7 @@ impl Baseline {
         command.args(["-c", self.script]).env("from", &folder.path).env("to", &to);
         command.env("at", bench.ssh.address()).env("ssh", format!("ssh {}", bench.ssh.options()));
         command.stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
+
         let start = Instant::now();
         let mut child = command.spawn()?;
         let mut ended = None;
@@ -91,15 +92,18 @@ impl Baseline {
             std::thread::sleep(Duration::from_millis(5));
             ended = child.try_wait()?;
         }
+
         let mut seconds = start.elapsed().as_secs_f64();
         match ended {
             Some(status) => anyhow::ensure!(status.success(), "{}: {status}", self.name),
             None => {
                 kill_process_group(Pid::from_child(&child), Signal::KILL)?;
                 child.wait()?;
+                // Estimate the whole copy from the share that has arrived.
                 seconds *= folder.bytes as f64 / size_of(&to)?.max(1) as f64;
             }
         }
+
         // Retry, because the remote end of a killed tool may still be writing.
         wait_for("the copy to be removed", SHORT, || fs::remove_dir_all(&to).ok());
         Ok(Timing { seconds, stopped: ended.is_none() })

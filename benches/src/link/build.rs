@@ -26,27 +26,34 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
         fs::copy(Path::new(SOURCES).join(&source), folder.join(&source))
             .with_context(|| format!("copying `{source}` from `{SOURCES}`"))?;
     }
+
     cold::import(laptop)?;
     warm::wait_for_template(laptop, "bench:1", &SHAPE)?;
+
     bench.shape_link(ROUND_TRIP_MS, 0);
     let make = ["--", "make", "--always-make", "LDLIBS=-lz"];
     let words =
         [&["run", "--name", NAME, "--image", "local"], &SHAPE[..], &make, &PROGRAMS].concat();
-    let build = || {
-        let began = Instant::now();
-        laptop.tow_in(&folder, &words).finish(BUILD_TIMEOUT).ok();
-        began.elapsed()
-    };
+
     let mut new = Vec::new();
     let mut running = Vec::new();
     for _ in 0..=bench.few_runs() {
-        new.push(build());
-        running.push(build());
+        new.push(build(bench, &folder, &words));
+        running.push(build(bench, &folder, &words));
         laptop.tow(["rm", "--force", NAME]).finish(SHORT).ok();
     }
-    let row = |label, took| Row::against(label, (0.0, Row::NO_GOAL), took, median(&running));
+
+    let goal = (0.0, Row::NO_GOAL);
+    let running = median(&running);
     Ok(vec![
-        row("a build in the first microVM on a node at 40 ms", new[0]),
-        row("a build in a later microVM on that node", median(&new[1..])),
+        Row::against("a build in the first microVM on a node at 40 ms", goal, new[0], running),
+        Row::against("a build in a later microVM on that node", goal, median(&new[1..]), running),
     ])
+}
+
+/// Times `tow` with these arguments in the folder.
+fn build(bench: &Bench<'_>, folder: &Path, words: &[&str]) -> Duration {
+    let began = Instant::now();
+    bench.fleet.laptop.tow_in(folder, words).finish(BUILD_TIMEOUT).ok();
+    began.elapsed()
 }

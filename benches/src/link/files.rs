@@ -38,6 +38,7 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let work = bench.fleet.laptop.root().join("work");
     let sources = folders::sources(&work.join("sources"))?;
     let big = folders::big(&work.join("big"))?;
+
     let all = [RSYNC, TAR, UNISON].into_iter().filter(Baseline::is_installed).collect::<Vec<_>>();
     let clear = bench.on_each(0, |bench| sample_link(bench, &sources, &all, bench.runs))?;
     let again = again(bench, &sources)?;
@@ -45,6 +46,7 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let lossy = bench.on_each(LOSSY, |bench| sample_link(bench, &sources, &fast, bench.runs))?;
     let big = bench.on_each(LOSSY, |bench| sample_link(bench, &big, &fast, bench.few_runs()))?;
     let edits = bench.on_each(0, |bench| edit_by_rsync(bench, &sources))?;
+
     let mut first_copy = first(
         "10,000 source files into a running, empty sandbox and a first command, 20 / 80 ms",
         "≤ 1.7 / 2.2 s, and faster than all baselines",
@@ -57,6 +59,7 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     if !UNISON.is_installed() {
         first_copy.measured += "; unison is not installed";
     }
+
     Ok(vec![
         first_copy,
         again,
@@ -78,13 +81,17 @@ fn sample_link(
     runs: usize,
 ) -> anyhow::Result<Results> {
     let before = bench.sent()?.bytes;
-    let unseen = |_| {
+    let mut first = Vec::new();
+    let mut edits = Vec::new();
+    for _ in 0..runs {
+        // The node must not have the content from an earlier run.
         bench.fleet.empty_chunk_store(NODE);
-        ours(bench, folder)
-    };
-    let runs = (0..runs).map(unseen).collect::<anyhow::Result<Vec<_>>>()?;
-    let sent_mb = (bench.sent()?.bytes - before) as f64 / 1e6 / runs.len() as f64;
-    let (first, edits): (Vec<_>, Vec<_>) = runs.into_iter().unzip();
+        let (first_command, after_edit) = ours(bench, folder)?;
+        first.push(first_command);
+        edits.push(after_edit);
+    }
+    let sent_mb = (bench.sent()?.bytes - before) as f64 / 1e6 / runs as f64;
+
     let baselines = baselines.iter().map(|peer| Ok((peer.name, peer.copy(bench, folder)?)));
     Ok(Results {
         ours: median(&first).as_secs_f64(),

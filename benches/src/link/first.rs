@@ -27,6 +27,22 @@ enum Sandbox {
     Running,
 }
 
+/// Like [`run`], on a node that has none of the folder's content.
+fn run_unseen(bench: &Bench<'_>, folder: &Path, sandbox: Sandbox, isolation: &str) -> Duration {
+    bench.fleet.empty_chunk_store(NODE);
+    run(bench, folder, sandbox, isolation)
+}
+
+/// Times a copy by another tool, which does not have to wait for earlier writes.
+fn copy_with(
+    bench: &Bench<'_>,
+    tool: &baselines::Baseline,
+    folder: &folders::Folder,
+) -> anyhow::Result<Duration> {
+    rustix::fs::sync();
+    Ok(Duration::from_secs_f64(tool.copy(bench, folder)?.seconds))
+}
+
 pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let folder = folders::sources(&bench.fleet.laptop.root().join("work/first"))?;
     let empty = folder.path.with_file_name("empty");
@@ -34,28 +50,22 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     cold::import(&bench.fleet.laptop)?;
     bench.shape_link(ROUND_TRIPS[0], 0);
     warm::wait_for_template(&bench.fleet.laptop, IMAGE, &SHAPE)?;
+
     let mut times: [Vec<Duration>; 8] = Default::default();
     for _ in 0..bench.runs {
-        let unseen = |sandbox, isolation| {
-            bench.fleet.empty_chunk_store(NODE);
-            run(bench, &folder.path, sandbox, isolation)
-        };
-        let peer = |tool: baselines::Baseline| {
-            rustix::fs::sync();
-            anyhow::Ok(Duration::from_secs_f64(tool.copy(bench, &folder)?.seconds))
-        };
         let round = [
-            unseen(Sandbox::Running, "vm"),
-            unseen(Sandbox::New, "vm"),
-            unseen(Sandbox::Running, "process"),
-            unseen(Sandbox::New, "process"),
+            run_unseen(bench, &folder.path, Sandbox::Running, "vm"),
+            run_unseen(bench, &folder.path, Sandbox::New, "vm"),
+            run_unseen(bench, &folder.path, Sandbox::Running, "process"),
+            run_unseen(bench, &folder.path, Sandbox::New, "process"),
             run(bench, &folder.path, Sandbox::Second, "process"),
             run(bench, &empty, Sandbox::New, "process"),
-            peer(RSYNC)?,
-            peer(TAR)?,
+            copy_with(bench, &RSYNC, &folder)?,
+            copy_with(bench, &TAR, &folder)?,
         ];
         times.iter_mut().zip(round).for_each(|(all, one)| all.push(one));
     }
+
     let [running_vm, new_vm, running, new, second, empty, rsync, tar] =
         times.map(|all| median(&all));
     let best = rsync.min(tar);
@@ -63,8 +73,10 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let mut first = Row::against(label, (0.85, "≤ 0.85 × the best peer"), new, best);
     let [rsync, tar] = [rsync, tar].map(|time| time.as_secs_f64());
     first.measured += &format!("; {} {rsync:.2} s, {} {tar:.2} s", RSYNC.name, TAR.name);
+
     let label = "10,000 files into a second sandbox";
     let again = Row::against(label, (0.0, "≤ an empty sandbox plus 0.3 s"), second, empty);
+
     let label = "10,000 files into a running `process` sandbox";
     let running = Row::against(label, (0.9, "≤ 0.9 × the best peer"), running, best);
     let label = "10,000 files into a running microVM";

@@ -46,6 +46,7 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
             arrivals.extend(barrier);
         }
     }
+
     let [disabled, ignored, synced] = took.map(|took| median(&took));
     let synced_ratio = ratio(synced, disabled);
     Ok(vec![Row {
@@ -76,18 +77,21 @@ fn install(bench: &Bench<'_>, mode: SyncMode) -> anyhow::Result<(Duration, Optio
         // Sync starts with the first command.
         laptop.sh(&folder, ":").ok();
     }
+
     let at = folder.display().to_string();
     let exec = ["exec", "--no-sync", "-w", &at, NAME, "--", "sh", "-c", INSTALL];
     rustix::fs::sync();
     let start = Instant::now();
     laptop.tow(exec).finish(BOOT).ok();
     let took = start.elapsed();
+
     let mut barrier = None;
     if mode == SyncMode::Synced {
         laptop.sh(&folder, ":").ok();
         barrier = Some(start.elapsed().saturating_sub(took));
         anyhow::ensure!(folder.join("node_modules/3700/9").exists(), "a file has not arrived");
     }
+
     laptop.tow(["rm", "--force", NAME]).finish(SHORT).ok();
     // Retry, because files in flight may still arrive.
     wait_for("the folder to be removed", SHORT, || fs::remove_dir_all(&folder).ok());

@@ -29,18 +29,21 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let laptop = &bench.fleet.laptop;
     create(laptop, NAME, &[]).map_err(anyhow::Error::msg)?;
     bench.shape_link(ROUND_TRIP_MS, 0);
+
     // Restart the daemon, so that its connection starts on this network like ssh's. An older
     // connection takes up to 20 seconds to adapt.
     laptop.find(&["tow", "daemon"]).iter().for_each(Process::kill);
+
     let folder = laptop.root().join("work");
-    let exec = |command: &[&str]| {
-        laptop.tow_command(&folder, ["exec", "--no-sync", NAME, "--"].iter().chain(command))
-    };
-    let ours = echo_during_upload(&mut exec(&["sh", "-c", SINK]), &mut exec(&["cat"]))?;
+    let exec = ["exec", "--no-sync", NAME, "--"];
+    let mut upload = laptop.tow_command(&folder, exec.iter().chain(&["sh", "-c", SINK]));
+    let mut cat = laptop.tow_command(&folder, exec.iter().chain(&["cat"]));
+    let ours = echo_during_upload(&mut upload, &mut cat)?;
     // The floor: the emulated link shares this machine's scheduling delays.
     let idle = typed(&mut bench.ssh.command("cat"))?;
     let ssh = echo_during_upload(&mut bench.ssh.command(SINK), &mut bench.ssh.command("cat"))?;
     laptop.tow(["rm", "--force", NAME]).finish(SHORT).ok();
+
     let p99 = percentile(&ours, 0.99);
     Ok(vec![Row {
         label: "keystroke echo during a bulk upload, 20 ms",

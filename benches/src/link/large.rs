@@ -55,19 +55,18 @@ fn at_rest(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let guest_agent = vec![laptop.process(&["towline-process-sandbox", id]).pid];
     let ours = laptop.processes().into_iter().filter(is_tow).map(|process| process.pid).collect();
     let sides: [Vec<i32>; 2] = [ours, guest_agent];
-    let of_each = |of: fn(i32) -> u64| {
-        sides.each_ref().map(|side| side.iter().map(|pid| of(*pid)).sum::<u64>())
-    };
+
     bench.shape_link(ROUND_TRIPS[0], 0);
     std::thread::sleep(SETTLE);
     let sent_before = bench.sent()?.packets;
-    let woken_before = of_each(switches);
+    let woken_before = totals(&sides, switches);
     std::thread::sleep(WINDOW);
-    let a_second = |after: u64, before| after.saturating_sub(before) as f64 / WINDOW.as_secs_f64();
-    let sent = a_second(bench.sent()?.packets, sent_before);
-    let woken = of_each(switches);
-    let woken = [0, 1].map(|side| a_second(woken[side], woken_before[side]));
-    let mb = of_each(pss_kib).map(|kib| kib as f64 * 1024e-6);
+
+    let sent = per_second(bench.sent()?.packets, sent_before);
+    let woken = totals(&sides, switches);
+    let woken = [0, 1].map(|side| per_second(woken[side], woken_before[side]));
+    let mb = totals(&sides, pss_kib).map(|kib| kib as f64 * 1024e-6);
+
     Ok(vec![
         Row {
             label: "memory (PSS) for 100,000 files: `tow` and its daemon / the guest agent",
@@ -85,6 +84,16 @@ fn at_rest(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
             met: sent <= GOAL_SENT,
         },
     ])
+}
+
+/// Adds up a counter over the processes of each side.
+fn totals(sides: &[Vec<i32>; 2], counter: fn(i32) -> u64) -> [u64; 2] {
+    sides.each_ref().map(|side| side.iter().copied().map(counter).sum())
+}
+
+/// Returns the rate at which a counter has grown during the idle window.
+fn per_second(after: u64, before: u64) -> f64 {
+    after.saturating_sub(before) as f64 / WINDOW.as_secs_f64()
 }
 
 fn is_tow(process: &Process) -> bool {

@@ -77,16 +77,22 @@ fn run_outage(bench: &Bench<'_>, attached: &Attached<'_>, moves: bool) -> anyhow
     let connection = wait_for("the server", SHORT, || connect(bench).ok());
     let mut all = [command, terminal, Echo::new(connection.try_clone()?, connection)];
     send_for(&mut all, TRAFFIC_DURATION);
-    match moves {
-        true => on_laptop(bench, LEAVE)?,
-        false => bench.lan().become_like(Link { lost_permille: 1000, ..Link::default() }),
+
+    // Lose the link. The traffic continues meanwhile, and a file changes.
+    if moves {
+        on_laptop(bench, LEAVE)?;
+    } else {
+        bench.lan().become_like(Link { lost_permille: 1000, ..Link::default() });
     }
     let edited = format!("edited-{moves}");
     fs::write(attached.local.join(&edited), &edited)?;
     send_for(&mut all, bench.away);
-    match moves {
-        true => on_laptop(bench, ARRIVE)?,
-        false => bench.shape_link(ROUND_TRIPS[0], 0),
+
+    // Restore the link, and time how soon each stream and the edit get through.
+    if moves {
+        on_laptop(bench, ARRIVE)?;
+    } else {
+        bench.shape_link(ROUND_TRIPS[0], 0);
     }
     let back = Instant::now();
     let remote = attached.remote.join(&edited);
@@ -98,6 +104,7 @@ fn run_outage(bench: &Bench<'_>, attached: &Attached<'_>, moves: bool) -> anyhow
         Some(back.elapsed())
     });
     send_for(&mut all, TRAFFIC_DURATION);
+
     let ended = all.map(|echo| echo.end(back));
     for mut tow in [first, second] {
         tow.kill()?;

@@ -25,6 +25,7 @@ pub(super) fn measure(cluster: &Cluster, runs: usize) -> anyhow::Result<Row> {
             (0..per_dir).map(move |file| (format!("data/{folder}/{file}"), b"was\n".to_vec()))
         });
         super::image(&layout, files)?;
+
         let layout = layout.to_str().context("path is not UTF-8")?;
         let image = format!("{name}:1");
         cluster.tow(["image", "import", layout, &image]).finish(BOOT).ok();
@@ -32,6 +33,7 @@ pub(super) fn measure(cluster: &Cluster, runs: usize) -> anyhow::Result<Row> {
         let change = format!("for i in $(seq 0 {}); do echo is > /data/$i/0; done", CHANGED - 1);
         cluster.tow(["exec", "-u", "root", name, "--", "sh", "-c", &change]).finish(BOOT).ok();
     }
+
     let mut took = [const { Vec::new() }; 2];
     for run in 0..runs {
         for ((name, ..), took) in sizes.iter().zip(&mut took) {
@@ -40,6 +42,7 @@ pub(super) fn measure(cluster: &Cluster, runs: usize) -> anyhow::Result<Row> {
             took.push(start.elapsed());
         }
     }
+
     let [many, few] = took.map(|took| median(&took));
     let more = many.saturating_sub(few);
     Ok(Row {

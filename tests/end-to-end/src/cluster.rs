@@ -63,8 +63,9 @@ impl Cluster {
     /// Replaces the folder of an earlier run.
     pub fn prepare_named(name: &str) -> Result<Self, String> {
         let _ = std::fs::remove_dir_all(Path::new("/tmp").join(name));
-        let root = || tempfile::Builder::new().prefix(name).rand_bytes(0).tempdir_in("/tmp");
-        Self::prepare_with(&bin_dir(), root)
+        Self::prepare_with(&bin_dir(), || {
+            tempfile::Builder::new().prefix(name).rand_bytes(0).tempdir_in("/tmp")
+        })
     }
 
     fn prepare_with(
@@ -84,10 +85,12 @@ impl Cluster {
                 return Err(format!("`{tool}` is not installed: make test installs it"));
             }
         }
+
         let root = root().map_err(|e| e.to_string())?;
         for folder in ["run", "home", "data", "config", "state", "work"] {
             std::fs::create_dir(root.path().join(folder)).map_err(|e| e.to_string())?;
         }
+
         Ok(Self {
             root,
             bin,
@@ -191,7 +194,7 @@ impl Cluster {
             .expect("a file");
     }
 
-    /// Returns the temporary directory that holds all of the cluster's files.
+    /// Returns the temporary directory that contains all of the cluster's files.
     pub fn root(&self) -> &Path {
         self.root.path()
     }
@@ -212,10 +215,8 @@ impl Cluster {
         if self.own_cache {
             return self.root().join("cache");
         }
-        let from = |name: &str| std::env::var_os(name).map(PathBuf::from);
-        let base = from("XDG_CACHE_HOME").or_else(|| from("HOME").map(|home| home.join(".cache")));
-        from("TOWLINE_CACHE")
-            .unwrap_or_else(|| base.unwrap_or_else(std::env::temp_dir).join("towline"))
+        path_in("TOWLINE_CACHE")
+            .unwrap_or_else(|| user_cache().unwrap_or_else(std::env::temp_dir).join("towline"))
     }
 
     /// Creates a workspace folder with a `towline.toml` that selects the local image.
@@ -242,6 +243,7 @@ impl Cluster {
             None => Command::new(program),
             Some(netns) => command_in(netns, program),
         };
+
         let path = std::env::var_os("PATH").unwrap_or_default();
         command.env_clear().current_dir(folder);
         command.env("PATH", path).env("HOME", self.home()).env("LANG", "C.UTF-8");
@@ -254,6 +256,7 @@ impl Cluster {
         ] {
             command.env(variable, self.root().join(name));
         }
+
         // A user who cannot start VMMs directly needs the helper.
         command.envs(std::env::var_os(HELPER).map(|helper| (HELPER, helper)));
         command.envs(std::env::var_os(CALLS).map(|calls| (CALLS, calls)));
@@ -305,9 +308,10 @@ impl Cluster {
     #[track_caller]
     pub fn json<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> Vec<Value> {
         let done = self.tow(arguments).finish(SHORT).ok();
-        let parse =
-            |line: &str| serde_json::from_str(line).unwrap_or_else(|e| panic!("{line}: {e}"));
-        done.out().lines().map(parse).collect()
+        done.out()
+            .lines()
+            .map(|line| serde_json::from_str(line).unwrap_or_else(|e| panic!("{line}: {e}")))
+            .collect()
     }
 
     /// Returns the output of `tow inspect --json` for a sandbox.
@@ -329,8 +333,9 @@ impl Cluster {
 
     /// Returns a process whose command line contains all of `words`, if one is running.
     pub fn find(&self, words: &[&str]) -> Option<Process> {
-        let matches = |p: &Process| words.iter().all(|word| p.command_line.contains(word));
-        self.processes().into_iter().find(matches)
+        self.processes()
+            .into_iter()
+            .find(|process| words.iter().all(|word| process.command_line.contains(word)))
     }
 
     /// Returns the tail of each server and daemon log, for failure messages.
@@ -351,6 +356,7 @@ impl Drop for Cluster {
                 eprintln!("{}", self.logs());
             }
         }
+
         // Kill the supervisor first so that it restarts nothing, and repeat until no process is
         // left.
         for _ in 0..50 {
@@ -362,9 +368,20 @@ impl Drop for Cluster {
             processes.iter().for_each(Process::kill);
             std::thread::sleep(Duration::from_millis(50));
         }
+
         let repairs = std::fs::read_to_string(self.root().join("state/towline/sync/metrics.prom"));
         assert!(repairs.is_err() || std::thread::panicking(), "sync missed changes: {repairs:?}");
     }
+}
+
+/// Returns the path in an environment variable of the test.
+pub(crate) fn path_in(variable: &str) -> Option<PathBuf> {
+    std::env::var_os(variable).map(PathBuf::from)
+}
+
+/// Returns the cache directory of the user who runs the test.
+pub(crate) fn user_cache() -> Option<PathBuf> {
+    path_in("XDG_CACHE_HOME").or_else(|| path_in("HOME").map(|home| home.join(".cache")))
 }
 
 /// Creates a cache that links to everything in `shared` except the image store.

@@ -44,8 +44,11 @@ pub fn archive(folder: &Path) -> Result<PathBuf, String> {
 /// Returns the codename of the host's Debian release.
 fn release() -> Option<String> {
     let text = std::fs::read_to_string("/etc/os-release").ok()?;
-    let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key));
-    value("ID=").filter(|id| *id == "debian").and(value("VERSION_CODENAME=")).map(str::to_owned)
+    let id = text.lines().find_map(|line| line.strip_prefix("ID="))?;
+    if id != "debian" {
+        return None;
+    }
+    text.lines().find_map(|line| line.strip_prefix("VERSION_CODENAME=")).map(str::to_owned)
 }
 
 fn mirror(release: &str) -> Option<String> {

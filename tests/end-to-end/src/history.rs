@@ -44,10 +44,11 @@ impl Zone {
 /// Checks a history whose initial value is `first`. The error names the values that cannot be
 /// ordered.
 pub fn check(first: u64, history: &[Operation]) -> Result<(), String> {
+    // Summarize the operations on each value. The initial value counts as written at time zero.
     let mut zones: BTreeMap<u64, Zone> = BTreeMap::new();
-    let begun =
+    let initial_write =
         Operation { begin: Duration::ZERO, end: Some(Duration::ZERO), value: first, write: true };
-    for operation in history.iter().chain([&begun]) {
+    for operation in history.iter().chain([&initial_write]) {
         let value = operation.value;
         let end = operation.end.unwrap_or(Duration::MAX);
         let zone = zones.entry(value).or_insert(Zone {
@@ -62,8 +63,11 @@ pub fn check(first: u64, history: &[Operation]) -> Result<(), String> {
             zone.written = Some(operation.begin);
         }
     }
+
     // A write with an unknown outcome that no read observed may never have happened.
     zones.retain(|_, zone| zone.first_end != Duration::MAX);
+
+    // Each value must have been written, and no read of it may end before that write begins.
     for zone in zones.values() {
         match zone.written {
             None => return Err(format!("{} was read and never written", zone.value)),
@@ -73,6 +77,8 @@ pub fn check(first: u64, history: &[Operation]) -> Result<(), String> {
             Some(_) => {}
         }
     }
+
+    // A forward zone is a time during which its value must have been current, so no two may overlap.
     let (forward, backward): (Vec<Zone>, Vec<Zone>) =
         zones.values().partition(|zone| zone.forward());
     let mut forward: Vec<(Duration, Duration, u64)> =
@@ -83,6 +89,9 @@ pub fn check(first: u64, history: &[Operation]) -> Result<(), String> {
             return Err(format!("{} and {} were both current at once", pair[0].2, pair[1].2));
         }
     }
+
+    // The value of a backward zone must have been current at some moment of it. That is impossible
+    // if the whole zone lies within the forward zone of another value.
     for zone in backward {
         let (from, to) = zone.bounds();
         let within = forward.iter().find(|(begin, end, _)| *begin < from && to < *end);

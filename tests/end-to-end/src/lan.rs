@@ -41,6 +41,7 @@ impl Lan {
                 return Err(format!("`{tool}` is not installed"));
             }
         }
+
         // `cargo test` runs several tests in one process.
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let id = format!("{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
@@ -52,6 +53,7 @@ impl Lan {
             let address = format!("11.78.0.{}", number + 1);
             lan.machines.insert((*machine).to_owned(), (netns, address));
         }
+
         let namespaces: Vec<&str> =
             lan.machines.values().map(|(netns, _)| netns.as_str()).collect();
         lan.switch = Some(Switch::new(&namespaces)?);
@@ -116,15 +118,9 @@ impl Lan {
     pub fn sent(&self, machine: &str) -> std::io::Result<Sent> {
         // `thread-self` shows the namespace of the calling thread.
         let text = self.on(machine, || std::fs::read_to_string("/proc/thread-self/net/dev"))?;
-        let sum = |column| {
-            let devices = text.lines().filter_map(|line| line.split_once(':'));
-            let others = devices.filter(|(name, _)| name.trim() != "lo");
-            others
-                .filter_map(|(_, it)| it.split_whitespace().nth(column)?.parse::<u64>().ok())
-                .sum()
-        };
+
         // The transmit columns follow eight receive columns.
-        Ok(Sent { bytes: sum(8), packets: sum(9) })
+        Ok(Sent { bytes: sum_of_column(&text, 8), packets: sum_of_column(&text, 9) })
     }
 
     /// Sets the TCP congestion control between the hosts, overriding the system default.
@@ -150,4 +146,13 @@ impl Drop for Lan {
             let _ = ip(&["netns", "delete", netns]);
         }
     }
+}
+
+/// Adds up a column of `/proc/net/dev` over all devices but loopback.
+fn sum_of_column(table: &str, column: usize) -> u64 {
+    let devices = table.lines().filter_map(|line| line.split_once(':'));
+    let others = devices.filter(|(name, _)| name.trim() != "lo");
+    others
+        .filter_map(|(_, counters)| counters.split_whitespace().nth(column)?.parse::<u64>().ok())
+        .sum()
 }

@@ -22,29 +22,34 @@ const GROWING: &[&str] = &["towline/member", "towline/log"];
 impl Leftovers {
     /// Takes a snapshot. `ids` are the ids of all sandboxes so far, from which cgroup names derive.
     pub fn scan(cluster: &Cluster, ids: &BTreeSet<String>) -> Self {
-        let mut found = BTreeSet::new();
+        let mut resources = BTreeSet::new();
         let root = cluster.root().display().to_string();
+
         for process in cluster.processes() {
-            found.insert(format!("process {}", process.command_line.trim()));
+            resources.insert(format!("process {}", process.command_line.trim()));
         }
         for line in read("/proc/self/mountinfo").lines().filter(|line| line.contains(&root)) {
-            found.insert(format!("mount {line}"));
+            resources.insert(format!("mount {line}"));
         }
         for device in entries(Path::new("/sys/block")) {
             let file = read(device.join("loop/backing_file"));
             if file.contains(&root) {
-                found.insert(format!("loop device {} of {}", device.display(), file.trim()));
+                resources.insert(format!("loop device {} of {}", device.display(), file.trim()));
             }
         }
+
         let names = ids.iter().flat_map(|id| [id.clone(), cgroup_of(cluster, id)]).collect();
-        cgroups(Path::new("/sys/fs/cgroup"), &names, 6, &mut found);
+        cgroups(Path::new("/sys/fs/cgroup"), &names, 6, &mut resources);
+
         for base in ["data", "state", "run", "config"] {
-            files(&cluster.root().join(base), cluster.root(), &mut found);
+            files(&cluster.root().join(base), cluster.root(), &mut resources);
         }
+
         for node in cluster.json(["node", "ls", "--json"]) {
-            found.insert(format!("node {} has reserved {}", node["name"], node["reserved"]));
+            resources.insert(format!("node {} has reserved {}", node["name"], node["reserved"]));
         }
-        Self(found)
+
+        Self(resources)
     }
 
     /// Waits until the resources match this snapshot, and panics with the difference on timeout.

@@ -88,17 +88,13 @@ fn write_metadata(
     descriptors: Vec<(String, u64)>,
     config: &serde_json::Value,
 ) -> String {
-    let blob = |bytes: &[u8]| blob(folder, bytes);
     let diff_ids: Vec<_> = descriptors.iter().map(|(digest, _)| digest.clone()).collect();
     let config = json!({
         "architecture": "amd64", "os": "linux", "config": config,
         "rootfs": {"type": "layers", "diff_ids": diff_ids},
     });
-    let (config_digest, config_size) = blob(config.to_string().as_bytes());
-    let descriptor = |media: &str, digest: &str, size: u64| {
-        json!({"mediaType": format!("application/vnd.oci.image.{media}"), "digest": digest,
-               "size": size})
-    };
+    let (config_digest, config_size) = blob(folder, config.to_string().as_bytes());
+
     let manifest = json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.manifest.v1+json",
@@ -106,12 +102,18 @@ fn write_metadata(
         "layers": descriptors.iter().map(|(d, s)| descriptor("layer.v1.tar", d, *s))
             .collect::<Vec<_>>(),
     });
-    let (digest, size) = blob(manifest.to_string().as_bytes());
+    let (digest, size) = blob(folder, manifest.to_string().as_bytes());
+
     let index = json!({"schemaVersion": 2,
         "manifests": [descriptor("manifest.v1+json", &digest, size)]});
     std::fs::write(folder.join("index.json"), index.to_string()).expect("index.json");
     std::fs::write(folder.join("oci-layout"), r#"{"imageLayoutVersion":"1.0.0"}"#).expect("file");
     digest
+}
+
+/// Returns the OCI descriptor of a blob. `media` is the end of its media type.
+fn descriptor(media: &str, digest: &str, size: u64) -> serde_json::Value {
+    json!({"mediaType": format!("application/vnd.oci.image.{media}"), "digest": digest, "size": size})
 }
 
 fn blob(folder: &Path, bytes: &[u8]) -> (String, u64) {

@@ -22,23 +22,22 @@ pub struct Process {
 
 /// Returns the processes that belong to `folder`.
 pub fn of(folder: &Path) -> Vec<Process> {
-    let dir = folder;
-    let folder = folder.as_os_str().as_encoded_bytes();
-    let own = std::process::id().to_string();
-    let mut found = Vec::new();
+    let own_id = std::process::id().to_string();
+    let mut processes = Vec::new();
     for entry in std::fs::read_dir("/proc").expect("/proc").flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let Ok(pid) = name.parse::<i32>() else { continue };
-        let read = |file: &str| std::fs::read(entry.path().join(file)).unwrap_or_default();
-        let command = read("cmdline");
-        let environment = read("environ");
+
+        // A process that has just exited, or that belongs to another user, reads as empty.
+        let command = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
+        let environment = std::fs::read(entry.path().join("environ")).unwrap_or_default();
         let works_in = std::fs::read_link(entry.path().join("cwd")).unwrap_or_default();
-        let names_it = |bytes: &[u8]| bytes.windows(folder.len()).any(|part| part == folder);
-        let belongs = names_it(&command)
-            || names_it(&environment)
-            || names_it(works_in.as_os_str().as_encoded_bytes());
-        if name != own && !command.is_empty() && belongs {
-            found.push(Process {
+
+        let belongs = mentions(&command, folder)
+            || mentions(&environment, folder)
+            || mentions(works_in.as_os_str().as_encoded_bytes(), folder);
+        if name != own_id && !command.is_empty() && belongs {
+            processes.push(Process {
                 pid,
                 command_line: text(&command),
                 started: start_time(pid),
@@ -46,8 +45,15 @@ pub fn of(folder: &Path) -> Vec<Process> {
             });
         }
     }
-    found.extend(of_helper(dir));
-    found
+
+    processes.extend(of_helper(folder));
+    processes
+}
+
+/// Returns whether the path of `folder` occurs anywhere in `bytes`.
+fn mentions(bytes: &[u8], folder: &Path) -> bool {
+    let folder = folder.as_os_str().as_encoded_bytes();
+    bytes.windows(folder.len()).any(|part| part == folder)
 }
 
 /// Returns the helper's processes whose directory is under `folder`.

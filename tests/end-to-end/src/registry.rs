@@ -46,9 +46,10 @@ impl Registry {
     /// Restarts the registry on the same port after [`Self::stop`].
     pub fn restart(&mut self) {
         let at = self.folder.display();
-        let auth = match self.login {
-            true => format!("auth:\n  htpasswd:\n    realm: test\n    path: {at}/htpasswd\n"),
-            false => String::new(),
+        let auth = if self.login {
+            format!("auth:\n  htpasswd:\n    realm: test\n    path: {at}/htpasswd\n")
+        } else {
+            String::new()
         };
         let config = format!(
             "version: 0.1\nlog:\n  level: error\nstorage:\n  filesystem:\n    rootdirectory: \
@@ -88,22 +89,7 @@ impl Registry {
     /// manifest stored.
     pub fn writes(&self) -> Vec<String> {
         let log = std::fs::read_to_string(self.access_log()).expect("open the access log");
-        let writes = |line: &str| {
-            // ADDRESS - - [TIME] "METHOD PATH VERSION" STATUS …
-            let mut parts = line.split('"').skip(1);
-            let request = parts.next()?;
-            let after = parts.next()?;
-            let [method, path, _] = request.split(' ').collect::<Vec<_>>().try_into().ok()?;
-            let digest = path.split_once("digest=").map(|(_, digest)| digest.replace("%3A", ":"));
-            match (method, after.split_whitespace().next()?) {
-                ("POST", "202") => Some("begun".to_owned()),
-                ("POST", "201") => Some("mounted".to_owned()),
-                ("PUT", "201") if path.contains("/blobs/uploads/") => digest,
-                ("PUT", "201") => Some(path.to_owned()),
-                _ => None,
-            }
-        };
-        log.lines().filter_map(writes).collect()
+        log.lines().filter_map(parse_write).collect()
     }
 
     fn access_log(&self) -> PathBuf {
@@ -177,5 +163,23 @@ impl Registry {
 impl Drop for Registry {
     fn drop(&mut self) {
         self.stop();
+    }
+}
+
+/// Describes the write that a line of the access log records, if it records one.
+fn parse_write(line: &str) -> Option<String> {
+    // ADDRESS - - [TIME] "METHOD PATH VERSION" STATUS …
+    let mut parts = line.split('"').skip(1);
+    let request = parts.next()?;
+    let status = parts.next()?.split_whitespace().next()?;
+    let [method, path, _] = request.split(' ').collect::<Vec<_>>().try_into().ok()?;
+
+    let digest = path.split_once("digest=").map(|(_, digest)| digest.replace("%3A", ":"));
+    match (method, status) {
+        ("POST", "202") => Some("begun".to_owned()),
+        ("POST", "201") => Some("mounted".to_owned()),
+        ("PUT", "201") if path.contains("/blobs/uploads/") => digest,
+        ("PUT", "201") => Some(path.to_owned()),
+        _ => None,
     }
 }

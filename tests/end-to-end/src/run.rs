@@ -127,9 +127,12 @@ impl Running {
             }
             std::thread::sleep(Duration::from_millis(5));
         };
+
         if let Some(writer) = self.writer.take() {
             drop(writer.join());
         }
+
+        // A command that a signal has ended gets the status that a shell would report.
         let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0));
         let [stdout, stderr] =
             self.readers.map(|r| r.and_then(|reader| reader.join().ok()).unwrap_or_default());

@@ -86,9 +86,11 @@ pub(crate) struct Switch {
 impl Switch {
     /// Creates a TAP device in each namespace (`ip netns`) and connects them.
     pub(crate) fn new(namespaces: &[&str]) -> Result<Self, String> {
-        let made =
-            |netns: &&str| port(netns).map_err(|error| format!("a device in {netns}: {error}"));
-        let ports = namespaces.iter().map(made).collect::<Result<Vec<_>, _>>()?;
+        let mut ports = Vec::new();
+        for netns in namespaces {
+            ports.push(port(netns).map_err(|error| format!("a device in {netns}: {error}"))?);
+        }
+
         let shared = Arc::new(Shared::default());
         let for_thread = Arc::clone(&shared);
         let thread = Some(std::thread::spawn(move || forward_frames(&ports, &for_thread)));
@@ -149,7 +151,9 @@ fn forward_frames(ports: &[OwnedFd], shared: &Shared) {
     let mut queues: Vec<Queue> = ports.iter().map(|_| Queue::default()).collect();
     let mut rng = Rng::default();
     let mut buffer = vec![0; FRAME_MAX];
+
     while !shared.stopped.load(Ordering::Relaxed) {
+        // Deliver the frames whose delay has passed.
         let now = Instant::now();
         for (queue, port) in queues.iter_mut().zip(ports) {
             while queue.in_flight.front().is_some_and(|(at, _)| *at <= now) {
@@ -158,6 +162,8 @@ fn forward_frames(ports: &[OwnedFd], shared: &Shared) {
                 let _ = rustix::io::write(port, &frame);
             }
         }
+
+        // Wait for a new frame, but only until the next queued one is due.
         let next = queues.iter().filter_map(|queue| Some(queue.in_flight.front()?.0)).min();
         let next =
             next.map_or(POLL_INTERVAL, |at| at.saturating_duration_since(now).min(POLL_INTERVAL));
@@ -167,6 +173,9 @@ fn forward_frames(ports: &[OwnedFd], shared: &Shared) {
         if poll(&mut polled, wait.as_ref()).is_err() {
             continue;
         }
+
+        // Queue the new frames. Like a real switch, this one learns the port of each sender, and
+        // floods a frame whose receiver it does not know.
         let link = *shared.link.lock();
         let only_port = *shared.only_port.lock();
         let ready = polled.iter().enumerate().filter(|(_, port)| !port.revents().is_empty());
@@ -179,6 +188,7 @@ fn forward_frames(ports: &[OwnedFd], shared: &Shared) {
                     Some(port) => *port..*port + 1,
                     None => 0..ports.len(),
                 };
+
                 for target in targets.filter(|target| *target != from) {
                     let applies = only_port.is_none_or(|port| port == from || port == target);
                     let link = if applies { link } else { Link::default() };

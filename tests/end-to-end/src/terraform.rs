@@ -7,7 +7,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::cluster::BOOT;
+use crate::cluster::{BOOT, path_in, user_cache};
 use crate::{Cluster, Finished, Running};
 
 /// The name of the provider's binary.
@@ -112,15 +112,9 @@ impl<'a> Workspace<'a> {
         let json = self.run(&["show", "-json", "plan"]).ok().out();
         self.write("plan.json", &json);
         let plan: Value = serde_json::from_str(&json).expect("a plan");
-        let describe = |change: &Value| {
-            let actions = change["change"]["actions"].as_array()?.iter().filter_map(Value::as_str);
-            let address = change["address"].as_str()?;
-            let action = Vec::from_iter(actions).join("+");
-            (address.starts_with("towline_") && action != "no-op")
-                .then(|| format!("{address} {action}"))
-        };
+
         let changes = plan["resource_changes"].as_array().into_iter().flatten();
-        let mut changes: Vec<_> = changes.filter_map(describe).collect();
+        let mut changes: Vec<_> = changes.filter_map(describe_change).collect();
         changes.sort();
         changes
     }
@@ -134,6 +128,17 @@ impl<'a> Workspace<'a> {
         let instances = resources.filter_map(|resource| resource["instances"].as_array()).flatten();
         instances.map(|instance| instance["attributes"].clone()).collect()
     }
+}
+
+/// Returns `ADDRESS ACTION` for an entry of a plan, if it changes a resource of the provider.
+fn describe_change(change: &Value) -> Option<String> {
+    let address = change["address"].as_str()?;
+    let actions = change["change"]["actions"].as_array()?.iter().filter_map(Value::as_str);
+    let action = Vec::from_iter(actions).join("+");
+    if !address.starts_with("towline_") || action == "no-op" {
+        return None;
+    }
+    Some(format!("{address} {action}"))
 }
 
 /// Fails with the reason unless `program` and the provider in `bin` can run, with no route out.
@@ -152,7 +157,6 @@ pub fn check_prerequisites(bin: &Path, program: &str) -> Result<(), String> {
 
 /// Returns the directory that `tests/setup/terraform.sh` installs into.
 pub fn tools() -> PathBuf {
-    let from = |name: &str| std::env::var_os(name).map(PathBuf::from);
-    let cache = from("XDG_CACHE_HOME").or_else(|| from("HOME").map(|home| home.join(".cache")));
-    from("TOWLINE_TERRAFORM_TOOLS").unwrap_or(cache.unwrap_or_default().join("towline-terraform"))
+    let default = user_cache().unwrap_or_default().join("towline-terraform");
+    path_in("TOWLINE_TERRAFORM_TOOLS").unwrap_or(default)
 }

@@ -39,11 +39,13 @@ impl Wire {
                 return Err(format!("`{tool}` is not installed"));
             }
         }
+
         let id = std::process::id();
         let wire =
             Self { node: format!("tow-n{id}"), far: format!("tow-f{id}"), servers: Vec::new() };
         ip(&["netns", "add", &wire.node])?;
         ip(&["netns", "add", &wire.far])?;
+
         let ends = [Self::DEVICE, "type", "veth", "peer", "name", Self::DEVICE];
         let add = ["-n", &wire.node, "link", "add"];
         ip(&[&add[..], &ends, &["netns", &wire.far]].concat())?;
@@ -54,9 +56,13 @@ impl Wire {
                 add_address(netns, address)?;
             }
         }
+
         // Addresses on one of the node's own subnets need no route.
-        let near = |address: &str| own.iter().any(|own| network(own) == network(address));
-        for address in far.iter().filter(|address| !address.contains(':') && !near(address)) {
+        for address in far {
+            let is_near = own.iter().any(|own| network(own) == network(address));
+            if address.contains(':') || is_near {
+                continue;
+            }
             let target = format!("{address}/32");
             ip(&["-n", &wire.node, "route", "add", &target, "dev", Self::DEVICE])?;
         }

@@ -110,11 +110,11 @@ pub fn helper_requests(bytes: &[u8]) {
     let mut table = Table::new(vec!["/usr/bin/vmm".into()], (1000, 2), BTreeMap::new(), None);
     for (now, packet) in (1..).zip(bytes.split(|&byte| byte == b'\n')) {
         // Supply as many descriptors as the request declares.
-        let parse = |descriptors| Request::parse(packet, descriptors);
-        let request = parse(0).or_else(|error| match error {
-            Malformed::Descriptors { wanted, .. } => parse(wanted),
+        let request = Request::parse(packet, 0).or_else(|error| match error {
+            Malformed::Descriptors { wanted, .. } => Request::parse(packet, wanted),
             other => Err(other),
         });
+
         match request {
             Ok(Request::Spawn(spawn)) => {
                 let Ok(uid) = table.admit(&spawn, now) else { continue };

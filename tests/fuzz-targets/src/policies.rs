@@ -41,26 +41,32 @@ pub fn policy_decisions(bytes: &[u8]) {
     assert!(Document::parse(&suggest([&reached])).is_ok_and(|draft| draft.rule_count() <= 1));
 
     let (policy, ceiling) = documents.split_once("---").unwrap_or((documents, ""));
-    let rules = |ceiling: &str| {
-        Rules::new(&v1::SandboxAccess {
-            policy: "fuzzed".into(),
-            document: policy.into(),
-            cluster_ceiling: ceiling.into(),
-            ..Default::default()
-        })
+    let (Ok(wide), Ok(narrow)) =
+        (Rules::new(&access(policy, "")), Rules::new(&access(policy, ceiling)))
+    else {
+        return;
     };
-    let (Ok(wide), Ok(narrow)) = (rules(""), rules(ceiling)) else { return };
+
     let host = &host;
     let requests = [
         Request::Lookup { host },
         Request::Connect { host, port, udp: false },
         Request::Http { host, port, method, path },
     ];
-    let verdicts = |rules: &Rules| requests.map(|request| rules.decide(request, 0).verdict);
-    let wide = verdicts(&wide);
-    let narrow = verdicts(&narrow);
+    let wide = requests.map(|request| wide.decide(request, 0).verdict);
+    let narrow = requests.map(|request| narrow.decide(request, 0).verdict);
     assert!(wide.iter().zip(&narrow).all(|(wide, narrow)| wide <= narrow), "a ceiling narrows");
     assert!(narrow.is_sorted(), "a request needs its connection, and a connection its lookup");
+}
+
+/// Returns the access of a sandbox with this policy, under a ceiling of the cluster.
+fn access(policy: &str, ceiling: &str) -> v1::SandboxAccess {
+    v1::SandboxAccess {
+        policy: "fuzzed".into(),
+        document: policy.into(),
+        cluster_ceiling: ceiling.into(),
+        ..Default::default()
+    }
 }
 
 /// Fuzzes the classifier of ClientHellos and request lines. It decides within its limit, and later

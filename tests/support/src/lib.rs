@@ -20,10 +20,12 @@ use std::fs::read_to_string;
 /// nextest provides such a namespace through `tests/setup/offline.sh`.
 #[expect(clippy::print_stderr, reason = "skips are collected from the test output")]
 pub fn is_offline() -> bool {
-    let routes = |name| read_to_string(format!("/proc/thread-self/net/{name}"));
     // The IPv4 table has a header line. The IPv6 table is absent on a kernel without IPv6.
-    let no_ipv4 = routes("route").is_ok_and(|table| table.lines().count() <= 1);
-    let no_ipv6 = routes("ipv6_route").unwrap_or_default().lines().all(|row| row.ends_with(" lo"));
+    let no_ipv4 =
+        read_to_string("/proc/thread-self/net/route").is_ok_and(|table| table.lines().count() <= 1);
+    let ipv6_routes = read_to_string("/proc/thread-self/net/ipv6_route").unwrap_or_default();
+    let no_ipv6 = ipv6_routes.lines().all(|row| row.ends_with(" lo"));
+
     if !(no_ipv4 && no_ipv6) {
         eprintln!("SKIPPED: forbidden addresses are tried only by nextest, as root");
     }

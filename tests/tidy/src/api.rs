@@ -63,11 +63,20 @@ fn collect(items: &[syn::Item], paths: &mut BTreeSet<String>) {
 /// Returns the exports that are neither released nor marked as internal.
 pub fn unmarked<'a>(exports: &'a Exports, released: &BTreeSet<String>) -> Vec<&'a Export> {
     // A released type can have several paths, and the lists name its methods by only one of them.
-    let is_released = |export: &&Export| released.contains(&export.path);
-    let methods = exports.all.iter().filter(|export| export.is_method).filter(is_released);
-    let known: BTreeSet<&str> = methods.map(|method| method.definition.as_str()).collect();
-    let is_new = |export: &&Export| {
-        !export.is_module && !is_released(export) && !known.contains(export.definition.as_str())
-    };
-    exports.all.iter().filter(is_new).filter(|export| !export.is_internal).collect()
+    let released_methods: BTreeSet<&str> = exports
+        .all
+        .iter()
+        .filter(|export| export.is_method && released.contains(&export.path))
+        .map(|method| method.definition.as_str())
+        .collect();
+
+    let mut unmarked = Vec::new();
+    for export in &exports.all {
+        let is_released = released.contains(&export.path)
+            || released_methods.contains(export.definition.as_str());
+        if !is_released && !export.is_module && !export.is_internal {
+            unmarked.push(export);
+        }
+    }
+    unmarked
 }

@@ -23,36 +23,46 @@ pub(crate) fn module_path(file: &str) -> Vec<&str> {
 /// Returns the paths within its crate that the source of `module` refers to.
 pub(crate) fn imports<'a>(source: &'a str, module: &[&'a str]) -> Vec<Import<'a>> {
     let tokens = tokenize(source);
-    let is_declaration = |words: &&[Token<'_>]| words[0].text == "mod" && words[2].text == ";";
-    let children: Vec<&str> =
-        tokens.windows(3).filter(is_declaration).map(|words| words[1].text).collect();
+    let children: Vec<&str> = tokens
+        .windows(3)
+        .filter(|words| words[0].text == "mod" && words[2].text == ";")
+        .map(|words| words[1].text)
+        .collect();
+
     // For each open brace, the name of the inline module that it opens.
     let mut braces = Vec::new();
-    let mut found = Vec::new();
+    let mut imports = Vec::new();
+    // The first token after the path that was followed last.
     let mut next = 0;
     for (at, token) in tokens.iter().enumerate() {
-        let before = |back| at.checked_sub(back).map(|at: usize| tokens[at].text);
+        let previous = at.checked_sub(1).map(|at| tokens[at].text);
+        let follows_mod = at >= 2 && tokens[at - 2].text == "mod";
         let is_start =
             matches!(token.text, "crate" | "super" | "self") || children.contains(&token.text);
         let is_path = tokens.get(at + 1).is_some_and(|after| after.text == "::");
+
         match token.text {
-            "{" => braces.push(before(1).filter(|_| before(2) == Some("mod"))),
+            "{" => braces.push(if follows_mod { previous } else { None }),
             "}" => drop(braces.pop()),
-            _ if at >= next && is_start && is_path && before(1) != Some("::") => {
+            _ if at >= next && is_start && is_path && previous != Some("::") => {
                 let mut base = module.to_vec();
                 if !children.contains(&token.text) {
                     base.extend(braces.iter().flatten());
                 }
-                next = at + follow(&tokens[at..], base, &mut found);
+                next = at + follow(&tokens[at..], base, &mut imports);
             }
             _ => {}
         }
     }
-    found
+    imports
 }
 
 /// Records the paths of a use tree that continues `path`, and returns its number of tokens.
-fn follow<'a>(tokens: &[Token<'a>], mut path: Vec<&'a str>, found: &mut Vec<Import<'a>>) -> usize {
+fn follow<'a>(
+    tokens: &[Token<'a>],
+    mut path: Vec<&'a str>,
+    imports: &mut Vec<Import<'a>>,
+) -> usize {
     let Some(first) = tokens.first() else { return 0 };
     match first.text {
         "{" => {
@@ -61,7 +71,7 @@ fn follow<'a>(tokens: &[Token<'a>], mut path: Vec<&'a str>, found: &mut Vec<Impo
                 let starts_branch = matches!(tokens[length].text, "{" | ",");
                 length += 1;
                 if starts_branch {
-                    length += follow(&tokens[length..], path.clone(), found);
+                    length += follow(&tokens[length..], path.clone(), imports);
                 }
             }
             return tokens.len().min(length + 1);
@@ -72,10 +82,11 @@ fn follow<'a>(tokens: &[Token<'a>], mut path: Vec<&'a str>, found: &mut Vec<Impo
         "self" => {}
         name => path.push(name),
     }
+
     if tokens.get(1).is_some_and(|token| token.text == "::") {
-        return 2 + follow(&tokens[2..], path, found);
+        return 2 + follow(&tokens[2..], path, imports);
     }
-    found.push(Import { path, line: first.line });
+    imports.push(Import { path, line: first.line });
     1
 }
 
@@ -84,6 +95,7 @@ pub(crate) fn cycles<'a>(sources: &[&'a (String, String)]) -> BTreeSet<Vec<&'a s
     let modules: Vec<_> = sources.iter().map(|(file, _)| module_path(file)).collect();
     let count = sources.len();
     let mut reaches = vec![vec![false; count]; count];
+
     for (from, (_, text)) in sources.iter().enumerate() {
         for import in imports(text, &modules[from]) {
             let owners = (0..count).filter(|&to| import.path.starts_with(&modules[to]));
@@ -92,6 +104,7 @@ pub(crate) fn cycles<'a>(sources: &[&'a (String, String)]) -> BTreeSet<Vec<&'a s
             }
         }
     }
+
     // Warshall's algorithm for the transitive closure.
     for via in 0..count {
         let onward = reaches[via].clone();
@@ -99,9 +112,11 @@ pub(crate) fn cycles<'a>(sources: &[&'a (String, String)]) -> BTreeSet<Vec<&'a s
             row.iter_mut().zip(&onward).for_each(|(cell, is_reached)| *cell |= is_reached);
         }
     }
-    let group = |file: usize| {
-        let members = (0..count).filter(|&other| reaches[file][other] && reaches[other][file]);
-        members.map(|other| sources[other].0.as_str()).collect()
-    };
-    (0..count).map(group).collect()
+
+    let mut groups = BTreeSet::new();
+    for (file, reached) in reaches.iter().enumerate() {
+        let members = (0..count).filter(|&other| reached[other] && reaches[other][file]);
+        groups.insert(members.map(|other| sources[other].0.as_str()).collect());
+    }
+    groups
 }

@@ -172,29 +172,25 @@ pub fn check(sources: &[Source], rules: &[Rule]) -> Vec<Violation> {
         if EXEMPT.contains(&from) || file.ends_with("_tests.rs") {
             continue;
         }
-        let mut report =
-            |line, message| violations.push(Violation { file: file.clone(), line, message });
-        let omits = |rule: &Rule| matches!(rule, Rule::Layers(order) if !order.contains(&from));
-        if rules.iter().any(omits) {
-            report(1, format!("`{from}` is missing from the layers in tests/tidy/src/imports.rs"));
+
+        if rules.iter().any(|rule| matches!(rule, Rule::Layers(order) if !order.contains(&from))) {
+            let message =
+                format!("`{from}` is missing from the layers in tests/tidy/src/imports.rs");
+            violations.push(Violation { file: file.clone(), line: 1, message });
         }
+
         for import in imports(text, &path) {
-            let extends = |rule: &Rule| match (rule, import.path.as_slice()) {
-                (Rule::Extends(importer, module, items), [to, item]) => {
-                    *importer == from && module == to && items.contains(item)
-                }
-                _ => false,
-            };
-            if rules.iter().any(extends) {
+            if rules.iter().any(|rule| rule.permits(from, &import.path)) {
                 continue;
             }
-            for message in
-                rules.iter().filter_map(|rule| rule.breach(&path, &import.path, &modules))
-            {
-                report(import.line, message);
+            for rule in rules {
+                if let Some(message) = rule.breach(&path, &import.path, &modules) {
+                    violations.push(Violation { file: file.clone(), line: import.line, message });
+                }
             }
         }
     }
+
     for rule in rules {
         let Rule::CycleAtMost(limit) = rule else { continue };
         let checked = sources.iter().filter(|(file, _)| !EXEMPT.contains(&module_path(file)[0]));
@@ -210,6 +206,14 @@ pub fn check(sources: &[Source], rules: &[Rule]) -> Vec<Violation> {
 }
 
 impl Rule {
+    /// Returns whether this rule exempts an import of the module `from` from all other rules.
+    fn permits(&self, from: &str, imported: &[&str]) -> bool {
+        let (Self::Extends(importer, module, items), [to, item]) = (self, imported) else {
+            return false;
+        };
+        *importer == from && module == to && items.contains(item)
+    }
+
     /// Describes the breach, if this rule forbids the module at `importer` to import `imported`.
     fn breach(&self, importer: &[&str], imported: &[&str], all: &BTreeSet<&str>) -> Option<String> {
         let from = importer[0];
@@ -223,8 +227,9 @@ impl Rule {
                     .then(|| format!("`{parent}::{own}` may not import `{parent}::{other}`"))
             }
             Self::Layers(order) => {
-                let layer = |name| order.iter().position(|module| *module == name);
-                (layer(to)? < layer(from)?)
+                let importer_layer = order.iter().position(|module| *module == from)?;
+                let imported_layer = order.iter().position(|module| *module == to)?;
+                (imported_layer < importer_layer)
                     .then(|| format!("`{from}` imports `{to}`, which is a higher layer"))
             }
             Self::NoRootItems => {

@@ -42,12 +42,13 @@ pub fn generate(root: &Path, messages: &Path, services: &Path) -> Result<()> {
         .collect::<Result<_>>()?;
     files.sort();
     let descriptors = protox::compile(&files, [&schema]).context("compiling the schema")?;
+
     std::fs::create_dir_all(messages)?;
     std::fs::create_dir_all(services)?;
     prost_build::Config::new()
         .out_dir(messages)
         .bytes([".towline.v1.LogEntry"])
-        // Most sandboxes have none of these, and the control plane holds a million of them.
+        // Most sandboxes have none of these, and the control plane stores a million sandboxes.
         .boxed(".towline.v1.SandboxSpec.storage")
         .boxed(".towline.v1.Sandbox.storage")
         .boxed(".towline.v1.SandboxSpec.sleep")
@@ -56,6 +57,7 @@ pub fn generate(root: &Path, messages: &Path, services: &Path) -> Result<()> {
         .skip_debug(SECRET)
         .compile_fds(without_services(descriptors.clone()))
         .context("generating messages")?;
+
     tonic_prost_build::configure()
         .out_dir(services)
         .extern_path(".towline.v1", "::towline_proto::v1")

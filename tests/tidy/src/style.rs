@@ -27,17 +27,19 @@ pub enum Breach {
 pub fn breaches(source: &str) -> Result<BTreeSet<(usize, Breach)>> {
     let file = syn::parse_file(source)?;
     let imports = imported_paths(&file.items);
-    let is_imported =
-        |name: &&str| imports.iter().any(|path| path.ends_with(&format!("v1::{name}")));
+    let imported = STATE_TYPES
+        .into_iter()
+        .filter(|name| imports.iter().any(|path| path.ends_with(&format!("v1::{name}"))));
+
     let mut finder = Finder {
         lines: source.lines().collect(),
-        imported: STATE_TYPES.into_iter().filter(is_imported).collect(),
+        imported: imported.collect(),
         is_in_tests: false,
         statement_line: 0,
-        found: BTreeSet::new(),
+        breaches: BTreeSet::new(),
     };
     finder.visit_file(&file);
-    Ok(finder.found)
+    Ok(finder.breaches)
 }
 
 const STATE_TYPES: [&str; 2] = ["Phase", "Desired"];
@@ -49,26 +51,26 @@ struct Finder<'a> {
     is_in_tests: bool,
     /// The first line of the innermost statement or match arm.
     statement_line: usize,
-    found: BTreeSet<(usize, Breach)>,
+    breaches: BTreeSet<(usize, Breach)>,
 }
 
 impl Finder<'_> {
     fn report(&mut self, span: Span, breach: Breach) {
         if !(self.is_in_tests && matches!(breach, Breach::MatchesState | Breach::WritesDesired)) {
-            self.found.insert((span.start().line, breach));
+            self.breaches.insert((span.start().line, breach));
         }
     }
 
     /// Returns whether the tokens have a path such as `Phase::Running`.
     fn names_state(&self, tokens: TokenStream) -> bool {
         let words = words(tokens);
-        let is_variant = |word: &String| word.starts_with(char::is_uppercase);
+        // Each colon is a word of its own, so `v1::Phase::Running` has seven words.
         (0..words.len()).any(|at| {
             let is_qualified = at >= 3 && words[at - 3] == "v1";
             let name = words[at].as_str();
             (self.imported.contains(&name) || is_qualified && STATE_TYPES.contains(&name))
                 && words.get(at + 1).is_some_and(|word| word == ":")
-                && words.get(at + 3).is_some_and(is_variant)
+                && words.get(at + 3).is_some_and(|variant| variant.starts_with(char::is_uppercase))
         })
     }
 
@@ -78,11 +80,14 @@ impl Finder<'_> {
 }
 
 fn words(tokens: TokenStream) -> Vec<String> {
-    let of_tree = |tree| match tree {
-        TokenTree::Group(group) => words(group.stream()),
-        other => vec![other.to_string()],
-    };
-    tokens.into_iter().flat_map(of_tree).collect()
+    let mut all = Vec::new();
+    for tree in tokens {
+        match tree {
+            TokenTree::Group(group) => all.extend(words(group.stream())),
+            other => all.push(other.to_string()),
+        }
+    }
+    all
 }
 
 impl<'ast> Visit<'ast> for Finder<'_> {
@@ -151,6 +156,7 @@ impl<'ast> Visit<'ast> for Finder<'_> {
             }
             _ => None,
         };
+
         if let Some(breach) = breach {
             self.report(expression.span(), breach);
         }

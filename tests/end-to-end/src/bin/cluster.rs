@@ -12,10 +12,11 @@ const NODES: [&str; 2] = ["n1", "n2"];
 
 fn main() -> ExitCode {
     let (interrupted, wait) = std::sync::mpsc::channel();
-    let interrupt = move || {
+    ctrlc::set_handler(move || {
         let _ = interrupted.send(());
-    };
-    ctrlc::set_handler(interrupt).expect("no other Ctrl-C handler is set");
+    })
+    .expect("no other Ctrl-C handler is set");
+
     println!("starting {MEMBERS:?} and {NODES:?}…");
     let fleet = match Fleet::on_lan(&MEMBERS, &NODES) {
         Ok(fleet) => fleet,
@@ -25,6 +26,8 @@ fn main() -> ExitCode {
         }
     };
     fleet.log_in("ops", "operator");
+
+    // The cluster's `tow` needs its environment and its network namespace, so wrap it in a script.
     let tow = fleet.laptop.root().join("tow");
     let command = fleet.laptop.tow_command(fleet.laptop.root(), [""; 0]);
     let words = command.get_args().map(|word| format!("{:?} ", word.to_string_lossy()));
@@ -39,6 +42,7 @@ fn main() -> ExitCode {
     );
     std::fs::write(&tow, script).expect("a script");
     std::fs::set_permissions(&tow, std::fs::Permissions::from_mode(0o755)).expect("a script");
+
     let tow = tow.display();
     let lan = fleet.lan();
     println!("\nThe cluster is running. Use this tow, logged in as an operator:\n");
@@ -48,6 +52,7 @@ fn main() -> ExitCode {
     println!("  pgrep -af {}", fleet.laptop.root().display());
     println!("  ip -n {} route add blackhole {}/32\n", lan.netns("m1"), lan.address("m2"));
     println!("Press Ctrl-C to stop the cluster.");
+
     let _ = wait.recv();
     ExitCode::SUCCESS
 }

@@ -65,17 +65,17 @@ struct File<'a> {
 }
 
 impl File<'_> {
+    /// Returns whether an attribute is the mark of an internal item, including its comment.
+    fn is_mark(&self, attribute: &Attribute) -> bool {
+        self.lines.get(attribute.span().start().line - 1).is_some_and(|line| line.trim() == MARK)
+    }
+
     fn name(&self, name: &str, attributes: &[Attribute], visibility: &Visibility) -> Name {
-        let is_mark = |attribute: &Attribute| {
-            self.lines
-                .get(attribute.span().start().line - 1)
-                .is_some_and(|line| line.trim() == MARK)
-        };
         Name {
             name: name.to_owned(),
             import: None,
             is_public: matches!(visibility, Visibility::Public(_)) && is_compiled(attributes),
-            is_internal: attributes.iter().any(is_mark),
+            is_internal: attributes.iter().any(|attribute| self.is_mark(attribute)),
             place: (self.path.to_owned(), visibility.span().start().line),
         }
     }
@@ -91,9 +91,10 @@ impl Exports {
     }
 
     fn read(&mut self, path: &Path, children: &Path, module: &[String]) -> Result<()> {
-        let context = || format!("reading {}", path.display());
-        let text = std::fs::read_to_string(path).with_context(context)?;
-        let parsed = syn::parse_file(&text).with_context(context)?;
+        let text =
+            std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
+        let parsed =
+            syn::parse_file(&text).with_context(|| format!("reading {}", path.display()))?;
         self.declare(&parsed.items, &File { path, lines: text.lines().collect() }, children, module)
     }
 
@@ -128,8 +129,11 @@ impl Exports {
                 }
                 _ => continue,
             };
+
             let name = ident.to_string();
             names.push(file.name(&name, attributes, visibility));
+
+            // Descend into a child module, unless an attribute may have moved its file.
             let has_path = attributes.iter().any(|attribute| {
                 ["path", "cfg_attr"].iter().any(|name| attribute.path().is_ident(name))
             });
@@ -145,6 +149,7 @@ impl Exports {
                 }
             }
         }
+
         self.modules.insert(module.to_vec(), names);
         Ok(())
     }
@@ -169,21 +174,24 @@ impl Exports {
     /// Returns where the item is defined that `module` calls `path`, unless another crate has it.
     fn resolve(&self, module: &[String], path: &[String], depth: u32) -> Option<Vec<String>> {
         let Some((first, rest)) = path.split_first() else { return Some(module.to_vec()) };
-        // Globs can import each other.
+
+        // Globs can import each other, so the search needs a limit.
         let depth = depth.checked_sub(1)?;
+
         let next = match first.as_str() {
             "crate" => Vec::new(),
             "self" => module.to_vec(),
             "super" => module.split_last()?.1.to_vec(),
             _ => {
+                // A name that the module declares or imports hides the same name from a glob.
                 let names = self.modules.get(module)?;
                 let mut named = names.iter().filter(|name| name.name == *first);
-                let found = named.find_map(|name| match &name.import {
+                let definition = named.find_map(|name| match &name.import {
                     None => Some([module, &path[..1]].concat()),
                     Some(import) => self.resolve(module, import, depth),
                 });
                 let mut globs = names.iter().filter(|name| name.name == "*");
-                found.or_else(|| {
+                definition.or_else(|| {
                     globs.find_map(|glob| {
                         let source = self.resolve(module, glob.import.as_ref()?, depth)?;
                         self.resolve(&source, &path[..1], depth)
@@ -207,6 +215,7 @@ impl Exports {
             return;
         }
         outer.push(module.to_vec());
+
         let names = self.modules.get(module).cloned().unwrap_or_default();
         for mut name in names.into_iter().filter(|name| name.is_public && name.name != "_") {
             name.is_internal |= through.is_some_and(|outer| outer.is_internal);
@@ -216,11 +225,12 @@ impl Exports {
                 Some(_) => self.resolve(module, &written, DEPTH_MAX),
             };
             if name.name == "*" {
-                definition
-                    .iter()
-                    .for_each(|source| self.export(source, prefix, outer, Some(&name)));
+                if let Some(source) = &definition {
+                    self.export(source, prefix, outer, Some(&name));
+                }
                 continue;
             }
+
             let path = format!("{prefix}::{}", name.name);
             let definition = definition.unwrap_or(written);
             name.is_internal |= self.is_marked(&definition);
@@ -233,10 +243,11 @@ impl Exports {
                 is_method: false,
                 is_internal: name.is_internal,
             };
-            let is_owner = |module: &[String], owner: &[String]| {
+
+            // A type's methods are exported under each of its paths.
+            let methods = self.methods.iter().filter(|(module, owner, _)| {
                 self.resolve(module, owner, DEPTH_MAX).as_ref() == Some(&definition)
-            };
-            let methods = self.methods.iter().filter(|(module, owner, _)| is_owner(module, owner));
+            });
             let methods = methods.map(|(_, _, method)| Export {
                 path: format!("{path}::{}", method.name),
                 definition: format!("{}::{}", export.definition, method.name),
