@@ -20,16 +20,24 @@ class Proxy(http.server.BaseHTTPRequestHandler):
             # Waits until the client gives up.
             self.rfile.read(1)
             return
+
         if fault in REFUSALS:
-            status, headers, body = REFUSALS[fault][0], [], b"<Error><Code>%s</Code></Error>" % REFUSALS[fault][1]
+            status, code = REFUSALS[fault]
+            headers = []
+            body = b"<Error><Code>%s</Code></Error>" % code
         else:
             server = http.client.HTTPConnection(self.server.target)
             server.request(self.command, self.path, body, dict(self.headers))
             response = server.getresponse()
-            status, headers, body = response.status, response.getheaders(), response.read()
+            status = response.status
+            headers = response.getheaders()
+            body = response.read()
             server.close()
+
+        # The fault "alters DIRECTORY" flips a bit of each object that is read from that directory.
         if self.command == "GET" and fault and fault.startswith("alters ") and f"/{fault.split()[1]}/" in self.path:
             body = body[:-1] + bytes([body[-1] ^ 1])
+
         self.send_response_only(status)
         for name, value in headers:
             if name.lower() not in ["content-length", "transfer-encoding", "connection"]:
@@ -45,12 +53,14 @@ class Proxy(http.server.BaseHTTPRequestHandler):
 @functools.cache
 def start_bucket():
     """Returns the configuration keys of the bucket, and its proxy."""
-    script, pipe = HERE.parent / "support/seaweedfs.sh", subprocess.PIPE
-    seaweedfs = harness.cleanup.enter_context(subprocess.Popen([script, harness.root], stdin=pipe, stdout=pipe, text=True))
+    command = [HERE.parent / "support/seaweedfs.sh", harness.root]
+    seaweedfs = harness.cleanup.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True))
     url = urlsplit(seaweedfs.stdout.read().strip())
     assert url.path, "SeaweedFS did not start"
+
     proxy = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Proxy)
-    proxy.target, proxy.fault = url.netloc, None
+    proxy.target = url.netloc
+    proxy.fault = None
     threading.Thread(target=proxy.serve_forever, daemon=True).start()
 
     credentials = harness.root / "bucket.toml"

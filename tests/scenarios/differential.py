@@ -66,9 +66,11 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
         self.laptop = laptop
         self.name = unique()
         self.folder = f"{self.name}/app"
+
         for machine in [laptop.plain, laptop.local]:
             machine.write(self.folder, files)
             machine.run(self.folder, "sh", "-ec", PRELUDE + setup)
+
         # The lines of `tow` in the current step, and the faults that the step has shown.
         self.said: list[str] = []
         self.faults: list[str] = []
@@ -93,6 +95,7 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
         return self.laptop.local.run(self.folder, "tow", *words, **options)
 
     def listen(self, done: Any) -> Any:
+        """Records the lines that `tow` printed for a command, and returns the command's result."""
         # A busy machine causes the line about progress.
         self.said += [line for line in done.err.splitlines() if "still syncing after" not in line]
         return done
@@ -105,6 +108,7 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
         return (self.laptop.local if side else self.laptop.plain).run(self.folder, *command, check=False)
 
     def walk(self, side: Side | None) -> Tree:
+        """Describes the folder of one side, or the plain folder."""
         if side is Side.SANDBOX:
             done = self.tow("exec", "--no-sync", self.name, "--", PYTHON, "-IS", WALK)
         else:
@@ -116,32 +120,39 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
     def step(self, side: Side, script: str, probe: str = "true", status: int = 0) -> None:
         """Runs a script and then a probe, and fails on each difference that `tow` has not named."""
         self.said = []
+
+        # The plain folder gives the expected result.
         expected = self.sh(None, script)
         assert expected.returncode == status, f"`{script}` ended with {expected.returncode} without tow:\n{expected.out}"
-        found = self.sh(side, script)
-        if found.returncode != status:
-            self.faults.append(f"the exit status is {found.returncode} instead of {status}:\n{found.out}")
-        self.faults += [f"only through tow: {line}" for line in complaints(found.out) - complaints(expected.out)]
+
+        actual = self.sh(side, script)
+        if actual.returncode != status:
+            self.faults.append(f"the exit status is {actual.returncode} instead of {status}:\n{actual.out}")
+        self.faults += [f"only through tow: {line}" for line in complaints(actual.out) - complaints(expected.out)]
+
         # The probe is the sandbox's next command, so it shows whether a change has arrived and whether it lasts.
         answer = self.sh(None, probe)
         assert answer.returncode == 0, f"the probe fails without tow after `{script}`:\n{answer.out}"
         self.compare_text("the probe in the sandbox", answer.out, self.sh(Side.SANDBOX, probe).out)
         if side is Side.LOCAL:
             self.compare_text("the local probe", answer.out, self.sh(Side.LOCAL, probe).out)
+
         self.compare(side)
         self.conclude(f"`{script.strip()}` {side.value}")
         harness.counts["steps"] += 1
 
     def conclude(self, what: str) -> None:
+        """Fails if the step has shown a fault, or if `tow` has printed a line that the manual lacks."""
         unlisted = [f"the manual does not list: {line}" for line in self.said if not is_listed(line)]
         faults = list(dict.fromkeys([*self.faults, *unlisted]))
         self.faults = []
+
         lines = [f"{len(faults)} differences after {what}", *faults[:SHOWN_MAX], "tow said:", *self.said]
         assert not faults, "\n".join(lines)
 
-    def compare_text(self, what: str, expected: str, found: str) -> None:
-        if found != expected:
-            lines = difflib.unified_diff(expected.splitlines(), found.splitlines(), "expected", "found", lineterm="", n=0)
+    def compare_text(self, what: str, expected: str, actual: str) -> None:
+        if actual != expected:
+            lines = difflib.unified_diff(expected.splitlines(), actual.splitlines(), "expected", "found", lineterm="", n=0)
             self.faults.append("\n".join([f"{what} differs:", *list(lines)[:SHOWN_MAX]]))
 
     def compare(self, acting: Side) -> None:
@@ -150,22 +161,29 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
         # The trees are read before `tow sync`, which would repair them.
         trees = {side: self.walk(side) for side in Side}
         held = self.held()
+
         if held:
             self.compare_trees(acting, plain, trees, held)
             trees = self.accept(held)
+
         self.compare_trees(acting, plain, trees, [])
+
         for side, tree in trees.items():
             self.compare_repositories(side, plain, tree)
+
+        # The plain folder's times are always different, so the two sides are compared with each other.
         for path in trees[Side.SANDBOX].differences(trees[Side.LOCAL], with_time=True):
             if not plain.is_ignored(path) and trees[Side.SANDBOX].entry(path) == trees[Side.LOCAL].entry(path):
                 self.faults.append(f"{path} has another modification time on each side")
+
         self.plain = plain
         self.local = trees[Side.LOCAL]
 
     def compare_sides(self) -> None:
         """Like `compare`, for a step that leaves something else each time. The sides must equal each other."""
         def compare_entries(trees: dict[Side, Tree], held: list[str]) -> None:
-            local, sandbox = trees[Side.LOCAL], trees[Side.SANDBOX]
+            local = trees[Side.LOCAL]
+            sandbox = trees[Side.SANDBOX]
             for path in local.differences(sandbox, with_time=True):
                 if local.is_ignored(path) or sandbox.is_ignored(path):
                     continue
@@ -180,6 +198,7 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
         if held:
             trees = self.accept(held)
             compare_entries(trees, [])
+
         self.compare_repositories(Side.LOCAL, trees[Side.SANDBOX], trees[Side.LOCAL])
         harness.counts["paths compared"] += len(trees[Side.SANDBOX].entries)
         harness.counts["repositories compared"] += len(trees[Side.SANDBOX].repositories)
@@ -199,8 +218,10 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
         return {side: self.walk(side) for side in Side}
 
     def is_named(self, path: str, held: list[str]) -> bool:
+        """Returns whether `tow` has told the user, in this step, that a path differs."""
         lines = [line for line in self.said if is_listed(line)]
-        # A line names only its first few paths, and `tow sync` lists the rest.
+
+        # A line about held changes names only its first few paths, and `tow sync` lists the rest.
         # A held removal also keeps the directories above it.
         is_near_held = any(it in lineage(path) or path in lineage(it) for it in held)
         # A repository or worktree is held under the name of its `.git`, with its files and its git directory.
@@ -209,16 +230,20 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
         is_held = is_near_held and any("held: " in line for line in lines)
         if is_held or any(names(line, path) for line in lines if "held: " not in line):
             return True
+
+        # Other lines also end with ", and N more", so the remaining paths must be recognised in another way.
         if any(re.search(r", and \d+ more \(set-id", line) for line in lines) and path in self.special_modes:
             return True
         is_cut = any(re.search(r"not synced: .*, and \d+ more", line) for line in lines)
         return is_cut and self.tow("sync", "why", "--", path).out.startswith(("not synced", "stayed here"))
 
     def compare_trees(self, acting: Side, plain: Tree, trees: dict[Side, Tree], held: list[str]) -> None:
+        """Records a fault for each path at which a side differs from the plain folder without a reason."""
         changed = set(self.plain.differences(plain))
         has_new_lock = any(path.rpartition("/")[2] in LOCK_FILES for path in changed)
         named = set()
         self.behind = set()
+
         for side, tree in trees.items():
             for path in plain.differences(tree):
                 directory = plain.dependency_directory(path) or tree.dependency_directory(path)
@@ -239,7 +264,10 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
                     named.add((side, path))
                 if not is_accepted:
                     self.faults.append(f"{path} is {tree.entry(path)} {side.value}, instead of {plain.entry(path)}")
+
         self.named = named
+
+        # `tow` says only once that a local dependency directory is behind. That counts until it has caught up.
         self.said_behind &= self.behind
         if any("behind" in line and is_listed(line) for line in self.said):
             self.said_behind = set(self.behind)
@@ -255,5 +283,5 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
                 if answers["index"].startswith("exit status"):
                     continue
                 for question, answer in answers.items():
-                    found = tree.repositories.get(folder, {}).get(question, "no repository")
-                    self.compare_text(f"git's {question} of ./{folder} {side.value}", answer, found)
+                    actual = tree.repositories.get(folder, {}).get(question, "no repository")
+                    self.compare_text(f"git's {question} of ./{folder} {side.value}", answer, actual)

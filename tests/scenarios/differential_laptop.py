@@ -46,14 +46,17 @@ class Machine:
         self.home = root / name / HOME.name
         self.uid = uid
         (self.home / ".run").mkdir(parents=True)
+
         path = ":".join([*(f"/opt/{tool}/bin" for tool in mounts), harness.PATH])
         self.env = {"HOME": str(HOME), "PATH": path, "LANG": "C.UTF-8", "XDG_RUNTIME_DIR": f"{HOME}/.run"}
+
         pairs = [str(word) for tool, source in mounts.items() for word in (source, tool)]
         holder = subprocess.Popen(
             ["unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-ec", BOOT, "sh", name, *pairs], cwd=root)
         harness.cleanup.callback(holder.wait)
         harness.cleanup.callback(holder.kill)
         wait_for("the namespaces", (root / name / "ready").exists)
+
         namespaces = f"/proc/{holder.pid}/ns"
         self.prefix = ["nsenter", f"--mount={namespaces}/mnt", f"--pid={namespaces}/pid_for_children",
                        f"--setuid={uid}", f"--setgid={uid}"]
@@ -77,10 +80,13 @@ class Laptop:
         root = harness.root / unique()
         (root / "walk").mkdir(parents=True)
         shutil.copyfile(HERE / "differential_walk.py", root / "walk/differential_walk.py")
+
+        # The machines get a copy of /etc, which has the ordinary user.
         run("cp", "-a", "/etc", root)
         with open(root / "etc/passwd", "a") as users, open(root / "etc/group", "a") as groups:
             users.write(f"me:x:{ORDINARY_UID}:{ORDINARY_UID}::{HOME}:/bin/sh\n")
             groups.write(f"me:x:{ORDINARY_UID}:\n")
+
         # An ordinary user may be unable to reach the build directory.
         (root / "towline/bin").mkdir(parents=True)
         for program in [harness.binaries / "tow", *harness.binaries.glob("towline-*")]:
@@ -88,18 +94,22 @@ class Laptop:
                 (root / "towline/bin" / program.name).touch()
                 run("mount", "--bind", program, root / "towline/bin" / program.name)
                 harness.cleanup.callback(run, "umount", "--lazy", root / "towline/bin" / program.name)
+
         mounts = {tool: installed(tool) for tool in tools} | {"walk": root / "walk"}
         self.plain = Machine(root, "plain", mounts, uid)
         self.local = Machine(root, "local", mounts | {"towline": root / "towline"}, uid)
+
         self.shape = ["--cpus=1", "--memory=1g", "--disk=4g", "--policy=none"]
         self.local.env |= {"TOWLINE_ACCEL": "tcg", "TOWLINE_WARM": "off"}
         if uid == 0:
             self.shape.append("--isolation=process")
             self.local.env["TOWLINE_ISOLATION_PROCESS"] = "1"
+
         self.local.write(".config/towline", {"node-agent.toml": CAPACITY})
         (self.local.home / ".cache/towline").mkdir(parents=True)
         run("cp", "-a", CACHE / "kernels", self.local.home / ".cache/towline")
         run("chown", "-R", f"{uid}:{uid}", self.plain.home, self.local.home)
+
         self.local.run(".", "tow", "up", "--detach")
         harness.cleanup.callback(self.local.run, ".", "tow", "down", check=False)
 

@@ -23,14 +23,14 @@ PACKAGES = [("greeting", "1.0.0", []), ("greeting", "2.0.0", []), ("extra", "1.0
 
 
 def tarball(top: str, files: dict[str, str]) -> bytes:
-    packed = io.BytesIO()
-    with tarfile.open(fileobj=packed, mode="w:gz") as archive:
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
         for name, text in files.items():
             member = tarfile.TarInfo(f"{top}/{name}")
             member.size = len(text)
             member.mode = 0o755 if text.startswith("#!") else 0o644
             archive.addfile(member, io.BytesIO(text.encode()))
-    return packed.getvalue()
+    return buffer.getvalue()
 
 
 def wheel(name: str, version: str, needs: list[str]) -> bytes:
@@ -43,14 +43,16 @@ def wheel(name: str, version: str, needs: list[str]) -> bytes:
         f"{info}/WHEEL": "Wheel-Version: 1.0\nGenerator: test\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
         f"{info}/entry_points.txt": f"[console_scripts]\n{name} = {name}:main\n",
     }
+
     digests = {path: base64.urlsafe_b64encode(hashlib.sha256(text.encode()).digest()) for path, text in files.items()}
     record = "".join(f"{path},sha256={digests[path].decode().rstrip('=')},{len(text)}\n" for path, text in files.items())
     files[f"{info}/RECORD"] = f"{record}{info}/RECORD,,\n"
-    packed = io.BytesIO()
-    with zipfile.ZipFile(packed, "w") as archive:
+
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w") as archive:
         for path, text in files.items():
             archive.writestr(path, text)
-    return packed.getvalue()
+    return buffer.getvalue()
 
 
 class Registry:
@@ -62,6 +64,7 @@ class Registry:
             self.add_wheel(f"{name}-{version}-py3-none-any.whl", wheel(name, version, needs))
             self.add_npm(name, version, needs)
             self.add_crate(name, version, needs)
+
         server = http.server.ThreadingHTTPServer(("127.0.0.1", PORT), functools.partial(Handler, self.pages))
         threading.Thread(target=server.serve_forever, daemon=True).start()
         harness.cleanup.callback(server.server_close)
@@ -91,8 +94,10 @@ class Registry:
         })
         path = f"/npm/{name}/-/{name}-{version}.tgz"
         self.append(path, "application/octet-stream", content)
+
         dist = {"tarball": URL + path, "shasum": hashlib.sha1(content).hexdigest(),
                 "integrity": "sha512-" + base64.b64encode(hashlib.sha512(content).digest()).decode()}
+        # The package's document lists all of its versions, so it replaces that of an earlier version.
         _, earlier = self.pages.pop(f"/npm/{name}", ("", b'{"versions": {}}'))
         versions = json.loads(earlier)["versions"] | {version: manifest | {"dist": dist}}
         document = {"name": name, "dist-tags": {"latest": version}, "versions": versions,
@@ -107,6 +112,7 @@ class Registry:
             "src/lib.rs": f'pub const VERSION: &str = "{version}";\n',
         })
         self.append(f"/crates/{name}/{version}/download", "application/octet-stream", content)
+
         edges = [{"name": other, "req": "^1", "features": [], "optional": False, "default_features": True,
                   "target": None, "kind": "normal"} for other in needs]
         line = {"name": name, "vers": version, "deps": edges, "features": {}, "yanked": False,

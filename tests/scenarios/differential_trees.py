@@ -5,7 +5,7 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-# These differ between two runs without Towline, because they hold a time or an inode. Only their presence counts.
+# These differ between two runs without Towline, because they contain a time or an inode. Only their presence counts.
 UNREPEATABLE = [
     "*node_modules/.modules.yaml", "*node_modules/.pnpm-workspace-state*.json", "*.dist-info/uv_cache.json",
     "*.dist-info/RECORD", "*.yarn/install-state.gz",
@@ -29,8 +29,8 @@ class Tree:
 
     @classmethod
     def parse(cls, text: str) -> "Tree":
-        found = json.loads(text)
-        return cls(found["entries"], found["repositories"], set(found["ignored"]))
+        document = json.loads(text)
+        return cls(document["entries"], document["repositories"], set(document["ignored"]))
 
     def is_ignored(self, path: str) -> bool:
         return not self.ignored.isdisjoint(lineage(path))
@@ -52,12 +52,13 @@ class Tree:
         return self.is_ignored(path) and any(it.endswith(CACHE_ENDINGS) or is_tagged(it) for it in lineage(path))
 
     def entry(self, path: str, with_time: bool = False) -> dict[str, Any] | None:
-        found = self.entries.get(path)
-        left_out = {"content", "time"} if any(fnmatch.fnmatch(path, it) for it in UNREPEATABLE) else set()
+        """Returns the fields of an entry that are worth comparing."""
+        entry = self.entries.get(path)
+        omitted_fields = {"content", "time"} if any(fnmatch.fnmatch(path, it) for it in UNREPEATABLE) else set()
         # Git writes some of its files on each side, and reads no file's time there.
         if not with_time or ".git" in path.split("/"):
-            left_out.add("time")
-        return found and {key: value for key, value in found.items() if key not in left_out}
+            omitted_fields.add("time")
+        return entry and {key: value for key, value in entry.items() if key not in omitted_fields}
 
     def differences(self, other: "Tree", with_time: bool = False) -> list[str]:
         """Returns the paths that differ, without caches."""

@@ -23,20 +23,21 @@ QUESTIONS = {
 
 
 def describe(path: str) -> dict[str, Any]:
-    found = os.lstat(path)
-    mode = oct(stat.S_IMODE(found.st_mode))
-    if stat.S_ISLNK(found.st_mode):
+    status = os.lstat(path)
+    mode = oct(stat.S_IMODE(status.st_mode))
+    if stat.S_ISLNK(status.st_mode):
         return {"kind": "link", "content": os.readlink(path)}
-    if stat.S_ISDIR(found.st_mode):
+    if stat.S_ISDIR(status.st_mode):
         return {"kind": "directory", "mode": mode}
-    if not stat.S_ISREG(found.st_mode):
+    if not stat.S_ISREG(status.st_mode):
         return {"kind": "special", "mode": mode}
+
     try:
         with open(path, "rb") as file:
             content = hashlib.file_digest(file, "sha1").hexdigest()
     except PermissionError:
-        content = f"{found.st_size} unreadable bytes"
-    return {"kind": "file", "mode": mode, "content": content, "time": found.st_mtime_ns}
+        content = f"{status.st_size} unreadable bytes"
+    return {"kind": "file", "mode": mode, "content": content, "time": status.st_mtime_ns}
 
 
 def git(repository: str, words: str) -> str:
@@ -51,32 +52,40 @@ def is_broken_worktree(folder: str) -> bool:
     """Returns whether a linked worktree needs `git worktree repair`. Its index does not sync."""
     if not os.path.isfile(os.path.join(folder, ".git")):
         return False
-    own = os.path.join(folder, git(folder, "rev-parse --absolute-git-dir").rstrip("\n"))
+
+    git_directory = os.path.join(folder, git(folder, "rev-parse --absolute-git-dir").rstrip("\n"))
     try:
-        with open(os.path.join(own, "gitdir")) as pointer:
-            registered = os.path.join(own, pointer.read().rstrip("\n"))
+        with open(os.path.join(git_directory, "gitdir")) as pointer:
+            registered = os.path.join(git_directory, pointer.read().rstrip("\n"))
     except OSError:
         return False
+
     is_registered = os.path.realpath(registered) == os.path.realpath(os.path.join(folder, ".git"))
-    main = subprocess.run(["git", f"--git-dir={own}/../..", "rev-parse", "--git-dir"], capture_output=True, check=False)
+    main = subprocess.run(["git", f"--git-dir={git_directory}/../..", "rev-parse", "--git-dir"], capture_output=True, check=False)
     return not is_registered or main.returncode != 0
 
 
 def walk() -> dict[str, Any]:
-    entries, repositories, ignored = {}, {}, []
+    entries = {}
+    repositories = {}
+    ignored = []
     for folder, directories, files in os.walk("."):
         names = {*directories, *files}
+
         # Towline keeps the sandbox's versions of conflicts here, and `tow sync` lists those.
         skipped = {".tow"} if folder == "." else set()
+        # A directory with a `HEAD` is a git directory, except under `logs`, which has the reflog of that name.
         if ".git" in folder.split("/") and "HEAD" in files and "logs" not in folder.split("/"):
             skipped = GIT_STORAGE | {name for name in names if name.startswith("sharedindex.")}
         directories[:] = set(directories) - skipped
+
         for name in names - skipped:
             path = os.path.join(folder, name)[2:]
             try:
                 entries[path] = describe(path)
             except OSError as error:
                 entries[path] = {"kind": error.strerror}
+
         if ".git" in names:
             if not is_broken_worktree(folder):
                 repositories[folder[2:]] = {name: git(folder, words) for name, words in QUESTIONS.items()}

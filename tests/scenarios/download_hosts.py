@@ -46,8 +46,10 @@ class Hosts(http.server.BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def do_GET(self):
-        host, body = self.headers["Host"], self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        host = self.headers["Host"]
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         record("download", host=host, method=self.command, path=self.path)
+
         if host == "proxy.golang.org" and self.path.endswith(".zip"):
             self.reply(302, Location=f"https://storage.googleapis.com{ARCHIVE}")
         elif host == "proxy.golang.org":

@@ -39,12 +39,15 @@ def javascript_files(tests: Path) -> list[Path]:
 
 
 def command(language: str, isolation: str, jobs: int) -> list[str | Path]:
-    tools, timeout = e2b_api.SDKS / f"{language}-suite", TIMEOUT_S[isolation]
+    tools = e2b_api.SDKS / f"{language}-suite"
+    timeout = TIMEOUT_S[isolation]
+
     if language == "python":
         needs_vm = " or ".join(NEEDS_VM)
         selection = needs_vm if isolation == "vm" else f"not ({needs_vm})"
         return [tools / "bin/pytest", "--quiet", "--tb=short", f"--timeout={timeout}", "--junitxml=report.xml",
                 "-k", selection]
+
     needs_vm = "|".join(NEEDS_VM)
     selection = needs_vm if isolation == "vm" else f"^(?!.*({needs_vm}))"
     return [tools / "node_modules/.bin/vitest", "run", f"--testTimeout={timeout * 1000}", f"--maxWorkers={jobs}",
@@ -53,13 +56,13 @@ def command(language: str, isolation: str, jobs: int) -> list[str | Path]:
 
 def outcomes(report: Path) -> list[tuple[str, str | None]]:
     """Returns each test's name, which need not be unique, with the first line of its failure."""
-    found = []
+    results = []
     for case in ElementTree.parse(report).iter("testcase"):
         if case.find("skipped") is None:
             problems = [it.get("message") or "failed" for it in case if it.tag in ["failure", "error"]]
             name = f"{case.get('classname')} {case.get('name')}"
-            found.append((name, problems[0].splitlines()[0] if problems else None))
-    return found
+            results.append((name, problems[0].splitlines()[0] if problems else None))
+    return results
 
 
 def main() -> int:
@@ -70,10 +73,12 @@ def main() -> int:
     parser.add_argument("--isolation", choices=TIMEOUT_S, help="run only the tests that use this isolation")
     parser.add_argument("--jobs", type=int, default=1, help="the number of JavaScript files that run at once")
     args = parser.parse_intermixed_args()
+
     subprocess.run([SETUP / "e2b-sdks.sh", f"{args.language}-suite"], check=True, stdout=subprocess.DEVNULL)
     base = subprocess.check_output([SETUP / "e2b-images.sh", "base"], text=True).strip()
     package = args.checkout.resolve() / "packages" / {"python": "python-sdk", "javascript": "js-sdk"}[args.language]
     target = harness.HERE.parents[1] / os.environ.get("CARGO_TARGET_DIR", "target")
+
     results = []
     with harness.session(os.environ.get("TOWLINE_BIN_DIR") or target / "debug"):
         work = harness.root / "suite"
@@ -86,10 +91,12 @@ def main() -> int:
             (work / "package.json").write_text(json.dumps({"type": "module"}))
             (work / "node_modules").symlink_to(e2b_api.SDKS / "javascript-suite/node_modules")
             files = javascript_files(work / "tests")
+
         names = sorted(str(path.relative_to(work)) for path in files if not PUBLIC.search(path.name))
         names = [name for name in names if any(part in name for part in args.paths or [""])]
         if not names:
             parser.error("no file of tests matches")
+
         for number, isolation in enumerate([args.isolation] if args.isolation else TIMEOUT_S):
             ingress = f'isolation = "{isolation}"\npublic_previews = true\n'
             fleet = e2b_api.Fleet(isolation, 7520 + 100 * number, ingress, Path(base))
@@ -97,6 +104,7 @@ def main() -> int:
             results += outcomes(work / "report.xml")
             (work / "report.xml").unlink()
             fleet.operator.remove_all()
+
     failures = [(name, problem) for name, problem in results if problem]
     for name, problem in failures:
         print(f"failed: {name}: {problem}")

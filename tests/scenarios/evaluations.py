@@ -61,5 +61,10 @@ def harbor(tasks: Path, env: dict[str, str], *flags: str) -> list[tuple[str, flo
     run(BIN / "harbor", "run", "--path", tasks, "--jobs-dir", jobs, "--quiet", "--yes", *flags,
         env=env | OFFLINE, cwd=tasks.parent, timeout=3600)
     trials = [json.loads(path.read_text()) for path in jobs.glob("*/*/result.json")]
-    outcome = lambda trial: str(trial["exception_info"])[:2000] if trial["exception_info"] else trial["verifier_result"]["rewards"]["reward"]
-    return [(trial["task_name"], outcome(trial)) for trial in trials]
+    return [(trial["task_name"], reward_or_error(trial)) for trial in trials]
+
+
+def reward_or_error(trial: dict) -> float | str:
+    if trial["exception_info"]:
+        return str(trial["exception_info"])[:2000]
+    return trial["verifier_result"]["rewards"]["reward"]

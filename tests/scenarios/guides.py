@@ -58,9 +58,14 @@ def steps(text):
             yield block.strip(), None
 
 
+def plain(line):
+    """Returns a line without the parts that vary between runs, and with single spaces."""
+    return " ".join(re.sub(VARYING, "0", line).split())
+
+
 def missing_line(expected, output):
     """Returns the first of the expected lines that the output lacks."""
-    plain = lambda line: " ".join(re.sub(VARYING, "0", line).split())
+    # `lines` is an iterator, so each search continues after the last match. That checks the order too.
     lines = map(plain, output.splitlines())
     for line in filter(str.strip, expected):
         pattern = ".*".join(re.escape(part.strip()) for part in plain(line).split("…"))
@@ -80,12 +85,14 @@ class Machine(contextlib.AbstractContextManager):
             (self.home / folder).mkdir(parents=True)
         (self.home / ".config/towline/node-agent.toml").write_text(CAPACITY)
         run("cp", "-a", CACHE / "kernels", self.home / ".cache/towline")
+
         run("cp", "-a", "/etc", self.folder)
         with open(self.folder / "etc/passwd", "a") as users, open(self.folder / "etc/group", "a") as groups:
             users.writelines(f"{name}:x:{uid}:{uid}::/home/{name}:/bin/bash\n" for name, uid in USERS.items())
             groups.writelines(f"{name}:x:{uid}:\n" for name, uid in USERS.items())
         self.uid = USERS.get(user, 0)
         run("chown", "-R", f"{self.uid}:{self.uid}", self.home)
+
         # What to type at a prompt, by the end of the prompt.
         self.answers = {}
         self.terminal, far_end = os.openpty()
@@ -99,6 +106,7 @@ class Machine(contextlib.AbstractContextManager):
              *tools],
             cwd=self.folder, env=env, stdin=far_end, stdout=far_end, stderr=far_end)
         os.close(far_end)
+
         self.read()
         self.prepare("stty -echo")
 
@@ -112,14 +120,15 @@ class Machine(contextlib.AbstractContextManager):
 
     def read(self):
         """Waits for the shell's prompt, and returns the exit status and the text that stays on the screen."""
-        seen = b""
-        while not (prompt := re.search(rb"<status (\d+)>", seen)):
-            assert select.select([self.terminal], [], [], TIMEOUT)[0], f"no prompt after {seen}"
-            seen += os.read(self.terminal, 65536)
+        output = b""
+        while not (prompt := re.search(rb"<status (\d+)>", output)):
+            assert select.select([self.terminal], [], [], TIMEOUT)[0], f"no prompt after {output}"
+            output += os.read(self.terminal, 65536)
             for question, answer in self.answers.items():
-                if seen.endswith(question.encode()):
+                if output.endswith(question.encode()):
                     os.write(self.terminal, f"{answer}\n".encode())
-        lines = re.split(r"\r*\n", seen[:prompt.start()].decode(errors="replace"))
+
+        lines = re.split(r"\r*\n", output[:prompt.start()].decode(errors="replace"))
         return int(prompt[1]), "\n".join(re.sub(ESCAPES, "", line).rpartition("\r")[2] for line in lines)
 
     def type(self, command):
@@ -142,7 +151,10 @@ class Machine(contextlib.AbstractContextManager):
     def follow(self, page, instead=None):
         """Runs a page. `instead` maps a block that is not run to a command or a function that has its effect."""
         instead = instead or {}
-        name, exec_id, problems = None, EXEC_ID, []
+        problems = []
+        # The page has examples of a sandbox's name and an exec id. These are the real ones, once they are known.
+        name = None
+        exec_id = EXEC_ID
 
         def problem(command, expected):
             nonlocal name, exec_id
@@ -151,6 +163,7 @@ class Machine(contextlib.AbstractContextManager):
                 exec_id = started[0]
             if not name and (created := re.search(r"created sandbox ([a-z]+-[a-z]+)\b", output)):
                 name = created[1]
+
             if bool(status) != command.endswith("# fails"):
                 return f"`{command}` ended with {status}"
             line = missing_line(expected, output.replace(name or NAME, NAME).replace(exec_id, EXEC_ID))
@@ -162,10 +175,10 @@ class Machine(contextlib.AbstractContextManager):
                     instead[command]()
                 elif command in instead:
                     self.prepare(instead[command])
-            elif found := problem(command, expected):
+            elif description := problem(command, expected):
                 if command.startswith(POLLED):
                     with contextlib.suppress(AssertionError):
                         wait_for(command, lambda step=(command, expected): not problem(*step), 120)
                         continue
-                problems.append(found)
+                problems.append(description)
         assert not problems, "\n".join(problems)

@@ -33,10 +33,15 @@ def session(folder):
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET | CLONE_NEWNS) != 0:
         raise OSError(ctypes.get_errno(), "could not create namespaces, which needs root")
     os.environ["PATH"] = PATH
+
+    # SIGTERM raises `KeyboardInterrupt` like Ctrl-C, so that the clean-up actions run.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+
     run("mount", "--make-rprivate", "/")
     run("ip", "link", "set", "lo", "up")
-    binaries, root = Path(folder).resolve(), Path(tempfile.mkdtemp(prefix="tow-", dir="/tmp"))
+
+    binaries = Path(folder).resolve()
+    root = Path(tempfile.mkdtemp(prefix="tow-", dir="/tmp"))
     with contextlib.ExitStack() as cleanup:
         cleanup.callback(shutil.rmtree, root, ignore_errors=True)
         cleanup.callback(kill_all)
@@ -53,12 +58,14 @@ def run(*command, check=True, input=b"", timeout=None, **options):
     """Runs a command to its end. Its output is in `out` and `err`, as text."""
     command = [str(word) for word in command]
     input = input.encode() if isinstance(input, str) else input
+
     done = subprocess.run(command, input=input, capture_output=True, check=False, timeout=timeout or TIMEOUT, **options)
     done.out = done.stdout.decode(errors="replace").rstrip("\n")
     done.err = done.stderr.decode(errors="replace")
+
     if check and done.returncode:
-        shown = [word[:200] for word in command]
-        raise AssertionError(f"{shown} ended with {done.returncode}\n{done.out}\n{done.err}")
+        abridged = [word[:200] for word in command]
+        raise AssertionError(f"{abridged} ended with {done.returncode}\n{done.out}\n{done.err}")
     return done
 
 
@@ -67,37 +74,44 @@ def wait_for(what, probe, timeout=60):
     deadline = time.monotonic() + timeout * TIMEOUT / 180
     while True:
         began = time.monotonic()
-        if found := probe():
-            return found
+        if result := probe():
+            return result
         assert time.monotonic() < deadline, f"waited {timeout} s for {what}"
+
+        # Pause for three times as long as the probe took, so that a costly probe leaves the CPU to the product.
         time.sleep(min(0.4, max(0.02, 3 * (time.monotonic() - began))))
 
 
 def processes(folder):
     """Returns the command line of each process that names `folder`, by process id."""
-    found = {}
+    commands = {}
     for entry in Path("/proc").glob("[0-9]*"):
+        # A process can end while it is read.
         with contextlib.suppress(OSError):
             command = (entry / "cmdline").read_bytes()
             names = command + (entry / "environ").read_bytes() + bytes((entry / "cwd").readlink())
             if command and bytes(folder) in names and int(entry.name) != os.getpid():
-                found[int(entry.name)] = command.replace(b"\0", b" ").decode(errors="replace")
-    return found
+                commands[int(entry.name)] = command.replace(b"\0", b" ").decode(errors="replace")
+    return commands
 
 
 def kill_all():
+    """Kills the processes of this run, again and again, since one may start another meanwhile."""
     def none_left():
-        left = processes(root)
-        for pid in left:
+        survivors = processes(root)
+        for pid in survivors:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        return not left
+        return not survivors
 
     wait_for("all processes to end", none_left)
 
 
 def log_tails():
-    tail = lambda path: path.read_bytes()[-3000:].decode(errors="replace")
+    """Returns the end of each log of this run."""
+    def tail(path):
+        return path.read_bytes()[-3000:].decode(errors="replace")
+
     # Unlike `rglob`, `os.walk` survives the broken links and the long paths that some tests leave.
     logs = [Path(folder, name) for folder, _, names in os.walk(root) for name in names if name.endswith(".log")]
     return "\n".join(f"--- {path}\n{tail(path)}" for path in sorted(logs) if os.path.isfile(path))

@@ -22,23 +22,28 @@ def build(name, programs=(), trees=(), files=None, config=None, architecture="am
     It also has `programs` with their libraries, the directories `trees`, and `files`, which maps
     paths to contents. `config` overrides keys of the image's configuration.
     """
-    folder, layer = harness.root / f"image-{name}", io.BytesIO()
+    folder = harness.root / f"image-{name}"
     (folder / "blobs/sha256").mkdir(parents=True)
+
     paths = ["/bin/busybox", *programs, *(library for it in programs for library in libraries(it))]
     contents = {str(path): Path(path).read_bytes() for path in paths}
     contents |= {"/etc/passwd": b"root:x:0:0::/:/bin/sh\n"} | (files or {})
+
+    layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w") as archive:
         for tree in trees:
             archive.add(tree)
         for path, content in contents.items():
             content = content.encode() if isinstance(content, str) else content
             entry = tarfile.TarInfo(path[1:])
-            entry.size, entry.mode = len(content), 0o755
+            entry.size = len(content)
+            entry.mode = 0o755
             archive.addfile(entry, io.BytesIO(content))
         for applet in sorted(run("/bin/busybox", "--list").out.split()):
             if f"/bin/{applet}" not in contents:
                 entry = tarfile.TarInfo(f"bin/{applet}")
-                entry.type, entry.linkname = tarfile.SYMTYPE, "busybox"
+                entry.type = tarfile.SYMTYPE
+                entry.linkname = "busybox"
                 archive.addfile(entry)
 
     def blob(kind, content):

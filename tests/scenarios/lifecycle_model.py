@@ -23,12 +23,15 @@ class Folder:
         self.volume = self.path.with_suffix(".volume")
         self.path.mkdir()
         self.volume.mkdir()
+
         (self.path / "towline.toml").touch()
         (self.path / ".towignore").write_text("down: /dist/\nup: /node_modules/\n")
         (self.path / ".gitignore").write_text("/node_modules/\n/.worktrees/\n*.result\n")
         (self.path / "ballast").write_bytes(os.urandom(BALLAST_BYTES))
+
         self.git("init -q -b main")
         self.commit()
+
         # The contents that each path may have now. `None` is a missing file.
         self.allowed: dict[str, set[str | None]] = {}
         # Paths whose loss a command has named, or that a restored disk may bring back.
@@ -52,7 +55,8 @@ class Folder:
 
     def begin_experiment(self, renames: bool = False) -> None:
         """Replaces the directory for results with one of another name, as a change of branch can."""
-        old, new = self.experiment, f"experiment-{unique()}"
+        old = self.experiment
+        new = f"experiment-{unique()}"
         if renames:
             (self.path / old).rename(self.path / new)
         else:
@@ -68,26 +72,26 @@ class Folder:
 
     def contents(self) -> dict[str, str]:
         """Returns the files by their paths in a sandbox, and the branches other than `main`."""
-        found = {f"branch {name}": "" for name in self.git("branch '--format=%(refname:short)'").split() if name != "main"}
+        contents = {f"branch {name}": "" for name in self.git("branch '--format=%(refname:short)'").split() if name != "main"}
         for top, prefix in [(self.path, ""), (self.volume, "/volume/")]:
             for directory, directories, names in os.walk(top):
                 directories[:] = [name for name in directories if not name.startswith(OWN_FILES)]
                 for path in [Path(directory, name) for name in names if not name.startswith(OWN_FILES)]:
                     try:
-                        found[prefix + str(path.relative_to(top))] = path.read_text()
+                        contents[prefix + str(path.relative_to(top))] = path.read_text()
                     except FileNotFoundError:
                         continue
-        return found
+        return contents
 
     def allow(self, path: str, content: str | None) -> None:
         """Notes a change that sync may bring at any time."""
         self.allowed.setdefault(path, {None}).add(content)
 
     def check(self) -> None:
-        found = self.contents()
-        for path in {*found, *self.allowed} - self.unchecked:
+        contents = self.contents()
+        for path in {*contents, *self.allowed} - self.unchecked:
             allowed = self.allowed.get(path, {None})
-            assert found.get(path) in allowed, f"{path} is {found.get(path)!r} in the folder, not one of {allowed}"
+            assert contents.get(path) in allowed, f"{path} is {contents.get(path)!r} in the folder, not one of {allowed}"
 
 
 @dataclasses.dataclass

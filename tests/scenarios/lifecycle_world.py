@@ -1,7 +1,7 @@
 """Real folders and sandboxes beside a small model of what they must contain.
 
 Each public method of `World` is one step of a user, and checks the rules of
-docs/concepts/checkpoints.md#guarantees that concern it. `check` holds after every step.
+docs/concepts/checkpoints.md#guarantees that concern it. `check` must pass after every step.
 """
 import dataclasses
 import functools
@@ -38,19 +38,23 @@ def permitted() -> dict[str, dict[str, bool]]:
     lines = (harness.HERE.parents[1] / "docs/concepts/lifecycle.md").read_text().splitlines()
     start = next(number for number, line in enumerate(lines) if line.startswith("| State | use |"))
     rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines[start:lines.index("", start)]]
-    return {row[0].replace("`", ""): dict(zip(rows[0][1:], map(bool, row[1:]))) for row in rows[2:]}
+
+    # The first row has the actions, and the second is the table's rule. An empty cell forbids the action.
+    actions = rows[0][1:]
+    return {row[0].replace("`", ""): dict(zip(actions, map(bool, row[1:]))) for row in rows[2:]}
 
 
 @functools.cache
 def fleets() -> dict[str, Fleet]:
     """Starts a cluster with two nodes and a small, cordoned spare, and another with one node."""
-    started = {HOME: Fleet("world-home", 7700), AWAY: Fleet("world-away", 7740)}
-    started[HOME].add_node("n2")
-    started[HOME].add_small_node("spare", 2048)
-    started[HOME].operator.tow("node", "cordon", "spare")
-    for fleet in started.values():
+    clusters = {HOME: Fleet("world-home", 7700), AWAY: Fleet("world-away", 7740)}
+    clusters[HOME].add_node("n2")
+    clusters[HOME].add_small_node("spare", 2048)
+    clusters[HOME].operator.tow("node", "cordon", "spare")
+
+    for fleet in clusters.values():
         fleet.operator.tow("image", "import", "--shared", image(), "git:1")
-    return started
+    return clusters
 
 
 @functools.cache
@@ -82,6 +86,7 @@ class World:
         self.folders = [Folder(self.users[0]), Folder(self.users[0]), Folder(self.users[1])]
         self.boxes: list[Box] = []
         self.checkpoints: list[Checkpoint] = []
+
         self.users[0].tow("disk", "create", "data", "--size=32m")
         # The content of /data/rows on the named disk.
         self.disk = ""
@@ -119,7 +124,8 @@ class World:
             # A removal wakes a sandbox to look for work, and a stop would then discard its memory.
             after = ["running"] if (action, before) == ("rm", "asleep") else [before]
             assert self.lifecycle(box) in after, f"{words} was refused, but changed the sandbox: {done.err}"
-        return None if done.returncode else done
+            return None
+        return done
 
     def inside(self, box: Box, script: str) -> str:
         """Runs a script without a sync. It starts the sandbox if use would not wake it."""
@@ -152,12 +158,15 @@ class World:
     def create(self, folder: Folder, private: bool = False, protected: bool = False, disk: bool = False,
                vm: bool = False) -> Box:
         box = Box(folder, private, is_vm=vm, is_protected=protected, has_secret=True)
+
         # A process sandbox cannot use a disk that a microVM has written.
         box.writes_disk = disk and not vm and not any(other.writes_disk for other in self.boxes)
+
         flags = ["--secret=KEY", f"--isolation={'vm' if vm else 'process'}"]
         flags += ["--private"] if private else [f"--volume={folder.volume}:/volume"]
         flags += ["--on-node-loss=restore", "--checkpoint-every=1h"] if protected else []
         flags += ["--disk-mount=data:/data"] if box.writes_disk else []
+
         self.tow(box, "run", "--name", box.name, *SHAPE, *flags, "--", "true")
         self.boxes.append(box)
         if box.writes_disk:
@@ -172,6 +181,7 @@ class World:
         box.unsynced[path] = "one"
         script = f"mkdir -p out; printf one >{path}" + f"; {HIDDEN_WORK}" * leaves_work
         self.tow(box, "run", "--rm", "--name", box.name, *SHAPE, "--isolation=process", "--", "sh", "-ec", script)
+
         self.arrived(box)
         assert (box.name in folder.user.tow("ls", "--names").out.split()) == leaves_work, "`--rm` has misjudged the work"
         if leaves_work:
@@ -181,12 +191,15 @@ class World:
         origin = checkpoint.then
         box = Box(folder, origin.is_private, is_vm=origin.is_vm, state=origin.state, packages=origin.packages,
                   needs_force=origin.is_private)
+
         flags = [] if origin.is_private else [f"--volume={folder.volume}:/volume"]
         is_own = folder.user is origin.folder.user
+
         done = self.tow(box, "run", "--name", box.name, "--from", checkpoint.name, *flags, "--", "true", check=is_own)
         if not is_own:
             assert done.returncode, "a user has started from the checkpoint of another"
             return None
+
         if folder is origin.folder and not origin.is_private:
             folder.unchecked |= set(origin.unsynced)
         self.boxes.append(box)
@@ -198,6 +211,7 @@ class World:
         done = self.request(box, "fork", "fork", box.name, "--name", name, "--json", may_fail=not box.is_vm or box.has_service)
         if not done:
             return None
+
         fork = dataclasses.replace(box, name=json.loads(done.out)["name"], is_private=True, is_protected=False,
                                    is_fork=True, port=0, logs={}, unsynced={}, needs_force=False)
         self.boxes.append(fork)
@@ -220,8 +234,8 @@ class World:
 
     def prune(self, folder: Folder) -> None:
         self.tow(Box(folder, False), "prune", "--yes", check=False)
-        left = folder.user.tow("ls", "--names").out.split()
-        for box in [box for box in self.boxes if box.folder.user is folder.user and box.name not in left]:
+        remaining = folder.user.tow("ls", "--names").out.split()
+        for box in [box for box in self.boxes if box.folder.user is folder.user and box.name not in remaining]:
             assert not box.needs_force or box.is_private, f"{box.name} was pruned with work"
             self.arrived(box)
             self.boxes.remove(box)
@@ -235,6 +249,7 @@ class World:
         path = f"{directory}/{box.name}-{number}"
         if content is None and box.lacks_sync and not box.is_private:
             self.sync(box)
+
         self.inside(box, f"rm -f {path}" if content is None else f"mkdir -p {directory}; printf {content} >{path}")
         if not box.is_private:
             box.unsynced[path] = content
@@ -270,7 +285,11 @@ class World:
 
     def edit_locally(self, folder: Folder, number: int, content: str | None) -> None:
         file = folder.path / f"local-{number}"
-        file.unlink(missing_ok=True) if content is None else file.write_text(content)
+        if content is None:
+            file.unlink(missing_ok=True)
+        else:
+            file.write_text(content)
+
         folder.allow(file.name, content)
         folder.allowed[file.name] = {content}
         folder.commit()
@@ -326,7 +345,10 @@ class World:
 
     def stop_daemon(self, folder: Folder, by: signal.Signals = signal.SIGTERM) -> None:
         """Ends the live sync, as closing the laptop does."""
-        daemons = lambda: [pid for pid, command in harness.processes(folder.user.root).items() if command.endswith("/tow daemon ")]
+        def daemons() -> list[int]:
+            commands = harness.processes(folder.user.root)
+            return [pid for pid, command in commands.items() if command.endswith("/tow daemon ")]
+
         for pid in daemons():
             os.kill(pid, by)
         wait_for("the daemon to stop", lambda: not daemons())
@@ -339,20 +361,30 @@ class World:
 
     def use(self, box: Box) -> None:
         """Checks what the first command after any earlier step finds."""
+        # One command reads everything, because a second one would give the sandbox time to catch up.
         script = "cat /state 2>/dev/null || true"
-        script += "; echo; stat -c %u /data /data/rows; cat /data/rows" if box.writes_disk else ""
-        script += "; echo; wget -qO- web.service.internal:8080" if box.has_service else ""
-        script = f"{USE_SECRET}; {script}" if box.has_secret else script
-        expected = ("hello" if box.has_secret else "") + box.state
-        expected += (f"\n999\n999\n{self.disk}" if box.writes_disk else "") + ("\nup" if box.has_service else "")
-        found = self.inside(box, script)
-        assert found == expected.rstrip("\n"), f"{box.name} has {found!r}, not {expected!r}"
+        expected = box.state
+        if box.has_secret:
+            script = f"{USE_SECRET}; {script}"
+            expected = f"hello{expected}"
+        if box.writes_disk:
+            script += "; echo; stat -c %u /data /data/rows; cat /data/rows"
+            expected += f"\n999\n999\n{self.disk}"
+        if box.has_service:
+            script += "; echo; wget -qO- web.service.internal:8080"
+            expected += "\nup"
+        output = self.inside(box, script)
+        assert output == expected.rstrip("\n"), f"{box.name} has {output!r}, not {expected!r}"
+
         wait_for(f"{box.name} to run the jobs [{box.job}]", lambda: [job["argv"][1] for job in self.jobs(box)] == box.job.split(), 5)
+
         if box.results:
-            kept = self.inside(box, "find . -name '*.result' -exec cat {} ';' -exec echo ';'").split()
-            assert box.results <= set(kept), f"{box.name} has the results {kept}, not {box.results}"
+            results = self.inside(box, "find . -name '*.result' -exec cat {} ';' -exec echo ';'").split()
+            assert box.results <= set(results), f"{box.name} has the results {results}, not {box.results}"
+
         for exec_id, word in box.logs.items():
             assert self.tow(box, "logs", "--exec", exec_id, box.name).out == word
+
         if box.port:
             self.inside(box, f"mkdir -p /site; printf {box.name} >/site/index.html; httpd -p 8000 -h /site")
             served = run(*box.folder.user.prefix, "curl", "-sS", "-m", "30", f"http://127.0.0.1:{box.port}/").out
@@ -362,27 +394,34 @@ class World:
     def sync(self, box: Box) -> None:
         """Syncs a sandbox, or applies the changes of a private one."""
         if box.is_private:
-            return self.apply(box)
+            self.apply(box)
+            return
+
         self.inside(box, "true")
+
         packages = "; ".join(f"cat {path} || printf none; echo" for path in PACKAGE_FILES)
         script = f"{packages}; git rev-parse HEAD; grep '' /dev/null local-* || true"
         first, second, head, *files = self.tow(box, "exec", box.name, "--", "sh", "-c", script).out.split()
         self.arrived(box)
         box.lacks_sync = False
+
+        # Both packages must be of one installation, and not a mixture of two.
         versions = {box.folder.packages or "none", *box.packages}
         assert first == second and first in versions, f"{box.name} has the packages {first} and {second}, not {versions}"
+
         local = [f"{path}:{content}" for path, content in sorted(box.folder.contents().items()) if path.startswith("local-")]
         assert (head, files) == (box.folder.git("rev-parse HEAD"), local), f"{box.name} has {head} and {files}"
-        return None
 
     def apply(self, box: Box) -> None:
         self.inside(box, "true")
         review = json.loads(self.tow(box, "diff", box.name, "--folder", "--json").out)
+
         before = box.folder.contents()
         applied = self.tow(box, "apply", box.name, "--expect", review["digest"], check=False)
         after = box.folder.contents()
         listed = {file["path"] for file in review["files"]}
         assert not applied.returncode or "conflict" in applied.err, applied.err
+
         for path in listed - box.folder.unchecked:
             if not applied.returncode:
                 content = self.inside(box, f"cat {path} 2>/dev/null || true") or None
@@ -427,37 +466,45 @@ class World:
         self.request(box, "checkpoint", "checkpoint", box.name, "--name", name, *["--no-sync"] * locked)
         if locked:
             self.inside(box, "rm -f .git/index.lock")
-        taken = Checkpoint(name, box, dataclasses.replace(box, unsynced=dict(box.unsynced)), self.disk)
-        self.checkpoints.append(taken)
-        return taken
+
+        checkpoint = Checkpoint(name, box, dataclasses.replace(box, unsynced=dict(box.unsynced)), self.disk)
+        self.checkpoints.append(checkpoint)
+        return checkpoint
 
     def restore(self, checkpoint: Checkpoint, folder: Folder | None = None) -> None:
         """Restores a checkpoint by its name, in its own folder or in another."""
         box = checkpoint.box
         if box not in self.boxes or not checkpoint.is_restorable:
             return
+
         if folder and folder is not box.folder:
             if any(other.folder is folder for other in self.boxes):
                 done = folder.user.tow("restore", checkpoint.name, cwd=folder.path, check=False)
                 assert done.returncode, "a name has selected the sandbox of another folder"
             return
+
         before = self.lifecycle(box)
-        said = self.request(box, "restore", "restore", checkpoint.name).err
+        stderr = self.request(box, "restore", "restore", checkpoint.name).err
         listed = [it["name"] for it in box.folder.user.json("checkpoint", "ls")]
-        assert any(f"`tow restore {name}` undoes" in said for name in listed if name), f"nothing undoes the restore: {said}"
-        box.state, box.results = checkpoint.then.state, checkpoint.then.results
+        assert any(f"`tow restore {name}` undoes" in stderr for name in listed if name), f"nothing undoes the restore: {stderr}"
+
+        box.state = checkpoint.then.state
+        box.results = checkpoint.then.results
         # Until it syncs, a restored sandbox cannot delete a version that is newer than its checkpoint.
         box.lacks_sync = before != "running"
         if box.writes_disk:
-            assert "disk data" in said, f"the restore has not named the disk: {said}"
-            self.disk, box.needs_force = checkpoint.disk, True
+            assert "disk data" in stderr, f"the restore has not named the disk: {stderr}"
+            self.disk = checkpoint.disk
+            box.needs_force = True
+
         if before == "paused" and not box.is_private:
-            assert "warning" in said, f"the restore has not said that it could not sync: {said}"
+            assert "warning" in stderr, f"the restore has not said that it could not sync: {stderr}"
             self.excuse(box)
             box.needs_force = True
         else:
             assert before == "paused" or self.lifecycle(box) == before
             self.arrived(box)
+
         box.folder.unchecked |= set(checkpoint.then.unsynced)
 
     def move(self, box: Box) -> None:
@@ -470,8 +517,10 @@ class World:
 
     def travel(self, box: Box) -> None:
         """Moves a sandbox to the other cluster, and back."""
-        is_bound = box.has_service or box.writes_disk or any(
-            checkpoint.then.writes_disk for checkpoint in self.checkpoints if checkpoint.box.folder.user is box.folder.user)
+        # The move may be refused for a sandbox with a service or a disk, and for a user whose checkpoint has a disk.
+        own_checkpoints = [checkpoint for checkpoint in self.checkpoints if checkpoint.box.folder.user is box.folder.user]
+        is_bound = box.has_service or box.writes_disk or any(checkpoint.then.writes_disk for checkpoint in own_checkpoints)
+
         if self.request(box, "move --to", "move", box.name, "--to", AWAY, may_fail=is_bound or box.needs_force):
             assert not box.needs_force or box.is_private, "a move has deleted the checkpoint with the only copy of some work"
             self.tow(box, "--context", AWAY, "move", box.name, "--to", HOME)
@@ -489,17 +538,25 @@ class World:
         """Starts or ends the job of a protected sandbox, and cuts the power of its node."""
         if not box.is_protected:
             return
+
         self.sync(box)
+
         self.move_to_spare(box)
         self.toggle_job(box)
         # The manual promises a checkpoint within seconds. An earlier one may still be under way.
         time.sleep(6)
-        storage = lambda: self.record(box)["storage"]
-        wait_for("its copy", lambda: (now := storage())["protected_ms"] == now["checkpoint_ms"])
+
+        def is_protected() -> bool:
+            storage = self.record(box)["storage"]
+            return storage["protected_ms"] == storage["checkpoint_ms"]
+
+        wait_for("its copy", is_protected)
+
         self.fleet.power_off("spare")
         wait_for("the recovery", lambda: self.fleet.node_of(self.record(box)) != "spare")
+
         self.fleet.start("spare")
-        wait_for("the node", lambda: self.fleet.nodes()["spare"]["state"] == "ready")
+        self.fleet.until_node_is_ready("spare", 60)
         self.use(box)
 
     # Steps of an operator's bad day.
@@ -508,13 +565,16 @@ class World:
         """Fills the disk of a sandbox's node. The sandbox says so, and then waits for room or leaves."""
         if box.has_service:
             return
+
         self.inside(box, "true")
         self.move_to_spare(box)
         self.install(box)
+
         with self.fleet.full_disk("spare"):
             wait_for("the pause", lambda: "disk is full" in self.tow(box, "why", box.name, check=False).out)
             if leaves:
                 self.tow(box, "move", box.name, "--node=n1")
+
         wait_for("the sandbox to run", lambda: self.lifecycle(box) == "running")
         self.use(box)
         self.install(box)
@@ -528,6 +588,7 @@ class World:
         if any(self.fleet.node_of(self.record(box)) == "n2" for box in self.boxes):
             operator.tow("node", "uncordon", "n2")
             return
+
         self.fleet.power_off("n2")
         wait_for("the silence", lambda: self.fleet.nodes()["n2"]["state"] != "ready")
         operator.tow("node", "rm", "n2")
@@ -539,24 +600,31 @@ class World:
 
     def restore_backup(self, backup: Path) -> None:
         """Takes the control plane back. Everything that exists must be adopted as it is."""
-        states = lambda: [self.lifecycle(box) for box in self.boxes]
+        def states() -> list[str]:
+            return [self.lifecycle(box) for box in self.boxes]
+
         before = states()
         self.fleet.restore(backup)
         # Requests that could contradict a later offer are refused for a few seconds more.
         time.sleep(6)
+
+        # The backup can bring back sandboxes that were removed since.
         for user in self.users:
             own = {box.name for box in self.boxes if box.folder.user is user}
             own |= {f"{name}.web" for name in own}
             for revived in set(user.tow("ls", "--names").out.split()) - own:
                 user.tow("rm", "--force", revived, check=False)
+
         assert states() == before, f"the sandboxes were {before}, and are {states()}"
         for box in self.boxes:
-            box.has_secret &= any(secret == "KEY" for secret in self.record(box).get("secrets") or [])
+            box.has_secret &= "KEY" in (self.record(box).get("secrets") or [])
 
     def finish(self) -> None:
         """Checks every sandbox once more, and removes everything. Nothing may stay charged."""
         for box in list(self.boxes):
             self.use(box)
+
+            # A new worktree in an ignored directory exists only in the sandbox.
             self.inside(box, HIDDEN_WORK)
             removal = self.tow(box, "rm", box.name, check=False)
             # Forks are made to be discarded, so their removal needs no `--force`.
@@ -566,10 +634,13 @@ class World:
                 continue
             assert removal.returncode, "work that does not sync was removed without --force"
             self.inside(box, "git worktree remove --force .worktrees/fix")
-            # Work that only the removal can find: it syncs it, or refuses to lose a private copy's.
+
+            # With the daemon stopped, only the removal can find this change. It must sync the change, or
+            # refuse to remove a private copy.
             self.stop_daemon(box.folder)
             self.write(box, "out", 9, "last")
             assert not self.remove(box) or not box.is_private, "a private copy's work was removed without --force"
+
         self.check()
         for checkpoint in self.checkpoints:
             checkpoint.box.folder.user.tow("checkpoint", "rm", checkpoint.name)

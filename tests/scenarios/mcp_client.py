@@ -58,7 +58,10 @@ class Stdio(Lines):
 
     def __init__(self, argv, env=None, cwd=None):
         super().__init__(argv, env, cwd)
-        self.last_id, self.responses, self.notifications = 0, {}, []
+        self.last_id = 0
+        self.responses = {}
+        self.notifications = []
+
         self.info = self.request("initialize", HANDSHAKE)
         self.notify("notifications/initialized")
 

@@ -28,12 +28,15 @@ def record(kind, **fields):
 
 @functools.cache
 def context(name):
-    openssl = lambda words: subprocess.run(["openssl", *words.split()], check=True, capture_output=True)
+    def openssl(words):
+        subprocess.run(["openssl", *words.split()], check=True, capture_output=True)
+
     openssl(f"req -new -key key.pem -subj /CN=model -addext subjectAltName=DNS:{name} -out model.csr")
     openssl("x509 -req -in model.csr -copy_extensions copy -CA ca.pem -CAkey ca.key -out model.pem")
-    made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    made.load_cert_chain("model.pem", "key.pem")
-    return made
+
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain("model.pem", "key.pem")
+    return tls
 
 
 def shell_call(tools, text, result):
@@ -46,10 +49,13 @@ def shell_call(tools, text, result):
 
 def anthropic(request):
     call = shell_call(request.get("tools", []), json.dumps(request["messages"]), "tool_result")
-    block, delta = {"type": "text", "text": ""}, {"type": "text_delta", "text": DONE}
     if call:
         block = {"type": "tool_use", "id": "toolu_1", "name": call[0], "input": {}}
         delta = {"type": "input_json_delta", "partial_json": json.dumps(call[1])}
+    else:
+        block = {"type": "text", "text": ""}
+        delta = {"type": "text_delta", "text": DONE}
+
     usage = {"input_tokens": 1, "output_tokens": 1}
     return [
         {"type": "message_start", "message": {"id": "msg_" + os.urandom(8).hex(), "type": "message", "role": "assistant",
@@ -131,21 +137,28 @@ class Api(http.server.BaseHTTPRequestHandler):
         return body
 
     def do_GET(self):
-        host, path, body = self.headers["Host"], unquote(self.path.partition("?")[0]), self.body()
+        host = self.headers["Host"]
+        path = unquote(self.path.partition("?")[0])
+        body = self.body()
         if host.startswith("registry."):
             record("download", path=path)
             return self.package(host, path[1:])
+
         headers = [self.headers.get(name, "") for name in ["Authorization", "X-Api-Key", "X-Goog-Api-Key"]]
         has_key = Path("token").read_text() in [value.split(" ")[-1] for value in headers]
         stream = next((it for ending, it in STREAMS.items() if path.endswith(ending) and body), None)
         record("model" if stream else "other", host=host, path=path, has_key=has_key, body=body.decode(errors="replace"))
+
         if not has_key:
             self.reply(401, {"error": {"type": "authentication_error", "message": "wrong key"}})
         elif self.headers.get("Upgrade"):
             self.reply(426, {})
         elif stream:
-            named = lambda event: f"event: {event['type']}\n" if "type" in event else ""
-            text = "".join(f"{named(it)}data: {json.dumps(it)}\n\n" for it in stream(json.loads(body)))
+            text = ""
+            for event in stream(json.loads(body)):
+                if "type" in event:
+                    text += f"event: {event['type']}\n"
+                text += f"data: {json.dumps(event)}\n\n"
             self.reply(200, (text + ("data: [DONE]\n\n" if stream is chat else "")).encode(), "text/event-stream")
         else:
             self.reply(200 if path in DOCUMENTS else 404, DOCUMENTS.get(path, {}))

@@ -45,19 +45,27 @@ class Network:
         self.ca = self.folder / "ca.pem"
         self.make_certificates()
         self.new_token()
+
+        # A sleeping process keeps the servers' namespace alive. It has the namespace only once `unshare` has run.
         self.holder = subprocess.Popen(["unshare", "--net", "sleep", "inf"], cwd=self.folder)
         namespace = f"/proc/{self.holder.pid}/ns/net"
         wait_for("a namespace", lambda: os.readlink(namespace) != os.readlink("/proc/self/ns/net"))
+
         # The prefix of a command that runs in the servers' namespace.
         self.far = ["nsenter", f"--net={namespace}"]
+
+        # Connect the two namespaces.
         run("ip", "-batch", "-", input=(
             f"link add wire type veth peer name wire netns {self.holder.pid}\nlink set wire up\n"
             f"address add {NODE}/24 dev wire\nroute add {PRIVATE}/32 dev wire\n"))
         addresses = "".join(f"address add {it}/24 dev wire\n" for it in [*SERVERS, MEMBERS, MODELS])
         run(*self.far, "ip", "-batch", "-", input=f"link set lo up\nlink set wire up\n{addresses}")
+
+        # Make every program of the run use the servers' DNS, and trust only their CA.
         self.replace("/etc/resolv.conf", f"nameserver {INSIDE}\n")
         self.replace("/etc/hosts", "127.0.0.1 localhost\n")
         self.replace(BUNDLE, self.ca.read_text())
+
         (self.folder / "events").touch()
         self.serve("servers", PYTHON, "-B", HERE / "servers.py")
         wait_for("the servers", lambda: self.events("ready"))
@@ -70,17 +78,22 @@ class Network:
 
     def replace(self, path, text):
         """Replaces a system file, in this run's mount namespace only."""
-        own = self.folder / Path(path).name
-        own.write_text(text)
-        own.chmod(0o644)
-        run("mount", "--bind", own, path)
+        replacement = self.folder / Path(path).name
+        replacement.write_text(text)
+        replacement.chmod(0o644)
+        run("mount", "--bind", replacement, path)
 
     def make_certificates(self):
-        openssl = lambda words: run("openssl", *words.split(), cwd=self.folder)
+        def openssl(words):
+            run("openssl", *words.split(), cwd=self.folder)
+
         for key in ["key.pem", "ca.key"]:
             openssl(f"ecparam -genkey -name prime256v1 -out {key}")
         openssl("req -x509 -key ca.key -subj /CN=test-root -addext keyUsage=keyCertSign -out ca.pem")
-        names, trusted = ",".join([*NAMES, f"IP:{INSIDE}"]), "-CA ca.pem -CAkey ca.key"
+
+        # Besides the valid certificate, there is one for each way in which a client must refuse a server.
+        names = ",".join([*NAMES, f"IP:{INSIDE}"])
+        trusted = "-CA ca.pem -CAkey ca.key"
         for name, alternatives, signer in [
             ("server", names, trusted),
             ("untrusted", names, "-key key.pem"),
@@ -98,9 +111,10 @@ class Network:
         return self.token
 
     def events(self, kind=None, containing=""):
+        # The text after the last newline is empty, or an event that is still being written.
         lines = (self.folder / "events").read_text().split("\n")[:-1]
-        found = [json.loads(line) for line in lines if containing in line]
-        return [event for event in found if kind in [None, event["kind"]]]
+        events = [json.loads(line) for line in lines if containing in line]
+        return [event for event in events if kind in [None, event["kind"]]]
 
 
 @functools.cache

@@ -41,8 +41,12 @@ class MockProvider(http.server.ThreadingHTTPServer):
 
     def __init__(self):
         super().__init__(("127.0.0.1", 0), Handler)
-        self.issuer, self.key = f"http://127.0.0.1:{self.server_port}", harness.root / f"{unique()}.key"
-        self.id_token, self.user_info, self.request = {}, {}, {}
+        self.issuer = f"http://127.0.0.1:{self.server_port}"
+        self.key = harness.root / f"{unique()}.key"
+        self.id_token = {}
+        self.user_info = {}
+        self.request = {}
+
         run("openssl", "genrsa", "-out", self.key, 2048)
         threading.Thread(target=self.serve_forever, daemon=True).start()
 

@@ -19,7 +19,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs
 
 BLOCK = memoryview(bytes(1 << 20))
-dropped, upgrades = [], set()
+dropped = []
+upgrades = set()
 
 
 class Handler(BaseHTTPRequestHandler):

@@ -23,9 +23,12 @@ class Preview:
 
     def __init__(self, box, port=8000, *flags, client=None):
         [self.view] = (client or box.client).json("share", box.name, port, *flags)
-        self.id, self.url, self.token = self.view["id"], self.view["url"], self.view["token"]
+        self.id = self.view["id"]
+        self.url = self.view["url"]
+        self.token = self.view["token"]
         self.parts = urlsplit(self.url)
-        self.origin, self.address = f"{self.parts.scheme}://{self.parts.netloc}", "127.0.0.1"
+        self.origin = f"{self.parts.scheme}://{self.parts.netloc}"
+        self.address = "127.0.0.1"
 
     def connect(self):
         tcp = socket.create_connection((self.address, self.parts.port), TIMEOUT)

@@ -9,7 +9,8 @@ import socket
 import ssl
 import sys
 
-spec, reply = json.load(sys.stdin), b""
+spec = json.load(sys.stdin)
+reply = b""
 
 
 def send(text):
@@ -28,14 +29,18 @@ try:
     stream.connect((spec["host"], spec["port"]))
     if spec.get("tls"):
         context = ssl.create_default_context()
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         stream = context.wrap_socket(stream, server_hostname=spec.get("sni", spec["host"]))
+
     send(spec["send"])
     for awaited, text in spec.get("then", []):
         receive(awaited)
         if text:
             send(text)
-    if spec.get("then", [[0, 1]])[-1][1]:
+
+    # Read to the end, unless the last step only awaited a text.
+    if "then" not in spec or spec["then"][-1][1]:
         receive()
 except OSError as error:
     reply += f"[{error!r}]".encode()

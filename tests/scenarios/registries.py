@@ -29,23 +29,30 @@ def request(method, path, body=None, headers=()):
 
 class Proxy(http.server.BaseHTTPRequestHandler):
     def answer(self):
-        registry, body = self.server.registry, self.rfile.read(int(self.headers["Content-Length"] or 0))
+        registry = self.server.registry
+        body = self.rfile.read(int(self.headers["Content-Length"] or 0))
         repository, kind, name = self.path.split("?")[0].rsplit("/", 2)
+
         if registry.refuses(self.command, self.path, body):
-            status, headers, content = 400, [], b""
+            status = 400
+            headers = []
+            content = b""
         elif kind == "referrers":
             listed = list(registry.referrers.get((repository, name), {}).values())
-            status, headers = 200, [("Content-Type", INDEX)]
             content = json.dumps({"schemaVersion": 2, "mediaType": INDEX, "manifests": listed}).encode()
-            headers.append(("Content-Length", len(content)))
+            status = 200
+            headers = [("Content-Type", INDEX), ("Content-Length", len(content))]
         else:
             status, headers, content = request(self.command, self.path, body, self.headers.items())
+
+        # The registry behind the proxy has no referrers API, so the proxy records each manifest with a subject.
         if (self.command, kind, status) == ("PUT", "manifests", 201) and "subject" in (manifest := json.loads(body)):
             entry = {key: manifest[key] for key in ["mediaType", "artifactType", "annotations"] if key in manifest}
             entry |= {"digest": digest_of(body), "size": len(body)}
             subject = manifest["subject"]["digest"]
             registry.referrers.setdefault((repository, subject), {})[entry["digest"]] = entry
             headers.append(("OCI-Subject", subject))
+
         self.send_response(status)
         for header in headers:
             if header[0] != "Transfer-Encoding":
@@ -63,9 +70,11 @@ class Registry:
     """One storage, served at `PLAIN` without the referrers API and at `MODERN` with it."""
 
     def __init__(self):
-        self.folder, self.referrers = harness.root / "loopback-registry", {}
+        self.folder = harness.root / "loopback-registry"
+        self.referrers = {}
         # Decides which requests the proxy refuses, from their method, path and body.
         self.refuses = lambda *_: False
+
         self.folder.mkdir()
         (self.folder / "config.yml").write_text(
             f"version: 0.1\nstorage: {{filesystem: {{rootdirectory: .}}}}\nhttp: {{addr: '{PLAIN}'}}\n")
@@ -74,6 +83,7 @@ class Registry:
         harness.cleanup.callback(server.wait)
         harness.cleanup.callback(server.kill)
         wait_for("the registry", lambda: run("curl", "-sf", f"http://{PLAIN}/v2/", check=False).out)
+
         proxy = http.server.ThreadingHTTPServer(("127.0.0.1", int(MODERN.split(":")[1])), Proxy)
         proxy.registry = self
         threading.Thread(target=proxy.serve_forever, daemon=True).start()

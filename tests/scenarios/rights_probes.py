@@ -22,7 +22,10 @@ class Holder:
     """A machine with a credential. A login also has an HTTP session, and a token is an E2B key too."""
 
     def __init__(self, fleet: e2b_api.Fleet, credential: Credential, client: Client, key: dict[str, str] | None = None) -> None:
-        self.fleet, self.credential, self.client, self.key = fleet, credential, client, key
+        self.fleet = fleet
+        self.credential = credential
+        self.client = client
+        self.key = key
         self.api: Api | None = None
         self.open_session()
 

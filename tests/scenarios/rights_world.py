@@ -198,7 +198,9 @@ class World:
         steps = [{"type": "RUN", "args": [command, "root"]} for command in commands]
         self.fleet.rest("POST", f"/v2{build}", {"fromTemplate": "base", "steps": steps}, key)
 
-        status = lambda: self.fleet.rest("GET", f"{build}/status", env=key)[1]
+        def status() -> dict:
+            return self.fleet.rest("GET", f"{build}/status", env=key)[1]
+
         wait_for("the build", lambda: status()["status"] != "building", 180)
         assert status()["status"] == "ready", status()
         self.things.append(template)

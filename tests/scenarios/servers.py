@@ -29,10 +29,10 @@ def record(kind, **fields):
 
 
 def context(name):
-    made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    made.load_cert_chain(f"{name}.pem", "key.pem")
-    made.set_alpn_protocols(["http/1.1"])
-    return made
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(f"{name}.pem", "key.pem")
+    tls.set_alpn_protocols(["http/1.1"])
+    return tls
 
 
 TLS = context("server")
@@ -50,12 +50,19 @@ TLS.sni_callback = choose_certificate
 class Dns(socketserver.BaseRequestHandler):
     def handle(self):
         query, sock = self.request
-        labels, at = [], 12
+
+        # The name follows a header of 12 bytes. Each label has its length before it, and an empty one ends the name.
+        labels = []
+        at = 12
         while query[at]:
             labels.append(query[at + 1 : at + 1 + query[at]].decode().lower())
             at += 1 + query[at]
-        name, kind = ".".join(labels), query[at + 1 : at + 3]
+        name = ".".join(labels)
+        kind = query[at + 1 : at + 3]
         record("query", name=name)
+
+        # Only the types A and TXT get a record. The response repeats the id and the question. Its record points
+        # to the name in the question, and has a TTL of zero.
         data = {b"\0\1": socket.inet_aton(address_of(name)), b"\0\x10": b"\5hello"}.get(kind)
         head = query[:2] + b"\x81\x80\0\1\0" + bytes([bool(data)]) + bytes(4) + query[12 : at + 5]
         answer = b"\xc0\x0c" + kind + b"\0\1" + bytes(5) + bytes([len(data)]) + data if data else b""
@@ -73,13 +80,14 @@ class Echo(socketserver.BaseRequestHandler):
     def handle(self):
         if self.server.server_address[1] == 22:
             self.request.sendall(b"SSH-2.0-test\r\n")
-        seen = ""
+
+        received = ""
         with contextlib.suppress(OSError):
             while data := self.request.recv(4096):
                 record("data", data=data.decode(errors="replace"))
-                seen += data.decode(errors="replace")
+                received += data.decode(errors="replace")
                 self.request.sendall(data)
-        record("closed", data=seen)
+        record("closed", data=received)
 
 
 class Web(http.server.BaseHTTPRequestHandler):
@@ -119,12 +127,16 @@ class Web(http.server.BaseHTTPRequestHandler):
         self.wfile.write(b"0\r\n\r\n")
 
     def do_GET(self):
-        host, sent = self.headers.get("Host", ""), self.credentials()
+        host = self.headers.get("Host", "")
+        sent = self.credentials()
         record("request", host=host, method=self.command, path=self.path, credentials=sent,
                headers=str(self.headers))
-        body, (path, _, query) = self.body(), self.path.partition("?")
+
+        body = self.body()
+        path, _, query = self.path.partition("?")
         action = path.rsplit("/", 1)[-1]
         private = action == "private" or host.split(".")[0] in ["git", "pypi", "npm"]
+
         if private and sent.replace(":", " ").split(" ")[-1] != Path("token").read_text():
             self.reply(401, b"unauthorised", {"WWW-Authenticate": 'Basic realm="test"'})
         elif host.startswith("git."):
@@ -199,8 +211,12 @@ class Web(http.server.BaseHTTPRequestHandler):
         accept = base64.b64encode(hashlib.sha1(key.encode()).digest()).decode()
         upgrade = {"Upgrade": "websocket", "Connection": "Upgrade", "Sec-WebSocket-Accept": accept}
         self.head(101, upgrade)
-        size, mask = self.rfile.read(2)[1] & 127, self.rfile.read(4)
+
+        # The second byte of a client's frame has the length in its lower seven bits, and a mask follows.
+        size = self.rfile.read(2)[1] & 127
+        mask = self.rfile.read(4)
         text = bytes(byte ^ mask[at % 4] for at, byte in enumerate(self.rfile.read(size)))
+
         text += b" " + self.credentials().encode()
         self.wfile.write(bytes([0x81, len(text)]) + text)
         self.close_connection = True
@@ -218,7 +234,9 @@ class Web(http.server.BaseHTTPRequestHandler):
             "QUERY_STRING": query, "CONTENT_TYPE": self.headers.get("Content-Type", ""),
             "HTTP_CONTENT_ENCODING": self.headers.get("Content-Encoding", ""),
         }
+
         done = subprocess.run(["git", "http-backend"], input=body, env=variables, capture_output=True, check=False)
+
         head, _, content = done.stdout.partition(b"\r\n\r\n")
         headers = dict(line.split(": ", 1) for line in head.decode().splitlines())
         self.reply(int(headers.pop("Status", "200")[:3]), content, headers)
@@ -237,8 +255,10 @@ class Tcp(socketserver.ThreadingTCPServer):
 
 
 for address in SERVERS:
-    tcp = [Tcp((address, port), it) for port, it in {22: Echo, 80: Web, 443: Web, ECHO: Echo}.items()]
-    ports = {53: Dns, 443: Datagrams, ECHO: Datagrams}
-    for server in tcp + [socketserver.UDPServer((address, port), it) for port, it in ports.items()]:
+    tcp_handlers = {22: Echo, 80: Web, 443: Web, ECHO: Echo}
+    udp_handlers = {53: Dns, 443: Datagrams, ECHO: Datagrams}
+    servers = [Tcp((address, port), handler) for port, handler in tcp_handlers.items()]
+    servers += [socketserver.UDPServer((address, port), handler) for port, handler in udp_handlers.items()]
+    for server in servers:
         threading.Thread(target=server.serve_forever, args=[3600]).start()
 record("ready")
