@@ -169,7 +169,7 @@ pub fn recover(config: &Config, others_are_gone: bool) -> Result<Value> {
     });
     if !others_are_gone {
         let message = format!(
-            "nothing old_id changed. `{}` would continue alone with this member's state: {sandboxes} \
+            "nothing was changed. `{}` would continue alone with this member's state: {sandboxes} \
              sandboxes and {nodes} nodes, as of {as_of}. Changes acknowledged later are lost, \
              except for the sandboxes, checkpoints, named disks and images that nodes have. If another member \
              ever ran again, there would be two clusters: delete their data_dir first, then repeat \

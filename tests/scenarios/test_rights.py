@@ -107,6 +107,7 @@ class Generated(unittest.TestCase):
         world.back_up()
         world.create(owner)
         world.build(owner, "web")
+        world.checkpoint(world.live("sandbox")[0])
         world.back_up()
 
         [sandbox] = world.live("sandbox")

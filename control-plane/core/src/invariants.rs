@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use towline_proto::ids::NodeId;
 use towline_proto::limits::SHARES_MAX;
-use towline_proto::v1::Desired;
 use towline_proto::v1::{Attempt, AttemptState, Desired, Sandbox};
 
 use crate::capacity::resources::Resources;

@@ -153,6 +153,7 @@ impl Forks {
     pub fn new(data: &Path) -> Self {
         let dir = data.join("forks");
         let images = MemoryImages::new(dir.clone(), dir.join("key"));
+        images.remove_unfinished::<Metadata>();
         Self { images, in_progress: Mutex::default(), kept: Mutex::default() }
     }
 
@@ -176,6 +177,8 @@ impl Forks {
             in_progress.retain(|_, outcome| outcome.borrow().is_none());
             match in_progress.get(&fork.id) {
                 Some(outcome) => outcome.clone(),
+                // Another clone's task may have finished since the check above.
+                None if self.images.contains::<Metadata>(&fork.id.to_string()) => return Ok(()),
                 None => {
                     let forks = Arc::clone(self);
                     let source = source?;
@@ -214,7 +217,7 @@ impl Forks {
         let kept = self.kept.lock();
         let Some(kept) = &*kept else { return };
 
-        for name in self.images.names() {
+        for name in self.images.finished_names::<Metadata>() {
             if name.parse::<ForkId>().is_ok_and(|fork| !kept.contains(&fork)) {
                 tracing::debug!(fork = name, "removing a fork's memory image");
                 self.images.remove(&name);
@@ -228,7 +231,8 @@ impl Forks {
         source: Source,
         has_several_clones: impl Fn() -> bool,
     ) -> Result<(), Failure> {
-        let (draft, metadata) = source.save(fork.id, &self.images).await?;
+        let (mut draft, metadata) = source.save(fork.id, &self.images).await?;
+        draft.release_space();
 
         source.driver.compact(&draft.saved()).await.map_err(|error| save_failure(&error))?;
         if has_several_clones()
@@ -406,12 +410,15 @@ mod tests {
         let path = |n: u8| forks.images.path(&id(n).to_string());
         for n in 1..=3 {
             fs::create_dir_all(saved_in(&path(n))).unwrap();
+            fs::write(path(n).join(Metadata::FILE), "").unwrap();
         }
+        fs::create_dir(path(4)).unwrap();
 
         forks.prune();
         assert!(path(1).exists(), "all are retained at first");
         forks.keep([id(2)].into());
         assert_eq!([1, 2, 3].map(|n| path(n).exists()), [false, true, false]);
+        assert!(path(4).exists(), "an incomplete snapshot stays");
         forks.keep(BTreeSet::new());
         assert!(!path(2).exists());
     }

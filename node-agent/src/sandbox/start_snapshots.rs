@@ -22,11 +22,11 @@ use towline_proto::start_command::{
     READY_VARIABLE, SNAPSHOT_VARIABLE, START_VARIABLE, TEMPLATE_KEY,
 };
 
-use super::forks::ForkSnapshot;
+use super::forks::{ForkSnapshot, Metadata};
 use crate::error::chain;
 use crate::image::Image;
 use crate::vm::Hypervisor;
-use crate::vm::memory_images::MemoryImages;
+use crate::vm::memory_images::{Description as _, MemoryImages};
 pub(super) use record::Origin;
 
 /// The folder in the data directory.
@@ -117,7 +117,9 @@ fn value_of<'a>(variables: &'a [Vec<u8>], name: &str) -> Option<&'a [u8]> {
 impl StartSnapshots {
     pub(crate) fn new(data: &Path) -> Self {
         let dir = data.join(FOLDER);
-        Self { images: MemoryImages::new(dir.clone(), dir.join("key")), attempts: Mutex::default() }
+        let images = MemoryImages::new(dir.clone(), dir.join("key"));
+        images.remove_unfinished::<Metadata>();
+        Self { images, attempts: Mutex::default() }
     }
 
     /// Records a snapshot unless it exists, or has failed recently. A failure is only logged.
@@ -128,10 +130,12 @@ impl StartSnapshots {
             return;
         }
 
+        // A snapshot that could not be opened is of no use, and its space may be needed.
+        self.images.remove(&id.to_string());
         match record::record(&self.images, id, &origin).await {
-            Ok(()) => self
-                .images
-                .evict(SNAPSHOTS_MAX, |path| Source::read(path).map(|source| source.project)),
+            Ok(()) => self.images.evict::<Metadata, _>(SNAPSHOTS_MAX, |path| {
+                Source::read(path).map(|source| source.project)
+            }),
             Err(error) => {
                 let image = &origin.image.digest;
                 tracing::warn!(image, reason = chain(&error), "start snapshot not recorded");
@@ -166,12 +170,17 @@ impl StartSnapshots {
 
     /// Deletes the snapshots whose source is gone, or is not known. Blocks.
     pub(crate) fn retain(&self, exists: impl Fn(&Source) -> bool) {
-        for name in self.images.names() {
+        for name in self.images.finished_names::<Metadata>() {
             if Source::read(&self.images.path(&name)).is_none_or(|source| !exists(&source)) {
                 self.images.remove(&name);
             }
         }
     }
+}
+
+/// Returns whether a directory is a snapshot that has been recorded to its end.
+pub(crate) fn is_finished(snapshot: &Path) -> bool {
+    snapshot.join(Metadata::FILE).exists()
 }
 
 fn is_recent(failed: Option<Instant>) -> bool {

@@ -55,7 +55,7 @@ pub(crate) struct Draft {
     images: MemoryImages,
     name: String,
     is_committed: bool,
-    _space: Reservation,
+    space: Option<Reservation>,
 }
 
 impl MemoryImages {
@@ -80,7 +80,7 @@ impl MemoryImages {
             images: self.clone(),
             name: name.to_owned(),
             is_committed: false,
-            _space: space,
+            space: Some(space),
         };
         DirBuilder::new().recursive(true).mode(0o700).create(self.path(name))?;
 
@@ -131,9 +131,29 @@ impl MemoryImages {
             .collect()
     }
 
-    /// Deletes the images beyond a limit. The owner who has the most loses the least recently used one.
-    pub(crate) fn evict<Owner: Ord>(&self, images_max: usize, owner_of: impl Fn(&Path) -> Owner) {
+    /// Returns the names of the finished images. Nothing else may be deleted while a draft can exist.
+    pub(crate) fn finished_names<D: Description>(&self) -> Vec<String> {
         let mut names = self.names();
+        names.retain(|name| self.contains::<D>(name));
+        names
+    }
+
+    /// Deletes the drafts that a crash has left. No draft may be in progress.
+    pub(crate) fn remove_unfinished<D: Description>(&self) {
+        for name in self.names() {
+            if !self.contains::<D>(&name) {
+                self.remove(&name);
+            }
+        }
+    }
+
+    /// Deletes the images beyond a limit. The owner who has the most loses the least recently used one.
+    pub(crate) fn evict<D: Description, Owner: Ord>(
+        &self,
+        images_max: usize,
+        owner_of: impl Fn(&Path) -> Owner,
+    ) {
+        let mut names = self.finished_names::<D>();
         names.sort_by_cached_key(|name| {
             self.path(name).metadata().and_then(|meta| meta.modified()).ok()
         });
@@ -155,6 +175,11 @@ impl Draft {
     /// Returns the path to which the driver saves the VM.
     pub(crate) fn saved(&self) -> PathBuf {
         saved_in(&self.path())
+    }
+
+    /// Ends the reservation once the files are written, because they would count twice.
+    pub(crate) fn release_space(&mut self) {
+        self.space.take();
     }
 
     /// Seals the image and makes it valid. Nothing may write to its memory or its disk any more.
@@ -258,8 +283,16 @@ mod tests {
 
         let unfinished = draft(&images, "one");
         assert!(!images.contains::<Example>("one"));
+        images.evict::<Example, _>(0, |_| ());
+        assert!(unfinished.saved().exists(), "a draft is not evicted");
         drop(unfinished);
         assert!(images.names().is_empty());
+
+        // A crash runs no destructor.
+        commit(&images, "finished");
+        fs::create_dir(images.path("crashed")).unwrap();
+        images.remove_unfinished::<Example>();
+        assert_eq!(images.names(), ["finished"]);
     }
 
     #[test]
@@ -273,7 +306,7 @@ mod tests {
         }
 
         images.mark_used("busy-1");
-        images.evict(3, |path| path.ends_with("quiet"));
+        images.evict::<Example, _>(3, |path| path.ends_with("quiet"));
 
         let mut names = images.names();
         names.sort();

@@ -273,9 +273,10 @@ impl Templates {
         fs::rename(&saved, draft.saved()).map_err(TemplateError::Store)?;
         draft.commit(Metadata::default()).map_err(TemplateError::Store)?;
 
-        // The working directory would count as a template.
+        // The lock excludes other drafts. This also removes the directories of earlier releases.
         drop(work);
-        self.images.evict(TEMPLATES_MAX, |_| ());
+        self.images.remove_unfinished::<Metadata>();
+        self.images.evict::<Metadata, _>(TEMPLATES_MAX, |_| ());
         Ok(())
     }
 
@@ -315,7 +316,7 @@ impl Templates {
                 .extension()
                 .is_some_and(|extension| extension == SUFFIX || extension == "seal")
             {
-                // Earlier releases kept a template in two plain files. A directory is not removed.
+                // Earlier releases kept the seal, and QEMU's template, in plain files.
                 let _ = fs::remove_file(path);
             }
         }

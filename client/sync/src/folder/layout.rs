@@ -383,7 +383,7 @@ impl Layout {
     }
 }
 
-/// Encodes a path for the layout, in which no path is empty bytes.
+/// Encodes a path for the layout. `None` becomes empty bytes.
 fn path_bytes(path: Option<TreePath>) -> Vec<u8> {
     path.map_or(Vec::new(), |path| path.as_bytes().to_vec())
 }

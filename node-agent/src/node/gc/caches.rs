@@ -12,6 +12,7 @@ use super::paths_in;
 use super::usage::Walk;
 use crate::sandbox::cleanup::is_temporary;
 use crate::sandbox::executor::EffectExecutor;
+use crate::sandbox::start_snapshots;
 use crate::vm::{BootFiles, kernel};
 
 /// Time after its last use for which a file is spared, because its user may be about to open it.
@@ -65,7 +66,7 @@ pub(super) fn chunk_segments(_: &EffectExecutor, dir: &Path) -> Vec<Cached> {
 
 pub(super) fn start_snapshots(_: &EffectExecutor, dir: &Path) -> Vec<Cached> {
     list(dir, None)
-        .filter(|path| path.is_dir())
+        .filter(|path| start_snapshots::is_finished(path))
         .filter_map(|snapshot| Cached::new(SpaceKind::Templates, vec![snapshot]))
         .collect()
 }

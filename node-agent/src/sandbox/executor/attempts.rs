@@ -137,7 +137,9 @@ impl EffectExecutor {
 
         // Persist the secret first: after a restart the node agent needs it to adopt the VM.
         let secret = ready.secret;
-        self.persist_state(assignment, secret).await?;
+        if let Err(failure) = self.persist_state(assignment, secret).await {
+            return Ok(Outcome::Failed(failure.into()));
+        }
 
         // If taking the disk fails halfway, the next attempt must not upload into it either.
         let upload = start.upload.insert(InitialUpload::default());

@@ -56,6 +56,7 @@ impl EffectExecutor {
 fn latest_progress(dir: &SandboxDir) -> Option<StartProgress> {
     let state = dir.state()?;
     if let Some(progress) = dir.progress()
+        && progress.boot_id == state.boot_id
         && (progress.epoch, progress.generation) >= (state.epoch, state.generation)
     {
         return Some(progress);

@@ -213,7 +213,7 @@ impl EffectExecutor {
             Ok(_) => blocking(|| plan.image.commit(plan.metadata)).map_err(SleepError::Io),
             Err(error) => {
                 // The partial image may have filled the disk that the guest is about to write to.
-                drop(plan);
+                blocking(|| drop(plan));
                 guest.resume_frozen().await;
                 Err(error)
             }

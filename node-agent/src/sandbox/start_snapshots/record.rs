@@ -109,7 +109,8 @@ pub(super) async fn record(
     let saved = timeout(TIMEOUT, saved).await;
     vm.0.kill()?;
     vm.0.wait_exit().await;
-    let draft = saved.map_err(|_| RecordError::TimedOut)??;
+    let mut draft = saved.map_err(|_| RecordError::TimedOut)??;
+    draft.release_space();
 
     driver.compact(&draft.saved()).await?;
     if let Err(error) = driver.share(&draft.saved()).await {
@@ -196,7 +197,6 @@ async fn save(
     let space = space::reserve(work, bytes, &disk).map_err(|_| RecordError::NoSpace)?;
     let draft = images.begin(&id.to_string(), space)?;
 
-    // The source comes first, because the garbage collector deletes a snapshot that has none.
     let source = Source {
         project: origin.assignment.project.clone(),
         project_id: origin.project_id,

@@ -106,10 +106,9 @@ pub(super) fn check(archive: impl Read, digest: &str, folder: Option<&Path>) -> 
     ensure!(has_layout, "missing `oci-layout`");
     let index: Index = parse(&index.ok_or_else(|| invalid("missing `index.json`"))?)?;
     // Only attestations may follow the image.
-    let named = matches!(
-            &index.manifests[..],
-    [first, rest @ ..] if first.digest == digest && rest.iter().all(|it| it.artifact_type.is_some())
-        );
+    let named = index.manifests.split_first().is_some_and(|(first, rest)| {
+        first.digest == digest && rest.iter().all(|entry| entry.artifact_type.is_some())
+    });
     ensure!(named, "the index does not name {digest}");
 
     // Everything that the manifest and the index refer to must have arrived, with the stated size.

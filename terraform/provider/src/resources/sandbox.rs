@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use tonic::async_trait;
 use towline_proto::ids::SandboxId;
 use towline_proto::lifecycle::{Action, Target};
-use towline_proto::v1::Desired;
 use towline_sdk::admin::{Expect, Object, ResourceName};
 use towline_sdk::v1::{self, Desired, SandboxSettings};
 use towline_sdk::{Reason, ids};

@@ -67,8 +67,10 @@ impl Tokens {
             .filter(|token| token.secret_sha256 == used.secret_sha256 && token.expires_ms > now_ms);
         let Some(token) = token else {
             return Err(Refusal::unauthenticated(
-            "the join token is invalid, revoked, used up or expired: ask an operator for another",
-            ).with_remedy(Remedy::CreateToken));
+                "the join token is invalid, revoked, used up or expired: ask an operator for \
+                 another",
+            )
+            .with_remedy(Remedy::CreateToken));
         };
         if !token.name.is_empty() && token.name != used.name {
             return Err(Refusal::unauthenticated(format!(

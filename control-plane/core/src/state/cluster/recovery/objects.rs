@@ -136,19 +136,26 @@ impl State {
             }
         }
 
-        for id in removed {
-            // A change of owner includes the sandbox's checkpoints, but those that have outlived it
-            // have a known owner and must keep them.
-            let survivors: Vec<(Vec<u8>, String)> = self
-                .checkpoints
-                .of_sandbox(id)
-                .filter(|checkpoint| owner_in(newer, of_id(&checkpoint.id)).is_some())
-                .map(|checkpoint| (checkpoint.id.clone(), checkpoint.owner.clone()))
-                .collect();
+        if removed.is_empty() {
+            return;
+        }
 
+        // A change of owner includes the checkpoints of the sandbox and of its services. Those that
+        // may have outlived it must stay with their owner.
+        let survivors: Vec<(Vec<u8>, String)> = self
+            .checkpoints
+            .after(None)
+            .filter(|it| !self.was_removed(newer, of_id(&it.id), created_ms(it)))
+            .map(|checkpoint| (checkpoint.id.clone(), checkpoint.owner.clone()))
+            .collect();
+
+        for id in removed {
             self.set_owner(id.as_bytes(), "", changes);
-            for (checkpoint, owner) in survivors {
-                self.edit_checkpoint(&checkpoint, changes, |checkpoint| checkpoint.owner = owner);
+        }
+
+        for (id, owner) in survivors {
+            if self.checkpoints.find(&id).is_some_and(|checkpoint| checkpoint.owner != owner) {
+                self.edit_checkpoint(&id, changes, |checkpoint| checkpoint.owner = owner);
             }
         }
     }
