@@ -43,7 +43,7 @@ use crate::feed::Feed;
 use crate::gates::{Gates, Refused};
 use crate::streams;
 use connection::Connection;
-use dial::{Dialer, Target};
+use dial::{DialTarget, Dialer};
 use local_addresses::LocalAddresses;
 use name::TargetName;
 use policy::Policy;
@@ -243,10 +243,10 @@ impl SandboxEgress {
 
         // A name such as `0x7f.1` spells an address. The rules judge it as that address, so dial
         // exactly that, and do not leave the interpretation to the resolver.
-        if let (Target::Name(_), Some(address)) = (&target, host.address())
+        if let (DialTarget::Name(_), Some(address)) = (&target, host.address())
             && !self.access.current().rules.is_unrestricted()
         {
-            target = Target::Address(address);
+            target = DialTarget::Address(address);
         }
 
         if self.access.egress.is_exhausted() {
@@ -285,16 +285,16 @@ impl SandboxEgress {
     }
 }
 
-fn host_of(target: &Target) -> Result<Host, Refused> {
+fn host_of(target: &DialTarget) -> Result<Host, Refused> {
     match target {
-        Target::Address(address) => Ok(Host::from(*address)),
-        Target::Name(name) => Host::parse(name.as_str())
+        DialTarget::Address(address) => Ok(Host::from(*address)),
+        DialTarget::Name(name) => Host::parse(name.as_str())
             .map_err(|error| Refused::new(StreamErrorCode::Invalid, error.to_string())),
     }
 }
 
 /// Validates a guest's request and returns its protocol, target and port.
-pub fn parse_open(open: &EgressOpen) -> Result<(EgressProtocol, Target, u16), Refused> {
+pub fn parse_open(open: &EgressOpen) -> Result<(EgressProtocol, DialTarget, u16), Refused> {
     let protocol = match open.protocol() {
         EgressProtocol::Unspecified => {
             return Err(invalid("the protocol is neither TCP nor UDP".into()));
@@ -306,9 +306,9 @@ pub fn parse_open(open: &EgressOpen) -> Result<(EgressProtocol, Target, u16), Re
     let port = port.ok_or_else(|| invalid(format!("{} is not a port", open.port)))?;
     let target = match &open.target {
         Some(egress_open::Target::Name(name)) => {
-            Target::Name(TargetName::parse(name).map_err(|error| invalid(error.to_string()))?)
+            DialTarget::Name(TargetName::parse(name).map_err(|error| invalid(error.to_string()))?)
         }
-        Some(egress_open::Target::Address(bytes)) => Target::Address(
+        Some(egress_open::Target::Address(bytes)) => DialTarget::Address(
             address(bytes).ok_or_else(|| invalid("an address has 4 or 16 bytes".into()))?,
         ),
         None => return Err(invalid("the request has no target".into())),
@@ -334,7 +334,7 @@ pub fn fuzz(bytes: &[u8]) {
         let _ = TargetName::parse(&open.name);
     }
     let Ok(open) = EgressOpen::decode(bytes) else { return };
-    let Ok((protocol, Target::Address(address), port)) = parse_open(&open) else { return };
+    let Ok((protocol, DialTarget::Address(address), port)) = parse_open(&open) else { return };
     let rules = OperatorRules::default();
     let own = policy::OwnAddresses::default();
     let wanted = policy::Destination { name: None, address, port, protocol };

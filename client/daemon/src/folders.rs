@@ -30,7 +30,7 @@ use towline_proto::v1::{
 use towline_sdk::transport::{Connector, TransportError};
 use towline_sync::{
     Awaited, BarrierOptions, Direction, OpenError, Opener, Report, RestrictionSource, State,
-    Stream, SyncError, SyncHandle, SyncRequest, SyncSession, Target, Trust,
+    Stream, SyncError, SyncHandle, SyncRequest, SyncSession, SyncTarget, Trust,
 };
 
 use super::clusters::{Clusters, record};
@@ -70,7 +70,7 @@ pub(super) struct Folders {
 #[derive(Debug)]
 struct FolderSession {
     scope: Scope,
-    target: Target,
+    target: SyncTarget,
     live: SyncSession,
 }
 
@@ -200,7 +200,7 @@ impl Folders {
             Some(volume) => (volume.folder, Some(volume.mount.unwrap_or_default())),
             None => (wanted.folder, None),
         };
-        let target = Target { folder: path(folder)?, state: path(wanted.state)? };
+        let target = SyncTarget { folder: path(folder)?, state: path(wanted.state)? };
         let volume = volume.as_ref();
 
         // These two requests only end or start the session, and wait for no barrier.
@@ -256,7 +256,7 @@ impl Folders {
     }
 
     /// Ends a folder's session after the barriers in progress.
-    async fn end_session(&self, target: &Target) {
+    async fn end_session(&self, target: &SyncTarget) {
         let mut all = self.sessions.lock().await;
         let position = all.iter().position(|session| session.target == *target);
         let removed = position.map(|at| all.swap_remove(at));
@@ -273,7 +273,7 @@ impl Folders {
     async fn session_handle(
         &self,
         scope: &Scope,
-        target: &Target,
+        target: &SyncTarget,
         volume: Option<&Volume>,
         background: bool,
     ) -> Option<SyncHandle> {
@@ -502,9 +502,9 @@ mod tests {
     use super::*;
 
     /// Returns a folder and a sandbox in an unknown context, whose session ends immediately.
-    fn unreachable_target(scratch: &tempfile::TempDir) -> (Scope, Target) {
+    fn unreachable_target(scratch: &tempfile::TempDir) -> (Scope, SyncTarget) {
         let target =
-            Target { folder: scratch.path().to_owned(), state: scratch.path().join("state") };
+            SyncTarget { folder: scratch.path().to_owned(), state: scratch.path().join("state") };
         let scope = Scope {
             config: scratch.path().join("config.toml"),
             context: "none".into(),
@@ -561,7 +561,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_leased_session_is_restarted_after_it_ends() {
         let scratch = tempfile::tempdir().unwrap();
-        let (scope, Target { folder, state }) = unreachable_target(&scratch);
+        let (scope, SyncTarget { folder, state }) = unreachable_target(&scratch);
         let begun = state.join("lock");
         let bytes = |path: PathBuf| path.into_os_string().into_vec();
         let folder = bytes(folder);

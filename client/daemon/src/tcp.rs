@@ -33,7 +33,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// The sandbox's end of a forwarded connection.
 #[derive(Debug, Clone)]
-pub enum Target {
+#[doc(hidden)] // internal
+pub enum ForwardTarget {
     /// A port of the sandbox.
     Port(u16),
     /// A Unix socket of the sandbox, by its absolute path.
@@ -41,6 +42,10 @@ pub enum Target {
     /// A connection that a reverse forward has announced, identified by its id.
     Announced(Vec<u8>),
 }
+
+/// The name under which `ForwardTarget` was released.
+#[doc(hidden)]
+pub use ForwardTarget as Target;
 
 /// A failure to open a stream.
 #[derive(Debug)]
@@ -106,7 +111,7 @@ pub enum Ended {
 pub async fn forward<D: Dialer, S: Socket>(
     dialer: &D,
     id: [u8; 16],
-    target: &Target,
+    target: &ForwardTarget,
     socket: S,
     memory: &Arc<MemoryBudget>,
 ) -> Ended {
@@ -126,7 +131,7 @@ pub async fn forward<D: Dialer, S: Socket>(
 struct Session<'a> {
     pipe: &'a Pipe,
     id: [u8; 16],
-    target: &'a Target,
+    target: &'a ForwardTarget,
     /// Whether an open was attempted. The guest may then know the connection and its first bytes.
     open_attempted: bool,
     connected: bool,
@@ -151,7 +156,7 @@ fn protocol_error(what: String) -> Interruption {
 }
 
 impl<'a> Session<'a> {
-    fn new(pipe: &'a Pipe, id: [u8; 16], target: &'a Target) -> Self {
+    fn new(pipe: &'a Pipe, id: [u8; 16], target: &'a ForwardTarget) -> Self {
         Self {
             pipe,
             id,
@@ -217,7 +222,9 @@ impl<'a> Session<'a> {
                                 message: "the sandbox has fallen asleep".into(),
                             });
                         }
-                    } else if wakes < WAKES_MAX && !matches!(self.target, Target::Announced(_)) {
+                    } else if wakes < WAKES_MAX
+                        && !matches!(self.target, ForwardTarget::Announced(_))
+                    {
                         match dialer.wake().await {
                             Ok(true) => {
                                 wakes += 1;
@@ -319,15 +326,17 @@ impl<'a> Session<'a> {
             return How::Resume(v1::TcpResume { received_offset });
         }
         match self.target {
-            Target::Port(port) => {
+            ForwardTarget::Port(port) => {
                 let first = self.pipe.first(TCP_FIRST_BYTES_MAX).to_vec();
                 How::Connect(v1::TcpConnect { port: (*port).into(), first, ..Default::default() })
             }
-            Target::Unix(path) => {
+            ForwardTarget::Unix(path) => {
                 let first = self.pipe.first(TCP_FIRST_BYTES_MAX).to_vec();
                 How::Connect(v1::TcpConnect { port: 0, first, unix_path: path.clone() })
             }
-            Target::Announced(id) => How::Accept(v1::TcpAccept { connection_id: id.clone() }),
+            ForwardTarget::Announced(id) => {
+                How::Accept(v1::TcpAccept { connection_id: id.clone() })
+            }
         }
     }
 
@@ -413,7 +422,7 @@ mod tests {
     #[tokio::test]
     async fn the_resume_timeout_starts_at_the_break() {
         let pipe = Pipe::new(&MemoryBudget::new(1 << 20));
-        let target = Target::Port(80);
+        let target = ForwardTarget::Port(80);
         let mut session = Session::new(&pipe, [7; 16], &target);
         session.resume_timeout = TEST_TIMEOUT;
         let ended = session.run(&OneShotDialer::default()).await;

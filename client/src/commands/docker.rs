@@ -16,7 +16,7 @@ use clap::Args;
 use rustix::process::Pid;
 use tokio::net::UnixListener;
 use tokio::task::JoinSet;
-use towline_daemon::tcp::{self, Target};
+use towline_daemon::tcp::{self, ForwardTarget};
 use towline_proto::v1;
 use towline_proto::v1::exit_status::How;
 use towline_sdk::{human, ids};
@@ -145,7 +145,7 @@ async fn serve(listener: UnixListener, guest: &Guest<'_>, env: &Env) -> Infallib
                 let opener = guest.opener();
                 let memory = std::sync::Arc::clone(&memory);
                 connections.spawn(async move {
-                    let target = Target::Unix(SOCKET.into());
+                    let target = ForwardTarget::Unix(SOCKET.into());
                     problem(tcp::forward(&opener, ids::random(), &target, socket, &memory).await)
                 });
             }

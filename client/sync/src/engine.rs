@@ -48,7 +48,7 @@ use crate::plan::one_way::OneWay;
 use crate::plan::trees::Listings;
 use crate::report::Report;
 use crate::request::{Progress, no_progress};
-use crate::target::Target;
+use crate::target::SyncTarget;
 
 /// The sync state machine of one folder. Only its ledger outlives the process.
 pub(crate) struct Engine {
@@ -98,7 +98,7 @@ struct Pending {
 
 impl Engine {
     /// Opens the folder and its ledger. Calls `waiting` if another process is syncing them.
-    pub(crate) fn open(target: &Target, waiting: impl FnOnce()) -> Result<Self, SyncError> {
+    pub(crate) fn open(target: &SyncTarget, waiting: impl FnOnce()) -> Result<Self, SyncError> {
         let ledger = Ledger::open(target, waiting)?;
         let mut engine = Self {
             ledger,

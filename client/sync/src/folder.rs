@@ -18,7 +18,7 @@ use self::exposed::Exposed;
 use self::layout::Layout;
 use self::polling::{Moment, Polling};
 use crate::error::SyncError;
-use crate::target::Target;
+use crate::target::SyncTarget;
 
 /// A function that returns the current file rules. Nothing syncs while it fails.
 pub type RestrictionSource = Arc<
@@ -43,7 +43,7 @@ pub(crate) struct Folder {
 }
 
 impl Folder {
-    pub(crate) fn open(target: &Target) -> Result<Self, SyncError> {
+    pub(crate) fn open(target: &SyncTarget) -> Result<Self, SyncError> {
         Ok(Self {
             path: target.folder.clone(),
             root: open_root(&target.folder, target.is_volume())?,

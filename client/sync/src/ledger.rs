@@ -49,7 +49,7 @@ use self::state::State;
 use self::store::Store;
 use self::withheld::Withheld;
 use crate::error::SyncError;
-use crate::target::Target;
+use crate::target::SyncTarget;
 
 /// Maximum number of recorded conflicts. A report names fewer, and then refers to their directory.
 const UNREPORTED_CONFLICTS_MAX: usize = 100;
@@ -75,7 +75,7 @@ pub(crate) struct Ledger {
 
 impl Ledger {
     /// Locks and loads the state. Calls `waiting` if another process has the lock.
-    pub(crate) fn open(target: &Target, waiting: impl FnOnce()) -> Result<Self, SyncError> {
+    pub(crate) fn open(target: &SyncTarget, waiting: impl FnOnce()) -> Result<Self, SyncError> {
         let store = Store::open(&target.state, waiting)?;
         let (state, journal, doubts) = load(&store);
         store.remove_unflushed();

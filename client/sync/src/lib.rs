@@ -58,8 +58,13 @@ pub use report::{Report, replaced_line};
 pub use request::{Awaited, BarrierOptions, Trust};
 pub use request::{Direction, Progress, State, SyncRequest};
 pub use session::{OpenError, Opener, Stream, SyncHandle, SyncSession};
+#[doc(hidden)] // internal
+pub use target::SyncTarget;
+/// The name under which `SyncTarget` was released.
+#[doc(hidden)]
+pub use target::SyncTarget as Target;
 pub use target::{
-    Target, UPLOAD_MARKER, folder_state, forget, is_fork, mark_fork, pause_mark, state_directory,
+    UPLOAD_MARKER, folder_state, forget, is_fork, mark_fork, pause_mark, state_directory,
     volume_state,
 };
 pub use towline_system::memory;

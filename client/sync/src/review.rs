@@ -34,7 +34,7 @@ use towline_sdk::transport::Transport;
 
 use crate::error::SyncError;
 use crate::request::Progress;
-use crate::target::Target;
+use crate::target::SyncTarget;
 use crate::transfer::link;
 use base::Base;
 pub use changes::{Change, Changes, Mode, Skipped, Version};
@@ -146,17 +146,17 @@ pub struct Applied {
 /// The review of one sandbox's copy of a folder.
 #[derive(Debug, Clone)]
 pub struct Review {
-    target: Target,
+    target: SyncTarget,
 }
 
 impl Review {
     /// Opens the review whose files are in the target's state directory.
-    pub fn new(target: Target) -> Self {
+    pub fn new(target: SyncTarget) -> Self {
         Self { target }
     }
 
     /// Returns the folder and the state directory.
-    pub fn target(&self) -> &Target {
+    pub fn target(&self) -> &SyncTarget {
         &self.target
     }
 

@@ -35,7 +35,7 @@ use crate::plan::RoundMode;
 use crate::request::{
     BarrierOptions, PendingRequest, Progress, State, SyncRequest, Trust, no_progress,
 };
-use crate::target::Target;
+use crate::target::SyncTarget;
 use crate::transfer::link::{self, Next, Receiver, Sender};
 
 /// Maximum number of retries of a barrier whose stream breaks.
@@ -142,7 +142,7 @@ pub struct SyncHandle(mpsc::Sender<PendingRequest>);
 impl SyncSession {
     /// Starts a session, which begins at the first request. With `immediately` it begins immediately,
     /// to take over from another daemon. Must be called within a Tokio runtime.
-    pub fn start(target: Target, opener: impl Opener, immediately: bool) -> Self {
+    pub fn start(target: SyncTarget, opener: impl Opener, immediately: bool) -> Self {
         let (requests, request_rx) = mpsc::channel(REQUEST_QUEUE_LEN);
         let task = async move {
             run_session(target, opener, request_rx, immediately).await;
@@ -204,7 +204,7 @@ impl SyncHandle {
 }
 
 async fn run_session(
-    target: Target,
+    target: SyncTarget,
     opener: impl Opener,
     mut request_rx: mpsc::Receiver<PendingRequest>,
     immediately: bool,
@@ -389,7 +389,7 @@ async fn run_session(
 /// If the sandbox sleeps, waits until it wakes, or wakes it for a barrier. Returns whether to open a
 /// stream at once, or `None` if the session is to end.
 async fn sleep_through(
-    target: &Target,
+    target: &SyncTarget,
     opener: &impl Opener,
     requests: &mut VecDeque<PendingRequest>,
     request_rx: &mut mpsc::Receiver<PendingRequest>,
@@ -450,7 +450,7 @@ async fn open<O: Opener>(
 
 /// Fails all pending requests. The first one gets the cause.
 fn fail(
-    target: &Target,
+    target: &SyncTarget,
     requests: VecDeque<PendingRequest>,
     error: anyhow::Error,
     outage: Option<String>,
@@ -466,7 +466,7 @@ fn fail(
     }
 }
 
-async fn begin(target: &Target, progress: &Progress) -> anyhow::Result<Engine> {
+async fn begin(target: &SyncTarget, progress: &Progress) -> anyhow::Result<Engine> {
     let target = target.clone();
     let progress = progress.clone();
     let opening = tokio::task::spawn_blocking(move || {
@@ -662,7 +662,7 @@ mod tests {
     async fn responsive_for(code: StreamErrorCode) -> Option<Duration> {
         let scratch = tempfile::tempdir().unwrap();
         let target =
-            Target { folder: scratch.path().to_owned(), state: scratch.path().join("state") };
+            SyncTarget { folder: scratch.path().to_owned(), state: scratch.path().join("state") };
         let quiet: Progress = Arc::new(|_| {});
         let engine = begin(&target, &quiet).await.unwrap();
         let (near, far) = tokio::io::duplex(64 << 10);

@@ -8,7 +8,7 @@ use anyhow::Context as _;
 
 /// A folder and its sync state for one sandbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Target {
+pub struct SyncTarget {
     /// The folder's canonical path.
     pub folder: PathBuf,
     /// The state directory: see [`state_directory`] and [`volume_state`].
@@ -18,7 +18,7 @@ pub struct Target {
 /// The marker file of a paused folder, in its state directory.
 const PAUSED: &str = "paused";
 
-impl Target {
+impl SyncTarget {
     /// Creates the target for a folder and a sandbox, with the current user's state directory.
     pub fn new(folder: &Path, sandbox_id: &[u8]) -> anyhow::Result<Self> {
         Ok(Self { folder: folder.to_owned(), state: state_directory(sandbox_id)? })

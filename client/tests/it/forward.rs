@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use towline_daemon::tcp::{self, Dialer, Ended, NoStream, Stream, Target};
+use towline_daemon::tcp::{self, Dialer, Ended, ForwardTarget, NoStream, Stream};
 use towline_guest_agent::forward::Forwards;
 use towline_guest_agent::tcp::{TcpTable, serve};
 use towline_proto::frame::{Frame, FrameKind};
@@ -106,7 +106,7 @@ async fn open(links: &Arc<Links>, port: u16) -> (TcpStream, tokio::task::JoinHan
     id[..8].copy_from_slice(&NEXT.fetch_add(1, Ordering::Relaxed).to_le_bytes());
     let forwarding = tokio::spawn(async move {
         let memory = MemoryBudget::new(64 << 20);
-        let target = Target::Port(port);
+        let target = ForwardTarget::Port(port);
         tcp::forward(&*links, id, &target, accepted, &memory).await
     });
     (ours, forwarding)
@@ -252,7 +252,7 @@ async fn the_first_bytes_travel_with_the_open() {
     accepted.readable().await.unwrap();
     let recording = Recording(std::sync::Mutex::default());
     let memory = MemoryBudget::new(1 << 20);
-    tcp::forward(&recording, [1; 16], &Target::Port(80), accepted, &memory).await;
+    tcp::forward(&recording, [1; 16], &ForwardTarget::Port(80), accepted, &memory).await;
     let open = recording.0.lock().unwrap().remove(0);
     let Some(How::Connect(connect)) = open.how else { panic!("{open:?}") };
     assert_eq!(connect.first, b"GET / HTTP/1.0\r\n\r\n");
@@ -290,7 +290,7 @@ async fn bytes_after_the_open_do_not_wait_for_its_response() {
     let (ours, accepted) = local().await;
     let late = Late(tokio::sync::Mutex::new(ours));
     let memory = MemoryBudget::new(1 << 20);
-    let target = Target::Port(80);
+    let target = ForwardTarget::Port(80);
     let forwarding = tcp::forward(&late, [1; 16], &target, accepted, &memory);
     let ended = tokio::time::timeout(TIMEOUT, forwarding).await.expect("an answer in time");
     let Ended::Refused(error) = ended else { panic!("{ended:?}") };
@@ -342,7 +342,7 @@ async fn a_hostile_guest_is_disconnected_and_buffering_is_bounded() {
         let (_ours, accepted) = local().await;
         let hostile = Hostile(script.clone());
         let memory = MemoryBudget::new(1 << 20);
-        let target = Target::Port(80);
+        let target = ForwardTarget::Port(80);
         let forwarding = tcp::forward(&hostile, [1; 16], &target, accepted, &memory);
         let bounded = tokio::time::timeout(Duration::from_secs(3), forwarding).await;
         // The flood is read only up to the granted window, so it may stall without an error.

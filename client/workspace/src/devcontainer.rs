@@ -33,8 +33,13 @@ use parse::Source;
 use table::FILE_MAX;
 use variables::Variables;
 
+#[doc(hidden)] // internal
+pub use lifecycle::LifecycleCommands;
+/// The name under which `LifecycleCommands` was released.
+#[doc(hidden)]
+pub use lifecycle::LifecycleCommands as Lifecycle;
+pub use lifecycle::Occasion;
 pub(crate) use lifecycle::resume;
-pub use lifecycle::{Lifecycle, Occasion};
 pub(crate) use parse::Devcontainer;
 pub(crate) use record::{RECORD, Record, has_record, remove_container_env};
 pub use record::{add_env, with_ports};

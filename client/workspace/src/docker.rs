@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout_at};
-use towline_daemon::tcp::{self, Ended, Target};
+use towline_daemon::tcp::{self, Ended, ForwardTarget};
 use towline_proto::v1::{self, StreamErrorCode};
 use towline_sdk::{human, ids};
 use towline_streams::MemoryBudget;
@@ -71,7 +71,7 @@ async fn ping(guest: &Guest<'_>) -> std::io::Result<Option<Ended>> {
     ours.write_all(b"GET /_ping HTTP/1.0\r\n\r\n").await?;
     let opener = guest.opener();
     let memory = MemoryBudget::new(BUFFERED_MAX);
-    let target = Target::Unix(SOCKET.into());
+    let target = ForwardTarget::Unix(SOCKET.into());
     let forwarding = Box::pin(tcp::forward(&opener, ids::random(), &target, theirs, &memory));
     let (ended, answered) = tokio::join!(forwarding, async move { ours.read_u8().await.is_ok() });
     Ok(if answered { None } else { Some(ended) })

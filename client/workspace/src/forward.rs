@@ -19,7 +19,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use towline_daemon::client::OpenError;
-use towline_daemon::tcp::{self, Dialer, Ended, NoStream, Stream, Target};
+use towline_daemon::tcp::{self, Dialer, Ended, ForwardTarget, NoStream, Stream};
 use towline_proto::frame::FrameKind;
 use towline_proto::v1::forward_open::Listener;
 use towline_proto::v1::stream_open::Kind;
@@ -364,7 +364,7 @@ async fn carry(
     memory: &Arc<MemoryBudget>,
 ) {
     let id = ids::random();
-    let target = Target::Announced(connection);
+    let target = ForwardTarget::Announced(connection);
 
     let ended = match service {
         Service::SshAgent => match agent().await.or_else(|error| closed_socket(service, &error)) {

@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 use crate::command::outcome::{CommandState, Ended};
 use crate::command::relay::Relay;
 use crate::command::{missing, report_failure_cause};
-use crate::devcontainer::{self, Lifecycle, Occasion};
+use crate::devcontainer::{self, LifecycleCommands, Occasion};
 use crate::error::{Context as _, Failure, Result};
 use crate::forward::{Forwarding, Forwards};
 use crate::frontend::Frontend;
@@ -123,7 +123,7 @@ struct Session<'a> {
 /// A sandbox that is ready for its lifecycle commands.
 struct Prepared {
     running: v1::Sandbox,
-    lifecycle: Lifecycle,
+    lifecycle: LifecycleCommands,
     published: Vec<v1::PublishedPort>,
     sync_lease: Option<sync::Leased>,
     port_lease: Option<ports::Leased>,
@@ -240,7 +240,7 @@ impl Session<'_> {
             hooks::start_and_sync(starting, guest, synced, frontend).await?;
 
         // Publish the ports: for good if the command is detached, and otherwise for as long as it runs.
-        let lifecycle = Lifecycle::lock(guest, &running, reporter).await?;
+        let lifecycle = LifecycleCommands::lock(guest, &running, reporter).await?;
         let wanted = devcontainer::with_ports(&running, &workspace.ports)?;
         let mut published = Vec::new();
         let mut port_lease = None;

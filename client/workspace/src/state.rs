@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use towline_proto::v1;
 use towline_sdk::config::{ensure_private_dir, write_private};
-use towline_sync::Target;
+use towline_sync::SyncTarget;
 use towline_sync::review::Review;
 
 use crate::error::{Context as _, Failure, Result};
@@ -197,7 +197,7 @@ pub(crate) fn forget(id: &[u8]) -> Result<()> {
 
 /// Returns the review of a sandbox's copy of a folder, which may have no base yet.
 pub(crate) fn review(folder: &ProjectFolder, id: &[u8]) -> Result<Review> {
-    Ok(Review::new(Target::new(&folder.path, id).map_err(Failure::other)?))
+    Ok(Review::new(SyncTarget::new(&folder.path, id).map_err(Failure::other)?))
 }
 
 /// The file in a sandbox's state directory that names the agent that it was created for.

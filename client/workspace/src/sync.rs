@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use towline_daemon::client::{DaemonClient, OpenError};
 use towline_proto::v1;
 use towline_sdk::{ErrorKind, config, human};
-use towline_sync::Target;
+use towline_sync::SyncTarget;
 
 use crate::error::{Context as _, Failure, Result};
 use crate::folder::ProjectFolder;
@@ -344,12 +344,12 @@ pub(crate) fn has_synced(state: &Path) -> bool {
 pub(crate) fn downloaded_trees(
     sandbox: &v1::Sandbox,
     folder: &ProjectFolder,
-) -> Result<Vec<(Target, PathBuf)>> {
-    let own = Target::new(&folder.path, &sandbox.id).map_err(Failure::other)?;
+) -> Result<Vec<(SyncTarget, PathBuf)>> {
+    let own = SyncTarget::new(&folder.path, &sandbox.id).map_err(Failure::other)?;
     let mut trees = vec![(own.clone(), folder.path.clone())];
     for volume in volumes::of_sandbox(&sandbox.id)?.iter().filter(|volume| !volume.is_upload_only())
     {
-        let target = Target { folder: volume.host.clone(), state: volume.state(&own.state) };
+        let target = SyncTarget { folder: volume.host.clone(), state: volume.state(&own.state) };
         trees.push((target, volume.guest.clone()));
     }
     Ok(trees)

@@ -392,7 +392,7 @@ impl ControlPlane {
         // During a recovery's grace period the nodes are still reporting what they have, so nothing is
         // moved, pruned or scaled on the basis of the incomplete state.
         self.scheduler().advance_recovery();
-        if !self.state.is_holding() {
+        if !self.state.is_in_grace_period() {
             self.scheduler().scan_storage();
             self.scheduler().replace_lost();
             self.scheduler().drain();
@@ -413,7 +413,7 @@ impl ControlPlane {
             self.scheduler().review_images(effects);
         }
 
-        if !self.state.is_holding() {
+        if !self.state.is_in_grace_period() {
             self.scheduler().autoscale();
         }
 

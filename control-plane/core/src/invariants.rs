@@ -16,7 +16,7 @@ use crate::state::tenants::quotas::Usage;
 use crate::state::workloads::expiry::is_timed;
 use crate::state::workloads::references::References;
 use crate::state::workloads::run_sets::{image_of, name_of, sandboxes_of};
-use crate::state::workloads::sandboxes::held_by;
+use crate::state::workloads::sandboxes::reserved_by;
 use crate::state::workloads::shares::first_end_ms;
 
 /// A violated invariant.
@@ -312,7 +312,8 @@ fn nothing_is_oversold(state: &State) -> Result<(), Violation> {
             let (to, reserved) = move_reservation(state.sandboxes.get(sandbox)?)?;
             if to == id { Some(reserved) } else { None }
         });
-        let total = placed.map(held_by).chain(coming).fold(Resources::default(), Resources::plus);
+        let total =
+            placed.map(reserved_by).chain(coming).fold(Resources::default(), Resources::plus);
 
         if total != reserved_of(node) {
             return Err(Violation(format!(

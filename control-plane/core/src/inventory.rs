@@ -10,7 +10,7 @@ use crate::state::cluster::recovery::RecoveryProblem;
 use crate::state::fleet::nodes::is_silent;
 use crate::state::table::Table;
 use crate::state::tenants::policies::{Policies, layers};
-use crate::state::tenants::visibility::{held_by, user_of};
+use crate::state::tenants::visibility::{token_of_caller, user_of};
 use crate::state::{State, view_of, visible_phase};
 
 /// A point-in-time copy of the state. It is cheap to take, even of a large state.
@@ -37,7 +37,7 @@ impl Inventory {
             revision: state.revision,
             user: user_of(state, caller),
             project: state.project_of(&caller.name).to_owned(),
-            scope: held_by(caller)
+            scope: token_of_caller(caller)
                 .map(|token| state.scoped_tokens.covered(token).cloned().collect()),
             nodes: state.nodes.by_id.clone(),
             sandboxes: state.sandboxes.by_id.clone(),

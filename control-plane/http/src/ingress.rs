@@ -39,7 +39,7 @@ use self::connections::Connection;
 use self::exchanges::Exchanges;
 use self::limits::{BODY_TIMEOUT, CONFIRMATIONS_MAX};
 pub use self::server::{IngressError, IngressServer};
-use self::target::Target;
+use self::target::IngressTarget;
 use self::upstream::{Pool, Upstream};
 use crate::backend::Backend;
 use crate::error::ApiError;
@@ -117,7 +117,7 @@ async fn dispatch(
 ) -> Response {
     let (mut parts, body) = request.into_parts();
     let is_page = refusal::wants_page(&parts.headers);
-    let target = Target::of(&parts, &ingress.address.scheme, ingress.config.name());
+    let target = IngressTarget::of(&parts, &ingress.address.scheme, ingress.config.name());
     parts.uri = parts.uri.path_and_query().cloned().map(Into::into).unwrap_or_default();
 
     match target {

@@ -480,7 +480,7 @@ impl NodeAgent {
     fn promised_without(&self, without: Option<SandboxId>) -> Promised {
         let mut promised = Promised::default();
         for sandbox in self.sandboxes.values().filter(|sandbox| Some(sandbox.id()) != without) {
-            promised.add(&sandbox.shape(), sandbox.holds_memory(), sandbox.holds_disk());
+            promised.add(&sandbox.shape(), sandbox.reserves_memory(), sandbox.reserves_disk());
         }
         promised
     }

@@ -243,17 +243,18 @@ impl Sandbox {
     }
 
     /// Returns whether CPU and memory are reserved for the sandbox.
-    pub(crate) fn holds_memory(&self) -> bool {
+    pub(crate) fn reserves_memory(&self) -> bool {
         !matches!(self.stage, Stage::Resting | Stage::Destroying { .. } | Stage::Gone)
     }
 
     /// Returns whether a preparation or a VM may be using the sandbox's disk.
     fn has_run(&self) -> bool {
-        self.holds_memory() && !matches!(self.stage, Stage::Placed { .. } | Stage::Waiting { .. })
+        self.reserves_memory()
+            && !matches!(self.stage, Stage::Placed { .. } | Stage::Waiting { .. })
     }
 
     /// Returns whether the sandbox's disk exists or is about to.
-    pub(crate) fn holds_disk(&self) -> bool {
+    pub(crate) fn reserves_disk(&self) -> bool {
         !matches!(self.stage, Stage::Destroying { .. } | Stage::Gone)
     }
 
@@ -383,7 +384,7 @@ impl Sandbox {
             job: self.record.job.clone(),
             hibernated: self.is_hibernated(),
             usage: self.usage().into(),
-            guest_outdated: self.outdated_run == Some(self.run) && self.holds_memory(),
+            guest_outdated: self.outdated_run == Some(self.run) && self.reserves_memory(),
         })
     }
 

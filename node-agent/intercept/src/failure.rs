@@ -9,7 +9,7 @@ use http_body_util::{BodyExt, Full};
 use serde_json::json;
 
 use crate::body::GuestBody;
-use crate::{Denial, DialError, MAX_HEAD, RequestLine, Target};
+use crate::{Denial, Destination, DialError, MAX_HEAD, RequestLine};
 
 /// The reason why a request has no response from the server. No text quotes a header.
 #[derive(Debug, thiserror::Error)]
@@ -72,7 +72,11 @@ impl Failure {
         }
     }
 
-    pub(crate) fn response(&self, target: &Target, request: &RequestLine) -> Response<GuestBody> {
+    pub(crate) fn response(
+        &self,
+        target: &Destination,
+        request: &RequestLine,
+    ) -> Response<GuestBody> {
         let (status, error) = self.kind();
         let mut body = json!({
             "error": error,

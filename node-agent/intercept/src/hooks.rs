@@ -35,13 +35,13 @@ pub trait Hooks: Send + Sync + 'static {
 
 /// The destination that the guest dialled.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Target {
+pub struct Destination {
     /// A name, or an address without brackets.
     pub host: String,
     pub port: u16,
 }
 
-impl Target {
+impl Destination {
     /// Returns whether `host` is this name or address, in any spelling.
     pub(crate) fn has_host(&self, host: &str) -> bool {
         match self.address() {
@@ -60,7 +60,7 @@ impl Target {
     }
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for Destination {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.address() {
             Some(IpAddr::V6(address)) => write!(formatter, "[{address}]:{}", self.port),

@@ -13,7 +13,7 @@ use http::request::Parts;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 use crate::failure::Failure;
-use crate::{Secret, Secrets, Target};
+use crate::{Destination, Secret, Secrets};
 
 /// All but the unreserved characters of a URI.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -31,7 +31,7 @@ pub(crate) struct Injected {
 pub(crate) fn inject(
     head: &mut Parts,
     secrets: &Secrets,
-    target: &Target,
+    target: &Destination,
     tls: bool,
 ) -> Result<Injected, Failure> {
     let (bound, others): (Vec<_>, Vec<_>) =

@@ -36,7 +36,12 @@ mod upstream;
 mod websocket;
 
 pub use authority::{Authority, AuthorityError};
-pub use hooks::{Denial, DialError, Event, Hooks, RequestLine, Target};
+#[doc(hidden)] // internal
+pub use hooks::Destination;
+/// The name under which `Destination` was released.
+#[doc(hidden)]
+pub use hooks::Destination as Target;
+pub use hooks::{Denial, DialError, Event, Hooks, RequestLine};
 pub use opening::{MAX_OPENING, Opening, classify};
 pub use secrets::{Secret, Secrets};
 pub use serve::{ServeError, Transport, refuse, serve};

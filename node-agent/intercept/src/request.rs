@@ -9,7 +9,7 @@ use http::uri::Authority;
 use http::{HeaderMap, Method, Uri, Version};
 
 use crate::failure::Failure;
-use crate::{MAX_HEAD, RequestLine, Target};
+use crate::{Destination, MAX_HEAD, RequestLine};
 
 const HOP_BY_HOP: [&str; 7] = [
     "connection",
@@ -42,7 +42,12 @@ pub(crate) fn readings(head: &Parts) -> Vec<RequestLine> {
 
 /// Refuses a request that is too large, ambiguous or for another destination. `raw` is the head as
 /// it was received, or empty.
-pub(crate) fn check(head: &Parts, raw: &[u8], target: &Target, tls: bool) -> Result<(), Failure> {
+pub(crate) fn check(
+    head: &Parts,
+    raw: &[u8],
+    target: &Destination,
+    tls: bool,
+) -> Result<(), Failure> {
     let uri = &head.uri;
     let headers = &head.headers;
     if head.method == Method::CONNECT {
@@ -87,7 +92,7 @@ pub(crate) fn check(head: &Parts, raw: &[u8], target: &Target, tls: bool) -> Res
 }
 
 /// Returns whether an authority has the dialled host, no user, and no other port.
-fn names_target(authority: &Authority, target: &Target) -> bool {
+fn names_target(authority: &Authority, target: &Destination) -> bool {
     let port = authority.as_str().strip_prefix(authority.host());
     target.has_host(authority.host())
         && !authority.as_str().contains('@')
@@ -106,7 +111,7 @@ fn has_length(raw: &[u8], method: &Method) -> bool {
 
 /// Leaves a checked request with a URI in origin form, a `Host` and only end-to-end headers.
 /// Returns whether it opens a WebSocket. Any other upgrade is ignored, as a server may do.
-pub(crate) fn normalise(head: &mut Parts, target: &Target) -> Result<bool, Failure> {
+pub(crate) fn normalise(head: &mut Parts, target: &Destination) -> Result<bool, Failure> {
     let headers = &mut head.headers;
     let websocket = head.method == Method::GET
         && head.version == Version::HTTP_11

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::Target;
+use crate::Destination;
 use crate::failure::Failure;
 use crate::patterns::Patterns;
 
@@ -24,13 +24,13 @@ pub struct Secret {
 }
 
 impl Secret {
-    pub(crate) fn is_for(&self, target: &Target) -> bool {
+    pub(crate) fn is_for(&self, target: &Destination) -> bool {
         self.hosts.iter().any(|(host, port)| {
             target.has_host(host) && port.is_none_or(|port| port == target.port)
         })
     }
 
-    fn is_known_to(&self, target: &Target) -> bool {
+    fn is_known_to(&self, target: &Destination) -> bool {
         self.hosts.iter().any(|(host, _)| target.has_host(host))
     }
 
@@ -71,7 +71,7 @@ impl Secrets {
     ///
     /// The values of other hosts are left out: a server could test guesses against the mask. A
     /// missing value is a failure, because the server may return it from an earlier request.
-    pub(crate) fn patterns(&self, target: &Target) -> Result<Option<Arc<Patterns>>, Failure> {
+    pub(crate) fn patterns(&self, target: &Destination) -> Result<Option<Arc<Patterns>>, Failure> {
         let host = target.name().to_ascii_lowercase();
         if let Some(patterns) = self.patterns.lock().get(&host) {
             return Ok(Some(patterns.clone()));

@@ -21,8 +21,8 @@ use crate::tasks::Tasks;
 use crate::upload::LINGER_TIMEOUT;
 use crate::upstream::{MAX_HEADER_LIST, Upstream};
 use crate::{
-    Authority, AuthorityError, BUFFER, Denial, Hooks, MAX_HEAD, MAX_HEADERS, MAX_STREAMS, Prefixed,
-    Roots, Target, request, tls, websocket,
+    Authority, AuthorityError, BUFFER, Denial, Destination, Hooks, MAX_HEAD, MAX_HEADERS,
+    MAX_STREAMS, Prefixed, Roots, request, tls, websocket,
 };
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -66,7 +66,7 @@ pub enum ServeError {
 /// request in flight. Dropping the future closes both sides.
 pub async fn serve<S, H>(
     guest: S,
-    target: Target,
+    target: Destination,
     transport: Transport,
     hooks: H,
 ) -> Result<(), ServeError>
@@ -136,7 +136,7 @@ async fn run<H: Hooks>(
 /// Answers a guest's requests with 403, and contacts no server.
 pub async fn refuse<S>(
     guest: S,
-    target: Target,
+    target: Destination,
     transport: Transport,
     denial: Denial,
 ) -> Result<(), ServeError>
@@ -183,7 +183,7 @@ where
 /// Returns the stream that carries HTTP, and whether that is HTTP/2.
 async fn open(
     mut guest: Box<dyn Stream>,
-    target: &Target,
+    target: &Destination,
     transport: &Transport,
 ) -> Result<(Box<dyn Stream>, bool), ServeError> {
     let open = async move {

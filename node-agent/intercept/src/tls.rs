@@ -11,7 +11,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, client, server};
 
-use crate::{Authority, BUFFER, ServeError, Target};
+use crate::{Authority, BUFFER, Destination, ServeError};
 
 pub(crate) const HTTP1: &[u8] = b"http/1.1";
 pub(crate) const HTTP2: &[u8] = b"h2";
@@ -53,7 +53,7 @@ impl Roots {
     pub(crate) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
-        target: &Target,
+        target: &Destination,
         protocols: &[&[u8]],
     ) -> io::Result<client::TlsStream<S>> {
         let mut config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
@@ -94,7 +94,7 @@ pub(crate) fn server(
 /// Performs a server's handshake with the guest, whose SNI must be the dialled name.
 pub(crate) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
-    target: &Target,
+    target: &Destination,
     authority: &Authority,
 ) -> Result<server::TlsStream<S>, ServeError> {
     let mut start = LazyConfigAcceptor::new(Acceptor::default(), stream)

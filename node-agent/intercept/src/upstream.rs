@@ -18,7 +18,7 @@ use crate::streams::{LenientEnd, LenientWrites, Stream};
 use crate::tasks::Tasks;
 use crate::tls::{HTTP1, HTTP2};
 use crate::upload::Upload;
-use crate::{BUFFER, Hooks, MAX_HEADERS, MAX_STREAMS, Roots, Target};
+use crate::{BUFFER, Destination, Hooks, MAX_HEADERS, MAX_STREAMS, Roots};
 
 /// The time for dialling and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,7 +36,7 @@ enum Sender {
 }
 
 pub(crate) struct Upstream {
-    pub(crate) target: Target,
+    pub(crate) target: Destination,
     /// `None` without TLS.
     pub(crate) roots: Option<Roots>,
     guest_http2: bool,
@@ -49,7 +49,7 @@ pub(crate) struct Upstream {
 
 impl Upstream {
     pub(crate) fn new(
-        target: Target,
+        target: Destination,
         roots: Option<Roots>,
         guest_http2: bool,
         tasks: Tasks,

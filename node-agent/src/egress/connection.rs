@@ -12,7 +12,7 @@ use towline_intercept::Denial;
 use towline_proto::v1::{EgressDecision, EgressProtocol, StreamErrorCode};
 use towline_streams::{FrameReader, FrameWriter};
 
-use super::dial::{self, Target, Verdict};
+use super::dial::{self, DialTarget, Verdict};
 use super::policy::{Decision, PUBLIC_RULE};
 use super::proxy::Route;
 use super::screen::{Admission, Attempt, ConnectionHistory, Grant, by_node};
@@ -53,7 +53,7 @@ pub(super) struct Connection {
     pub(super) egress: Arc<SandboxEgress>,
     pub(super) pass: Pass,
     pub(super) attempt: Attempt,
-    pub(super) target: Target,
+    pub(super) target: DialTarget,
     pub(super) history: Mutex<ConnectionHistory>,
 }
 
@@ -157,8 +157,8 @@ impl Connection {
         let Self { egress, target, attempt: Attempt { port, protocol, .. }, .. } = self;
 
         let lookup = match target {
-            Target::Name(_) => Some(egress.lookups.acquire().await),
-            Target::Address(_) => None,
+            DialTarget::Name(_) => Some(egress.lookups.acquire().await),
+            DialTarget::Address(_) => None,
         };
         let chosen = egress.node.dialer.choose(target, *port, *protocol, |address| {
             let denial = self.denial_of(address)?;
@@ -192,7 +192,7 @@ impl Connection {
     /// Adds a decision to the history and the feed. The feed shows the address to which a name resolved.
     fn record_decision(&self, address: Option<IpAddr>, entry: EgressDecision) {
         let address = match (&self.target, address) {
-            (Target::Name(_), Some(address)) => address.to_string(),
+            (DialTarget::Name(_), Some(address)) => address.to_string(),
             _ => String::new(),
         };
         self.egress.access.history.decided(&entry);
@@ -241,7 +241,7 @@ fn unanswered(question: &Denial, why: &str) -> Denial {
 /// Returns the feed entry for one decision.
 pub(super) fn entry(
     protocol: EgressProtocol,
-    target: &Target,
+    target: &DialTarget,
     port: u16,
     allowed: bool,
     rule: &str,

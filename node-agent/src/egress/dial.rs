@@ -43,14 +43,19 @@ const KEEPALIVE: Duration = Duration::from_secs(120);
 
 /// The destination that a workload requested.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Target {
+#[doc(hidden)] // internal
+pub enum DialTarget {
     /// A host name.
     Name(TargetName),
     /// An IP address.
     Address(IpAddr),
 }
 
-impl fmt::Display for Target {
+/// The name under which `DialTarget` was released.
+#[doc(hidden)]
+pub use DialTarget as Target;
+
+impl fmt::Display for DialTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Name(name) => name.fmt(f),
@@ -83,14 +88,14 @@ impl Dialer {
     /// Applies the node's rules to every address of a target for which `denied` has no decision.
     pub(crate) async fn choose(
         &self,
-        target: &Target,
+        target: &DialTarget,
         port: u16,
         protocol: EgressProtocol,
         denied: impl Fn(IpAddr) -> Option<Decision>,
     ) -> Result<Verdict, Refused> {
         let (name, addresses) = match target {
-            Target::Address(address) => (None, vec![*address]),
-            Target::Name(name) => match self.resolve(name).await {
+            DialTarget::Address(address) => (None, vec![*address]),
+            DialTarget::Name(name) => match self.resolve(name).await {
                 Ok(addresses) => (Some(name), addresses),
                 Err(error) => {
                     let decision = self.unresolved(name, port, protocol);

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::watch;
 use towline_intercept::{
-    Denial, DialError, Event, Hooks, RequestLine, Secrets, ServeError, Target, Transport,
+    Denial, Destination, DialError, Event, Hooks, RequestLine, Secrets, ServeError, Transport,
 };
 use towline_policy::{Decision, Inspect};
 use towline_proto::v1::{EgressDecision, EgressProtocol};
@@ -77,8 +77,8 @@ impl Connection {
         }
     }
 
-    fn http_target(&self) -> Target {
-        Target { host: self.attempt.host.to_string(), port: self.attempt.port }
+    fn http_target(&self) -> Destination {
+        Destination { host: self.attempt.host.to_string(), port: self.attempt.port }
     }
 }
 

@@ -13,7 +13,7 @@ use towline_proto::v1::{EgressDecision, EgressProtocol, LookupAnswer, LookupOpen
 use towline_streams::FrameWriter;
 
 use super::connection::entry;
-use super::dial::Target;
+use super::dial::DialTarget;
 use super::name::TargetName;
 use super::resolver::ResolveError;
 use super::screen::{Admission, Attempt};
@@ -105,7 +105,7 @@ impl SandboxEgress {
         wanted: u16,
     ) -> Result<Option<LookupAnswer>, Refused> {
         let current = self.access.current();
-        let target = Target::Name(name.clone());
+        let target = DialTarget::Name(name.clone());
         if current.rules.is_unrestricted() {
             return Ok(None);
         }
@@ -129,7 +129,7 @@ impl SandboxEgress {
         }))
     }
 
-    fn record_lookup(&self, target: &Target, rule: &str, hint: String) {
+    fn record_lookup(&self, target: &DialTarget, rule: &str, hint: String) {
         let denied = entry(EgressProtocol::Unspecified, target, 0, false, rule);
         self.feed.egress(EgressDecision { hint, ..denied });
     }
@@ -140,7 +140,7 @@ impl SandboxEgress {
         let protocol = EgressProtocol::Unspecified;
         let decision = self.node.dialer.unresolved(&name, 0, protocol)?;
         if !decision.allowed {
-            self.record_lookup(&Target::Name(name), &decision.rule, decision.hint);
+            self.record_lookup(&DialTarget::Name(name), &decision.rule, decision.hint);
             return None;
         }
         Some(LookupAnswer { has_ipv4: true, ..LookupAnswer::default() })

@@ -29,7 +29,7 @@ use towline_telemetry::trace;
 use super::copy::copy_both;
 use super::error::TransportError;
 use super::links::{LinkLease, Links};
-use super::tickets::{INTERACTIVE_RETRIES, Purpose, Target, Ticket, Tickets};
+use super::tickets::{INTERACTIVE_RETRIES, Purpose, StreamDestination, Ticket, Tickets};
 use super::wake::{self, WAKES_MAX};
 use crate::network;
 use crate::session::Session;
@@ -71,7 +71,7 @@ struct Dialled {
 /// A stream that is open on the node and awaits [`Connector::forward`].
 #[derive(Debug)]
 pub struct PendingStream {
-    target: Target,
+    target: StreamDestination,
     open: StreamOpen,
     dialled: Dialled,
 }
@@ -80,8 +80,8 @@ impl PendingStream {
     /// Returns the id of the sandbox; `None` for an image store.
     pub fn sandbox_id(&self) -> Option<SandboxId> {
         match self.target {
-            Target::Sandbox(id) => Some(id),
-            Target::Images(_) => None,
+            StreamDestination::Sandbox(id) => Some(id),
+            StreamDestination::Images(_) => None,
         }
     }
 }
@@ -143,7 +143,7 @@ impl Connector {
         open: &StreamOpen,
         refresh: bool,
     ) -> Result<(LinkStream, LinkLease), TransportError> {
-        let target = Target::Sandbox(sandbox);
+        let target = StreamDestination::Sandbox(sandbox);
         if refresh {
             self.tickets.forget(target);
         }
@@ -168,7 +168,7 @@ impl Connector {
 async fn forward_stream(
     connector: &Connector,
     client: &mut UnixStream,
-    target: Target,
+    target: StreamDestination,
     open: &StreamOpen,
     mut dialled: Dialled,
     mut early: BytesMut,
@@ -185,7 +185,9 @@ async fn forward_stream(
     let first = loop {
         let response = first_frame(client, &mut dialled, &mut early, &mut is_client_finished).await;
         let is_woken = match target {
-            Target::Sandbox(sandbox) if wakes < WAKES_MAX && is_use(open.kind.as_ref()) => {
+            StreamDestination::Sandbox(sandbox)
+                if wakes < WAKES_MAX && is_use(open.kind.as_ref()) =>
+            {
                 wake_after(connector, sandbox, &response).await?
             }
             _ => false,
@@ -264,22 +266,27 @@ async fn wake_after(
 }
 
 /// Resolves the sandbox or image store that a request addresses.
-async fn target(connector: &Connector, open: &OpenSandboxStream) -> Result<Target, TransportError> {
+async fn target(
+    connector: &Connector,
+    open: &OpenSandboxStream,
+) -> Result<StreamDestination, TransportError> {
     let kind = open.open.as_ref().and_then(|open| open.kind.as_ref());
     if !open.sandbox_id.is_empty() {
         let id = SandboxId::try_from(open.sandbox_id.as_slice())
             .map_err(|e| TransportError::invalid(e.to_string()))?;
-        return Ok(Target::Sandbox(id));
+        return Ok(StreamDestination::Sandbox(id));
     }
 
     if !open.sandbox_name.is_empty() {
-        return sandbox_by_name(connector, &open.sandbox_name).await.map(Target::Sandbox);
+        return sandbox_by_name(connector, &open.sandbox_name)
+            .await
+            .map(StreamDestination::Sandbox);
     }
 
     if !open.node_id.is_empty() {
         let id = NodeId::try_from(open.node_id.as_slice())
             .map_err(|e| TransportError::invalid(e.to_string()))?;
-        return Ok(Target::Images(id));
+        return Ok(StreamDestination::Images(id));
     }
 
     match kind {
@@ -290,7 +297,7 @@ async fn target(connector: &Connector, open: &OpenSandboxStream) -> Result<Targe
             | Kind::ImagePush(_)
             | Kind::Scan(_)
             | Kind::Attestations(_),
-        ) => any_node(connector).await.map(Target::Images),
+        ) => any_node(connector).await.map(StreamDestination::Images),
         _ => Err(TransportError::invalid("the request names neither a sandbox nor a node")),
     }
 }
@@ -337,7 +344,7 @@ fn control_plane(connector: &Connector, error: towline_rpc::status::RpcError) ->
 /// its node is already established.
 async fn dial(
     connector: &Connector,
-    target: Target,
+    target: StreamDestination,
     open: &StreamOpen,
     refresh: bool,
 ) -> Result<Dialled, TransportError> {
@@ -362,7 +369,7 @@ async fn dial(
 /// outage, the node's response may be the first sign that the network is back.
 async fn connect(
     connector: &Connector,
-    target: Target,
+    target: StreamDestination,
     purpose: Purpose,
     cached: Option<Ticket>,
 ) -> Result<(LinkLease, Ticket), TransportError> {
@@ -408,7 +415,7 @@ async fn link(
 
 fn fetch_ticket(
     connector: &Connector,
-    target: Target,
+    target: StreamDestination,
     purpose: Purpose,
 ) -> impl Future<Output = Result<Ticket, TransportError>> {
     network::race_on_change(move || connector.tickets.fetch(target, purpose))

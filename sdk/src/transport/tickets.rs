@@ -37,7 +37,7 @@ const ANY: Purpose = "";
 
 /// The destination of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Target {
+pub(super) enum StreamDestination {
     /// A sandbox.
     Sandbox(SandboxId),
     /// A node's image store.
@@ -67,7 +67,7 @@ impl Ticket {
 #[derive(Debug)]
 pub(super) struct Tickets {
     session: Arc<Session>,
-    cached: Mutex<HashMap<(Target, Purpose), Ticket>>,
+    cached: Mutex<HashMap<(StreamDestination, Purpose), Ticket>>,
 }
 
 impl Tickets {
@@ -76,7 +76,11 @@ impl Tickets {
     }
 
     /// Returns the cached ticket if it is still usable, and renews it if it expires soon.
-    pub(super) fn cached(self: &Arc<Self>, target: Target, purpose: Purpose) -> Option<Ticket> {
+    pub(super) fn cached(
+        self: &Arc<Self>,
+        target: StreamDestination,
+        purpose: Purpose,
+    ) -> Option<Ticket> {
         let ticket = self.last(target, purpose).filter(|t| t.remaining_s() > MIN_REMAINING_S)?;
         if ticket.remaining_s() < RENEW_BEFORE_S {
             let tickets = Arc::clone(self);
@@ -90,7 +94,7 @@ impl Tickets {
     }
 
     /// Returns the cached ticket even if it has expired, for the target's last known address.
-    pub(super) fn last(&self, target: Target, purpose: Purpose) -> Option<Ticket> {
+    pub(super) fn last(&self, target: StreamDestination, purpose: Purpose) -> Option<Ticket> {
         let cached = self.lock();
         cached.get(&(target, ANY)).or_else(|| cached.get(&(target, purpose))).cloned()
     }
@@ -98,20 +102,20 @@ impl Tickets {
     /// Fetches a new ticket from the control plane and caches it.
     pub(super) async fn fetch(
         &self,
-        target: Target,
+        target: StreamDestination,
         purpose: Purpose,
     ) -> Result<Ticket, TransportError> {
-        if let Target::Sandbox(id) = target
+        if let StreamDestination::Sandbox(id) = target
             && let Some(answer) = self.session.take_prefetched_ticket(id)
         {
             return self.keep(target, purpose, answer);
         }
 
         let mut request = match target {
-            Target::Sandbox(id) => {
+            StreamDestination::Sandbox(id) => {
                 IssueTicketRequest { sandbox_id: id.to_vec(), ..Default::default() }
             }
-            Target::Images(node) => {
+            StreamDestination::Images(node) => {
                 IssueTicketRequest { node_id: node.to_vec(), ..Default::default() }
             }
         };
@@ -155,7 +159,7 @@ impl Tickets {
     /// Caches the ticket of an answer, and returns it.
     fn keep(
         &self,
-        target: Target,
+        target: StreamDestination,
         purpose: Purpose,
         answer: IssueTicketResponse,
     ) -> Result<Ticket, TransportError> {
@@ -187,11 +191,11 @@ impl Tickets {
         Ok(ticket)
     }
 
-    pub(super) fn forget(&self, target: Target) {
+    pub(super) fn forget(&self, target: StreamDestination) {
         self.lock().retain(|(cached, _), _| *cached != target);
     }
 
-    fn lock(&self) -> parking_lot::MutexGuard<'_, HashMap<(Target, Purpose), Ticket>> {
+    fn lock(&self) -> parking_lot::MutexGuard<'_, HashMap<(StreamDestination, Purpose), Ticket>> {
         self.cached.lock()
     }
 }

@@ -190,7 +190,6 @@ fn a_bursty_day_scales_a_pool_up_and_down_without_flapping_or_losing_a_sandbox()
 #[test]
 fn every_way_of_starting_survives_a_crash_at_every_step() {
     let report = crash_every_start(StartBug::None).unwrap();
-    println!("{} histories", report.histories);
     assert_eq!(report.interrupted.len(), 7, "{report:?}");
 }
 

@@ -13,7 +13,7 @@ use towline_streams::MemoryBudget;
 
 use super::Scope;
 use crate::clusters::{Clusters, record};
-use crate::tcp::{self, Dialer, Ended, NoStream, Stream, Target};
+use crate::tcp::{self, Dialer, Ended, ForwardTarget, NoStream, Stream};
 
 /// Forwards the traffic of one published port to its sandbox.
 #[derive(Debug, Clone)]
@@ -31,7 +31,7 @@ impl Forwarder {
         let _ = stream.set_nodelay(true);
         let id = ids::random();
         let _count = self.count();
-        let target = Target::Port(self.port);
+        let target = ForwardTarget::Port(self.port);
         match tcp::forward(self, id, &target, stream, &self.memory).await {
             Ended::Closed => {}
             Ended::Refused(error) => {

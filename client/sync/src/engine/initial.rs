@@ -12,7 +12,7 @@ use crate::error::SyncError;
 use crate::plan::RoundMode;
 use crate::request::Direction;
 use crate::request::no_progress;
-use crate::target::{Target, UPLOAD_MARKER};
+use crate::target::{SyncTarget, UPLOAD_MARKER};
 use crate::transfer::link::{Receiver, Sender};
 use crate::transfer::seed::Seed;
 
@@ -36,7 +36,7 @@ pub(crate) struct InitialUpload {
 }
 
 impl InitialUpload {
-    pub(super) fn new(target: &Target) -> Self {
+    pub(super) fn new(target: &SyncTarget) -> Self {
         let is_for_private_copy = target.sandbox_state().join(UPLOAD_MARKER).exists();
         Self { is_for_private_copy, ..Self::default() }
     }

@@ -12,7 +12,7 @@ use towline_filesync::tree::{Listing, Root};
 use towline_sdk::config::write_private;
 
 use crate::ledger::lists::uploaded_dependencies;
-use crate::target::Target;
+use crate::target::SyncTarget;
 
 /// The marker in a sandbox's state directory that enables the upload.
 pub const DEPENDENCIES_MARKER: &str = "upload-dependencies";
@@ -43,7 +43,7 @@ pub(crate) struct Tracker {
 }
 
 impl Tracker {
-    pub(crate) fn new(target: &Target) -> Self {
+    pub(crate) fn new(target: &SyncTarget) -> Self {
         let marker = target.sandbox_state().join(DEPENDENCIES_MARKER);
         let recorded = uploaded_dependencies(&target.state);
         Self { marker, recorded, ..Self::default() }

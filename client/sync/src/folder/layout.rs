@@ -23,7 +23,7 @@ use crate::git::command::{git, output};
 use crate::git::hooks::Hooks;
 use crate::git::settings::Settings;
 use crate::git::worktree::{Worktree, read_bounded};
-use crate::target::Target;
+use crate::target::SyncTarget;
 
 /// Limit on listings in one refresh. A nested repository's rules may reveal another repository, which
 /// takes another listing.
@@ -66,7 +66,7 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    pub(crate) fn new(target: &Target) -> Self {
+    pub(crate) fn new(target: &SyncTarget) -> Self {
         let folder = fs::canonicalize(&target.folder).unwrap_or_else(|_| target.folder.clone());
         Self { folder, dependencies: Tracker::new(target), ..Self::default() }
     }

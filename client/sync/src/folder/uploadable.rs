@@ -10,7 +10,7 @@ use towline_filesync::{Entry, TreePath};
 use crate::error::SyncError;
 use crate::folder::layout::Layout;
 use crate::ledger::withheld::Withheld;
-use crate::target::Target;
+use crate::target::SyncTarget;
 
 /// The paths of a folder, divided by the ignore rules, the secrets filter and a policy's file rules.
 #[derive(Debug, Default)]
@@ -25,7 +25,7 @@ impl Uploadable {
     /// Lists a folder, given by its canonical path. Blocks.
     pub fn list(folder: &Path, rules: Restrictions) -> anyhow::Result<Self> {
         // No sandbox has this id, so no dependency directories are recorded for it.
-        let target = Target::new(folder, &[0])?;
+        let target = SyncTarget::new(folder, &[0])?;
         let root = Root::open_canonical(folder).map_err(listing_error)?;
         let mut listing = Listing::default();
         let mut layout = Layout::new(&target);

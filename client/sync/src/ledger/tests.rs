@@ -33,7 +33,7 @@ impl Fixture {
     }
 
     fn open(&self) -> Ledger {
-        let target = Target { folder: self.0.path().to_owned(), state: self.file("") };
+        let target = SyncTarget { folder: self.0.path().to_owned(), state: self.file("") };
         Ledger::open(&target, || panic!("the lock is free")).unwrap()
     }
 

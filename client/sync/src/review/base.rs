@@ -22,7 +22,7 @@ use super::repository::Repository;
 use super::text::{TEXT_BYTES_MAX, is_text};
 use super::{ReviewError, failed};
 use crate::ledger;
-use crate::target::Target;
+use crate::target::SyncTarget;
 
 /// The first bytes of the file. They include the format's version.
 const MAGIC: &[u8] = b"towline-base-1\n";
@@ -71,7 +71,7 @@ pub(super) fn is_branch(path: &TreePath) -> bool {
 }
 
 /// Writes the base of the target's sync state to `path`.
-pub(super) fn record(target: &Target, path: &Path) -> Result<(), ReviewError> {
+pub(super) fn record(target: &SyncTarget, path: &Path) -> Result<(), ReviewError> {
     let bases = ledger::read_bases(&target.state)?;
     let local = Local::scan(target, Restrictions::default())?;
     write(target, &local, bases.iter(), path)
@@ -79,7 +79,7 @@ pub(super) fn record(target: &Target, path: &Path) -> Result<(), ReviewError> {
 
 /// Writes a base with those of the synced files that a review covers.
 pub(super) fn write<'a>(
-    target: &Target,
+    target: &SyncTarget,
     local: &Local,
     synced: impl Iterator<Item = (&'a TreePath, &'a ledger::Base)>,
     path: &Path,
@@ -101,7 +101,7 @@ pub(super) fn write<'a>(
 /// Writes a base to a temporary file, and moves that to `destination`. `committed` has the mode and
 /// the id of each blob in `commit`.
 fn write_file<'a>(
-    target: &Target,
+    target: &SyncTarget,
     local: &Local,
     files: impl Iterator<Item = (&'a TreePath, &'a ledger::Base)>,
     commit: String,

@@ -17,7 +17,7 @@ use super::{FILE_BYTES_MAX, ReviewError, Selection, failed};
 use crate::folder::layout::Layout;
 use crate::ledger::withheld::Withheld;
 use crate::paths::ancestors;
-use crate::target::Target;
+use crate::target::SyncTarget;
 
 /// A path and its next version; `None` deletes it.
 pub(super) type NewVersion<'a> = (&'a TreePath, Option<&'a Version>);
@@ -33,7 +33,7 @@ pub(super) struct Local {
 }
 
 impl Local {
-    pub(super) fn scan(target: &Target, rules: Restrictions) -> Result<Self, ReviewError> {
+    pub(super) fn scan(target: &SyncTarget, rules: Restrictions) -> Result<Self, ReviewError> {
         let root = Root::open(&target.folder).map_err(failed("open", &target.folder))?;
         let mut listing = Listing::default();
         let mut layout = Layout::new(target);

@@ -6,7 +6,7 @@ use towline_filesync::restoration::{self, Descent};
 use super::changes::{Changes, Mode, Skipped};
 use crate::ledger;
 use crate::ledger::history::{History, Version};
-use crate::target::Target;
+use crate::target::SyncTarget;
 
 const REASON: &str =
     "the sandbox was restored to before its last sync; `tow sync --sandbox` merges it";
@@ -15,7 +15,7 @@ const REASON: &str =
 /// merely outdated or missing does not count as a change.
 pub(super) fn without_outdated(
     mut changes: Changes,
-    target: &Target,
+    target: &SyncTarget,
     incarnation: &[u8],
 ) -> Changes {
     if !restoration::is_restored(incarnation) {

@@ -10,7 +10,7 @@ use super::changes::{Change, Changes, Mode, Version};
 use super::local::Local;
 use super::merge::{LocalFile, plan};
 use super::{ReviewError, Selection, blocking, text, write};
-use crate::target::Target;
+use crate::target::SyncTarget;
 
 fn path(text: &str) -> TreePath {
     TreePath::from_bytes(text.as_bytes()).unwrap()
@@ -98,7 +98,7 @@ async fn an_edit_during_the_write_undoes_it() {
     fs::create_dir_all(folder.join("gone")).unwrap();
     let before = BTreeMap::from([("a", "1"), ("gone/b", "2"), ("z", "3")]);
     before.iter().for_each(|(name, text)| fs::write(folder.join(name), text).unwrap());
-    let target = Target { folder: folder.clone(), state: scratch.path().join("state") };
+    let target = SyncTarget { folder: folder.clone(), state: scratch.path().join("state") };
     let written = blocking(move || {
         let mut local = Local::scan(&target, Restrictions::default())?;
         let all = changes(&[
@@ -133,7 +133,7 @@ async fn files_of_version_1_stay_readable() {
 
     let base = Base::open(&golden("review-base-1")).unwrap();
     let empty = tempfile::tempdir().unwrap();
-    let target = Target { folder: empty.path().to_owned(), state: empty.path().join("state") };
+    let target = SyncTarget { folder: empty.path().to_owned(), state: empty.path().join("state") };
     let versions = blocking(move || {
         let local = Local::scan(&target, Restrictions::default()).unwrap();
         base.versions(base.files.keys(), &local)

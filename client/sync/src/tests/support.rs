@@ -21,7 +21,7 @@ use super::conditions::faulty_watcher;
 use crate::ledger::crashes;
 use crate::{
     Direction, OpenError, Opener, Progress, Report, RestrictionSource, State, Stream, SyncHandle,
-    SyncRequest, SyncSession, Target,
+    SyncRequest, SyncSession, SyncTarget,
 };
 
 /// A seeded random number generator.
@@ -52,7 +52,7 @@ pub(super) struct Pair {
     mounted: Option<Arc<TempDir>>,
     guest: PathBuf,
     restarts: u32,
-    target: Target,
+    target: SyncTarget,
     /// The client's watcher; `None` is an exact one.
     hints: Option<HintSource>,
 }
@@ -78,8 +78,10 @@ impl Pair {
     }
 
     pub(super) fn within(scratch: TempDir) -> Self {
-        let target =
-            Target { folder: scratch.path().join("laptop"), state: scratch.path().join("state") };
+        let target = SyncTarget {
+            folder: scratch.path().join("laptop"),
+            state: scratch.path().join("state"),
+        };
         let guest = scratch.path().join("guest");
         fs::create_dir(&target.folder).unwrap();
         fs::create_dir(&guest).unwrap();
@@ -105,7 +107,7 @@ impl Pair {
     pub(super) fn another(&self, name: &str) -> Self {
         let guest = self.scratch.path().join(name);
         fs::create_dir(&guest).unwrap();
-        let target = Target { state: guest.with_extension("state"), ..self.target.clone() };
+        let target = SyncTarget { state: guest.with_extension("state"), ..self.target.clone() };
         Self {
             scratch: self.scratch.clone(),
             mounted: self.mounted.clone(),
@@ -121,7 +123,7 @@ impl Pair {
         Self { guest: self.guest.clone(), ..Self::new() }
     }
 
-    pub(super) fn target(&self) -> &Target {
+    pub(super) fn target(&self) -> &SyncTarget {
         &self.target
     }
 

@@ -40,11 +40,11 @@ pub enum Occasion {
 }
 
 /// The exclusive right to run a sandbox's lifecycle commands. Empty for other sandboxes.
-pub struct Lifecycle(Option<(Record, Notes, File)>);
+pub struct LifecycleCommands(Option<(Record, Notes, File)>);
 
-impl std::fmt::Debug for Lifecycle {
+impl std::fmt::Debug for LifecycleCommands {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Lifecycle").finish_non_exhaustive()
+        f.debug_struct("LifecycleCommands").finish_non_exhaustive()
     }
 }
 
@@ -69,7 +69,7 @@ fn due(record: &Record, notes: &Notes, occasion: Occasion) -> Vec<Stage> {
     unfinished.filter(|stage| record.commands(*stage).next().is_some()).collect()
 }
 
-impl Lifecycle {
+impl LifecycleCommands {
     /// Waits for other `tow` processes, and sets up a sandbox that has just started. Cancel-safe.
     pub async fn lock(
         guest: &Guest<'_>,
@@ -185,7 +185,7 @@ pub(crate) async fn resume(
     if due(&record, &notes, Occasion::Start).iter().any(|stage| stage.runs_once()) {
         return Ok(());
     }
-    let lifecycle = Lifecycle::lock(guest, sandbox, guest.reporter()).await?;
+    let lifecycle = LifecycleCommands::lock(guest, sandbox, guest.reporter()).await?;
     lifecycle.run(guest, sandbox, Occasion::Start, relay).await
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::net::UnixStream;
 use tokio::sync::{Semaphore, mpsc};
-use towline_daemon::tcp::{self, Target};
+use towline_daemon::tcp::{self, ForwardTarget};
 use towline_proto::frame::FrameKind;
 use towline_proto::v1::forward_open::Listener;
 use towline_proto::v1::{self, ForwardOpen};
@@ -66,7 +66,7 @@ async fn accept(
             let opener = opener.clone();
             let memory = Arc::clone(memory);
             tokio::spawn(async move {
-                let target = Target::Announced(announced.connection_id);
+                let target = ForwardTarget::Announced(announced.connection_id);
                 tcp::forward(&opener, ids::random(), &target, ours, &memory).await;
                 drop(slot);
             });

@@ -6,7 +6,7 @@ use towline_proto::v1;
 
 use crate::cluster::Cluster;
 use crate::command::relay::Relay;
-use crate::devcontainer::{self, Lifecycle, Occasion};
+use crate::devcontainer::{self, LifecycleCommands, Occasion};
 use crate::error::Result;
 use crate::frontend::Frontend;
 use crate::guest::Guest;
@@ -48,7 +48,7 @@ pub async fn start(
     {
         let _lease = sync::before(&guest, &created, folder, frontend).await?;
         if devcontainer::has_record(&created) {
-            let lifecycle = Lifecycle::lock(&guest, &created, reporter).await?;
+            let lifecycle = LifecycleCommands::lock(&guest, &created, reporter).await?;
             lifecycle.run(&guest, &created, Occasion::Start, relay).await?;
             sync::after(&guest, &created, folder, frontend).await?;
         }

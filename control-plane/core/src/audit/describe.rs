@@ -19,7 +19,7 @@ use crate::state::State;
 use crate::state::cluster::audit::{USER_DELETE, id_text, on_sandbox};
 use crate::state::tenants::policies::CLUSTER;
 use crate::state::tenants::scoped_tokens::holder;
-use crate::state::tenants::visibility::{find, held_by, user_of};
+use crate::state::tenants::visibility::{find, token_of_caller, user_of};
 use details::word;
 
 /// The roles of the control plane itself, and of a caller without a valid certificate.
@@ -445,7 +445,7 @@ fn by(state: &State, caller: &Caller) -> AuditEvent {
     let role = match state.with_assigned_role(caller.clone()).role {
         Role::Stranger => ANONYMOUS,
         _ if caller.name.is_empty() => SYSTEM,
-        _ if held_by(caller).is_some() => {
+        _ if token_of_caller(caller).is_some() => {
             let event = AuditEvent { role: "token".to_owned(), ..event };
             return for_user(state, event, &user_of(state, caller).name);
         }

@@ -33,7 +33,7 @@ impl ControlPlane {
             (Role::Operator, _) if is_local(&caller.name) => true,
 
             // An operator must be able to see which nodes are awaited, and to give up on them.
-            (Role::Operator, Some(Request::DeclareNodeLost(_))) => !self.state.is_holding(),
+            (Role::Operator, Some(Request::DeclareNodeLost(_))) => !self.state.is_in_grace_period(),
             (
                 Role::Operator,
                 Some(

@@ -17,7 +17,7 @@ use crate::input::storage::StorageRequest;
 use crate::input::{Answer, Request, RequestId};
 use crate::refusal::{Refusal, excerpt};
 use crate::state::tenants::scoped_tokens::{ended, holder, marked_key};
-use crate::state::tenants::visibility::{held_by, user_of};
+use crate::state::tenants::visibility::{token_of_caller, user_of};
 use crate::state::workloads::sandboxes::{no_sandbox, sandbox_id};
 
 /// The policy without a network, which is within every scope.
@@ -167,7 +167,7 @@ impl ControlPlane {
     pub(crate) fn check_holder(&self, caller: &Caller) -> Result<(), Refusal> {
         self.check_rights_are_known(caller, None)?;
         self.check_signed_on(caller)?;
-        held_by(caller).map_or(Ok(()), |id| self.valid_token(id).map(drop))
+        token_of_caller(caller).map_or(Ok(()), |id| self.valid_token(id).map(drop))
     }
 
     /// Returns the caller and the request with which the leader continues, or `None` if the request
@@ -178,7 +178,7 @@ impl ControlPlane {
         caller: Caller,
         mut request: Request,
     ) -> Result<Option<(Caller, Request)>, Refusal> {
-        let token = held_by(&caller);
+        let token = token_of_caller(&caller);
         // A holder's enrollment changes no state, so it is served like a read.
         if enrolls(&request).is_some() || token.is_some() && is_read(&request) {
             self.reads.fresh.push(Read::Request(id, caller, Box::new(request)));
@@ -385,7 +385,7 @@ impl ControlPlane {
             return self.admit_holder(id, used).map(Some);
         }
 
-        let Some(id) = held_by(caller) else { return Ok(None) };
+        let Some(id) = token_of_caller(caller) else { return Ok(None) };
         let scope = scope_of(self.valid_token(id)?);
         match request {
             Request::GetSandbox(_) | Request::ListSandboxes(_) | Request::ListScopedTokens => {}

@@ -44,7 +44,7 @@ impl ControlPlane {
         match &request {
             StorageRequest::CreateCheckpoint(create) => {
                 self.write_storage(id, &caller, (&create.idempotency_key, create), |core| {
-                    core.state.check_not_holding()?;
+                    core.state.check_grace_period_over()?;
                     if create.removed {
                         if core.cluster_version() < REMOVED_DISKS {
                             return Err(core.version_skew());

@@ -124,7 +124,7 @@ impl Scheduler<'_> {
         if cluster_version(self.state) < CHECKPOINTS {
             return Err(version_skew(self.state));
         }
-        self.state.check_not_holding()?;
+        self.state.check_grace_period_over()?;
         Ok(self.state.sandboxes.owned(id, owner)?.1.clone())
     }
 

@@ -14,7 +14,7 @@ use super::Ingress;
 use super::limits::{CHECK_INTERVAL, CONFIRMATIONS_MAX};
 use super::proofs::{Grant, Proofs};
 use super::refusal::Refusal;
-use super::target::Target;
+use super::target::IngressTarget;
 use crate::auth;
 use crate::error::ApiError;
 
@@ -22,7 +22,7 @@ impl Ingress {
     /// Returns the target's sandbox and the share that opens the target.
     pub(super) async fn authorise(
         &self,
-        target: &Target,
+        target: &IngressTarget,
         proofs: &Proofs,
     ) -> Result<(v1::Sandbox, Grant), Refusal> {
         if let Ok(sandbox) = self.read(target.sandbox, false).await

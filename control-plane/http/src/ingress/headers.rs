@@ -8,7 +8,7 @@ use http::header::{self, HeaderName};
 use http::{HeaderMap, HeaderValue, Version, request, response};
 
 use super::proofs::is_own_cookie;
-use super::target::{PORT_HEADER, SANDBOX_HEADER, Target};
+use super::target::{IngressTarget, PORT_HEADER, SANDBOX_HEADER};
 
 /// The headers that concern only one connection, besides those that `Connection` names.
 const HOP_BY_HOP: [&str; 9] = [
@@ -47,7 +47,7 @@ pub(super) enum HostName {
 /// Prepares a client's request for the sandbox.
 pub(super) fn to_sandbox(
     parts: &mut request::Parts,
-    target: &Target,
+    target: &IngressTarget,
     name: HostName,
     websocket: bool,
 ) {
@@ -85,7 +85,7 @@ pub(super) fn to_sandbox(
 }
 
 /// Prepares a sandbox's response for the client.
-pub(super) fn to_client(parts: &mut response::Parts, target: &Target, websocket: bool) {
+pub(super) fn to_client(parts: &mut response::Parts, target: &IngressTarget, websocket: bool) {
     parts.version = Version::HTTP_11;
     parts.extensions.clear();
     let headers = &mut parts.headers;
@@ -180,9 +180,9 @@ mod tests {
 
     use super::*;
 
-    fn target() -> Target {
+    fn target() -> IngressTarget {
         let origin = Some("https://p.example".into());
-        Target { sandbox: SandboxId::from_parts(1, [1; 10]), port: 80, origin }
+        IngressTarget { sandbox: SandboxId::from_parts(1, [1; 10]), port: 80, origin }
     }
 
     fn map(lines: &[&str]) -> HeaderMap {

@@ -9,7 +9,7 @@ use towline_sdk::shares::{TOKEN_PARAMETER, time_left};
 
 use super::refusal::Refusal;
 use super::signature::SignedUrl;
-use super::target::Target;
+use super::target::IngressTarget;
 
 const TOKEN_HEADERS: [&str; 2] = ["x-towline-token", "e2b-traffic-access-token"];
 const ACCESS_HEADER: &str = "x-access-token";
@@ -50,7 +50,7 @@ pub(super) enum Proof {
 
 impl Proofs {
     /// Takes the proofs out of a request, except for the access token: see [`Grant::conceal`].
-    pub(super) fn take(parts: &mut Parts, target: &Target) -> Result<Self, Refusal> {
+    pub(super) fn take(parts: &mut Parts, target: &IngressTarget) -> Result<Self, Refusal> {
         let link = take_link(&mut parts.uri);
         let access = parts.headers.get(ACCESS_HEADER).and_then(text);
         let headers = TOKEN_HEADERS.iter().filter_map(|name| text(&parts.headers.remove(*name)?));
@@ -71,7 +71,7 @@ impl Proofs {
         &self,
         key: &ShareKey,
         sandbox: &v1::Sandbox,
-        target: &Target,
+        target: &IngressTarget,
         allows_public: bool,
     ) -> Result<Grant, Refusal> {
         if let Some(token) = &self.access
@@ -231,7 +231,7 @@ mod tests {
             let request =
                 headers.iter().fold(request, |all, (name, text)| all.header(*name, *text));
             let mut parts = request.body(()).unwrap().into_parts().0;
-            let target = Target { sandbox: self.id, port, origin: Some(ORIGIN.into()) };
+            let target = IngressTarget { sandbox: self.id, port, origin: Some(ORIGIN.into()) };
             let proofs = Proofs::take(&mut parts, &target).unwrap();
             let grant = proofs.check(&self.key, &self.sandbox, &target, true).ok();
             grant.iter().for_each(|grant| grant.conceal(&mut parts.headers));

@@ -22,7 +22,7 @@ use super::headers::HostName;
 use super::limits::{BODY_MAX, BODY_TIMEOUT, IDLE_TIMEOUT, SILENCE_TIMEOUT};
 use super::proofs::{Grant, Proof, Proofs};
 use super::refusal::{Refusal, add_own_headers, wants_page};
-use super::target::Target;
+use super::target::IngressTarget;
 use super::upstream::{Pool, PoolKey, Upstream};
 use super::{Ingress, MASKED_HOST_KEY, body, headers};
 
@@ -35,7 +35,7 @@ const WEBSOCKET_BUFFER_LEN: usize = 32 << 10;
 pub(super) async fn serve(
     ingress: &Ingress,
     connection: &Arc<Connection>,
-    target: &Target,
+    target: &IngressTarget,
     mut parts: Parts,
     body: Incoming,
 ) -> Result<Response, Refusal> {
@@ -117,7 +117,7 @@ fn host_name(sandbox: &v1::Sandbox, share: &v1::Share) -> HostName {
 }
 
 /// Answers E2B's question whether a sandbox runs, which often follows a pause at another member.
-async fn health(ingress: &Ingress, target: &Target) -> Result<Response, Refusal> {
+async fn health(ingress: &Ingress, target: &IngressTarget) -> Result<Response, Refusal> {
     let sandbox = ingress.read(target.sandbox, true).await?;
     if !sandbox.lifecycle().is_running() {
         return Err(Refusal::NotRunning);
@@ -128,7 +128,7 @@ async fn health(ingress: &Ingress, target: &Target) -> Result<Response, Refusal>
 /// Sends a browser that has opened a link to the same URL without the token, and gives it a cookie.
 fn exchange_link(
     parts: &Parts,
-    target: &Target,
+    target: &IngressTarget,
     proofs: &Proofs,
     grant: &Grant,
 ) -> Option<Response> {
@@ -154,7 +154,7 @@ fn exchange_link(
 /// is sent again only if it was not written, or if repeating it is harmless.
 async fn send(
     ingress: &Ingress,
-    target: &Target,
+    target: &IngressTarget,
     share: &v1::Share,
     key: &PoolKey,
     mut request: Request<Body>,
@@ -181,7 +181,7 @@ async fn send(
 
 async fn connect(
     ingress: &Ingress,
-    target: &Target,
+    target: &IngressTarget,
     share: &v1::Share,
 ) -> Result<Upstream, Refusal> {
     let client = ingress.client(share).map_err(|error| {

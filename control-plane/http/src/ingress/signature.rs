@@ -13,7 +13,7 @@ use towline_proto::v1;
 use towline_system::time::unix_time;
 
 use super::refusal::Refusal;
-use super::target::Target;
+use super::target::IngressTarget;
 
 const FILES_PATH: &str = "/files";
 
@@ -70,7 +70,7 @@ impl SignedUrl {
         &self,
         key: &ShareKey,
         sandbox: &'a v1::Sandbox,
-        target: &Target,
+        target: &IngressTarget,
     ) -> Result<&'a v1::Share, Refusal> {
         let mut shares = sandbox.shares.iter().filter(|share| share.port == 0);
         let share = shares.find(|share| self.is_by(&key.access_token(target.sandbox, share)));

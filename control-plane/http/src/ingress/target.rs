@@ -16,14 +16,14 @@ pub(super) const PORT_HEADER: &str = "e2b-sandbox-port";
 
 /// A port of a sandbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Target {
+pub(super) struct IngressTarget {
     pub(super) sandbox: SandboxId,
     pub(super) port: u16,
     /// The port's own origin, unless headers selected it. Only that origin has a cookie.
     pub(super) origin: Option<String>,
 }
 
-impl Target {
+impl IngressTarget {
     /// Returns the target of a request, or `None` if it is for the REST API. `domain` has no port.
     pub(super) fn of(parts: &Parts, scheme: &str, domain: &str) -> Result<Option<Self>, Refusal> {
         let authority = authority(parts)?;
@@ -79,10 +79,10 @@ mod tests {
 
     use super::*;
 
-    fn find(uri: &str, headers: &[(&str, &str)]) -> Result<Option<Target>, Refusal> {
+    fn find(uri: &str, headers: &[(&str, &str)]) -> Result<Option<IngressTarget>, Refusal> {
         let request = http::Request::get(uri);
         let request = headers.iter().fold(request, |all, (name, value)| all.header(*name, *value));
-        Target::of(&request.body(()).unwrap().into_parts().0, "https", "s.example")
+        IngressTarget::of(&request.body(()).unwrap().into_parts().0, "https", "s.example")
     }
 
     #[test]
@@ -92,7 +92,7 @@ mod tests {
         let host = format!("80-{}.s.example:8443", short_id(sandbox));
         let found = find("/", &[("host", &host.to_uppercase()), (SANDBOX_HEADER, &other)]);
         let origin = Some(format!("https://{host}"));
-        assert_eq!(found, Ok(Some(Target { sandbox, port: 80, origin })));
+        assert_eq!(found, Ok(Some(IngressTarget { sandbox, port: 80, origin })));
     }
 
     #[test]
@@ -103,7 +103,7 @@ mod tests {
         {
             assert_eq!(find("/", &[("host", host)]), Ok(None));
             let found = find("/", &[("host", host), (SANDBOX_HEADER, &id), (PORT_HEADER, "80")]);
-            assert_eq!(found, Ok(Some(Target { sandbox, port: 80, origin: None })));
+            assert_eq!(found, Ok(Some(IngressTarget { sandbox, port: 80, origin: None })));
         }
         let nested = format!("a.80-{id}.s.example");
         for host in ["s.example", "apis.example", "api.s.example.other", "x.s.example", &nested] {

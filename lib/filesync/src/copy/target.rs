@@ -9,7 +9,7 @@ use crate::restrictions::Restrictions;
 use crate::tree::{Owner, Stage, StagedFile};
 
 /// A destination that is being written.
-pub(super) struct Target<'a> {
+pub(super) struct CopyWriter<'a> {
     place: &'a Destination,
     rules: Restrictions,
     pub(super) stage: Stage,
@@ -17,7 +17,7 @@ pub(super) struct Target<'a> {
     directories: Vec<(TreePath, u32, i64)>,
 }
 
-impl<'a> Target<'a> {
+impl<'a> CopyWriter<'a> {
     /// Starts to write a destination. Fails if the rules protect the destination itself.
     pub(super) fn open(
         place: &'a Destination,

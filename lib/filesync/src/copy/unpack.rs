@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use tar::{Archive, Entry, EntryType};
 
 use super::resolve::Destination;
-use super::target::{Target, refused};
+use super::target::{CopyWriter, refused};
 use super::{CopyError, ENTRIES_MAX, Totals, at, printable};
 use crate::content::BLOCK;
 use crate::path::{PATH_BYTES_MAX, TreePath};
@@ -29,7 +29,7 @@ pub fn unpack_restricted(
     rules: &Restrictions,
 ) -> Result<Totals, CopyError> {
     let mut unpacker = Unpacker {
-        target: Target::open(place, owner, rules)?,
+        target: CopyWriter::open(place, owner, rules)?,
         totals: Totals::default(),
         name: None,
         link: None,
@@ -52,7 +52,7 @@ pub fn unpack_restricted(
 }
 
 struct Unpacker<'a> {
-    target: Target<'a>,
+    target: CopyWriter<'a>,
     totals: Totals,
     /// Overrides from extension records, for the next entry.
     name: Option<Vec<u8>>,

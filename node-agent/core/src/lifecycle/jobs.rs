@@ -63,7 +63,7 @@ impl Sandbox {
     /// Records a job's outcome. An exit that a stop may have caused counts as an interruption.
     pub(crate) fn job_ended(&mut self, status: JobStatus, cx: &mut Context<'_>) {
         let is_open = self.record.job.as_ref().is_some_and(|it| it.id == status.id && !is_over(it));
-        if is_open && !matches!(self.stage, Stage::Stopping { .. }) && self.holds_memory() {
+        if is_open && !matches!(self.stage, Stage::Stopping { .. }) && self.reserves_memory() {
             self.record.job = Some(status);
             self.persist(cx);
         }

@@ -70,7 +70,7 @@ impl Sandbox {
 
     /// Returns whether the sandbox is not running yet, but on its way.
     pub(crate) fn will_run(&self) -> bool {
-        self.wanted() == Desired::Running && self.holds_memory() && self.stage != Stage::Running
+        self.wanted() == Desired::Running && self.reserves_memory() && self.stage != Stage::Running
     }
 
     /// Returns the desired state, unless that is a sleep which the node has refused.
@@ -268,7 +268,7 @@ impl Sandbox {
 
     /// Deletes an image that will not be resumed. Called after every change.
     pub(crate) fn drop_stale_memory(&mut self, cx: &mut Context<'_>) {
-        if !self.holds_disk() {
+        if !self.reserves_disk() {
             // The removal of the sandbox includes its image.
             self.sleep = Sleep::default();
         }

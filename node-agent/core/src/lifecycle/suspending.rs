@@ -15,7 +15,7 @@ pub(super) const SUSPENDED_REASON: &str = "its node is restarting; it continues 
 impl Sandbox {
     /// Returns whether the sandbox is between the start of a suspension and its next probe.
     pub(super) fn is_suspended(&self) -> bool {
-        self.record.suspended && self.holds_disk()
+        self.record.suspended && self.reserves_disk()
     }
 
     /// Returns whether the VM is ending, or has ended, for this node agent's shutdown.
@@ -44,7 +44,7 @@ impl Sandbox {
     /// Returns whether the sandbox has no VM, and its record has been written.
     pub(crate) fn has_shut_down(&self) -> bool {
         let has_vm = self.has_run() && !matches!(self.stage, Stage::Preparing { .. });
-        !has_vm && (self.version == self.version_answered || !self.holds_disk())
+        !has_vm && (self.version == self.version_answered || !self.reserves_disk())
     }
 
     /// Takes over a suspension from an earlier node agent. Returns whether there is one.

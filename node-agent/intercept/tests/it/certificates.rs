@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use tokio::io::duplex;
 use towline_intercept::{
-    Authority, AuthorityError, Event, Roots, ServeError, Target, Transport, refuse,
+    Authority, AuthorityError, Destination, Event, Roots, ServeError, Transport, refuse,
 };
 use x509_parser::extensions::ParsedExtension;
 
@@ -30,7 +30,12 @@ async fn a_loaded_authority_issues_certificates_for_strict_clients() {
     for host in [HOST, "192.0.2.1", "2001:db8::1", &format!("{}.example", "a".repeat(63))] {
         let (guest, node) = duplex(1 << 16);
         let transport = Transport::Tls { authority: authority.clone(), roots: Roots::new([]) };
-        tokio::spawn(refuse(node, Target { host: host.into(), port: 443 }, transport, denial()));
+        tokio::spawn(refuse(
+            node,
+            Destination { host: host.into(), port: 443 },
+            transport,
+            denial(),
+        ));
         let stream = handshake(guest, created.certificate(), host, H1).await.unwrap();
         let leaf = &stream.get_ref().1.peer_certificates().unwrap()[0];
         let leaf = x509_parser::parse_x509_certificate(leaf).unwrap().1;

@@ -5,7 +5,7 @@ use http_body_util::BodyExt;
 use hyper::body::Frame;
 use serde_json::{Value, json};
 use tokio::io::duplex;
-use towline_intercept::{ServeError, Target, refuse};
+use towline_intercept::{Destination, ServeError, refuse};
 
 use crate::support::*;
 
@@ -91,7 +91,7 @@ async fn a_refused_connection_gets_one_403() {
     for (protocol, tls) in [(H1, Some(HOST)), (H2, Some(HOST)), (H1, None), (H2, None)] {
         let world = World::with_server(protocol, tls);
         let (guest, node) = duplex(1 << 16);
-        let target = Target { host: HOST.into(), port: 443 };
+        let target = Destination { host: HOST.into(), port: 443 };
         let refused = tokio::spawn(refuse(node, target, world.transport(), denial()));
         let root = world.authority.certificate();
         let stream: Box<dyn Stream> = match tls {

@@ -22,8 +22,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use towline_intercept::{
-    Authority, Denial, DialError, Event, Hooks, RequestLine, Roots, Secret, Secrets, ServeError,
-    Target, Transport, serve,
+    Authority, Denial, Destination, DialError, Event, Hooks, RequestLine, Roots, Secret, Secrets,
+    ServeError, Transport, serve,
 };
 
 pub(crate) const HOST: &str = "api.forge.example";
@@ -184,7 +184,7 @@ impl World {
     /// Starts the proxy, and returns the guest's end of the connection.
     pub(crate) fn dial(self: &Arc<Self>, host: &str) -> (DuplexStream, Served) {
         let (guest, node) = duplex(1 << 16);
-        let target = Target { host: host.into(), port: 443 };
+        let target = Destination { host: host.into(), port: 443 };
         (guest, tokio::spawn(serve(node, target, self.transport(), TestHooks(self.clone()))))
     }
 

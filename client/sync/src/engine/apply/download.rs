@@ -635,7 +635,7 @@ mod tests {
         let scratch = tempfile::tempdir().unwrap();
         let folder = scratch.path().to_owned();
         let state = scratch.path().join("state");
-        let target = crate::target::Target { folder, state };
+        let target = crate::target::SyncTarget { folder, state };
         let mut engine = Engine::open(&target, || {}).unwrap();
         let path = |text: &str| TreePath::from_bytes(text.as_bytes()).unwrap();
         let refused = Err(io::ErrorKind::PermissionDenied.into());

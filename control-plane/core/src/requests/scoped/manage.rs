@@ -13,7 +13,7 @@ use crate::refusal::{Refusal, excerpt};
 use crate::requests::enrollment::is_local;
 use crate::state::tenants::scoped_tokens::holder;
 use crate::state::tenants::tokens::token_id;
-use crate::state::tenants::visibility::held_by;
+use crate::state::tenants::visibility::token_of_caller;
 
 /// The default and the maximum lifetime of a token.
 const LIFETIME_S: u64 = 3600;
@@ -165,7 +165,7 @@ impl ControlPlane {
     /// Returns whether a caller may list and revoke a token.
     fn manages(&self, caller: &Caller, id: TokenId) -> bool {
         let tokens = &self.state.scoped_tokens;
-        tokens.get(id).is_some_and(|token| match held_by(caller) {
+        tokens.get(id).is_some_and(|token| match token_of_caller(caller) {
             Some(own) => tokens.lineage(id).any(|it| it == own),
             None => caller.role == Role::Operator || token.user == caller.name,
         })

@@ -17,7 +17,7 @@ use crate::state::State;
 use crate::state::data::checkpoints::{checkpoint_id, no_checkpoint};
 use crate::state::fleet::nodes::{is_declared_lost, no_node};
 use crate::state::tenants::scoped_tokens::E2B_TOKEN_KEY;
-use crate::state::tenants::visibility::{held_by, user_of};
+use crate::state::tenants::visibility::{token_of_caller, user_of};
 use crate::state::workloads::sandboxes::sandbox_id;
 
 /// Maximum number of lineages in one request for the bucket's roots.
@@ -204,7 +204,7 @@ pub(crate) fn find_checkpoint<'a>(
 
 /// The holder of a scoped token sees only the checkpoints of the token's sandboxes, and its snapshots.
 fn is_visible(state: &State, caller: &Caller, checkpoint: &v1::Checkpoint) -> bool {
-    match held_by(caller) {
+    match token_of_caller(caller) {
         Some(token) => {
             (state.scoped_tokens.covers(token, &checkpoint.sandbox_id)
                 || is_snapshot_for(state, token, checkpoint))

@@ -147,13 +147,13 @@ impl State {
     }
 
     /// Returns whether nodes may still offer newer placements and contents.
-    pub(crate) fn is_holding(&self) -> bool {
+    pub(crate) fn is_in_grace_period(&self) -> bool {
         self.recovery.as_ref().is_some_and(|recovery| recovery.is_holding)
     }
 
     /// Refuses a request that must wait for the end of the hold.
-    pub(crate) fn check_not_holding(&self) -> Result<(), Refusal> {
-        if self.is_holding() {
+    pub(crate) fn check_grace_period_over(&self) -> Result<(), Refusal> {
+        if self.is_in_grace_period() {
             return Err(Refusal::unavailable(
                 "the control plane was recovered, and waits for the reports of its nodes: try again \
                  within a minute",
@@ -199,7 +199,7 @@ impl State {
     }
 
     fn check_offers_have_ended(&self, sandbox: &v1::Sandbox) -> Result<(), Refusal> {
-        self.check_not_holding()?;
+        self.check_grace_period_over()?;
 
         let own = self.awaited_nodes().find(|node| node.id == sandbox.node_id);
         let Some(node) = own.or_else(|| self.awaited_nodes().next()) else { return Ok(()) };

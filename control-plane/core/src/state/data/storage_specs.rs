@@ -35,7 +35,7 @@ impl State {
         let Some(mut storage) = spec.storage.take() else { return Ok(()) };
         check_mounts(&storage.disks)?;
         if !storage.disks.is_empty() {
-            self.check_not_holding()?;
+            self.check_grace_period_over()?;
         }
 
         // A checkpoint's mounts come first, because their order is the layout of the disk file.

@@ -21,7 +21,8 @@ use crate::refusal::{Refusal, RefusalKind};
 use crate::state::data::relocation::unfinished;
 use crate::state::workloads::expiry::expiry;
 use crate::state::workloads::sandboxes::{
-    DesiredState, Sandboxes, held_by, no_sandbox, node_id, sandbox_id, shape_with, write_desired,
+    DesiredState, Sandboxes, no_sandbox, node_id, reserved_by, sandbox_id, shape_with,
+    write_desired,
 };
 use crate::state::{ApplyResult, Changes, State};
 
@@ -262,7 +263,7 @@ impl State {
         start: Option<(v1::Cause, String)>,
     ) {
         let Some(mut record) = self.sandboxes.remove(id) else { return };
-        let reserved = held_by(&record);
+        let reserved = reserved_by(&record);
         self.revision += 1;
 
         let mut before = record.sandbox.take().unwrap_or_default();

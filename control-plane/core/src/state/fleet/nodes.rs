@@ -121,10 +121,10 @@ impl Nodes {
 
     /// Accounts for resources that are already in use, even beyond the node's capacity. Nothing
     /// else is placed on the node until it fits.
-    pub(in crate::state) fn hold(&mut self, id: NodeId, held: Resources) {
+    pub(in crate::state) fn add_reservation(&mut self, id: NodeId, reserved: Resources) {
         let Some(record) = self.record_mut(id) else { return };
         let Some(node) = record.node.as_mut() else { return };
-        let reserved = reserved_of(node).plus(held);
+        let reserved = reserved_of(node).plus(reserved);
         set_reserved(node, reserved);
         let ceiling = ceiling_of(record).max(reserved);
         set_ceiling(record, ceiling);

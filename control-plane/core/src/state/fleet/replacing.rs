@@ -13,7 +13,7 @@ use super::draining::move_target;
 use super::nodes::{is_declared_lost, is_silent, no_node};
 use crate::capacity::requirements::is_replaced;
 use crate::refusal::Refusal;
-use crate::state::workloads::sandboxes::{held_by, no_sandbox, node_id, sandbox_id};
+use crate::state::workloads::sandboxes::{no_sandbox, node_id, reserved_by, sandbox_id};
 use crate::state::{ApplyResult, Changes, State};
 
 /// Returns whether the sandbox is rescheduled when its node is lost: its spec requests that, and it
@@ -129,10 +129,10 @@ impl State {
             self.update_desired(id, Desired::Stopped, cause, &reason, changes).generation;
 
         let now_ms = self.now_ms;
-        let reserved = held_by(self.sandboxes.get(id)?);
+        let reserved = reserved_by(self.sandboxes.get(id)?);
         self.sandboxes.release_compute(id);
         let record = self.sandboxes.by_id.get_mut(&id)?;
-        let freed = reserved.minus(held_by(record));
+        let freed = reserved.minus(reserved_by(record));
         let stored = record.sandbox.get_or_insert_default();
         stored.since_ms = now_ms;
         let observed = stored.observed.get_or_insert_default();

@@ -11,7 +11,7 @@ use crate::capacity::resources::{Resources, amount};
 #[doc(hidden)]
 pub use crate::compat::Used;
 use crate::refusal::{Refusal, RefusalKind};
-use crate::state::workloads::sandboxes::held_by;
+use crate::state::workloads::sandboxes::reserved_by;
 use crate::state::{ApplyResult, State};
 
 /// The value in a quota request that removes a limit.
@@ -25,7 +25,7 @@ pub struct Usage([u64; 5]);
 impl Usage {
     /// Returns the usage of one sandbox.
     pub(crate) fn of(record: &SandboxRecord) -> Self {
-        Self::new(1, held_by(record))
+        Self::new(1, reserved_by(record))
     }
 
     /// Creates a usage from a sandbox count and their total resources.

@@ -10,13 +10,13 @@ use crate::state::State;
 use crate::state::workloads::sandboxes::{no_sandbox, sandbox_id};
 
 /// Returns the token that a caller holds.
-pub(crate) fn held_by(caller: &Caller) -> Option<TokenId> {
+pub(crate) fn token_of_caller(caller: &Caller) -> Option<TokenId> {
     if matches!(caller.role, Role::User | Role::Operator) { holder(&caller.name) } else { None }
 }
 
 /// Returns whether a caller may see a sandbox.
 pub(crate) fn is_visible(state: &State, caller: &Caller, record: &v1::SandboxRecord) -> bool {
-    match (held_by(caller), &record.sandbox) {
+    match (token_of_caller(caller), &record.sandbox) {
         (Some(token), Some(sandbox)) => {
             // The sandbox may have been transferred since the token got it.
             state.scoped_tokens.covers(token, &sandbox.id)
@@ -28,7 +28,7 @@ pub(crate) fn is_visible(state: &State, caller: &Caller, record: &v1::SandboxRec
 
 /// Returns the user for whom a caller acts.
 pub(crate) fn user_of(state: &State, caller: &Caller) -> Caller {
-    let Some(token) = held_by(caller) else { return caller.clone() };
+    let Some(token) = token_of_caller(caller) else { return caller.clone() };
     let name = state.scoped_tokens.get(token).map_or(&caller.name, |token| &token.user);
     Caller { role: Role::User, name: name.clone() }
 }
@@ -45,7 +45,7 @@ pub(crate) fn find<'a>(
             // A client deletes its state for a sandbox that it is told does not exist. Just after a
             // recovery a node may yet offer this one, so the client is told to try again instead.
             if state.sandboxes.get(id).is_none() && state.may_have_forgotten(id) {
-                state.check_not_holding()?;
+                state.check_grace_period_over()?;
             }
 
             let record = state.sandboxes.get(id).filter(|record| is_visible(state, caller, record));

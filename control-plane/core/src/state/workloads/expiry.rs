@@ -12,7 +12,7 @@ use towline_proto::lifecycle::Action;
 use towline_proto::v1::{self, Desired, SleepTrigger};
 
 use super::sandboxes::{Sandboxes, check_logged, no_sandbox};
-use super::sleep::{is_held_paused, trigger_of};
+use super::sleep::{is_paused_by_rule, trigger_of};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
 use crate::state::{ApplyResult, Changes, State};
@@ -93,7 +93,7 @@ impl State {
             let reason = format!("timeout {timeout}");
 
             if let Some(mut options) = record.and_then(sleep_at_timeout) {
-                options.until_started |= record.is_some_and(is_held_paused);
+                options.until_started |= record.is_some_and(is_paused_by_rule);
                 self.fall_asleep(id, SleepTrigger::Timeout, options, changes);
             } else if record.is_some_and(is_deleted_at_timeout) {
                 self.update_desired(id, Desired::Deleted, v1::Cause::Timeout, &reason, changes);

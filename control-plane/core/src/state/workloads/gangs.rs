@@ -2,7 +2,7 @@
 
 use towline_proto::v1;
 
-use super::sandboxes::{held_by, node_id, sandbox_id};
+use super::sandboxes::{node_id, reserved_by, sandbox_id};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
 use crate::state::{ApplyResult, Changes, State};
@@ -40,7 +40,7 @@ impl State {
     fn roll_back(&mut self, sandbox: &v1::Sandbox) {
         let created = sandbox_id(&sandbox.id).ok().and_then(|id| self.sandboxes.remove(id));
         if let (Some(record), Ok(node)) = (created, node_id(&sandbox.node_id)) {
-            self.nodes.release(node, held_by(&record));
+            self.nodes.release(node, reserved_by(&record));
         }
     }
 }

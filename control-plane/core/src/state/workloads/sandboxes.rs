@@ -270,7 +270,7 @@ impl Sandboxes {
 }
 
 /// Returns the resources that a sandbox has reserved on its node.
-pub(crate) fn held_by(record: &SandboxRecord) -> Resources {
+pub(crate) fn reserved_by(record: &SandboxRecord) -> Resources {
     let shape = record.sandbox.as_ref().map(shape_of).unwrap_or_default();
     if record.computing { shape } else { shape.storage() }
 }

@@ -33,7 +33,7 @@ pub(crate) fn trigger_of(sandbox: &v1::Sandbox) -> Option<SleepTrigger> {
 }
 
 /// Returns whether a user or a rule on its events has paused a sandbox. No wake may undo that.
-pub(in crate::state) fn is_held_paused(sandbox: &v1::Sandbox) -> bool {
+pub(in crate::state) fn is_paused_by_rule(sandbox: &v1::Sandbox) -> bool {
     sandbox.sleep.is_none()
         && (sandbox.has_requested(Action::Pause) || sandbox.phase() == v1::Phase::Paused)
 }
@@ -354,7 +354,7 @@ impl State {
         for link in &owner.services {
             let Some(service) = self.sandbox(&link.sandbox_id) else { continue };
             let is_due = match service.sleep.as_deref() {
-                None => service.is_live() && !is_held_paused(service),
+                None => service.is_live() && !is_paused_by_rule(service),
                 Some(own) => {
                     let has_memory = service.desired().is_up() || service.memory_id != 0;
                     (own.trigger, own.until_started) != (sleep.trigger, sleep.until_started)

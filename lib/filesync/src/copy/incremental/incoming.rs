@@ -6,7 +6,7 @@ use towline_proto::v1::copy_step::Step;
 use super::VERSIONS_MAX;
 use super::channel::{Channel, decode_file, unexpected};
 use crate::content::{ContentHasher, ContentId};
-use crate::copy::target::Target;
+use crate::copy::target::CopyWriter;
 use crate::copy::{CopyError, at};
 use crate::entry::Entry;
 use crate::path::TreePath;
@@ -63,7 +63,7 @@ impl Request {
     pub(super) fn receive(
         &self,
         channel: &mut Channel<'_>,
-        target: &mut Target<'_>,
+        target: &mut CopyWriter<'_>,
         partial_files: &PartialFiles<'_>,
     ) -> Result<Answer, CopyError> {
         let mut step = channel.receive()?;
@@ -99,7 +99,7 @@ impl Request {
         if matches!(step, Step::FileGone(_)) { Ok(Answer::Gone) } else { Err(unexpected()) }
     }
 
-    fn start(&self, entry: Entry, target: &mut Target<'_>) -> Result<Version, CopyError> {
+    fn start(&self, entry: Entry, target: &mut CopyWriter<'_>) -> Result<Version, CopyError> {
         let size = entry.stamp.size;
         let file = target.start_file(&self.file.path, self.file.name.as_bytes(), size)?;
 

@@ -10,7 +10,7 @@ use towline_proto::v1::{self, CopyIndexes, CopyReport};
 use super::channel::{Channel, decode_entry, decode_file, unexpected, violation};
 use super::incoming::{Answer, LARGE_FILE_BYTES, ListedFile, Request, Version};
 use super::{REQUEST_SIGNATURE_BYTES, add_path};
-use crate::copy::target::{Target, refused};
+use crate::copy::target::{CopyWriter, refused};
 use crate::copy::{CopyError, Destination, ENTRIES_MAX, at};
 use crate::entry::{Entry, Kind};
 use crate::path::TreePath;
@@ -31,7 +31,7 @@ pub fn receive(
     let mut receiver = Receiver {
         root: &place.root,
         channel,
-        target: Target::open(place, None, rules)?,
+        target: CopyWriter::open(place, None, rules)?,
         partial_files: PartialFiles::of(&place.root),
         report: CopyReport::default(),
         listed_count: 0,
@@ -50,7 +50,7 @@ pub fn receive(
 struct Receiver<'a, 'c> {
     root: &'a Root,
     channel: Channel<'c>,
-    target: Target<'a>,
+    target: CopyWriter<'a>,
     partial_files: PartialFiles<'a>,
     report: CopyReport,
     listed_count: u64,

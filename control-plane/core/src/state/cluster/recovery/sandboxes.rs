@@ -15,7 +15,7 @@ use crate::state::data::storage::{mounts_of, name_of};
 use crate::state::tenants::projects::DEFAULT_PROJECT;
 use crate::state::workloads::expiry::expiry;
 use crate::state::workloads::sandboxes::{
-    DesiredState, NewSandbox, has_run, held_by, node_id, sandbox_id, shorten, write_desired,
+    DesiredState, NewSandbox, has_run, node_id, reserved_by, sandbox_id, shorten, write_desired,
 };
 use crate::state::{ApplyResult, Changes, State};
 
@@ -220,7 +220,7 @@ impl State {
         self.abandon_relocation(offer.id, "the control plane was recovered", changes);
         self.end_move(offer.id);
         let Some(record) = self.sandboxes.remove(offer.id) else { return Ok(()) };
-        self.nodes.release(node_id(&known.node_id)?, held_by(&record));
+        self.nodes.release(node_id(&known.node_id)?, reserved_by(&record));
 
         // The recorded node must give up its copy, which may still run there.
         if known.node_id != offer.node.as_bytes() {
@@ -339,7 +339,7 @@ impl State {
             computing: !has_ended,
             r#move: None,
         };
-        self.nodes.hold(*node, held_by(&record));
+        self.nodes.add_reservation(*node, reserved_by(&record));
         self.sandboxes.insert(record)?;
         changes.sandboxes.insert(*id);
         changes.desired.insert(*id);

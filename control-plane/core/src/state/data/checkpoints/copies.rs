@@ -153,7 +153,7 @@ impl State {
         let newest_first = self.checkpoints.of_subject(subject_of(checkpoint)).rev();
         let mut holders = newest_first.flat_map(|other| &other.holders);
         let peer = holders.find(|node| {
-            self.node_record(node).is_some_and(|record| may_hold(record, checkpoint, 0))
+            self.node_record(node).is_some_and(|record| may_store(record, checkpoint, 0))
         });
         NodeId::try_from(peer?.as_slice()).ok()
     }
@@ -161,10 +161,9 @@ impl State {
     /// Returns some nodes that could get a copy, the best one last.
     pub(crate) fn peers(&self, checkpoint: &Checkpoint) -> Vec<NodeId> {
         let key = format!("{:x?}", subject_of(checkpoint));
-        let following =
-            self.nodes.ring.following(&key).filter(|id| {
-                self.nodes.get(*id).is_some_and(|record| may_hold(record, checkpoint, 0))
-            });
+        let following = self.nodes.ring.following(&key).filter(|id| {
+            self.nodes.get(*id).is_some_and(|record| may_store(record, checkpoint, 0))
+        });
         self.ranked(checkpoint, following.take(PEERS_EXAMINED_MAX))
     }
 
@@ -174,7 +173,7 @@ impl State {
         let needed_mib = stored_bytes(checkpoint).div_ceil(1 << 20);
         let pool = checkpoint.spec.as_ref().map(|spec| &spec.pool);
         let records = nodes.filter_map(|id| Some((id, self.nodes.get(id)?)));
-        let able = records.filter(|(_, record)| may_hold(record, checkpoint, needed_mib));
+        let able = records.filter(|(_, record)| may_store(record, checkpoint, needed_mib));
         let mut ranked: Vec<_> = able
             .filter_map(|(id, record)| {
                 let node = record.node.as_ref()?;
@@ -268,7 +267,7 @@ impl State {
     }
 }
 
-fn may_hold(record: &NodeRecord, checkpoint: &Checkpoint, needed_mib: u64) -> bool {
+fn may_store(record: &NodeRecord, checkpoint: &Checkpoint, needed_mib: u64) -> bool {
     let Some(node) = &record.node else { return false };
     let is_open = !node.cordoned && !node.released && !node.embedded;
 

@@ -6,7 +6,7 @@ use towline_proto::lifecycle::Action;
 use towline_proto::v1::{self, Desired};
 
 use super::permission::check_logged;
-use super::{held_by, no_sandbox, node_id};
+use super::{no_sandbox, node_id, reserved_by};
 use crate::capacity::resources::{Resources, Shortage, amount};
 use crate::refusal::Refusal;
 use crate::state::fleet::nodes::{limits_of, reserved_of, take};
@@ -30,7 +30,7 @@ impl State {
             self.nodes.get(node_id(&sandbox.node_id)?).and_then(|record| record.node.as_ref());
         let Some(node) = node else { return Ok(()) };
 
-        let own = held_by(record).compute();
+        let own = reserved_by(record).compute();
         let others = reserved_of(node).minus(own);
         let want = Resources::of_shape(&shape).compute();
         let gpus = sandbox.spec.as_ref().and_then(|spec| spec.gpus.as_ref());

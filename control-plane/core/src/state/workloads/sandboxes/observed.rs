@@ -1,6 +1,6 @@
 //! The observed state of sandboxes, which only their nodes report.
 
-use super::{held_by, node_id, sandbox_id, shape_of, shorten};
+use super::{node_id, reserved_by, sandbox_id, shape_of, shorten};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
 use crate::state::data::relocation::is_interrupted;
@@ -129,7 +129,7 @@ impl State {
     ) {
         let Some(record) = self.sandboxes.remove(id) else { return };
         self.revision += 1;
-        let held = held_by(&record);
+        let held = reserved_by(&record);
         let mut sandbox = record.sandbox.unwrap_or_default();
         if let Ok(node) = node_id(&sandbox.node_id)
             && !is_planted(Planted::RoomKept)
