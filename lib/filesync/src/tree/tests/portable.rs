@@ -21,7 +21,7 @@ fn race_with_writers(
         prop_assert!(!scratch.root.is_open_for_writing(&path(&name)));
         let append = |_| fs::File::options().append(true).open(scratch.at(&name)).unwrap();
         let writer = writes_early.map(append);
-        let outcome = if is_removed {
+        let outcome = if *is_removed {
             scratch.stage.remove(&path(&name), expected.as_ref())
         } else {
             scratch.put(&name, "new", expected.as_ref())
