@@ -42,6 +42,15 @@ fn could_leave(state: &State, with_disks: impl Fn(SandboxId) -> bool) -> Option<
     })
 }
 
+/// Returns whether the keeper created a sandbox, and not one of the clients.
+fn is_of_keeper(sandbox: &v1::Sandbox) -> bool {
+    // A recovery takes the owner from a sandbox that was removed after the backup. Only the
+    // clients mark their sandboxes.
+    let is_disowned = sandbox.owner.is_empty() && mark_of(sandbox).is_empty();
+
+    sandbox.owner == KEEPER || sandbox.owner == HEIR || is_disowned
+}
+
 /// Returns whether the control plane knows a node's present machine, and counts on it.
 fn is_registered(node: &Node, state: &State) -> bool {
     let record = state.nodes.id_of(&node.name).and_then(|id| state.nodes.get(id));
@@ -66,9 +75,7 @@ impl World {
         let mut unclaimed: BTreeMap<String, &v1::Sandbox> = BTreeMap::new();
         for (_, record) in state.sandboxes.after(None) {
             let sandbox = record.sandbox.as_ref().filter(|sandbox| sandbox.run_set.is_empty());
-            let Some(sandbox) = sandbox.filter(|it| it.owner != KEEPER && it.owner != HEIR) else {
-                continue;
-            };
+            let Some(sandbox) = sandbox.filter(|sandbox| !is_of_keeper(sandbox)) else { continue };
             if unclaimed.insert(mark_of(sandbox), sandbox).is_some() {
                 return Err(format!("{} was created twice", mark_of(sandbox)));
             }
