@@ -1,8 +1,10 @@
-//! Finds out why something does not work: the checks of this machine for `tow doctor`, and the facts
-//! about a sandbox for `tow why`. This crate prints nothing.
+//! Finds out why something does not work: the checks of this machine for `tow doctor`, the facts about
+//! a sandbox for `tow why`, and what keeps a drain waiting. This crate prints nothing.
 
 #[doc(hidden)] // internal
 pub mod doctor;
+#[doc(hidden)] // internal
+pub mod drain;
 mod embedded;
 #[doc(hidden)] // internal
 pub mod self_test;

@@ -3,24 +3,23 @@
 //! The control plane drains the nodes even if the client disconnects. It moves sandboxes a few at a
 //! time, and waits for those that cannot move to stop.
 
-mod plan;
-
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
 use serde::Serialize;
+use towline_diagnosis::drain::{self, Plan, Staying};
 use towline_proto::v1;
 use towline_sdk::admin::DrainOptions;
 use towline_sdk::views::stranded_copies;
 use towline_sdk::{Admin, human, sandboxes};
-use towline_workspace::parse;
+use towline_workspace::{parse, sandbox};
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
 use crate::output::json as output;
-use plan::{Plan, Staying};
+use crate::output::storage;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -103,7 +102,7 @@ async fn dry_run(admin: &Admin, args: &NodeDrainArgs, env: &Env) -> Outcome {
     }
 
     let all = admin.list_sandboxes().await?;
-    let plans = plan::of_nodes(&nodes, &others, &all);
+    let plans = drain::plans(&nodes, &others, &all);
     for (node, Plan { moving, stays }) in nodes.iter().zip(plans) {
         let running = stays.iter().filter(|staying| staying.running);
         let waits_for: Vec<&str> = running.map(|staying| staying.name.as_str()).collect();
@@ -150,14 +149,14 @@ async fn until_drained(
         }
 
         let all = admin.list_sandboxes().await?;
-        let plans = plan::of_nodes(&remaining, &others, &all);
+        let plans = drain::plans(&remaining, &others, &all);
         let moving: Vec<_> = plans.iter().flat_map(|plan| &plan.moving).collect();
         let stays: Vec<_> = plans.iter().flat_map(|plan| &plan.stays).collect();
         let waited_for = stays.iter().filter(|staying| staying.running).count();
 
         // Print each piece of news once, above the progress line.
         let mut news: Vec<String> =
-            moving.iter().filter_map(|sandbox| plan::news(sandbox)).collect();
+            moving.iter().filter_map(|sandbox| describe_move(sandbox)).collect();
         news.extend(stays.iter().map(ToString::to_string));
         news.retain(|line| !env.printer.quiet() && printed_lines.insert(line.clone()));
         let hints = may_hint && waited_for > 0;
@@ -192,6 +191,17 @@ async fn until_drained(
         let counts = format!("{} to move, {waited_for} to stop", moving.len());
         progress.set(format!("draining: {counts}{}", current.unwrap_or_default()));
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Describes a move that has begun, or the failure of the latest attempt.
+fn describe_move(sandbox: &v1::Sandbox) -> Option<String> {
+    let name = sandbox::name(sandbox);
+    match sandbox.relocation() {
+        Some(moving) if moving.restore_id.is_empty() => {
+            Some(format!("moving {name} to node {}", human::printable(&moving.node_name)))
+        }
+        _ => storage::problem(sandbox).map(|problem| format!("{name}: {problem}")),
     }
 }
 

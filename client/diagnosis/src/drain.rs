@@ -8,24 +8,24 @@ use serde::Serialize;
 use towline_proto::lifecycle::{Action, Obstacle, Target};
 use towline_proto::storage::NodeBinding;
 use towline_proto::v1::{self, NodeFeature, OnNodeLoss};
-use towline_sdk::human;
 use towline_workspace::sandbox;
-
-use crate::output::storage;
 
 /// The sandboxes of one node.
 #[derive(Debug, Default)]
-pub(super) struct Plan<'a> {
-    pub(super) moving: Vec<&'a v1::Sandbox>,
-    pub(super) stays: Vec<Staying>,
+pub struct Plan<'a> {
+    /// Those that the drain moves, or is moving.
+    pub moving: Vec<&'a v1::Sandbox>,
+    /// Those that remain on the node.
+    pub stays: Vec<Staying>,
 }
 
 /// A sandbox that does not move.
 #[derive(Debug, Serialize)]
-pub(super) struct Staying {
-    pub(super) name: String,
+pub struct Staying {
+    /// The sandbox's name.
+    pub name: String,
     /// Whether the drain waits for it to stop.
-    pub(super) running: bool,
+    pub running: bool,
     reason: &'static str,
 }
 
@@ -41,7 +41,7 @@ impl fmt::Display for Staying {
 }
 
 /// Returns the plan of each of `nodes`. `others` are the remaining nodes of the cluster.
-pub(super) fn of_nodes<'a>(
+pub fn plans<'a>(
     nodes: &[v1::Node],
     others: &[v1::Node],
     sandboxes: &'a [v1::Sandbox],
@@ -107,17 +107,6 @@ fn obstacle(
     })
 }
 
-/// Describes a move that has begun, or the failure of the latest attempt.
-pub(super) fn news(sandbox: &v1::Sandbox) -> Option<String> {
-    let name = sandbox::name(sandbox);
-    match sandbox.relocation() {
-        Some(moving) if moving.restore_id.is_empty() => {
-            Some(format!("moving {name} to node {}", human::printable(&moving.node_name)))
-        }
-        _ => storage::problem(sandbox).map(|problem| format!("{name}: {problem}")),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use towline_proto::v1::Desired;
@@ -144,7 +133,7 @@ mod tests {
     }
 
     fn lines(plan: &Plan<'_>) -> Vec<String> {
-        let moving = plan.moving.iter().map(|found| sandbox::name(found));
+        let moving = plan.moving.iter().map(|moving| sandbox::name(moving));
         moving.chain(plan.stays.iter().map(ToString::to_string)).collect()
     }
 
@@ -165,7 +154,7 @@ mod tests {
             sandbox("lone", 2, Desired::Stopped, v1::SandboxSpec { pool: "gpu".into(), ..plain() }),
             sandbox("elsewhere", 3, Desired::Running, plain()),
         ];
-        let plans = of_nodes(&[node(1, ""), node(2, "gpu")], &[node(3, "")], &all);
+        let plans = plans(&[node(1, ""), node(2, "gpu")], &[node(3, "")], &all);
         let paused = "paused must stop: it is paused, and its memory cannot move";
         let job = "job must stop: it is temporary, and a move would end its command";
         assert_eq!(lines(&plans[0]), ["up", "off", paused, job]);
@@ -184,7 +173,7 @@ mod tests {
             sandbox("b", 1, Desired::Running, spec(OnNodeLoss::Wait)),
         ];
         let old = v1::Node { features: Vec::new(), ..node(1, "") };
-        let plans = of_nodes(&[old], &[node(2, "")], &all);
+        let plans = plans(&[old], &[node(2, "")], &all);
         assert_eq!(lines(&plans[0]), ["a", "b must stop: its node agent is too old to move disks"]);
     }
 }
