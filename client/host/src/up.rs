@@ -352,6 +352,7 @@ fn warnings(
              {remedy}"
         ));
     }
+
     if view.gpus > 0 && node.gpus.is_empty() {
         warnings.push(format!(
             "its GPUs ({}) are not offered to sandboxes until you follow \"Set up a node\" on the \
@@ -359,10 +360,12 @@ fn warnings(
             view.gpus
         ));
     }
+
     if node.cordoned {
         let name = &node.name;
         warnings.push(format!("the node takes no new sandboxes until `tow node uncordon {name}`"));
     }
+
     if needs_prompt {
         warnings.push(format!(
             "`ssh` asks for a password or passphrase, which later commands cannot do once this \

@@ -209,6 +209,17 @@ pub fn read_small(root: &Root, path: &TreePath, max: usize) -> io::Result<Option
     Ok(Some(bytes))
 }
 
+/// Reads the first `max` bytes of a file of any size. Anything but a regular file has no bytes.
+pub(super) fn read_beginning(root: &Root, path: &TreePath, max: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if root.stat(path)?.is_some_and(|entry| entry.kind == Kind::File) {
+        let (fd, _) = open_file(root, path)?;
+        let mut beginning = io::Read::take(std::fs::File::from(fd), max as u64);
+        io::Read::read_to_end(&mut beginning, &mut bytes)?;
+    }
+    Ok(bytes)
+}
+
 /// Hashes a file; `None` if it changed during the read.
 pub fn content_of(root: &Root, path: &TreePath) -> io::Result<Option<ContentId>> {
     let read = read_blocks(root, path, |_, _, _| Ok(()))?;

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 use rustix::fs::{self as sys, Dir, Mode, OFlags};
 
-use super::read::read_small;
+use super::read::read_beginning;
 use super::rule_files::{fail_closed, read_ignore_file, rules};
 use super::watch::Watch;
 use super::{Root, is_absence, stat_at};
@@ -29,7 +29,7 @@ pub const ENTRIES_MAX: usize = 2_000_000;
 /// Maximum number of paths that a report names per category; the rest are only counted.
 pub const LISTED_MAX: usize = 1000;
 
-/// Size limit of a file that is searched for a private key.
+/// How much of the beginning of a file is searched for a private key.
 const KEY_FILE_BYTES_MAX: usize = 1 << 20;
 
 /// The options of a scan.
@@ -429,9 +429,17 @@ impl Walk<'_> {
         if (self.keep)(path) {
             return false;
         }
-        class == Class::Secret
-            || read_small(self.root, path, KEY_FILE_BYTES_MAX)
-                .is_ok_and(|bytes| bytes.is_some_and(|bytes| holds_private_key(&bytes)))
+        if class == Class::Secret {
+            return true;
+        }
+
+        match read_beginning(self.root, path, KEY_FILE_BYTES_MAX) {
+            Ok(beginning) => holds_private_key(&beginning),
+            // Such a file cannot be sent either, and the scan goes on to report the real reason.
+            Err(error) if is_denied(&error) || is_absence(&error) => false,
+            // A later read might succeed, and would then send a key that nobody has checked.
+            Err(_) => true,
+        }
     }
 
     pub(super) fn unfit(&mut self, path: TreePath, reason: &str) {

@@ -100,6 +100,7 @@ impl EffectExecutor {
     ) -> Result<(), StartError> {
         let _part = Span::child_of_current("guest");
         let vm = Arc::clone(&supervisor.vm);
+
         let handshake = async {
             let mut link = match greeting {
                 Greeting::Done(link) => *link,
@@ -112,12 +113,14 @@ impl EffectExecutor {
                 sandbox = %supervisor.sandbox, kernel = hello.kernel_release,
                 agent = hello.agent_version, configured = hello.configured, "guest said hello",
             );
+
             let mut opened = JoinSet::new();
             if link.hello.configured {
                 if OUTDATED_AGENTS.iter().any(|it| link.hello.agent_version.starts_with(it)) {
                     let sandbox = supervisor.sandbox;
                     self.notify(Input::GuestOutdated { sandbox, run: supervisor.run }).await;
                 }
+
                 // The guest may have been paused for a long time, so set its clock.
                 let clock = guest_command::Command::SetClock(SetClock { unix_ns: unix_ns() });
                 let thaw = guest_command::Command::Thaw(Thaw {});

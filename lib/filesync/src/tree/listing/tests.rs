@@ -393,3 +393,20 @@ fn newly_tracked_files_are_listed_although_ignored() {
     git(&["rm", "-q", "--cached", "out/kept"]);
     assert!(!is_listed());
 }
+
+#[test]
+fn a_key_file_of_any_size_is_judged_by_its_beginning() {
+    let scratch = tempfile::tempdir().unwrap();
+    let padding = "A".repeat(2 << 20);
+    let key = format!("-----BEGIN PRIVATE KEY-----\n{padding}");
+    std::fs::write(scratch.path().join("bundle.pem"), key).unwrap();
+    std::fs::write(scratch.path().join("slides.key"), padding).unwrap();
+    std::fs::create_dir(scratch.path().join("folder.key")).unwrap();
+
+    let listed = scan(&Root::open(scratch.path()).unwrap(), OPTIONS, &|_| false).unwrap();
+
+    let secrets: Vec<_> = listed.secrets().map(TreePath::as_path).collect();
+    assert_eq!(secrets, [Path::new("bundle.pem")]);
+    let synced: Vec<_> = listed.entries.keys().map(TreePath::as_path).collect();
+    assert_eq!(synced, [Path::new("folder.key"), Path::new("slides.key")]);
+}
