@@ -35,6 +35,8 @@ def installed(tool: str) -> Path:
     if tool == "rust":
         rustc = Path(os.environ.get("CARGO_HOME") or Path.home() / ".cargo", "bin/rustc")
         return Path(run(rustc if rustc.exists() else "rustc", "--print", "sysroot").out)
+    if tool == "jujutsu":
+        return Path(run(HERE.parent / "setup/jujutsu.sh").out)
     script = "outside-suites.sh" if tool.endswith("-suite") else "package-managers.sh"
     return Path(run(HERE.parent / "setup" / script, tool.removesuffix("-suite")).out)
 

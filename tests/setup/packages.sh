@@ -26,6 +26,7 @@ case "${1:-}" in
   services) needed="$needed /usr/lib/postgresql/15/bin/postgres:postgresql-15 redis-server:redis-server" ;;
   node) needed="$needed npm:npm" ;;
   differential) needed="$needed npm:npm ccache:ccache make:make xz:xz-utils" ;;
+  other-repositories) needed="$needed git-annex:git-annex hg:mercurial" ;;
   console) needed="$needed npm:npm chromium:chromium" ;;
   monitoring) needed="$needed promtool:prometheus" ;;
   podman) needed="$needed podman:podman crun:crun" ;;

@@ -2,7 +2,9 @@
 
 pub(crate) mod dependencies;
 pub(crate) mod exposed;
+pub(crate) mod grafts;
 pub(crate) mod layout;
+pub(crate) mod other_repositories;
 pub(crate) mod polling;
 pub(crate) mod uploadable;
 
@@ -44,14 +46,19 @@ pub(crate) struct Folder {
 
 impl Folder {
     pub(crate) fn open(target: &SyncTarget) -> Result<Self, SyncError> {
+        // The policy is not known yet. Each scan opens the folder again, with its rules.
+        let mut git = Layout::new(target);
+        let root =
+            open_root(&target.folder, target.is_volume(), &mut git, &Restrictions::default())?;
+
         Ok(Self {
             path: target.folder.clone(),
-            root: open_root(&target.folder, target.is_volume())?,
+            root,
             is_volume: target.is_volume(),
             listing: Listing::default(),
             is_scanned: false,
             polling: Polling::new(Moment::now()),
-            git: Layout::new(target),
+            git,
             restriction_source: None,
             exposed: Exposed::default(),
             towignore_stamp: None,
@@ -60,8 +67,8 @@ impl Folder {
 
     /// Opens the folder again, because it may have been replaced, and returns the earlier root. A
     /// missing folder is an error, not an empty one.
-    pub(crate) fn reopen(&mut self) -> Result<Root, SyncError> {
-        let root = open_root(&self.path, self.is_volume)?;
+    pub(crate) fn reopen(&mut self, rules: &Restrictions) -> Result<Root, SyncError> {
+        let root = open_root(&self.path, self.is_volume, &mut self.git, rules)?;
         Ok(std::mem::replace(&mut self.root, root))
     }
 
@@ -72,9 +79,19 @@ impl Folder {
     }
 }
 
-fn open_root(folder: &Path, is_volume: bool) -> Result<Root, SyncError> {
+fn open_root(
+    folder: &Path,
+    is_volume: bool,
+    git: &mut Layout,
+    rules: &Restrictions,
+) -> Result<Root, SyncError> {
     let opened = if is_volume { Root::open_canonical(folder) } else { Root::open(folder) };
-    opened.map_err(SyncError::local(format!("open the folder `{}`", folder.display())))
+    let mut root =
+        opened.map_err(SyncError::local(format!("open the folder `{}`", folder.display())))?;
+    git.grafts
+        .attach(&mut root, rules)
+        .map_err(SyncError::local("open the folder's repository"))?;
+    Ok(root)
 }
 
 /// Hashes a local file, or the staged content of a git index; `None` if it is unreadable.

@@ -4,7 +4,10 @@
 pub(crate) mod command;
 pub(crate) mod config;
 pub(crate) mod hooks;
+#[doc(hidden)] // internal
+pub mod jujutsu;
 mod notices;
+pub(crate) mod outer;
 pub(crate) mod settings;
 pub(crate) mod worktree;
 

@@ -42,6 +42,12 @@ pub use compat::*;
 pub use error::SyncError;
 pub use folder::RestrictionSource;
 pub use folder::dependencies::{DEPENDENCIES_MARKER, upload_dependencies};
+#[doc(hidden)] // internal
+pub use folder::grafts::{
+    BORROWED_MARKER, Inclusion, OUTER_MARKER, history_notice, include_repository, place_of,
+};
+#[doc(hidden)] // internal
+pub use folder::other_repositories::repository_warnings;
 pub use folder::uploadable::Uploadable;
 pub use ledger::ancestors::REPOSITORIES;
 #[doc(hidden)] // internal
@@ -49,6 +55,8 @@ pub use ledger::copies::{LedgerCopy, follow_folder, has_ledger, is_ledger_file};
 pub use ledger::lists::DEPENDENCIES_RECORD;
 #[doc(hidden)] // internal
 pub use ledger::lists::HELD_DELETIONS;
+#[doc(hidden)] // internal
+pub use report::KeptBranch;
 pub use report::conflicts::{CONFLICTS, ConflictCopy};
 pub use report::reasons::{Wait, conflict_reason};
 #[doc(hidden)] // internal

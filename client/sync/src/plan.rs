@@ -7,6 +7,7 @@ pub(crate) mod defer;
 pub(crate) mod deletions;
 pub(crate) mod moves;
 pub(crate) mod one_way;
+mod other_repositories;
 pub(crate) mod trees;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,6 +54,8 @@ pub(crate) struct Inputs<'a> {
     pub(crate) unsettled: &'a BTreeSet<TreePath>,
     /// The paths that must stay as they are on both sides.
     pub(crate) excluded: &'a BTreeSet<TreePath>,
+    /// The first paths that the sandbox has reported as ignored.
+    pub(crate) ignored_remotely: &'a [TreePath],
     /// The one-way rules, and those of the policy.
     pub(crate) path_rules: &'a DirectionRules,
     pub(crate) deletion_guard: DeletionGuard<'a>,
@@ -102,6 +105,7 @@ pub(crate) fn steps(inputs: &Inputs<'_>) -> Steps {
     let mut steps =
         reconcile_recorded(&trees.bases, &trees.laptop, &trees.guest, context, recorded);
 
+    inputs.protect_other_repositories(&mut steps);
     inputs.protect_read_only(&mut steps);
     if inputs.is_upload_only {
         steps.retain(|_, step| {

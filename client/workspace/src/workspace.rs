@@ -22,7 +22,7 @@ use crate::ports::{self, PortSpec};
 use crate::queue::Wait;
 use crate::spec::SpecOptions;
 use crate::sync::settings::{Settings, SyncOptions};
-use crate::{access, applied_config, lock, sandbox, select, state, sync, user};
+use crate::{access, applied_config, branch, lock, sandbox, select, state, sync, user};
 
 /// The user's choices for a folder's sandbox. The default reuses the sandbox and syncs the folder.
 #[derive(Debug, Clone, Default)]
@@ -47,13 +47,16 @@ pub struct Options {
     /// Whether a new sandbox waits for the folder before it boots. This is faster, but the caller must
     /// sync while the sandbox starts, as [`session::run`](crate::session::run) does.
     pub initial_upload: bool,
+    /// The local branch that gets the sandbox's commits. The sandbox is then private.
+    pub branch: Option<String>,
 }
 
 impl Options {
     /// Returns whether no existing sandbox is reused.
     pub(crate) fn is_always_new(&self) -> bool {
         let is_separate = self.spec.private || self.spec.from.is_some();
-        self.new || self.remove || is_separate && self.spec.name.is_none()
+        let is_named = self.spec.name.is_some() || self.branch.is_some();
+        self.new || self.remove || is_separate && !is_named
     }
 }
 
@@ -92,11 +95,18 @@ impl<'a> Workspace<'a> {
     /// Opens a known folder. Without one, only the options describe a sandbox.
     pub fn new(
         config_folder: Option<ProjectFolder>,
-        options: Options,
+        mut options: Options,
         frontend: &'a dyn Frontend,
     ) -> Result<Self> {
         let config = config_folder.as_ref().map(ProjectFolder::config).transpose()?;
         let config = config.unwrap_or_default();
+        if options.branch.is_some() {
+            if options.no_sync || options.spec.from.is_some() {
+                let failure = Failure::usage("`--branch` starts from a new copy of the folder");
+                return Err(failure.hint("omit `--no-sync` and `--from`"));
+            }
+            options.spec.private = true;
+        }
         if options.spec.private && options.no_sync {
             return Err(Failure::usage(
                 "`--private` uploads the folder, which `--no-sync` forbids",
@@ -178,7 +188,13 @@ impl<'a> Workspace<'a> {
     async fn find(&self, cluster: &Cluster) -> Result<Option<v1::Sandbox>> {
         match (&self.folder, self.options.spec.name.as_deref()) {
             _ if self.options.is_always_new() => Ok(None),
-            (Some(folder), name) => select::folder_sandbox(cluster, folder, name).await,
+            (Some(folder), name) => match &self.options.branch {
+                Some(wanted) if name.is_none() => {
+                    let candidates = branch::sandboxes(cluster, folder, wanted).await?;
+                    Ok(candidates.into_iter().max_by_key(select::rank))
+                }
+                _ => select::folder_sandbox(cluster, folder, name).await,
+            },
             (None, Some(name)) => {
                 let all = cluster.list_sandboxes(None).await?;
                 let mut usable = all.into_iter().filter(select::usable);
@@ -265,7 +281,10 @@ impl<'a> Workspace<'a> {
         let provided = self.provide(cluster).await?;
         let spec = self.with_git_identity(provided.spec.clone()).await;
         let created = self.options.wait.create_gang(cluster, spec, count, self.frontend).await?;
-        created.iter().try_for_each(|one| provided.record(one))?;
+        for sandbox in &created {
+            provided.record(sandbox)?;
+            sync::repository::include(cluster, sandbox, self.frontend.reporter()).await?;
+        }
         if let Some(first) = created.first() {
             access::review(cluster, first, self.frontend.reporter()).await;
         }
@@ -275,6 +294,10 @@ impl<'a> Workspace<'a> {
     /// Fails unless an existing sandbox satisfies the options and the configuration, and applies
     /// those that can change.
     async fn reuse(&self, cluster: &Cluster, sandbox: &v1::Sandbox) -> Result<()> {
+        if let Some(wanted) = &self.options.branch {
+            branch::check_reuse(sandbox, wanted)?;
+        }
+
         let frontend = self.frontend;
         let wanted = &self.options.spec;
         let spec = sandbox.spec.clone().unwrap_or_default();
@@ -314,9 +337,14 @@ impl<'a> Workspace<'a> {
         self.environment.provide(cluster, &self.spec, wait, self.frontend).await
     }
 
-    async fn with_git_identity(&self, spec: v1::SandboxSpec) -> v1::SandboxSpec {
+    async fn with_git_identity(&self, mut spec: v1::SandboxSpec) -> v1::SandboxSpec {
         let directory = self.folder.as_ref().map_or(Path::new("."), |folder| &folder.path);
-        v1::SandboxSpec { git: git::identity(directory).await, ..spec }
+        spec.git = git::identity(directory).await;
+
+        // These variables come first, so that the folder's own override them.
+        let jujutsu = git::jujutsu::identity(directory, spec.git.as_ref()).await;
+        spec.env.splice(..0, jujutsu);
+        spec
     }
 
     /// Creates a sandbox, and records on this machine what it was created from.
@@ -327,7 +355,14 @@ impl<'a> Workspace<'a> {
         consent: &mut Option<Consent>,
     ) -> Result<v1::Sandbox> {
         let spec = self.with_git_identity(provided.spec.clone()).await;
+        let start = match (&self.folder, &self.options.branch) {
+            (Some(folder), Some(name)) => Some(branch::plan(folder, name).await?),
+            _ => None,
+        };
         let created = self.options.wait.create(cluster, spec, self.frontend).await?;
+        if let Some(start) = start {
+            start.assign(&state::directory(&created.id)?)?;
+        }
 
         // The consent is used up only now, so that a failed attempt leaves it for the next one.
         if let Some(consent) = consent.take() {
@@ -368,6 +403,7 @@ impl<'a> Workspace<'a> {
         }
         if let Some(folder) = &self.folder {
             summary::git_limits(folder, reporter);
+            summary::other_repositories(folder, reporter).await;
         }
     }
 

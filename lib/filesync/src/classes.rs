@@ -10,7 +10,7 @@ use towline_system::secret_files::{self, Category, Reach};
 
 use crate::direction::DirectionRules;
 use crate::git_index::Tracked;
-use crate::guard::is_lfs_scratch;
+use crate::guard::{annex, is_lfs_scratch, vcs};
 use crate::layout::{GitIgnoreFile, GitLayout, GitWorktree};
 use crate::names::{fold, folds_to};
 use crate::path::TreePath;
@@ -89,6 +89,8 @@ impl Level {
 pub(crate) struct Worktree {
     /// Its index, if that is in the folder.
     index: Option<TreePath>,
+    /// The path of the folder in that index, if the folder is a subdirectory of the working tree.
+    subdirectory: Option<TreePath>,
     /// Its `info/exclude`, if that is in the folder.
     pub(crate) exclude: Option<TreePath>,
     grammar: Grammar,
@@ -126,6 +128,10 @@ impl Worktree {
     pub(crate) fn new(described: &GitWorktree) -> Self {
         Self {
             index: TreePath::from_bytes(&described.index).ok(),
+            subdirectory: described
+                .subdirectory
+                .strip_suffix(b"/")
+                .and_then(|path| TreePath::from_bytes(path).ok()),
             exclude: TreePath::from_bytes(&described.exclude).ok(),
             grammar: Grammar::Git { ignore_case: described.ignore_case },
             excludes: Vec::new(),
@@ -214,9 +220,9 @@ impl Rules {
         self.directions.set_layout(layout);
     }
 
-    /// Adopts the file rules of the sandbox's policy.
-    pub(crate) fn set_restrictions(&mut self, restrictions: Restrictions) {
-        self.directions.set_restrictions(restrictions);
+    /// Adopts the file rules of the sandbox's policy, and further paths to hide.
+    pub(crate) fn set_restrictions(&mut self, restrictions: Restrictions, hidden: Vec<TreePath>) {
+        self.directions.set_restrictions(restrictions, hidden);
     }
 
     pub(crate) fn is_laptop(&self) -> bool {
@@ -314,7 +320,10 @@ impl Rules {
         let mut differing = Vec::new();
         for (top, worktree) in &mut self.worktrees {
             if let Some(index) = &worktree.index {
-                let tracked = read(index, top.as_ref());
+                let mut tracked = read(index, top.as_ref());
+                if let Some(subdirectory) = &worktree.subdirectory {
+                    tracked = tracked.relative_to(subdirectory);
+                }
                 differing.extend(tracked.differing_from(&worktree.tracked));
                 worktree.tracked = tracked;
             }
@@ -388,6 +397,11 @@ impl Rules {
         if self.directions.selects(path, is_directory) {
             return None;
         }
+        // Jujutsu records every file that git does not ignore, including secret ones. That history is
+        // not uploaded unless it is in `.git`, or the user asks for it.
+        if vcs::is_internal_git_store(path) {
+            return Some(true);
+        }
         let (pattern, _) = self.git_pattern(path, is_directory)?;
         if pattern.ignores() { Some(true) } else { None }
     }
@@ -416,6 +430,12 @@ impl Rules {
         path: &TreePath,
         is_directory: bool,
     ) -> Option<(Pattern<'_>, PatternFile<'_>)> {
+        // A rule such as `*.i` would damage another system's repository, and `.jj` ignores its own
+        // content only to hide it from git.
+        if vcs::is_inside(path) {
+            return None;
+        }
+
         for level in self.levels.iter().rev() {
             let inside = level.inside(path);
             if let Some(pattern) = level.git.matching(inside, is_directory) {
@@ -454,6 +474,9 @@ impl Rules {
     pub fn ignoring(&self, path: &TreePath, is_directory: bool) -> Option<String> {
         let tow = self.tow_pattern(path, is_directory);
         let Some((pattern, source)) = tow.or_else(|| self.git_pattern(path, is_directory)) else {
+            if vcs::is_internal_git_store(path) {
+                return Some("the built-in rule for Jujutsu without colocation".to_owned());
+            }
             let rule = "the built-in rule `._*`, for the extended attributes of macOS";
             return if is_apple_double(path, is_directory) { Some(rule.to_owned()) } else { None };
         };
@@ -476,10 +499,17 @@ pub fn is_never_synced(path: &TreePath) -> bool {
         return is_git_lock(path)
             || name == FINDER_SETTINGS
             || is_lfs_scratch(path)
+            || annex::is_machine_state(path)
             || name == b"gc.pid"
             || path.components().any(|component| component.starts_with(b"fsmonitor--daemon"));
     }
-    is_clutter(name)
+    is_clutter(name) || vcs::is_machine_state(path)
+}
+
+/// Returns whether a never-synced path outlasts the program that wrote it. It then remains in a
+/// directory that the other side has removed, and must not bring that directory back.
+pub(crate) fn is_leftover(path: &TreePath) -> bool {
+    is_clutter(path.name()) || annex::is_machine_state(path) || vcs::is_machine_state(path)
 }
 
 /// Returns whether a name is that of the Finder's settings, or of an editor's lock or swap file.

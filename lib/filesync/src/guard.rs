@@ -4,8 +4,13 @@
 //! Pure. An allowlist applies inside `.git`, a denylist elsewhere. Names are compared as the most
 //! permissive file system would compare them ([`fold`]), and `git~1` is `.git`.
 
+#[doc(hidden)] // internal
+pub mod annex;
 mod tools;
+#[doc(hidden)] // internal
+pub mod vcs;
 
+use self::vcs::Vcs;
 use crate::direction::SyncDirection;
 use crate::names::fold;
 use crate::path::TreePath;
@@ -106,7 +111,9 @@ pub fn guarded(path: &TreePath, is_git_dir: impl Fn(&TreePath) -> bool) -> Optio
             }
             return guarded_in_git(&names[at + 1..]);
         }
-        if tools::guards_subtree(name, names.get(at + 1).map(String::as_str)) {
+        if tools::guards_subtree(name, names.get(at + 1).map(String::as_str))
+            || Vcs::folded(name).is_some_and(|vcs| vcs.guards(&names[at + 1..]))
+        {
             return Some(Held::Tool);
         }
     }
@@ -127,12 +134,17 @@ fn split_at_git_directory(path: &TreePath) -> Option<(usize, Vec<&[u8]>)> {
 
     let mut names: Vec<&[u8]> = path.components().collect();
     let mut depth = names.iter().rposition(|name| *name == b".git")? + 1;
+    // A linked worktree has submodules of its own.
+    if matches!(names[depth..], [b"worktrees", _, b"modules", ..]) {
+        depth += 2;
+    }
     if matches!(names[depth..], [b"modules", ..]) {
         depth = (depth + 2..names.len()).find(|at| {
             matches!(
                 names[*at..],
                 [_] | [b"objects" | b"refs" | b"logs" | b"reftable" | b"worktrees", ..]
                     | [b"lfs", b"tmp" | b"incomplete" | b"cache", ..]
+                    | [b"annex", b"journal" | b"journal-private", ..]
             )
         })?;
     }
@@ -195,6 +207,12 @@ pub fn waits_for_git(path: &TreePath) -> bool {
     })
 }
 
+/// Returns whether a file refers to other files of its repository, and so is transferred after them.
+#[doc(hidden)] // internal
+pub fn is_reference(path: &TreePath) -> bool {
+    waits_for_git(path) || vcs::is_reference(path)
+}
+
 /// Returns whether a symlink at `path` with this target could escape the folder. No `..` is allowed
 /// after the first normal component, which may itself be a symlink.
 pub fn leaves(path: &TreePath, target: &[u8]) -> bool {
@@ -215,12 +233,19 @@ pub fn leaves(path: &TreePath, target: &[u8]) -> bool {
     false
 }
 
-/// Returns the reason to hold a symlink, if any. Symlinks in or into git directories are always
-/// held.
+/// Returns the reason to hold a symlink, if any. Symlinks in or into the directories of repositories
+/// are held, except for those that stand for annexed files.
 pub fn symlink_held(path: &TreePath, target: &[u8]) -> Option<Held> {
-    let mut names = path.components().chain(target.split(|byte| *byte == b'/'));
-    if names.any(|name| is_dot_git(&fold(name))) {
+    let mut names: Vec<String> = path.components().map(fold).collect();
+    if !annex::is_link_to_object(target) {
+        names.extend(target.split(|byte| *byte == b'/').map(fold));
+    }
+
+    if names.iter().any(|name| is_dot_git(name)) {
         return Some(Held::Git);
+    }
+    if names.iter().any(|name| Vcs::folded(name).is_some()) {
+        return Some(Held::Tool);
     }
     if leaves(path, target) {
         return Some(Held::Symlink);
@@ -240,8 +265,12 @@ fn guarded_in_git(inside: &[String]) -> Option<Held> {
     let rest = &inside[1..];
     let is_allowed = match first.as_str() {
         "modules" => return guarded_in_modules(rest),
+        "worktrees" if rest.get(1).is_some_and(|name| name == "modules") => {
+            return guarded_in_modules(&rest[2..]);
+        }
         data if GIT_DATA.contains(&data) => !redirects_git(data, rest),
         "info" => rest.is_empty() || matches!(rest, [name] if name == "exclude" || name == "refs"),
+        "annex" => annex::is_data(rest),
         "lfs" => match rest {
             [] => true,
             [objects, names @ ..] => objects == "objects" && names.iter().all(|name| is_hex(name)),
@@ -297,7 +326,8 @@ fn guarded_in_modules(rest: &[String]) -> Option<Held> {
             if is_part || is_dot_git(name) { Some(Held::Git) } else { None }
         }
         [_, inside @ ..] => {
-            match inside.iter().position(|name| is_git_data(name)).or_else(|| lfs_at_end(inside)) {
+            let git_data = inside.iter().position(|name| is_git_data(name));
+            match git_data.or_else(|| extension_at_end(inside)) {
                 Some(at) if !inside[..at].iter().any(|name| is_dot_git(name)) => {
                     guarded_in_git(&inside[at..])
                 }
@@ -313,10 +343,13 @@ fn is_git_data(name: &str) -> bool {
     GIT_DATA.contains(&name) || GIT_FILES.contains(&name) || name == "reftable"
 }
 
-/// Returns the position of a final `lfs`. Its `objects` pass as git's do, because `lfs` may also
-/// end a submodule's name.
-fn lfs_at_end(names: &[String]) -> Option<usize> {
-    if names.last()? == "lfs" { Some(names.len() - 1) } else { None }
+/// Returns the position of a final `lfs`, or of the last `annex`. Their `objects` pass as git's do,
+/// because either may also end a submodule's name.
+fn extension_at_end(names: &[String]) -> Option<usize> {
+    if names.last()? == "lfs" {
+        return Some(names.len() - 1);
+    }
+    names.iter().rposition(|name| name == "annex")
 }
 
 /// Returns [`Held::Git`] if a non-directory at this path would stand in for a `.git` directory.

@@ -20,7 +20,8 @@ use towline_workspace::removal::{self, Loss};
 use towline_workspace::spec::{self, SpecOptions};
 use towline_workspace::sync::settings::{Settings, SyncOptions};
 use towline_workspace::{
-    applied_config, checkpoint, events, fork, ports, review, sandbox, service, state, sync, user,
+    applied_config, branch, checkpoint, events, fork, ports, review, sandbox, service, state, sync,
+    user,
 };
 
 use super::host::{LocalHost, host_error};
@@ -46,6 +47,8 @@ pub struct ServerOptions {
     pub may_pull: bool,
     /// Whether new sandboxes outlive the server.
     pub keep: bool,
+    /// The local branch that gets the commits of a new sandbox. Further ones get numbered branches.
+    pub branch: Option<String>,
 }
 
 /// The folder that the server was given, with its configuration at the server's start.
@@ -53,6 +56,7 @@ struct Project {
     folder: ProjectFolder,
     config: FolderConfig,
     settings: Settings,
+    branch: Option<String>,
     /// The accepted policy, until the first sandbox stores it.
     consent: Cell<Option<Consent>>,
 }
@@ -116,12 +120,25 @@ impl<'a> LocalWorkspace<'a> {
         wanted.private = folder.is_some() && !options.no_sync;
         let environment = Environment::new(None, &wanted, folder.as_ref(), &config)?;
         let folder = if options.no_sync { None } else { folder };
+        if let Some(name) = &options.branch {
+            let Some(folder) = &folder else {
+                let failure =
+                    Failure::usage(format!("`--branch` needs a workspace folder: {no_folder}"));
+                return Err(failure.hint("`--folder DIR` names one"));
+            };
+            branch::plan(folder, name).await?;
+        }
+
         let mut spec = environment.to_spec(folder.as_ref())?;
-        spec.git =
-            git::identity(folder.as_ref().map_or(Path::new("."), |folder| &folder.path)).await;
+
+        let directory = folder.as_ref().map_or(Path::new("."), |folder| &folder.path);
+        spec.git = git::identity(directory).await;
+        let jujutsu = git::jujutsu::identity(directory, spec.git.as_ref()).await;
+        spec.env.splice(..0, jujutsu.clone());
+
         let rights = Rights {
             spec,
-            variables: config.variables(),
+            variables: [jujutsu, config.variables()].concat(),
             no_folder,
             sandboxes_max: options.sandboxes_max.into(),
             may_pull: options.may_pull,
@@ -131,7 +148,13 @@ impl<'a> LocalWorkspace<'a> {
         let project = match folder {
             Some(folder) => {
                 let settings = SyncOptions::default().resolve(&folder, &config)?;
-                Some(Project { folder, config, settings, consent: Cell::new(consent) })
+                Some(Project {
+                    folder,
+                    config,
+                    settings,
+                    branch: options.branch,
+                    consent: Cell::new(consent),
+                })
             }
             None => None,
         };
@@ -271,8 +294,11 @@ impl Workspace for LocalWorkspace<'_> {
 
             applied_config::store(sandbox, &project.config)?;
             project.settings.apply(sandbox)?;
-            sync::before(&guest, sandbox, &project.folder, frontend).await?;
             let cluster = self.host.cluster().await?;
+            if let Some(name) = &project.branch {
+                branch::assign_unused(&cluster, sandbox, &project.folder, name).await?;
+            }
+            sync::before(&guest, sandbox, &project.folder, frontend).await?;
             service::ensure_all(&cluster, sandbox, &project.config.services, frontend).await
         })
         .await
@@ -314,8 +340,11 @@ impl Workspace for LocalWorkspace<'_> {
 
         let not_synced = match sync::final_barrier(&guest, sandbox, folder, self.frontend).await {
             Ok(Some(synced)) => problems(synced),
-            // A private folder is never synced back.
-            Ok(None) if state::is_fork(sandbox) => Vec::new(),
+            // A private folder is never synced back, but its commits may have a branch.
+            Ok(None) if state::is_fork(sandbox) => match branch::deliver(&guest, sandbox).await {
+                Ok(waiting) => Vec::from_iter(waiting),
+                Err(error) => vec![format!("{error:#}")],
+            },
             Ok(None) => vec!["sync is paused; the user resumes it with `tow sync resume`".into()],
             Err(error) => {
                 self.frontend.reporter().warning(format!("not all changes were synced: {error:#}"));
@@ -324,6 +353,10 @@ impl Workspace for LocalWorkspace<'_> {
         };
         let stale = lease.problem().map(str::to_owned);
         Ok(Synced::new(output, stale.into_iter().chain(not_synced).collect()))
+    }
+
+    fn branch(&self, sandbox: &v1::Sandbox) -> Option<String> {
+        branch::name(sandbox)
     }
 
     fn variables(&self, sandbox: &v1::Sandbox) -> Vec<Vec<u8>> {

@@ -47,7 +47,7 @@ impl Engine {
         // Both listings must follow the same ignore rules before they can be compared.
         self.scan_for_round(listing, mode == RoundMode::Live)?;
         incoming.watch(listing)?;
-        if self.folder.git.is_unsent() {
+        if self.folder.git.is_unsent() || self.may_ignore_jujutsu(listing.scan()) {
             self.scan_guest(out, incoming)?;
         }
 
@@ -84,6 +84,15 @@ impl Engine {
 
         let moved = MovedFiles::find(self.listings(listing.scan()), &unsettled);
         Ok(Observation { mode, unsettled, excluded, withheld, databases, claims, moved })
+    }
+
+    /// Returns whether only a listing can tell if the sandbox ignores a `.jj`, as older guest agents do.
+    fn may_ignore_jujutsu(&self, local: &Scan) -> bool {
+        if self.remote.ignored.is_some() || self.initial.is_running {
+            return false;
+        }
+        let mut stores = local.entries.keys().filter(|path| path.as_bytes().ends_with(b".jj/repo"));
+        stores.any(|store| !self.ledger.guest().contains_key(store))
     }
 
     /// Returns the paths on which the sides may disagree, except those of the dependency directories

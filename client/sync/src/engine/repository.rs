@@ -11,9 +11,15 @@
 //!
 //! A git operation arrives whole or is held whole. Its harmless changes to guarded files are admitted
 //! (`admission.rs`). If any part stays held, so do the others (`whole.rs` and `sparse.rs`).
+//!
+//! A repository may reach beyond the folder. A sandbox then leaves alone the other worktrees
+//! (`other_checkouts.rs`), their branches (`branches_in_use.rs`) and the rest of its own working tree
+//! (`subdirectory.rs`).
 
 mod admission;
 mod ancestor;
+mod annex;
+mod branches_in_use;
 mod checkout;
 mod find;
 mod first_barrier;
@@ -22,6 +28,7 @@ mod index;
 mod merge;
 mod objects;
 mod operation;
+mod other_checkouts;
 mod pull;
 mod push;
 mod refs;
@@ -29,6 +36,7 @@ mod reftable;
 mod sides;
 mod snapshot;
 mod sparse;
+mod subdirectory;
 mod transfer;
 mod whole;
 
@@ -46,7 +54,7 @@ use crate::error::SyncError;
 use crate::plan::RoundMode;
 use crate::transfer::link::{Receiver, Sender};
 use admission::Admissions;
-use find::{Repository, git_directory_of};
+use find::{Repository, git_directory_of, inner_bytes};
 use objects::removes_objects;
 use sides::Sides;
 use whole::Unit;
@@ -60,6 +68,8 @@ pub(crate) struct Repositories {
     /// The owner of the sandbox's files, if the guest has named it.
     owner: Option<v1::FilesOwner>,
     has_git: Option<bool>,
+    /// One of the last round's repositories is also used outside the folder.
+    is_shared: bool,
     /// The push that follows the answer to a new sandbox's first barrier.
     late_push: Option<Claim>,
     /// The HEAD of each repository that must be synced even if no file changes. `None` until the
@@ -167,6 +177,9 @@ impl Engine {
             claims.push(Claim { repository, paths, must_sync, sides: None });
         }
 
+        self.repositories.is_shared = self.folder.git.grafts.checkout.is_some()
+            || claims.iter().any(|claim| !claim.repository.outside.is_empty());
+
         // A repository stays pending until it has been synced, even if this round fails.
         let heads = claims
             .iter()
@@ -206,6 +219,7 @@ impl Engine {
             |path| self.guards.accepts(path) || self.is_in_accepted_unit(path),
         );
         let mut postponed = self.keep_units_whole(steps, local, round_mode);
+        self.protect_other_checkouts(steps, local, round_mode);
 
         for Claim { repository, must_sync, sides, .. } in claims {
             let is_pruned = [Step::RemoveLaptop, Step::RemoveGuest]
@@ -319,9 +333,12 @@ impl Engine {
             self.repositories.late_push = claims.pop_if(|claim| claim.only_refreshes_indexes());
         }
 
+        let mut outside_heads = Vec::new();
         for Claim { repository, sides, .. } in claims {
+            outside_heads.extend(repository.outside_heads());
             let Some(sides) = sides else { continue };
             let head = repository.folder_path(b"HEAD");
+            let may_lag = sides.as_ref().is_ok_and(|sides| !sides.sandbox_branches.is_empty());
             let push_result = sides.and_then(|sides| {
                 if sides.is_stale || self.are_objects_late(&repository, steps) {
                     return Err(Stop::Raced);
@@ -333,6 +350,8 @@ impl Engine {
             match push_result {
                 // The repository stays pending, so that a later round can apply the held flags.
                 Ok(held_indexes) if !held_indexes.is_empty() => self.hold_flags(held_indexes),
+                // A branch that stayed in place for a worktree must follow once that has left it.
+                Ok(_) if may_lag => {}
                 Ok(_) => {
                     if let Some(pending) = &mut self.repositories.pending {
                         pending.retain(|other| Some(other) != head.as_ref());
@@ -350,7 +369,7 @@ impl Engine {
                 Err(Stop::Stream(error)) => return Err(error),
             }
         }
-        self.adopt_new_checkouts(steps)
+        self.adopt_new_checkouts(steps, &outside_heads)
     }
 
     /// Lists indexes as held, after their other changes have synced.
@@ -367,8 +386,13 @@ impl Engine {
     }
 
     /// Schedules another round for repositories and worktrees whose HEAD has just synced as a file.
-    /// Both sides may have them now, and their ancestor is known only until the next change.
-    fn adopt_new_checkouts(&mut self, steps: &BTreeMap<TreePath, Step>) -> Result<(), SyncError> {
+    /// Both sides may have them now, and their ancestor is known only until the next change. The
+    /// `outside_heads` always sync as files.
+    fn adopt_new_checkouts(
+        &mut self,
+        steps: &BTreeMap<TreePath, Step>,
+        outside_heads: &[TreePath],
+    ) -> Result<(), SyncError> {
         // A submodule that is checked out again may still have its HEAD.
         let checked_out = steps.iter().filter(|(path, step)| {
             path.name() == b".git"
@@ -385,8 +409,12 @@ impl Engine {
 
             // An ancestor that was saved for an earlier checkout at this place no longer applies.
             let Some(directory) = guard::git_directory(path) else { continue };
-            if path.parent().as_ref() == Some(&directory) {
+            let outer = self.folder.git.grafts.checkout_in(&directory);
+            let first_head = [outer.map_or(&[][..], |outer| &outer.prefix), b"HEAD"].concat();
+            if inner_bytes(&directory, path) == Some(&first_head) {
                 self.ledger.ancestors.remove(&directory);
+            } else if outside_heads.contains(path) {
+                continue;
             } else {
                 self.forget_worktree(&directory, path)?;
             }

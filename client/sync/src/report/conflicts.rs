@@ -69,6 +69,7 @@ fn copy_path_within(
 ) -> io::Result<TreePath> {
     let suffix = format!(".{number}{}", if kind == Kind::Symlink { LINK } else { "" });
     let is_interpreted = guard::guarded(path, |_| false).is_some()
+        || guard::vcs::split(path).is_some()
         || path.components().any(|name| folds_to(name, b".git"));
     // Git and other tools act on such a path even below another directory, so it loses its
     // separators.

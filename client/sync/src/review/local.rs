@@ -34,9 +34,10 @@ pub(super) struct Local {
 
 impl Local {
     pub(super) fn scan(target: &SyncTarget, rules: Restrictions) -> Result<Self, ReviewError> {
-        let root = Root::open(&target.folder).map_err(failed("open", &target.folder))?;
+        let mut root = Root::open(&target.folder).map_err(failed("open", &target.folder))?;
         let mut listing = Listing::default();
         let mut layout = Layout::new(target);
+        layout.grafts.attach(&mut root, &rules).map_err(failed("open", &target.folder))?;
         listing.set_restrictions(rules);
         layout.refresh(&root, &mut listing, &|_| true).map_err(failed("list", &target.folder))?;
         let withheld = Withheld::new(target.shared_state());
@@ -52,9 +53,10 @@ impl Local {
         self.layout.for_hello()
     }
 
-    /// Returns whether a path is outside of any review: git's own files, and installed packages.
+    /// Returns whether a path is outside of any review: the own files of git and Jujutsu, and
+    /// installed packages.
     pub(super) fn is_out_of_scope(&self, path: &TreePath) -> bool {
-        path.components().any(|name| name == b".git")
+        path.components().any(|name| name == b".git" || name == b".jj")
             || self.listed().ways.dependencies().contains(path)
     }
 

@@ -3,8 +3,12 @@
 
 mod generated;
 mod operations;
+mod other_kinds;
+mod outer;
 mod refs;
+mod subdirectories;
 mod whole;
+mod worktrees;
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -68,11 +72,12 @@ async fn synced(init_options: &str) -> Pair {
 }
 
 /// Describes the refs, the index, the status and the operation in progress, and changes nothing.
-fn describe(folder: &Path) -> String {
-    let script = "export GIT_OPTIONAL_LOCKS=0
+const DESCRIBE: &str = "export GIT_OPTIONAL_LOCKS=0
         git for-each-ref --format='%(refname) %(objectname) %(tree)'; git stash list --format=%H
         git ls-files --stage; git status --porcelain=v2 --branch; git status";
-    sh(folder, script)
+
+fn describe(folder: &Path) -> String {
+    sh(folder, DESCRIBE)
 }
 
 /// Describes the working files, and the settings, flags and status of every checkout among them.

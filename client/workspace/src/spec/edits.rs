@@ -207,6 +207,8 @@ fn removed_variables(
         Some(_) => [&["PATH"], TOOLCHAIN_VARIABLES].concat(),
         None => Vec::new(),
     };
+    // So did Jujutsu's identity, with any image.
+    from_machine.extend(towline_sync::git::jujutsu::VARIABLES);
 
     let mut removed = Vec::new();
     for variable in &spec.env {

@@ -92,16 +92,17 @@ pub(super) fn wider_folder(
     }
 }
 
+/// Warns of a repository of another system than git that a sandbox of this folder does not get whole.
+pub(super) async fn other_repositories(folder: &ProjectFolder, reporter: &dyn Reporter) {
+    let path = folder.path.clone();
+    let warnings = tokio::task::spawn_blocking(move || towline_sync::repository_warnings(&path));
+    for warning in warnings.await.unwrap_or_default() {
+        reporter.warning(warning);
+    }
+}
+
 /// Tells the user where git behaves differently in a sandbox of this folder.
 pub(super) fn git_limits(folder: &ProjectFolder, reporter: &dyn Reporter) {
-    if let Some(repository) = folder.repository_elsewhere() {
-        reporter.notice(format!(
-            "git does not work in the sandbox: the repository `{}` is outside the folder",
-            repository.display()
-        ));
-        let first = folder.to_have_git(&repository);
-        reporter.notice(format!("to use git in a sandbox, run `{first}` and repeat the command"));
-    }
     for notice in git::notices(&folder.path) {
         reporter.notice(notice);
     }

@@ -66,6 +66,8 @@ const FILES: &[&str] = &[
     ".tmux.conf",
     ".screenrc",
     ".gitconfig",
+    // Mercurial clones and pushes the subrepositories that this lists.
+    ".hgsub",
     // Hooks of git that are already installed read these.
     ".pre-commit-config.yaml",
     ".lefthook.yml",

@@ -16,7 +16,7 @@ use super::rule_files::{fail_closed, read_ignore_file, rules};
 use super::watch::Watch;
 use super::{Root, is_absence, stat_at};
 use crate::classes::{
-    Class, RuleFiles, Rules, holds_private_key, is_clutter, is_git_lock, is_never_synced,
+    Class, RuleFiles, Rules, holds_private_key, is_git_lock, is_leftover, is_never_synced,
 };
 use crate::direction::DirectionRules;
 use crate::entry::{Entry, Kind};
@@ -322,7 +322,7 @@ impl Walk<'_> {
             }
             return Ok(());
         };
-        let stat_result = match stat_at(fd, name) {
+        let stat_result = match self.root.stat_in(fd, &path) {
             Ok(stat_result) => stat_result,
             // Deleted since the directory was read.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -342,7 +342,7 @@ impl Walk<'_> {
         let class = self.rules.class(&path, is_directory);
         match class {
             Class::Never => {
-                if is_clutter(path.name()) && self.scan.clutter.len() < ENTRIES_MAX {
+                if is_leftover(&path) && self.scan.clutter.len() < ENTRIES_MAX {
                     self.scan.clutter.insert(path, ());
                 }
                 return Ok(());
@@ -367,11 +367,11 @@ impl Walk<'_> {
             return Ok(());
         };
         if is_directory {
-            if stat_result.stat.st_dev != self.root.device {
+            if stat_result.stat.st_dev != self.root.device_of(&path) {
                 self.unfit(path, "it is on another file system");
                 return Ok(());
             }
-            if !self.below(fd, name, &path, class == Class::Ignored)? {
+            if !self.below(fd, &path, class == Class::Ignored)? {
                 return Ok(());
             }
             entry.only_ignored = self.scan.has_only_excluded(&path);
@@ -402,18 +402,14 @@ impl Walk<'_> {
             return None;
         };
         let is_of_tool = path.components().any(|name| name == b".git")
+            || crate::guard::vcs::is_inside(path)
             || self.rules.directions().dependencies().contains(path);
         if is_of_tool { None } else { Some(lost) }
     }
 
     /// Scans a subdirectory. Returns false if it no longer exists.
-    fn below(
-        &mut self,
-        fd: BorrowedFd<'_>,
-        name: &[u8],
-        path: &TreePath,
-        ignored: bool,
-    ) -> io::Result<bool> {
+    fn below(&mut self, fd: BorrowedFd<'_>, path: &TreePath, ignored: bool) -> io::Result<bool> {
+        let (fd, name) = self.root.locate(fd, path);
         let opened = sys::openat(fd, name, DIRECTORY, Mode::empty()).map_err(io::Error::from);
         match opened.and_then(|fd| self.directory(Some(path), &fd, ignored)) {
             Err(error) if is_denied(&error) => {

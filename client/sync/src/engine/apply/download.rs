@@ -333,7 +333,7 @@ impl Engine {
         }
 
         // Fetch git objects before the refs that point to them.
-        downloads.sort_by_key(|download| guard::waits_for_git(&download.request.path));
+        downloads.sort_by_key(|download| guard::is_reference(&download.request.path));
         downloads
     }
 
@@ -475,7 +475,8 @@ impl Engine {
 
         if let Some(new_entry) = self.record_replacement(path, outcome)? {
             self.report.came_down += 1;
-            if was_linked {
+            // Mercurial links its backups and clones, and breaks those links itself.
+            if was_linked && guard::vcs::split(path).is_none() {
                 self.report.unlinked.push((path.clone(), Side::Laptop));
             }
             let mut laptop = new_entry.with_content(Some(content));

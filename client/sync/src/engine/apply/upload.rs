@@ -245,7 +245,7 @@ impl Engine {
 
         // Children are removed before their directory, and git's refs arrive after its objects.
         removals.reverse();
-        puts.sort_by_key(|job| guard::waits_for_git(&job.path));
+        puts.sort_by_key(|job| guard::is_reference(&job.path));
         let mut jobs = removals;
         jobs.extend(puts);
         for (database, group) in groups {
@@ -327,7 +327,7 @@ impl Engine {
         let result = answers.next(path)?;
         if result.outcome == v1::FilesOutcome::Done {
             self.answered(path, result.entry.as_ref(), answers.incoming);
-            if result.message == wire::BROKE_HARD_LINK {
+            if result.message == wire::BROKE_HARD_LINK && guard::vcs::split(path).is_none() {
                 self.report.unlinked.push((path.clone(), Side::Guest));
             }
         }

@@ -1,6 +1,8 @@
 //! Runs git in a working tree of the folder: to change its index, and to ask about commits. All
 //! functions block.
 
+pub(super) mod outside;
+
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
@@ -13,8 +15,10 @@ use tokio::runtime::Handle;
 use towline_filesync::TreePath;
 use towline_filesync::git_index::StagedObject;
 
+use super::find::inner_bytes;
 use super::flags::Flagged;
 use super::index::Staged;
+use crate::folder::grafts::Grafts;
 use crate::git::command;
 
 /// The options with which git treats paths outside a sparse checkout like any others.
@@ -31,8 +35,10 @@ pub(super) struct Checkout {
     /// The git directory, which contains `HEAD` and the index.
     pub(super) directory: PathBuf,
     top: PathBuf,
-    /// `top` relative to the folder; `None` for the folder itself.
+    /// `top` relative to the folder; `None` for the folder itself, and for one of its parents.
     below: Option<TreePath>,
+    /// The folder relative to `top` if it lies below that, with a final slash. Otherwise empty.
+    subdirectory: Vec<u8>,
 }
 
 /// A path that differs between two commits.
@@ -45,29 +51,33 @@ pub(super) struct Change {
 
 impl Checkout {
     pub(super) fn new(
-        folder: &Path,
+        grafts: &Grafts,
         repository: &TreePath,
         prefix: Vec<u8>,
         below: Option<TreePath>,
     ) -> Self {
-        let top = below.as_ref().map_or(folder.to_owned(), |below| folder.join(below.as_path()));
-        let directory = folder.join(repository.as_path()).join(OsStr::from_bytes(&prefix));
-        Self { prefix, directory, top, below }
+        let (top, subdirectory) = match (&below, &grafts.checkout) {
+            (Some(below), _) => (grafts.on_disk(below.as_path()), Vec::new()),
+            (None, Some(outer)) => (outer.worktree.top.clone(), outer.subdirectory.clone()),
+            (None, None) => (grafts.on_disk(Path::new("")), Vec::new()),
+        };
+        let directory = grafts.on_disk(repository.as_path()).join(OsStr::from_bytes(&prefix));
+        Self { prefix, directory, top, below, subdirectory }
     }
 
     /// Converts a path in the working tree to a path in the folder.
     pub(super) fn folder_path(&self, path: &[u8]) -> Option<TreePath> {
         match &self.below {
-            None => TreePath::from_bytes(path).ok(),
+            None => TreePath::from_bytes(path.strip_prefix(&*self.subdirectory)?).ok(),
             Some(top) => TreePath::from_bytes(&[top.as_bytes(), b"/", path].concat()).ok(),
         }
     }
 
     /// Converts a path in the folder to a path in the working tree.
-    pub(super) fn name_of<'a>(&self, path: &'a TreePath) -> Option<&'a [u8]> {
+    pub(super) fn name_of(&self, path: &TreePath) -> Option<Vec<u8>> {
         match &self.below {
-            None => Some(path.as_bytes()),
-            Some(top) => path.as_bytes().strip_prefix(top.as_bytes())?.strip_prefix(b"/"),
+            None => Some([&self.subdirectory, path.as_bytes()].concat()),
+            Some(top) => inner_bytes(top, path).map(<[u8]>::to_vec),
         }
     }
 
@@ -112,8 +122,25 @@ impl Checkout {
         run(git, b"").is_ok()
     }
 
-    /// Returns the paths that differ between two commits. `before` is `None` on a new branch.
-    pub(super) fn changes(&self, before: Option<&[u8]>, after: &[u8]) -> io::Result<Vec<Change>> {
+    /// Returns the newest commit that two commits both contain.
+    pub(super) fn merge_base(&self, one: &[u8], other: &[u8]) -> Option<Vec<u8>> {
+        let mut git = self.git(["merge-base"]);
+        git.args([one, other].map(OsStr::from_bytes));
+        Some(run(git, b"").ok()?.trim_ascii().to_vec())
+    }
+
+    /// Like [`Self::changes`], for commits whose files are not those of the working tree.
+    pub(super) fn changed_names(
+        &self,
+        before: Option<&[u8]>,
+        after: &[u8],
+    ) -> io::Result<Vec<String>> {
+        let output = self.diff_tree(before, after)?;
+        let names = output.split(|byte| *byte == 0).skip(1).step_by(2);
+        Ok(names.map(|name| String::from_utf8_lossy(name).into_owned()).collect())
+    }
+
+    fn diff_tree(&self, before: Option<&[u8]>, after: &[u8]) -> io::Result<Vec<u8>> {
         let before = match before {
             Some(before) => before.to_vec(),
             None => run(self.git(["hash-object", "-t", "tree", "--stdin"]), b"")?,
@@ -123,7 +150,12 @@ impl Checkout {
         // An empty name stands for an empty index, which saves reading the real one.
         git.env("GIT_INDEX_FILE", "");
         git.args([before.trim_ascii(), after].map(OsStr::from_bytes));
-        let output = run(git, b"")?;
+        run(git, b"")
+    }
+
+    /// Returns the paths that differ between two commits. `before` is `None` on a new branch.
+    pub(super) fn changes(&self, before: Option<&[u8]>, after: &[u8]) -> io::Result<Vec<Change>> {
+        let output = self.diff_tree(before, after)?;
 
         // Records alternate between `:MODE MODE ID ID LETTER` and a path.
         let mut records = output.split(|byte| *byte == 0);
@@ -262,12 +294,12 @@ impl Checkout {
     }
 
     /// Clears the skip-worktree flag of those of these paths that are in the index.
-    pub(super) fn stop_skipping(&self, names: &BTreeSet<&[u8]>) -> io::Result<()> {
+    pub(super) fn stop_skipping(&self, names: &BTreeSet<Vec<u8>>) -> io::Result<()> {
         let mut options = self.options_without_filters()?;
         options.extend(NOT_SPARSE.map(String::from));
 
         let tracked = self.run_with(&options, &["ls-files", "-z"], b"")?;
-        let input = records(tracked.split(|byte| *byte == 0).filter(|name| names.contains(name)));
+        let input = records(tracked.split(|byte| *byte == 0).filter(|name| names.contains(*name)));
         if !input.is_empty() {
             self.run_with(
                 &options,
@@ -351,10 +383,10 @@ pub(super) fn has_git() -> bool {
 
 /// Returns the `.git` of a linked worktree if it is in the folder. `gitdir` is the repository's
 /// file that points to it.
-pub(super) fn dot_git_of(folder: &Path, gitdir: &TreePath) -> Option<TreePath> {
-    let gitdir = folder.join(gitdir.as_path());
+pub(super) fn dot_git_of(grafts: &Grafts, gitdir: &TreePath) -> Option<TreePath> {
+    let gitdir = grafts.on_disk(gitdir.as_path());
     let target = fs::read_to_string(&gitdir).ok()?;
     // The path is absolute or relative to that file's directory.
     let dot_git = fs::canonicalize(gitdir.parent()?.join(target.trim_end())).ok()?;
-    TreePath::from_bytes(dot_git.strip_prefix(folder).ok()?.as_os_str().as_bytes()).ok()
+    grafts.in_tree(&dot_git)
 }

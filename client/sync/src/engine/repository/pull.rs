@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use towline_filesync::git_index::Index;
-use towline_filesync::tree::{ENTRIES_MAX, Listing};
+use towline_filesync::tree::{ENTRIES_MAX, Listing, Scan};
 use towline_filesync::{Kind, TreePath};
 
+use super::branches_in_use::Corrections;
 use super::checkout::Checkout;
 use super::find::Repository;
 use super::flags::{self, Flag, Flagged};
@@ -17,7 +18,8 @@ use super::refs::{self, Refs, STASH};
 use super::reftable::Tables;
 use super::sides::Sides;
 use super::snapshot::{PHASES, Phase, Role, Snapshot, Versions, in_checkout, split_checkout};
-use super::{Stop, blocked, operation};
+use super::subdirectory::Moment;
+use super::{Stop, annex, blocked, operation};
 use crate::engine::Engine;
 
 /// Maximum number of changed directories in a sparse index. Git is run to list each.
@@ -33,7 +35,7 @@ struct IndexPlan {
     id_size: usize,
     /// The laptop has staged nothing since the last sync.
     is_following: bool,
-    /// The sandbox's index is missing or malformed, or skips a file that the laptop keeps.
+    /// The sandbox's index is missing or malformed, or its flags do not fit the files.
     must_upload: bool,
     /// The flagged paths that the laptop's index has without a conflict.
     merged_paths: flags::Names,
@@ -60,7 +62,7 @@ impl Engine {
         listing: &mut Listing,
     ) -> Result<(), Stop> {
         if sides.is_restored {
-            return self.pull_restored(repository, sides);
+            return self.pull_restored(repository, sides, listing.scan());
         }
 
         // There is nothing to merge if git in the sandbox has only refreshed its indexes.
@@ -69,6 +71,7 @@ impl Engine {
         if differences.iter().all(|(_, role)| role.is_index())
             && !sides.has_guest_staged(repository)
             && !may_hold_flags(repository, sides)
+            && sides.sandbox_branches.is_empty()
         {
             sides.ancestor.snapshot.clone_from(&sides.guest);
             return Ok(());
@@ -85,12 +88,16 @@ impl Engine {
         let values = snapshots
             .try_map(|side| read_refs(repository, side))
             .map_err(blocked(&repository.directory))?;
-        let (target, merged) = merge_refs(repository, &snapshots, &values)?;
+        let main = &repository.checkouts[0];
+        let mut merged = refs::merge(&values, |older, newer| main.is_ancestor(older, newer));
+        let corrections = self.respect_worktrees(repository, sides, &values, &mut merged)?;
+        let target = merged_files(repository, &snapshots, &values, &mut merged, &corrections)?;
 
         let unsafe_file = merge::unsafe_file(&sides.laptop, &target, |path| {
             repository.folder_path(path.as_bytes()).is_some_and(|path| self.guards.accepts(&path))
         });
         let merged_refs = merged.applied_to(&values.laptop);
+        self.check_annex(repository, &values.laptop, &merged_refs)?;
 
         let mut plans = Vec::new();
         for checkout in &repository.checkouts {
@@ -143,15 +150,25 @@ impl Engine {
             plans.push(plan);
         }
 
+        let before = Moment { files: &sides.laptop, refs: &values.laptop };
+        let after = Moment { files: &target, refs: &merged_refs };
+        self.follow_outside_folder(repository, [before, after], &plans[0].updates, listing.scan())?;
+
         // The ledger must protect the local-only paths before the commits that track them arrive.
         self.follow_commits(repository, &values.laptop, &merged, &plans, withheld, listing)?;
         self.apply_merge(repository, sides, &target, &plans)?;
+        self.report.kept_branches.extend(corrections.kept_branches);
         self.finish_pull(repository, sides, merged.conflicts)
     }
 
     /// Keeps the commits that only a restored sandbox has. The laptop's refs and indexes stay as they
     /// are, and then replace the sandbox's.
-    fn pull_restored(&mut self, repository: &Repository, sides: &mut Sides) -> Result<(), Stop> {
+    fn pull_restored(
+        &mut self,
+        repository: &Repository,
+        sides: &mut Sides,
+        local: &Scan,
+    ) -> Result<(), Stop> {
         let main = &repository.checkouts[0];
         let mut values = Versions {
             // The ancestor has only the files whose content had been synced, so it may be unreadable.
@@ -169,6 +186,8 @@ impl Engine {
         });
 
         let merged = refs::merge_restored(&values, |older, newer| main.is_ancestor(older, newer));
+        self.check_annex(repository, &values.laptop, &merged.applied_to(&values.laptop))?;
+
         let mut target = sides.laptop.clone();
         if !repository.is_reftable {
             refs::write(&mut target, &merged.updates, &sides.guest);
@@ -178,6 +197,11 @@ impl Engine {
             tables.update(&merged.updates).map_err(blocked(&repository.directory))?;
             tables.store(&mut target).map_err(blocked(&repository.directory))?;
         }
+
+        let merged_refs = merged.applied_to(&values.laptop);
+        let before = Moment { files: &sides.laptop, refs: &values.laptop };
+        let after = Moment { files: &target, refs: &merged_refs };
+        self.follow_outside_folder(repository, [before, after], &Staged::new(), local)?;
 
         self.apply_merge(repository, sides, &target, &[])?;
         sides.ancestor.staged.values_mut().for_each(|staged| *staged = None);
@@ -421,26 +445,28 @@ fn read_refs(repository: &Repository, snapshot: &Snapshot) -> io::Result<Refs> {
         return Ok(refs::read(snapshot));
     }
     let mut all = Refs::new();
-    for checkout in &repository.checkouts {
-        if snapshot.get(&checkout.prefix, "reftable/tables.list").is_some() {
-            all.extend(tables(repository, snapshot, &checkout.prefix)?.read()?);
+    for prefix in repository.ref_stores() {
+        if snapshot.get(prefix, "reftable/tables.list").is_some() {
+            all.extend(tables(repository, snapshot, prefix)?.read()?);
         }
     }
     Ok(all)
 }
 
 fn tables(repository: &Repository, snapshot: &Snapshot, prefix: &[u8]) -> io::Result<Tables> {
-    Tables::copy(snapshot, prefix, &repository.checkouts[0].directory.join("objects"))
+    Tables::copy(snapshot, prefix, &repository.on_disk.join("objects"))
 }
 
-/// Returns the laptop's files with the sandbox's changes, and the changes to its refs.
-fn merge_refs(
+/// Returns the laptop's files with the sandbox's changes, given the merge of their refs.
+fn merged_files(
     repository: &Repository,
     snapshots: &Versions<&Snapshot>,
     values: &Versions<Refs>,
-) -> Result<(Snapshot, refs::Merged), Stop> {
+    merged: &mut refs::Merged,
+    corrections: &Corrections,
+) -> Result<Snapshot, Stop> {
     let main = &repository.checkouts[0];
-    let mut merged = refs::merge(values, |older, newer| main.is_ancestor(older, newer));
+    let is_adapted = annex::adapt_merge(merged);
     main.check_complete(merge::new_tips(&merged.updates, &values.laptop).into_iter()).map_err(
         |error| {
             let reason =
@@ -451,10 +477,11 @@ fn merge_refs(
 
     // If only one side has changed its refs, its files are taken as they are. Otherwise the files
     // cannot be mixed, and the merged values are written instead.
-    let by_value = merge::have_both_changed_refs(snapshots);
+    let by_value =
+        is_adapted || merge::have_both_changed_refs(snapshots) || !corrections.is_empty();
     let mut target = merge::merge_files(snapshots, !by_value);
     if by_value && repository.is_reftable {
-        let result = write_tables(repository, snapshots, values, &mut merged, &mut target);
+        let result = write_tables(repository, snapshots, values, merged, &mut target);
         result.map_err(blocked(&repository.directory))?;
     } else if by_value {
         let stashes = values.map(|side| side.get(STASH));
@@ -462,11 +489,18 @@ fn merge_refs(
             && stashes.is_new_in_guest()
             && let Some(log) = target.get(b"", "logs/refs/stash")
         {
-            merge::merge_stash(&mut merged, &log.bytes, &values.laptop);
+            merge::merge_stash(merged, &log.bytes, &values.laptop);
         }
         refs::write(&mut target, &merged.updates, snapshots.guest);
     }
-    Ok((target, merged))
+
+    // A ref that stays as it is also keeps its reflog.
+    for name in &corrections.refused {
+        if let Ok(log) = TreePath::from_bytes(&[b"logs/", &name[..]].concat()) {
+            target.set(&log, snapshots.laptop.0.get(&log).cloned());
+        }
+    }
+    Ok(target)
 }
 
 /// Adds the merged refs and stash entries to the tables of `target`.
@@ -488,8 +522,8 @@ fn write_tables(
         }
     }
 
-    for checkout in &repository.checkouts {
-        let tables = tables(repository, target, &checkout.prefix)?;
+    for prefix in repository.ref_stores() {
+        let tables = tables(repository, target, prefix)?;
         tables.update(&merged.updates)?;
         if let Some(log) = stash.take() {
             tables.set_stash(&log)?;
@@ -531,12 +565,21 @@ fn plan_index(checkout: &Checkout, sides: &Sides) -> io::Result<(IndexPlan, bool
     let merged = index::merge(&indexes, !is_following);
     let first_object = indexes.laptop.values().chain(indexes.guest.values()).flatten().next();
     let assumed = parsed.map(|index| flags::assumed_unchanged(index.as_ref()));
-    let flags = vec![
+    let mut flags = vec![
         Flagged::merge(Flag::SkipWorktree, indexes.map(flags::skipped), !is_following),
         Flagged::merge(Flag::AssumeUnchanged, assumed, !is_following),
     ];
 
+    // Outside the folder, each side has its own flags: the sandbox must skip every path there.
+    for Flagged { before, after, .. } in &mut flags {
+        after.retain(|name| !checkout.is_outside(name));
+        after.extend(before.iter().filter(|name| checkout.is_outside(name)).cloned());
+    }
+    let misses_files = checkout.is_subdirectory()
+        && parsed.guest.as_ref().is_some_and(|index| !checkout.unskipped_outside(index).is_empty());
+
     let plan = IndexPlan {
+        must_upload: misses_files,
         merged_paths: flags
             .iter()
             .flat_map(|flagged| &flagged.after)

@@ -115,8 +115,13 @@ pub(super) fn write(snapshot: &mut Snapshot, updates: &Updates, guest: &Snapshot
 
 /// Returns the commit that a checkout's HEAD points to; `None` on a branch without commits.
 pub(super) fn head_commit<'a>(refs: &'a Refs, prefix: &[u8]) -> Option<&'a [u8]> {
-    let head = refs.get(&[prefix, b"HEAD"].concat());
-    let chain = std::iter::successors(head, |value| refs.get(value.strip_prefix(b"ref: ")?));
+    resolve(refs, &[prefix, b"HEAD"].concat())
+}
+
+/// Returns the object that a ref points to, directly or through symbolic refs.
+pub(super) fn resolve<'a>(refs: &'a Refs, name: &[u8]) -> Option<&'a [u8]> {
+    let first = refs.get(name);
+    let chain = std::iter::successors(first, |value| refs.get(value.strip_prefix(b"ref: ")?));
     chain.take(SYMBOLIC_DEPTH_MAX).map(Vec::as_slice).find(|value| is_object_id(value))
 }
 
@@ -157,14 +162,19 @@ impl Merged {
         refs
     }
 
-    fn add_conflict(&mut self, name: &[u8], value: &[u8]) {
-        let mut kept_as = None;
-        if is_object_id(value) {
-            let short = name.strip_prefix(b"refs/heads/").or_else(|| name.strip_prefix(b"refs/"));
-            let conflict_ref = [CONFLICTS, short.unwrap_or(name), b"-", &value[..8]].concat();
-            self.updates.insert(conflict_ref.clone(), Some(value.to_vec()));
-            kept_as = Some(conflict_ref);
+    /// Adds a ref for a value that the sandbox's ref cannot keep, unless it is symbolic. Returns its name.
+    pub(super) fn keep_reachable(&mut self, name: &[u8], value: &[u8]) -> Option<Vec<u8>> {
+        if !is_object_id(value) {
+            return None;
         }
+        let short = name.strip_prefix(b"refs/heads/").or_else(|| name.strip_prefix(b"refs/"));
+        let conflict_ref = [CONFLICTS, short.unwrap_or(name), b"-", &value[..8]].concat();
+        self.updates.insert(conflict_ref.clone(), Some(value.to_vec()));
+        Some(conflict_ref)
+    }
+
+    fn add_conflict(&mut self, name: &[u8], value: &[u8]) {
+        let kept_as = self.keep_reachable(name, value);
         self.conflicts.push(Conflict { name: name.to_vec(), value: value.to_vec(), kept_as });
     }
 }
@@ -279,7 +289,7 @@ fn keep_checked_out_branches(refs: &Versions<Refs>, merged: &mut Merged) {
 
 /// Turns the sandbox's `a` into a conflict if the laptop has `a/b`, and the reverse. Git cannot
 /// store both.
-fn reject_nested_names(laptop: &Refs, merged: &mut Merged) {
+pub(super) fn reject_nested_names(laptop: &Refs, merged: &mut Merged) {
     let result = merged.applied_to(laptop);
     for (name, value) in result.iter().filter(|(name, _)| !laptop.contains_key(*name)) {
         let directory = [&name[..], b"/"].concat();
