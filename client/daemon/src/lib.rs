@@ -11,11 +11,13 @@
 //! - `clusters`: the cached connector of each cluster.
 //! - `ports` and [`tcp`]: port forwarding.
 //! - `folders`: live sync of workspace folders.
+//! - `branches`: delivery of sandboxes' commits to local branches.
 //! - `host_image`: serving this machine's system as an image to remote nodes.
 
 // The proof that a forwarded connection's future is `Send` nests about as deep as the default allows.
 #![recursion_limit = "256"]
 
+mod branches;
 pub mod client;
 mod clusters;
 pub mod file_rules;
@@ -32,7 +34,7 @@ pub use server::run;
 /// The version that `tow` and the daemon compare. A daemon of another version is replaced.
 ///
 /// Increment the suffix whenever the daemon's behaviour changes.
-pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "+7");
+pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "+8");
 
 /// Name of the host image's manifest in a sandbox's state directory.
 pub const MANIFEST: &str = "local.manifest";

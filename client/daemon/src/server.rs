@@ -39,6 +39,7 @@ use towline_streams::FrameReader;
 use towline_telemetry::trace::Span;
 
 use super::VERSION;
+use super::branches::Branches;
 use super::client::{READY, TAKEN};
 use super::clusters::Clusters;
 use super::folders::Folders;
@@ -105,6 +106,7 @@ struct Shared {
     clusters: Arc<Clusters>,
     ports: Arc<Ports>,
     folders: Folders,
+    branches: Branches,
     host_image: HostImageExports,
     streams: AtomicU32,
 }
@@ -129,7 +131,7 @@ async fn serve(
         tracing::warn!(%error, "could not raise the limit on descriptors");
     }
 
-    // Take over the published ports and the exports of the last daemon.
+    // Take over the published ports, the exports and the branches of the last daemon.
     let clusters = Arc::<Clusters>::default();
     if let Err(error) = runtime_dir.inherit_ports() {
         tracing::warn!(%error, "could not take over the last daemon's ports");
@@ -138,9 +140,18 @@ async fn serve(
     ports.restore().await;
     let folders = Folders::new(Arc::clone(&clusters));
     let host_image = HostImageExports::new(Arc::clone(&clusters));
-    host_image.restore(&env_vars::state_dir()?.join("sync"));
-    let shared =
-        Arc::new(Shared { clusters, ports, folders, host_image, streams: AtomicU32::new(0) });
+    let branches = Branches::new(Arc::clone(&clusters));
+    let states = env_vars::state_dir()?.join("sync");
+    host_image.restore(&states);
+    branches.restore(&states);
+    let shared = Arc::new(Shared {
+        clusters,
+        ports,
+        folders,
+        branches,
+        host_image,
+        streams: AtomicU32::new(0),
+    });
 
     let (shutdown, mut shutdown_requests) = mpsc::channel(16);
     let mut connections = JoinSet::new();
@@ -172,6 +183,7 @@ async fn serve(
             () = sleep_until(idle_at), if connections.is_empty() => {
                 let is_in_use = shared.ports.is_in_use().await
                     || shared.folders.is_in_use().await
+                    || shared.branches.is_in_use()
                     || shared.host_image.is_in_use();
                 if !is_in_use {
                     break Shutdown::Graceful;
@@ -187,6 +199,7 @@ async fn serve(
     drop(listener);
     shared.ports.shutdown().await;
     shared.folders.shutdown().await;
+    shared.branches.shutdown();
     shared.host_image.shutdown();
     drop(lock);
     drop(shutdown_requests); // wakes the tasks that wait for the socket and lock to be released
@@ -301,6 +314,12 @@ async fn connection(stream: UnixStream, shared: Arc<Shared>, shutdown: mpsc::Sen
             if version != VERSION {
                 scope = shared.folders.refuse_fork(scope).await;
             }
+            if sync.keep
+                && let Ok(scope) = &scope
+            {
+                shared.branches.follow(scope, &sync);
+            }
+
             let leased = if sync.keep { Some((scope.clone(), sync.clone())) } else { None };
             let span = Span::with_remote_parent("daemon sync", &traceparent);
             span.instrument(shared.folders.serve(&mut stream, scope, sync)).await;

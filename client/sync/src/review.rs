@@ -3,18 +3,29 @@
 //! The *base* (`base.rs`) is the last state on which the folder and the copy agreed. A sandbox's
 //! [`Changes`] are its files compared with the base (`capture.rs`). Applying them is planned in
 //! `merge.rs` and carried out by `write.rs`, or by `repository.rs` for a branch.
+//!
+//! A sandbox's commits arrive through `quarantine.rs`: on request in `history.rs`, and continuously in
+//! `branch.rs`.
 
 mod adopt;
 mod base;
+#[doc(hidden)] // internal
+pub mod branch;
 mod capture;
 mod changes;
 mod git_work;
+#[doc(hidden)] // internal
+pub mod history;
+mod lfs;
 mod local;
+mod local_git;
 mod merge;
 mod patch;
+mod quarantine;
 mod remote;
 mod repository;
 mod restored;
+mod sandbox_git;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -41,6 +52,8 @@ pub use changes::{Change, Changes, Mode, Skipped, Version};
 use local::Local;
 use remote::Remote;
 use repository::Repository;
+#[doc(hidden)] // internal
+pub use sandbox_git::is_own_git_command;
 
 /// Size limit of a changed file. Larger ones are skipped.
 pub const FILE_BYTES_MAX: usize = 64 << 20;
@@ -53,6 +66,8 @@ const APPLIED: &str = "review-applied";
 /// The incarnation of the sandbox's tree that `APPLIED` was last compared with.
 const APPLIED_TREE: &str = "review-applied-tree";
 const SAVED: &str = "review-saved";
+/// An empty file which says that the base is the checkout of a branch, and not a state of the folder.
+const OWN_CHECKOUT: &str = "own-checkout";
 
 /// The reason that a review failed.
 #[derive(Debug, thiserror::Error)]
@@ -88,6 +103,27 @@ pub enum ReviewError {
     /// The branch exists.
     #[error("the branch `{0}` already exists")]
     BranchExists(String),
+    /// The repository has no commit at which a branch could start.
+    #[error("the folder's repository has no commit yet")]
+    NoCommit,
+    /// The sandbox's image lacks git.
+    #[error("git is not installed in the sandbox")]
+    NoGit,
+    /// Git has failed in the sandbox, with this message.
+    #[error("git failed in the sandbox: {0}")]
+    SandboxGit(String),
+    /// The sandbox's commits exceed this size.
+    #[error("the sandbox's new commits exceed {}", human::bytes(*.0))]
+    CommitsTooLarge(u64),
+    /// The sandbox has more than this number of commits.
+    #[error("the sandbox has more than {0} new commits")]
+    TooManyCommits(usize),
+    /// A commit changes this path, which the user or a rule leaves out.
+    #[error("a commit changes `{0}`, which is left out")]
+    Inseparable(TreePath),
+    /// Work on a branch needs this path, which a file rule or a named disk covers.
+    #[error("the branch needs `{0}`, which the sandbox's policy protects or a named disk covers")]
+    Protected(TreePath),
 }
 
 /// Formats the first few paths, one per line.
@@ -179,7 +215,7 @@ impl Review {
     pub fn inherit(&self, source: &Self) -> Result<(), ReviewError> {
         ensure_private_dir(&self.target.state).map_err(failed("create", &self.target.state))?;
         // These files are replaced, never modified, so they can be linked.
-        for name in [SAVED, APPLIED, APPLIED_TREE, BASE] {
+        for name in [OWN_CHECKOUT, SAVED, APPLIED, APPLIED_TREE, BASE] {
             let from = source.file(name);
             let to = self.file(name);
             if from.exists() && !to.exists() {

@@ -14,15 +14,19 @@ use towline_filesync::restrictions::Restrictions;
 use towline_filesync::tree::{content_of, read_small};
 use towline_filesync::{ContentId, Entry, Kind, TreePath};
 use towline_proto::v1;
+use towline_sdk::config::write_private;
 use towline_system::files::flush_drive;
 
 use super::changes::{Mode, Version, git_id};
 use super::local::Local;
+use super::local_git::TreeEntry;
+use super::remote::Remote;
 use super::repository::Repository;
 use super::text::{TEXT_BYTES_MAX, is_text};
 use super::{ReviewError, failed};
 use crate::ledger;
 use crate::target::SyncTarget;
+use crate::transfer::lookup::Detail;
 
 /// The first bytes of the file. They include the format's version.
 const MAGIC: &[u8] = b"towline-base-1\n";
@@ -140,6 +144,39 @@ fn write_file<'a>(
     out.write_all(&end.to_le_bytes())?;
     flush_drive(out.into_inner().map_err(io::IntoInnerError::into_error)?)?;
     file.persist(destination).map(drop).map_err(|error| error.error)
+}
+
+/// Replaces the base of an upload after the sandbox has checked out `commit`, whose files are `tree`. It
+/// stores no contents, because git has them.
+pub(super) fn record_checkout(
+    uploaded: &Base,
+    commit: String,
+    tree: &BTreeMap<TreePath, TreeEntry>,
+    local: &Local,
+    remote: &mut Remote,
+    destination: &Path,
+) -> Result<(), ReviewError> {
+    let (mut listed, _) = remote.list()?;
+    listed.retain(|path, _| !local.is_out_of_scope(path) || is_branch(path));
+
+    // Only the files that the checkout has written need to be hashed.
+    let mut written = Vec::new();
+    for (path, entry) in &mut listed {
+        match uploaded.files.get(path) {
+            Some(file) if entry.is_version(&file.entry) => entry.clone_from(&file.entry),
+            _ => written.push(path.clone()),
+        }
+    }
+    listed.extend(remote.find(&written, Detail::Contents)?);
+
+    let files = listed.iter().map(|(path, entry)| StoredFile {
+        entry: Some(entry.to_wire(path)),
+        git_id: tree.get(path).map(|blob| blob.id.clone()).unwrap_or_default(),
+        offset: 0,
+    });
+    let manifest = Manifest { commit, files: files.collect() }.encode_to_vec();
+    let bytes = [MAGIC, &manifest, &(MAGIC.len() as u64).to_le_bytes()].concat();
+    write_private(destination, &bytes).map_err(failed("write", destination))
 }
 
 /// Returns the hash of a synced file, and its content if it is small and the folder still has it.

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
 
 use tokio::runtime::Handle;
 use towline_filesync::TreePath;
@@ -11,11 +10,16 @@ use towline_filesync::restrictions::Restrictions;
 use towline_proto::v1;
 use towline_sdk::human;
 use towline_sdk::removal::Loss;
+use towline_sdk::transport::Transport;
 
 use super::base::Base;
 use super::local::Local;
-use super::{BASE, Changes, Review, ReviewError, blocking};
+use super::local_git::LocalGit;
+use super::sandbox_git::SandboxGit;
+use super::{BASE, Change, Changes, Mode, Review, ReviewError, blocking, branch, history};
 use crate::git::command::{git, output};
+use crate::git::worktree::Worktree;
+use crate::paths::ancestors;
 
 /// Maximum number of working trees that are compared.
 const TREES_MAX: usize = 1000;
@@ -32,6 +36,39 @@ impl Review {
         blocking(move || this.compare_trees(&trees, changes.as_ref())).await
     }
 
+    /// Returns the changes of a running sandbox, without those that are in commits on this machine.
+    #[doc(hidden)] // internal
+    pub async fn without_delivered(
+        &self,
+        sandbox: &impl Transport,
+        mut changes: Changes,
+    ) -> Result<Changes, ReviewError> {
+        let sandbox = SandboxGit(sandbox);
+        let Ok(local) = LocalGit::of(&self.target.folder) else { return Ok(changes) };
+        let Some(head) = history::head_of(&sandbox).await? else { return Ok(changes) };
+        let is_delivered =
+            branch::known_tips(&self.target.state).contains(&head) || local.keeps(&head).await;
+        if !is_delivered || head == Base::open(&self.file(BASE))?.commit {
+            return Ok(changes);
+        }
+
+        // Only the sandbox's git can tell whether a file is committed, because it may apply filters.
+        let committed = sandbox.paths(&["ls-tree", "-r", "-z", "--name-only", &head]).await?;
+        let diff = ["diff", "-z", "--name-only", "--relative", "--no-renames", &head, "--"];
+        let modified = sandbox.paths(&diff).await?;
+
+        changes.files.retain(|change| {
+            modified.contains(&change.path)
+                || ancestors(&change.path).any(|submodule| modified.contains(&submodule))
+                || committed.contains(&change.path) != change.new.is_some()
+                || is_annexed(change)
+        });
+        changes.skipped.retain(|skipped| {
+            modified.contains(&skipped.path) || !committed.contains(&skipped.path)
+        });
+        Ok(changes)
+    }
+
     fn compare_trees(
         &self,
         listed: &v1::WorkingTrees,
@@ -39,7 +76,10 @@ impl Review {
     ) -> Result<Vec<Loss>, ReviewError> {
         let trees = &listed.trees[..listed.trees.len().min(TREES_MAX)];
         let covered = self.covered_trees(trees, changes)?;
-        let is_applied = changes.is_some_and(|changes| self.is_saved(changes));
+        let known_tips = branch::known_tips(&self.target.state);
+        // A sandbox on a branch exists for its commits, so its files are no substitute for them.
+        let is_applied = changes.is_some_and(|changes| self.is_saved(changes))
+            && !branch::has_own_checkout(&self.target.state);
 
         let mut losses = Vec::new();
         for tree in trees {
@@ -58,7 +98,8 @@ impl Review {
             // Once a working tree's files are applied, the commit that they come from counts as saved.
             let is_head_saved = tree.head.is_empty() || is_covered && is_applied;
             let head = if is_head_saved { None } else { Some(&tree.head) };
-            let commits: Vec<&str> = tree.tips.iter().chain(head).map(String::as_str).collect();
+            let own_tips = tree.tips.iter().chain(head).filter(|tip| !known_tips.contains(tip));
+            let commits: Vec<&str> = own_tips.map(String::as_str).collect();
             if !commits.is_empty() && !self.has_commits(&tree.repository, &commits) {
                 losses.push(Loss::Commits(display_path));
             }
@@ -107,11 +148,13 @@ impl Review {
         let are_ids = commits.iter().all(|id| {
             matches!(id.len(), 40 | 64) && id.bytes().all(|byte| byte.is_ascii_hexdigit())
         });
-        if !are_ids || !top.join(".git").exists() {
+        // The folder itself may be a subdirectory of its working tree.
+        let Ok(Some(worktree)) = Worktree::around(&top) else { return false };
+        if !are_ids || worktree.top != top && !repository.is_empty() {
             return false;
         }
 
-        match unreached(&top, commits) {
+        match unreached(&worktree, commits) {
             Ok(output) => output.is_empty(),
             // Without git on this machine, the presence of the repository has to do.
             Err(error) => error.kind() == io::ErrorKind::NotFound,
@@ -131,9 +174,16 @@ impl Review {
     }
 }
 
+/// Returns whether a change makes a link of git-annex, whose content no commit has.
+fn is_annexed(change: &Change) -> bool {
+    let link = change.new.as_ref().filter(|version| version.mode == Mode::Symlink);
+    let target = link.and_then(|link| link.bytes.as_deref()).unwrap_or_default();
+    String::from_utf8_lossy(target).contains("/annex/objects/")
+}
+
 /// Lists one commit that only `commits` reach. Fails if the repository lacks one of them.
-fn unreached(top: &Path, commits: &[&str]) -> io::Result<Vec<u8>> {
-    let mut command = git(&top.join(".git"), top);
+fn unreached(worktree: &Worktree, commits: &[&str]) -> io::Result<Vec<u8>> {
+    let mut command = git(&worktree.git_directory, &worktree.top);
     command.args(["rev-list", "-1", "--stdin", "--not", "--all", "--reflog"]);
     // A synced sandbox can write `refs/replace`.
     command.env("GIT_NO_REPLACE_OBJECTS", "1");

@@ -12,6 +12,7 @@ use towline_filesync::TreePath;
 
 use super::ReviewError;
 use super::changes::{Change, Version};
+use super::local::NewVersion;
 use super::patch::quoted;
 use crate::error::SyncError;
 use crate::git::command::{git, output};
@@ -115,12 +116,24 @@ impl Repository {
         let after = changes.iter().map(|change| (&change.path, change.new.as_ref())).collect();
         let first = if before.is_empty() { None } else { Some((UNCOMMITTED, before)) };
 
+        let commits: Vec<_> = first.into_iter().chain([(message, after)]).collect();
+        self.import(parent, commits, branch)
+    }
+
+    /// Creates a branch with commits on top of `parent`, each of which has a message and its files.
+    pub(super) fn import<'a>(
+        &self,
+        parent: &str,
+        commits: impl IntoIterator<Item = (&'a str, Vec<NewVersion<'a>>)>,
+        branch: &str,
+    ) -> Result<(), ReviewError> {
+        let name = format!("refs/heads/{branch}");
         let committer = self.ask(&["var", "GIT_COMMITTER_IDENT"]);
         let person = committer.as_deref().and_then(|ident| ident.split_inclusive('>').next());
         let person = person.unwrap_or("Towline <>");
         let mut script = Vec::new();
         let mut parent = Some(parent).filter(|parent| !parent.is_empty());
-        for (message, mut files) in first.into_iter().chain([(message, after)]) {
+        for (message, mut files) in commits {
             script.extend(format!("commit {name}\ncommitter {person} now\n").bytes());
             data(&mut script, message.as_bytes());
             if let Some(parent) = parent.take() {
