@@ -1,5 +1,6 @@
 //! Flags that several commands share, and their conversion to the workspace library's options.
 
+mod branch;
 mod creation;
 mod ports;
 mod run;
@@ -11,6 +12,7 @@ mod variables;
 use clap::ValueEnum;
 use towline_proto::v1::TokenRole;
 
+pub(crate) use branch::BranchFlags;
 pub use creation::{DevcontainerArgs, WaitArgs};
 pub use ports::{AutoPublishArgs, ForwardArgs, ForwardKind, PortArgs, refuse_detached};
 pub use run::RunArgs;

@@ -7,6 +7,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use serde::Serialize;
 use towline_proto::v1;
 use towline_sdk::human;
+use towline_sync::review::history::{Commit, without_skipped_commits};
 use towline_sync::review::{Change, Changes};
 use towline_workspace::review::summary;
 
@@ -19,13 +20,15 @@ const WARNINGS_MAX: usize = 10;
 /// Prints changes: as JSON if it was requested, else as a table with `stat`, else as a patch.
 pub(crate) fn print(
     sandbox: &v1::Sandbox,
-    changes: &Changes,
+    changes: Changes,
+    commits: &[Commit],
     stat: bool,
     printer: &Printer,
 ) -> io::Result<()> {
     if printer.json() {
-        return printer.view(&view(sandbox, changes, !stat));
+        return printer.view(&view(sandbox, &changes, commits, !stat));
     }
+    let changes = &if commits.is_empty() { changes } else { without_skipped_commits(changes) };
 
     if stat {
         let rows: Vec<_> = changes.files.iter().map(row).collect();
@@ -41,9 +44,14 @@ pub(crate) fn print(
         }
     }
 
+    if !printer.quiet() {
+        commits.iter().for_each(|commit| printer.note(format!("commit {}", commit.title())));
+    }
+
     let guarded =
         changes.files.iter().filter_map(|change| Some((&change.path, change.guarded.as_ref()?)));
     warn(guarded.map(|(path, why)| format!("guarded: {path}: {why}")), printer);
+    warn(commits.iter().filter_map(Commit::warning), printer);
     warn_skipped(changes, printer);
     Ok(())
 }
@@ -84,6 +92,7 @@ struct ChangesView<'a> {
     digest: String,
     files: Vec<FileView<'a>>,
     skipped: Vec<SkippedView<'a>>,
+    commits: Vec<CommitView<'a>>,
     /// The patch for reading; null with `--stat`.
     patch: Option<String>,
 }
@@ -100,6 +109,24 @@ struct FileView<'a> {
     guarded: Option<&'a str>,
 }
 
+/// One of a sandbox's commits.
+#[derive(Serialize)]
+pub(crate) struct CommitView<'a> {
+    id: &'a str,
+    subject: &'a str,
+    guarded: Vec<SkippedView<'a>>,
+}
+
+impl<'a> From<&'a Commit> for CommitView<'a> {
+    fn from(commit: &'a Commit) -> Self {
+        let guarded = commit
+            .guarded
+            .iter()
+            .map(|(path, reason)| SkippedView { path: path.to_string(), reason });
+        Self { id: &commit.id, subject: &commit.subject, guarded: guarded.collect() }
+    }
+}
+
 /// A path that is not among the changes.
 #[derive(Serialize)]
 pub(crate) struct SkippedView<'a> {
@@ -113,7 +140,12 @@ pub(crate) fn skipped(changes: &Changes) -> Vec<SkippedView<'_>> {
         .collect()
 }
 
-fn view<'a>(sandbox: &v1::Sandbox, changes: &'a Changes, with_patch: bool) -> ChangesView<'a> {
+fn view<'a>(
+    sandbox: &v1::Sandbox,
+    changes: &'a Changes,
+    commits: &'a [Commit],
+    with_patch: bool,
+) -> ChangesView<'a> {
     let files = changes.files.iter().map(|change| FileView {
         path: change.path.to_string(),
         change: change.status(),
@@ -129,6 +161,7 @@ fn view<'a>(sandbox: &v1::Sandbox, changes: &'a Changes, with_patch: bool) -> Ch
         digest: changes.digest(),
         files: files.collect(),
         skipped: skipped(changes),
+        commits: commits.iter().map(CommitView::from).collect(),
         patch: if with_patch { Some(changes.readable()) } else { None },
     }
 }

@@ -19,7 +19,7 @@ use std::ffi::OsString;
 use clap::{Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::CompleteEnv;
 
-use crate::args::COMPLETE_VARIABLE;
+use crate::args::{BranchFlags, COMPLETE_VARIABLE};
 use crate::commands;
 use conventions::CommandLine;
 
@@ -373,8 +373,20 @@ pub(crate) fn complete(args: &[OsString]) -> Result<bool, clap::Error> {
     completer.var(COMPLETE_VARIABLE).try_complete(args, directory.as_deref())
 }
 
-/// Parses the command line.
+/// Parses the command line. Fails if it has a flag for which [`Cli`] has no field.
 pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
+    let (cli, flags) = parse_all(args)?;
+    if flags != BranchFlags::default() {
+        let text = "only `towline_client::main` takes this `--branch` or `--squash`\n";
+        return Err(clap::Error::raw(clap::error::ErrorKind::UnknownArgument, text));
+    }
+    Ok(cli)
+}
+
+/// Parses the command line, including the flags for which [`Cli`] has no field.
+pub(crate) fn parse_all(
+    args: impl IntoIterator<Item = OsString>,
+) -> Result<(Cli, BranchFlags), clap::Error> {
     let args: Vec<OsString> = args.into_iter().collect();
     let line = CommandLine::new(&args);
 
@@ -387,6 +399,7 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Erro
         matches.map_err(|error| habits::explain(&command(), &line, &error).unwrap_or(error))?;
 
     let project = projects::selected(&matches);
+    let flags = BranchFlags::of(&matches);
     let mut cli =
         Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command()))?;
     cli.project = project;
@@ -404,12 +417,12 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Erro
         };
     }
 
-    Ok(cli)
+    Ok((cli, flags))
 }
 
 /// Parses the words after `tow`, and returns only the error.
 pub(crate) fn check(words: &[String]) -> Result<(), clap::Error> {
-    parse(["tow".into()].into_iter().chain(words.iter().map(Into::into))).map(drop)
+    parse_all(["tow".into()].into_iter().chain(words.iter().map(Into::into))).map(drop)
 }
 
 #[cfg(test)]

@@ -77,6 +77,7 @@ pub mod usage;
 pub mod version;
 pub mod why;
 
+use crate::args::BranchFlags;
 use crate::cli::{self, Cli, Verb};
 #[doc(hidden)]
 pub use crate::env::Env;
@@ -84,14 +85,19 @@ use crate::error::Outcome;
 
 /// Runs the parsed command line.
 pub async fn run(cli: Cli, env: Env) -> Outcome {
+    run_with(cli, BranchFlags::default(), env).await
+}
+
+/// Like [`run()`], with the flags for which [`Cli`] has no field.
+pub(crate) async fn run_with(cli: Cli, flags: BranchFlags, env: Env) -> Outcome {
     crate::env::select_project(cli.project.as_deref())?;
     match cli.verb {
         Verb::Up(args) => up::run(args, &env).await,
         Verb::Down(args) => down::run(args, &env).await,
         Verb::Status(args) => status::run(args, &env).await,
         Verb::Console(args) => console::run(args, &env).await,
-        Verb::Run(args) => run::run(*args, &env).await,
-        Verb::Agent(args) => agent::run(*args, &env).await,
+        Verb::Run(args) => run::run(*args, flags.branch, &env).await,
+        Verb::Agent(args) => agent::run(*args, flags.branch, &env).await,
         Verb::Create(args) => create::run(*args, &env).await,
         Verb::Exec(args) => exec::run(*args, &env).await,
         Verb::Shell(args) => shell::run(*args, &env).await,
@@ -109,7 +115,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Inspect(args) => inspect::run(args, &env).await,
         Verb::Logs(args) => logs::run(args, &env).await,
         Verb::Diff(args) => diff::run(args, &env).await,
-        Verb::Apply(args) => apply::run(args, &env).await,
+        Verb::Apply(args) => apply::run(args, flags.squash, &env).await,
         Verb::Save(args) => save::run(*args, &env).await,
         Verb::Build(args) => build::run(*args, &env).await,
         Verb::Docker(args) => docker::run(*args, &env).await,
@@ -127,7 +133,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Resume(args) => pause::resume(args, &env).await,
         Verb::Sleep(args) => sleep::run(args, &env).await,
         Verb::Fork(args) => fork::run(args, &env).await,
-        Verb::Fan(args) => fan::run(*args, &env).await,
+        Verb::Fan(args) => fan::run(*args, flags, &env).await,
         Verb::Checkpoint(args) => checkpoint::run(args, &env).await,
         Verb::Restore(args) => restore::run(args, &env).await,
         Verb::Move(args) => move_sandbox::run(*args, &env).await,
@@ -148,7 +154,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Image(verb) => image::run(verb, &env).await,
         Verb::Policy(args) => policy::run(args, &env).await,
         Verb::Approve(args) => approve::run(args, &env).await,
-        Verb::Mcp(args) => mcp::run(args, cli::check, &env).await,
+        Verb::Mcp(args) => mcp::run(args, flags.branch, cli::check, &env).await,
         Verb::Secret(args) => secret::run(args, &env).await,
         Verb::Service(args) => service::run(args, &env).await,
         Verb::Node(verb) => node::run(verb, &env).await,

@@ -61,8 +61,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         }
     }
 
-    let cli = match cli::parse(args.clone()) {
-        Ok(cli) => cli,
+    let (cli, flags) = match cli::parse_all(args.clone()) {
+        Ok(parsed) => parsed,
         Err(error) => {
             let error = args::explain_short_flag(&args, error);
             // clap prints help and version to stdout, and errors to stderr.
@@ -78,7 +78,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let json = cli.verb.json();
     let printer = Printer::new(Style { json, quiet: cli.quiet, verbose: cli.verbose });
     let failure_code = if cli.verb.carries_a_command() { error::TOWLINE_FAILED } else { 1 };
-    match run(cli, printer) {
+    match run(cli, flags, printer) {
         Ok(Exit(code)) => ExitCode::from(code),
         Err(error) if error::is_broken_pipe(&error) => ExitCode::from(failure_code),
         Err(error) => {
@@ -88,7 +88,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-fn run(cli: Cli, printer: Printer) -> Outcome {
+fn run(cli: Cli, flags: args::BranchFlags, printer: Printer) -> Outcome {
     // The daemon carries all of the user's streams. Other commands carry one, and unused worker
     // threads would only slow their startup.
     let mut builder = match cli.verb {
@@ -119,7 +119,7 @@ fn run(cli: Cli, printer: Printer) -> Outcome {
         let telemetry = towline_telemetry::logging::init_at("tow", level);
         // Long-running commands (`daemon`, `up`) get no root span.
         let span = if is_long_running { Span::default() } else { root_span(&cli.verb) };
-        let outcome = span.instrument(commands::run(cli, env)).await;
+        let outcome = span.instrument(commands::run_with(cli, flags, env)).await;
         if let Err(error) = &outcome {
             span.set_error(error);
         }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use towline_proto::lifecycle::Lifecycle;
 use towline_proto::v1;
 use towline_sdk::{human, relocation, sleep};
+use towline_workspace::branch::{self, Listed};
 use towline_workspace::cluster::Cluster;
 use towline_workspace::session::Readiness;
 use towline_workspace::{local_image, sandbox, select, state};
@@ -24,13 +25,27 @@ pub(crate) const AGE: usize = 5;
 pub(crate) struct Marks {
     defaults: BTreeSet<Vec<u8>>,
     names: BTreeMap<Vec<u8>, String>,
+    branches: BTreeMap<Vec<u8>, Listed>,
 }
 
 impl Marks {
     pub(crate) fn of(all: &[v1::Sandbox]) -> Self {
         let names =
             all.iter().map(|sandbox| (sandbox.id.clone(), sandbox::name(sandbox))).collect();
-        Self { defaults: select::folder_defaults(all), names }
+        Self { defaults: select::folder_defaults(all), names, branches: BTreeMap::new() }
+    }
+
+    /// Reads the state of the sandboxes' branches from their local repositories.
+    pub(crate) async fn read_branches(&mut self, sandboxes: &[v1::Sandbox]) {
+        for sandbox in sandboxes {
+            if let Some(listed) = branch::listed(sandbox).await {
+                self.branches.insert(sandbox.id.clone(), listed);
+            }
+        }
+    }
+
+    pub(crate) fn branch(&self, sandbox: &v1::Sandbox) -> Option<&Listed> {
+        self.branches.get(&sandbox.id)
     }
 
     /// Returns whether `tow run` uses the sandbox in its folder.
@@ -65,9 +80,18 @@ impl Marks {
 pub(crate) fn table(all: &[v1::Sandbox], marks: &Marks) -> Vec<String> {
     let mut rows = vec![HEADING.map(str::to_owned).to_vec()];
     rows.extend(all.iter().map(|sandbox| marks.row(sandbox)));
+    let branches = all.iter().map(|sandbox| marks.branch(sandbox).map(describe_branch));
+    gpus::insert_column(&mut rows, AGE + 1, "BRANCH", branches);
     gpus::insert_column(&mut rows, AGE + 1, "CHECKPOINT", all.iter().map(storage::checkpoint));
     gpus::insert_column(&mut rows, AGE, "GPUS", all.iter().map(gpus::of_sandbox));
     human::table(&rows)
+}
+
+/// Formats a branch: `fix (2 ahead)`.
+fn describe_branch(branch: &Listed) -> String {
+    let state = branch.ahead.map_or_else(|| "missing".to_owned(), |ahead| format!("{ahead} ahead"));
+    let waiting = if branch.waiting { ", more waiting" } else { "" };
+    format!("{} ({state}{waiting})", branch.name)
 }
 
 pub(crate) fn row(sandbox: &v1::Sandbox) -> Vec<String> {

@@ -75,6 +75,12 @@ pub trait Workspace: Host {
         async { Ok(Synced::new(self.synced(sandbox, work).await?, Vec::new())) }
     }
 
+    /// Returns the user's branch on which a sandbox's commits arrive, if it has one.
+    #[doc(hidden)] // internal
+    fn branch(&self, _sandbox: &v1::Sandbox) -> Option<String> {
+        None
+    }
+
     /// Returns the variables that each command of the sandbox gets.
     fn variables(&self, sandbox: &v1::Sandbox) -> Vec<Vec<u8>>;
 

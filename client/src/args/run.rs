@@ -12,6 +12,7 @@ use towline_workspace::session::Command;
 use towline_workspace::workspace::{Options, Workspace};
 use towline_workspace::{command, preferences, spec};
 
+use super::branch::BranchFlags;
 use super::creation::{DevcontainerArgs, WaitArgs};
 use super::ports::{AutoPublishArgs, ForwardArgs, PortArgs, refuse_detached};
 use super::spec::SpecArgs;
@@ -22,8 +23,12 @@ use crate::gateway;
 use crate::output::Printer;
 use crate::tunnel::tty::TtyArgs;
 
+const BRANCH_HELP: &str =
+    "Work on this git branch in a private sandbox, and bring each commit to it";
+
 /// Arguments of `tow run`.
 #[derive(Debug, Default, Args)]
+#[command(arg = BranchFlags::branch(BRANCH_HELP))]
 pub struct RunArgs {
     /// Sandbox spec flags.
     #[command(flatten)]
@@ -89,7 +94,7 @@ pub struct RunArgs {
 
 impl RunArgs {
     /// Returns the options of the folder's sandbox.
-    pub(crate) fn options(&self) -> Options {
+    pub(crate) fn options(&self, branch: Option<String>) -> Options {
         let mut options = Options::default();
         options.spec = self.spec.options();
         options.devcontainer = self.devcontainer.options();
@@ -100,6 +105,7 @@ impl RunArgs {
         options.remove = self.rm;
         options.no_sync = self.no_sync;
         options.initial_upload = true;
+        options.branch = branch;
         options
     }
 

@@ -8,19 +8,22 @@ use serde::Serialize;
 use towline_filesync::TreePath;
 use towline_proto::v1;
 use towline_sdk::human;
+use towline_sync::review::history::{Commit, without_skipped_commits};
 use towline_sync::review::{Applied, Changes, Selection};
 use towline_workspace::cluster::Cluster;
 use towline_workspace::{review, sandbox};
 
-use super::{SkippedView, skipped, warn_skipped};
+use super::{CommitView, SkippedView, skipped, warn_skipped};
+use crate::args::BranchFlags;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::json::SandboxRef;
 
 /// Flags that select changes and their destination.
 #[derive(Debug, Args)]
+#[command(arg = BranchFlags::squash())]
 pub struct ApplyOptions {
-    /// Commit the changes to this new branch, and leave the working tree as it is
+    /// Bring the commits and other changes to this new branch, and leave the working tree as it is
     #[arg(long, value_name = "BRANCH")]
     pub branch: Option<String>,
     /// Apply guarded changes at this path, relative to the workspace folder; `.` for all
@@ -55,21 +58,37 @@ impl ApplyOptions {
         changes: Changes,
         env: &Env,
     ) -> Outcome {
+        let applied =
+            review::apply(cluster, sandbox, &changes, self.options()?, &env.printer).await?;
+        let applied = applied.ok_or_else(|| nothing_to_commit(sandbox, &changes, env))?;
+        self.print(sandbox, &changes, &applied, &[], env)?;
+        Ok(Exit::OK)
+    }
+
+    /// Like [`Self::apply`], but the branch gets the commits of the running sandbox.
+    pub(crate) async fn apply_with_commits(
+        &self,
+        cluster: &Cluster,
+        running: &v1::Sandbox,
+        changes: Changes,
+        env: &Env,
+    ) -> Outcome {
+        let applied =
+            review::apply_with_commits(cluster, running, &changes, self.options()?, env).await?;
+        let (applied, commits) =
+            applied.ok_or_else(|| nothing_to_commit(running, &changes, env))?;
+
+        let changes = if commits.is_empty() { changes } else { without_skipped_commits(changes) };
+        self.print(running, &changes, &applied, &commits, env)?;
+        Ok(Exit::OK)
+    }
+
+    fn options(&self) -> Result<review::ApplyOptions, Failure> {
         let mut options = review::ApplyOptions::default();
         options.selection = self.selection()?;
         options.branch.clone_from(&self.branch);
         options.expected_digest.clone_from(&self.expect);
-
-        let Some(applied) =
-            review::apply(cluster, sandbox, &changes, options, &env.printer).await?
-        else {
-            warn_skipped(&changes, &env.printer);
-            let name = sandbox::name(sandbox);
-            return Err(Failure::new(format!("sandbox {name} has no changes to commit")).into());
-        };
-
-        self.print(sandbox, &changes, &applied, env)?;
-        Ok(Exit::OK)
+        Ok(options)
     }
 
     fn print(
@@ -77,6 +96,7 @@ impl ApplyOptions {
         sandbox: &v1::Sandbox,
         changes: &Changes,
         applied: &Applied,
+        commits: &[Commit],
         env: &Env,
     ) -> std::io::Result<()> {
         let files = applied.files.iter();
@@ -89,6 +109,7 @@ impl ApplyOptions {
                     .map(|(path, change)| FileView { path: path.to_string(), change })
                     .collect(),
                 skipped: skipped(changes),
+                commits: commits.iter().map(CommitView::from).collect(),
                 backup: applied.backup.as_ref().map(TreePath::to_string),
             });
         }
@@ -96,6 +117,9 @@ impl ApplyOptions {
         let rows: Vec<_> =
             files.map(|(path, how)| vec![(*how).to_owned(), path.to_string()]).collect();
         env.printer.answer_lines(&human::table(&rows))?;
+        for commit in commits {
+            env.printer.answer(format!("commit {}", commit.title()))?;
+        }
         if let Some(branch) = &self.branch {
             env.printer.answer(format!("created the branch {branch}"))?;
         } else if rows.is_empty() {
@@ -108,6 +132,12 @@ impl ApplyOptions {
         warn_skipped(changes, &env.printer);
         Ok(())
     }
+}
+
+/// Names the changes that were skipped, and returns the error for a branch that would get none.
+fn nothing_to_commit(sandbox: &v1::Sandbox, changes: &Changes, env: &Env) -> Failure {
+    warn_skipped(changes, &env.printer);
+    Failure::new(format!("sandbox {} has no changes to commit", sandbox::name(sandbox)))
 }
 
 fn tree_path(typed: &Path) -> Result<TreePath, Failure> {
@@ -128,6 +158,8 @@ struct AppliedView<'a> {
     branch: Option<&'a str>,
     files: Vec<FileView<'a>>,
     skipped: Vec<SkippedView<'a>>,
+    /// The sandbox's commits that the branch has got.
+    commits: Vec<CommitView<'a>>,
     backup: Option<String>,
 }
 

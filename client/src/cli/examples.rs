@@ -17,6 +17,8 @@ pub(super) const AGENT: &str = "\
 Examples:
   # Start Claude Code, with access to this folder and its API only
   tow agent claude
+  # Work on a branch, beside your checkout and other agents
+  tow agent claude --branch fix-parser
   # Work on a private copy of the folder, for `tow diff --folder` and `tow apply`
   tow agent claude --private
   # Let Codex install packages too, and give it one task
@@ -132,7 +134,7 @@ Examples:
   tow run --private --name try -- ./agent
   tow diff try --folder
   tow apply try
-  # Commit them to a new branch instead
+  # Bring its commits and its other changes to a new branch instead
   tow apply try --branch fix-parser";
 
 pub(super) const FAN: &str = "\
@@ -351,7 +353,7 @@ mod tests {
         for command in cli::command().get_subcommands() {
             let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
             for line in text.lines().filter(|line| line.starts_with("  tow ")) {
-                let parsed = cli::parse(line.split_whitespace().map(Into::into));
+                let parsed = cli::parse_all(line.split_whitespace().map(Into::into));
                 assert!(parsed.is_ok(), "{line}: {parsed:?}");
                 checked += 1;
             }

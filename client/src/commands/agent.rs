@@ -61,7 +61,7 @@ pub struct AgentArgs {
 const POLICY_HELP: &str = "Policy that the agent's hosts are added to, such as `dev` for package \
                            registries and git hosts (default: only the agent's hosts)";
 
-pub(super) async fn run(args: AgentArgs, env: &Env) -> Outcome {
+pub(super) async fn run(args: AgentArgs, branch: Option<String>, env: &Env) -> Outcome {
     let directory = definition::directory()?;
     let Some(name) = &args.agent else { return list(&directory, env) };
 
@@ -100,7 +100,7 @@ pub(super) async fn run(args: AgentArgs, env: &Env) -> Outcome {
 
     let folder = if flags.no_sync { folder.ok() } else { Some(folder?) };
     let cluster = Cluster::open(env, Start::Always).await?;
-    let mut options = flags.options();
+    let mut options = flags.options(branch);
     let launch = plan(&cluster, agent, agent_options, folder.as_ref(), &mut options, env).await?;
     flags.check_docker_syntax(&env.printer)?;
     let workspace = Workspace::new(folder, options, env)?.with_agent(launch);

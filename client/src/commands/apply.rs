@@ -22,12 +22,19 @@ pub struct ApplyArgs {
     pub json: bool,
 }
 
-pub(super) async fn run(args: ApplyArgs, env: &Env) -> Outcome {
+pub(super) async fn run(args: ApplyArgs, squash: bool, env: &Env) -> Outcome {
     // Report an invalid path before contacting the cluster.
     args.options.selection()?;
 
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let sandbox = select::for_review(&cluster, &args.name).await?;
+    if args.options.branch.is_some() && !squash {
+        return review::with_changes(&cluster, &sandbox, env, async |running, changes| {
+            args.options.apply_with_commits(&cluster, running, changes, env).await
+        })
+        .await?;
+    }
+
     let changes = review::changes(&cluster, &sandbox, env).await?;
     args.options.apply(&cluster, &sandbox, changes, env).await
 }

@@ -37,8 +37,12 @@ pub(super) async fn run(args: DiffArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     if args.folder {
         let sandbox = select::for_review(&cluster, &args.name).await?;
-        let changes = review::changes(&cluster, &sandbox, env).await?;
-        crate::changes::print(&sandbox, &changes, args.stat, &env.printer)?;
+        let (changes, commits) =
+            review::with_changes(&cluster, &sandbox, env, async |running, changes| {
+                (changes, review::commits(&cluster, running, env).await)
+            })
+            .await?;
+        crate::changes::print(&sandbox, changes, &commits, args.stat, &env.printer)?;
         return Ok(Exit::OK);
     }
 

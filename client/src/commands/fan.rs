@@ -11,11 +11,13 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1;
 use towline_sdk::views::RunSetView;
 use towline_sdk::{human, run_sets};
+use towline_sync::review::history::may_have_commits;
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::guest::Guest;
-use towline_workspace::removal;
 use towline_workspace::run_set::changes;
+use towline_workspace::{removal, review};
 
+use crate::args::BranchFlags;
 use crate::changes::apply::ApplyOptions;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
@@ -109,8 +111,8 @@ pub struct AttemptArgs {
     pub number: u32,
 }
 
-pub(super) async fn run(args: FanArgs, env: &Env) -> Outcome {
-    let Some(verb) = args.verb else { return create::run(args.create, env).await };
+pub(super) async fn run(args: FanArgs, flags: BranchFlags, env: &Env) -> Outcome {
+    let Some(verb) = args.verb else { return create::run(args.create, flags.branch, env).await };
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
 
     match verb {
@@ -145,7 +147,16 @@ pub(super) async fn run(args: FanArgs, env: &Env) -> Outcome {
         FanVerb::Diff { attempt, stat } => {
             let (set, attempt) = attempt.find(&cluster).await?;
             let (sandbox, changes) = changes::of(&cluster, &set, &attempt, env).await?;
-            crate::changes::print(&sandbox, &changes, stat, &env.printer)?;
+            // Reading the commits starts the sandbox, which the cached changes do not need.
+            let mut commits = Vec::new();
+            if may_have_commits(&changes) {
+                commits =
+                    changes::with_changes(&cluster, &set, &attempt, env, async |running, _| {
+                        review::commits(&cluster, running, env).await
+                    })
+                    .await?;
+            }
+            crate::changes::print(&sandbox, changes, &commits, stat, &env.printer)?;
             Ok(Exit::OK)
         }
         FanVerb::Apply { attempt, options } => {
@@ -154,6 +165,19 @@ pub(super) async fn run(args: FanArgs, env: &Env) -> Outcome {
             let (sandbox, changes) = changes::of(&cluster, &set, &attempt, env).await?;
             if attempt.state() != v1::AttemptState::Passed {
                 env.printer.warning(format!("attempt {} did not pass", attempt.number));
+            }
+
+            if options.branch.is_some() && !flags.squash {
+                return changes::with_changes(
+                    &cluster,
+                    &set,
+                    &attempt,
+                    env,
+                    async |running, changes| {
+                        options.apply_with_commits(&cluster, running, changes, env).await
+                    },
+                )
+                .await?;
             }
             options.apply(&cluster, &sandbox, changes, env).await
         }

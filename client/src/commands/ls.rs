@@ -13,7 +13,7 @@ use towline_sdk::metadata::{Filter, matches};
 use towline_sdk::sandboxes::AsOf;
 use towline_sdk::views::SandboxView;
 use towline_workspace::cluster::{Cluster, Start, operator_admin};
-use towline_workspace::{folder_move, sandbox};
+use towline_workspace::{branch, folder_move, sandbox};
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
@@ -87,8 +87,14 @@ pub(super) async fn run(args: LsArgs, env: &Env) -> Outcome {
     } else {
         (cluster.list_sandboxes(None).await?, None)
     };
-    let marks = Marks::of(&all);
+    let mut marks = Marks::of(&all);
     all.retain(|sandbox| matches(&args.filter, sandbox));
+    if env.printer.json() || !args.names {
+        marks.read_branches(&all).await;
+    }
+    for running in all.iter().filter(|sandbox| sandbox.lifecycle().is_running()) {
+        branch::resume(&cluster, running, env).await;
+    }
 
     if let Some(as_of) = as_of {
         if env.printer.json() || args.names {
@@ -104,6 +110,7 @@ pub(super) async fn run(args: LsArgs, env: &Env) -> Outcome {
             let mut object = object(sandbox, as_of);
             object["folder_default"] = marks.is_default(sandbox).into();
             object["folder_gone"] = towline_workspace::sync::is_folder_gone(sandbox).into();
+            object["branch"] = json::value(marks.branch(sandbox));
             env.printer.object(&object)?;
         }
     } else if args.names {

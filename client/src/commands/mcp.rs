@@ -36,9 +36,14 @@ pub enum McpVerb {
     Reap,
 }
 
-pub(super) async fn run(args: McpArgs, check: CheckWords, env: &Env) -> Outcome {
+pub(super) async fn run(
+    args: McpArgs,
+    branch: Option<String>,
+    check: CheckWords,
+    env: &Env,
+) -> Outcome {
     match args.verb {
-        McpVerb::Serve(args) => serve::run(*args, env).await,
+        McpVerb::Serve(args) => serve::run(*args, branch, env).await,
         McpVerb::Gateway(args) => gateway::run(*args, env).await,
         McpVerb::Catalog(args) => catalog::run(args, env),
         McpVerb::Reap => reaper::run(env).await,

@@ -10,10 +10,10 @@ use crate::env::Env;
 use crate::error::Outcome;
 use crate::foreground::{self, Terminal};
 
-pub(super) async fn run(args: RunArgs, env: &Env) -> Outcome {
+pub(super) async fn run(args: RunArgs, branch: Option<String>, env: &Env) -> Outcome {
     args.check_docker_syntax(&env.printer)?;
     let directory = std::env::current_dir().context("finding the working directory")?;
-    let workspace = Workspace::open(&directory, args.options(), env)?;
+    let workspace = Workspace::open(&directory, args.options(branch), env)?;
     let command = args.command(&workspace, &directory).await?;
 
     let cluster = Cluster::open(env, Start::Always).await?.through_daemon().await;

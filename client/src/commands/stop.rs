@@ -2,7 +2,7 @@
 
 use clap::Args;
 use towline_workspace::cluster::{Cluster, Start};
-use towline_workspace::sandbox;
+use towline_workspace::{branch, sandbox};
 
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
@@ -23,6 +23,7 @@ pub(super) async fn run(args: StopArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     for name in &args.names {
         let sandbox = sandbox::find(&cluster, name).await?;
+        branch::flush(&cluster, &sandbox, env).await;
         let stopped = sandbox::stop(&cluster, &sandbox, &env.printer).await?;
         env.printer.result(&json::sandbox(&stopped), sandbox::name(&stopped))?;
     }

@@ -12,7 +12,7 @@ use crate::folder::ProjectFolder;
 use crate::frontend::Frontend;
 use crate::guest::Guest;
 use crate::spec::storage::no_checkpoint;
-use crate::{removal, sandbox, select, state, sync};
+use crate::{branch, removal, sandbox, select, state, sync};
 
 pub use crate::spec::storage::find_checkpoint as find;
 
@@ -22,6 +22,8 @@ pub async fn flush(
     sandbox: &v1::Sandbox,
     frontend: &dyn Frontend,
 ) -> Result<()> {
+    branch::flush(cluster, sandbox, frontend).await;
+
     let is_running = sandbox.lifecycle().is_running();
     let has_synced = sync::has_synced(&state::directory(&sandbox.id)?);
     let folder = sandbox.spec.as_ref().and_then(ProjectFolder::of_sandbox);
@@ -160,6 +162,7 @@ async fn save_work(
 ) -> Result<Vec<Loss>> {
     let (known, folder) = removal::known(sandbox.clone());
     if known.folder != FolderKind::Synced {
+        branch::flush(cluster, sandbox, frontend).await;
         return Ok(Vec::new());
     }
     if sandbox.lifecycle() == Lifecycle::Failed && folder.is_some() {

@@ -174,8 +174,8 @@ impl Forwards {
     }
 }
 
-/// Passes the connections to a port of the sandbox to the MCP gateway. If the port is taken, as by
-/// the gateway of another `tow`, warns and takes it over once it is free.
+/// Passes the connections to a port of the sandbox to the MCP gateway. If the port is taken, takes
+/// it over once it is free.
 pub async fn expose(
     guest: &Guest<'_>,
     port: u16,
@@ -185,7 +185,15 @@ pub async fn expose(
     let service = Service::Gateway(port, connections);
     let mut tasks = JoinSet::new();
     if let Err(error) = start_listener(guest.opener(), service.clone(), &mut tasks).await {
-        reporter.warning(format!("{error:#}; retrying in the background"));
+        // The list has only the workload's ports. Any other listener is the gateway of another `tow`,
+        // which serves this command too.
+        let listeners = towline_sdk::ports::listening(guest).await;
+        let is_shared = error.find::<CannotBind>().is_some()
+            && listeners
+                .is_ok_and(|all| all.iter().all(|listener| listener.port != u32::from(port)));
+        if !is_shared {
+            reporter.warning(format!("{error:#}; retrying in the background"));
+        }
 
         // The task goes on asking for the port, and serves it once that succeeds.
         let forward_id = ids::random::<16>().to_vec();
@@ -252,6 +260,11 @@ async fn start_listener(
     Ok(path)
 }
 
+/// The guest's failure to bind a listener, for another reason than a limit.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct CannotBind(String);
+
 /// A stream that announces accepted connections or carries datagrams.
 struct ListenerStream {
     reader: FrameReader<OwnedReadHalf>,
@@ -294,7 +307,11 @@ async fn listen(
         }
         Some(frame) if frame.is(FrameKind::Error) => {
             let error: v1::StreamError = frame.decode().map_err(Failure::other)?;
-            Err(Failure::new(format!("{name}: {}", human::printable(&error.message))))
+            let text = format!("{name}: {}", human::printable(&error.message));
+            match error.code() {
+                v1::StreamErrorCode::Internal => Err(Failure::other(CannotBind(text))),
+                _ => Err(Failure::new(text)),
+            }
         }
         _ => Err(Failure::new(format!("{name}: the sandbox did not open the listener"))),
     }

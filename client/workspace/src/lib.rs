@@ -55,6 +55,8 @@ pub mod sync;
 pub mod system_update;
 
 // Private copies of the folder, and the work in them.
+#[doc(hidden)] // internal
+pub mod branch;
 pub mod fork;
 pub mod prune;
 pub mod removal;

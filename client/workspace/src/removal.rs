@@ -44,6 +44,8 @@ pub struct Refusal {
     losses: Vec<Loss>,
     /// `tow rm` would keep the sandbox too.
     needs_force: bool,
+    /// It has a private copy of the folder, whose work can be applied.
+    is_private: bool,
 }
 
 impl Refusal {
@@ -57,7 +59,8 @@ impl Refusal {
 
     fn new(facts: &Facts, losses: Vec<Loss>) -> Self {
         let needs_force = matches!(decide(facts, Intent::Requested), Decision::Keep(_));
-        Self { name: sandbox::name(&facts.sandbox), losses, needs_force }
+        let is_private = matches!(facts.folder, FolderKind::Private | FolderKind::Fork);
+        Self { name: sandbox::name(&facts.sandbox), losses, needs_force, is_private }
     }
 
     /// Returns the error of a command that was to remove the sandbox.
@@ -76,6 +79,11 @@ impl Refusal {
     fn advice(&self) -> String {
         let name = &self.name;
         let mut steps: Vec<String> = Vec::new();
+        if self.is_private && self.losses.iter().any(|loss| matches!(loss, Loss::Commits(_))) {
+            steps.push(format!(
+                "`tow apply {name} --branch NEW` brings the commits of its checkout"
+            ));
+        }
         for step in self.losses.iter().filter_map(|loss| remedy(loss, name)) {
             if !steps.contains(&step) {
                 steps.push(step);

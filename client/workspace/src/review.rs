@@ -6,13 +6,15 @@ pub mod base;
 use std::sync::Arc;
 use std::time::Duration;
 
-use towline_filesync::restrictions::Restrictions;
+use towline_filesync::TreePath;
 use towline_proto::builtin::{REPOSITORIES, program_name};
 use towline_proto::lifecycle::{Action, Lifecycle};
 use towline_proto::v1::{self, Desired};
 use towline_sdk::{ErrorKind, processes};
-use towline_sync::review::{Applied, Changes, Review, ReviewError, Selection};
+use towline_sync::review::history::{Commit, History, NewBranch};
+use towline_sync::review::{Applied, Changes, Review, ReviewError, Selection, is_own_git_command};
 
+use crate::branch::{rules_of, warn_of_guarded};
 use crate::cluster::Cluster;
 use crate::error::{Context as _, Failure, Result};
 use crate::folder::ProjectFolder;
@@ -25,6 +27,8 @@ pub(crate) use base::check_base;
 
 /// Timeout for reading a sandbox's changes. A guest could otherwise send keepalives forever.
 const READ_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
+const SQUASH_ADVICE: &str = "`--squash` commits only the sandbox's files";
 
 /// A termination signal that arrived while a sandbox was started for a review.
 #[derive(Debug, thiserror::Error)]
@@ -60,13 +64,6 @@ pub(crate) fn of(sandbox: &v1::Sandbox) -> Result<Review> {
     Err(failure)
 }
 
-/// Returns the file rules of a sandbox's policy.
-pub(crate) async fn rules(cluster: &Cluster, sandbox: &v1::Sandbox) -> Result<Restrictions> {
-    let policy = sandbox.spec.as_ref().map_or("", |spec| &spec.policy);
-    let rules = cluster.file_rules(&sandbox.project, policy).await?;
-    Ok(sandbox.spec.iter().fold(rules, Restrictions::with_disks_of))
-}
-
 /// Reads a sandbox's changes. A stopped sandbox is started for that, and stopped again.
 pub async fn changes(
     cluster: &Cluster,
@@ -75,7 +72,7 @@ pub async fn changes(
 ) -> Result<Changes> {
     check_base(cluster, sandbox).await?;
     let name = sandbox::name(sandbox);
-    let rules = rules(cluster, sandbox).await?;
+    let rules = rules_of(cluster, sandbox).await?;
 
     let mut record = sandbox.clone();
     let changes = while_running(cluster, &mut record, frontend, async |running| {
@@ -95,6 +92,47 @@ pub async fn changes(
     })
     .await;
     changes.with_context(|| format!("could not read the changes of sandbox {name}"))
+}
+
+/// Like [`changes`], and passes them to `work` while the sandbox still runs.
+#[doc(hidden)] // internal
+pub async fn with_changes<T>(
+    cluster: &Cluster,
+    sandbox: &v1::Sandbox,
+    frontend: &dyn Frontend,
+    work: impl AsyncFnOnce(&v1::Sandbox, Changes) -> T,
+) -> Result<T> {
+    check_base(cluster, sandbox).await?;
+    while_running(cluster, &mut sandbox.clone(), frontend, async |running| {
+        let changes = changes(cluster, running, frontend).await?;
+        // The box keeps the caller's work from being copied into each way of starting the sandbox.
+        Ok(Box::pin(work(running, changes)).await)
+    })
+    .await
+}
+
+/// Returns the commits that a running sandbox has made, oldest first. A review of its files is of use
+/// without them, so a failure is only a warning.
+#[doc(hidden)] // internal
+pub async fn commits(
+    cluster: &Cluster,
+    running: &v1::Sandbox,
+    frontend: &dyn Frontend,
+) -> Vec<Commit> {
+    let read = async {
+        let guest = Guest::of(frontend, cluster.clone(), running)?;
+        let _progress = frontend.reporter().progress("reading the commits");
+        Ok::<_, Failure>(
+            History::read(&of(running)?, &guest, rules_of(cluster, running).await?).await?,
+        )
+    };
+    match read.await {
+        Ok(history) => history.map(|history| history.commits).unwrap_or_default(),
+        Err(error) => {
+            frontend.reporter().warning(format!("could not read the commits: {error:#}"));
+            Vec::new()
+        }
+    }
 }
 
 /// Runs `work` on a running sandbox. A stopped sandbox is started for that, and stopped again unless
@@ -171,6 +209,7 @@ async fn running_commands(guest: &Guest<'_>) -> Vec<v1::ExecInfo> {
     let own = program_name(REPOSITORIES).into_bytes();
     let mut commands = processes::commands(guest).await.unwrap_or_default();
     commands.retain(|command| command.exited.is_none() && command.argv.first() != Some(&own));
+    commands.retain(|command| !is_own_git_command(&command.argv));
     commands
 }
 
@@ -234,21 +273,15 @@ pub async fn apply(
 ) -> Result<Option<Applied>> {
     let ApplyOptions { selection, branch, expected_digest } = options;
     let name = sandbox::name(sandbox);
-    if expected_digest.is_some_and(|expected| expected != changes.digest()) {
-        let text = format!("the changes of sandbox {name} do not have the expected digest");
-        let hint = format!("nothing was changed; `tow diff {name} --folder` shows them");
-        return Err(Failure::new(text).hint(hint));
-    }
+    check_digest(expected_digest.as_deref(), changes, &name)?;
 
     let review = of(sandbox)?;
-    let rules = rules(cluster, sandbox).await?;
+    let rules = rules_of(cluster, sandbox).await?;
     let _progress = reporter.progress("applying the changes");
     let applied = match branch {
         None => review.apply(changes.clone(), rules, selection).await,
         Some(branch) => {
-            let selected = changes.files.iter().filter(|change| !selection.excludes(&change.path));
-            let files: Vec<_> =
-                selected.map(|change| (change.path.clone(), change.status())).collect();
+            let files = selected_files(changes, &selection);
             if files.is_empty() {
                 return Ok(None);
             }
@@ -258,4 +291,73 @@ pub async fn apply(
         }
     };
     applied.map(Some).map_err(|error| explain(error, &name))
+}
+
+/// Like [`apply`], but a branch gets the commits of the running sandbox, and its uncommitted work as a
+/// last one. Also returns those commits.
+#[doc(hidden)] // internal
+pub async fn apply_with_commits(
+    cluster: &Cluster,
+    running: &v1::Sandbox,
+    changes: &Changes,
+    options: ApplyOptions,
+    frontend: &dyn Frontend,
+) -> Result<Option<(Applied, Vec<Commit>)>> {
+    if let Some(commits) = bring_commits(cluster, running, changes, &options, frontend).await? {
+        let files = selected_files(changes, &options.selection);
+        return Ok(Some((Applied { files, backup: None }, commits)));
+    }
+    let applied = apply(cluster, running, changes, options, frontend.reporter()).await?;
+    Ok(applied.map(|applied| (applied, Vec::new())))
+}
+
+/// Creates the requested branch from a sandbox's commits. Returns `None` if it has none that can be kept.
+async fn bring_commits(
+    cluster: &Cluster,
+    running: &v1::Sandbox,
+    changes: &Changes,
+    options: &ApplyOptions,
+    frontend: &dyn Frontend,
+) -> Result<Option<Vec<Commit>>> {
+    let Some(branch) = &options.branch else { return Ok(None) };
+    let name = sandbox::name(running);
+    check_digest(options.expected_digest.as_deref(), changes, &name)?;
+
+    let reporter = frontend.reporter();
+    let review = of(running)?;
+    let rules = rules_of(cluster, running).await?;
+    let guest = Guest::of(frontend, cluster.clone(), running)?;
+    let _progress = reporter.progress("fetching the commits");
+    let history = History::read(&review, &guest, rules.clone()).await.map_err(|error| {
+        let text = format!("could not read the commits of sandbox {name}");
+        Failure::new(text).hint(SQUASH_ADVICE).because(error)
+    });
+    let Some(history) = history? else { return Ok(None) };
+    warn_of_guarded(history.commits.iter().filter_map(Commit::warning).collect(), reporter);
+
+    let message = format!("Apply the uncommitted changes of sandbox {name}\n");
+    let new = NewBranch { name: branch, message: &message, selection: &options.selection };
+    match history.create_branch(&review, &guest, changes, rules, new).await {
+        Ok(()) => Ok(Some(history.commits)),
+        Err(error @ ReviewError::Inseparable(_)) => {
+            reporter.warning(format!("{error}, so the branch gets a single commit instead"));
+            Ok(None)
+        }
+        Err(error) => Err(explain(error, &name)),
+    }
+}
+
+fn check_digest(expected: Option<&str>, changes: &Changes, name: &str) -> Result<()> {
+    if expected.is_none_or(|expected| expected == changes.digest()) {
+        return Ok(());
+    }
+    let text = format!("the changes of sandbox {name} do not have the expected digest");
+    let hint = format!("nothing was changed; `tow diff {name} --folder` shows them");
+    Err(Failure::new(text).hint(hint))
+}
+
+/// Returns the paths that are not excluded, each with its status.
+fn selected_files(changes: &Changes, selection: &Selection) -> Vec<(TreePath, &'static str)> {
+    let selected = changes.files.iter().filter(|change| !selection.excludes(&change.path));
+    selected.map(|change| (change.path.clone(), change.status())).collect()
 }

@@ -1,5 +1,7 @@
 //! Creates a run set from a prepared sandbox, so that its attempts can later be reviewed.
 
+#[doc(hidden)] // internal
+pub mod branches;
 pub mod changes;
 
 use towline_proto::limits::RUN_SET_NAME_MAX;

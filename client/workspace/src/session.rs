@@ -19,7 +19,9 @@ use crate::guest::Guest;
 use crate::signal::Termination;
 use crate::sync::{self, hooks};
 use crate::workspace::Workspace;
-use crate::{blocked, ports, reported, review, sandbox, service, spec, state, system_update};
+use crate::{
+    blocked, branch, ports, reported, review, sandbox, service, spec, state, system_update,
+};
 use auto_remove::{Findings, findings_without_sync};
 use deadline::cleanup_deadline;
 
@@ -236,8 +238,12 @@ impl Session<'_> {
             Ok(running)
         });
         let synced = workspace.synced_folder().map(|folder| (sandbox, folder));
+        let continues_branch = workspace.options.branch.is_some() && !state::awaits_upload(sandbox);
         let (running, sync_lease) =
             hooks::start_and_sync(starting, guest, synced, frontend).await?;
+        if continues_branch {
+            branch::catch_up(guest, &running).await?;
+        }
 
         // Publish the ports: for good if the command is detached, and otherwise for as long as it runs.
         let lifecycle = LifecycleCommands::lock(guest, &running, reporter).await?;
@@ -297,6 +303,14 @@ impl Session<'_> {
     ) -> Result<bool> {
         let Self { workspace, cluster, frontend, .. } = *self;
         let Some(folder) = workspace.synced_folder() else { return Ok(true) };
+
+        if let Some(branch) = branch::of(running)? {
+            branch::deliver_and_warn(guest, running).await?;
+            branch::summarise(&branch, guest, running).await;
+            if !workspace.options.remove {
+                return Ok(true);
+            }
+        }
 
         let is_private = running.spec.as_ref().is_some_and(|spec| spec.private_folder);
         if !workspace.options.remove {

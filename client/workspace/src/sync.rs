@@ -9,6 +9,7 @@ pub mod file_rules;
 pub mod fork;
 pub mod hooks;
 mod messages;
+pub(crate) mod repository;
 pub mod settings;
 mod trees;
 pub(crate) mod volumes;
@@ -24,17 +25,21 @@ use towline_daemon::client::{DaemonClient, OpenError};
 use towline_proto::v1;
 use towline_sdk::{ErrorKind, config, human};
 use towline_sync::SyncTarget;
+use towline_sync::review::branch::Branch;
 
 use crate::error::{Context as _, Failure, Result};
 use crate::folder::ProjectFolder;
 use crate::frontend::Frontend;
 use crate::guest::Guest;
-use crate::state;
+use crate::{branch, lock, state};
 
 pub use messages::ignored_output;
 
 /// Number of attempts if the daemon dies during a request.
 const ATTEMPTS: u32 = 3;
+
+/// Number of attempts at a complete upload to a sandbox that works on a branch.
+const UPLOAD_ATTEMPTS: u32 = 3;
 
 /// Delay before a retry, and before continuous sync is requested so that short commands pay nothing
 /// for it.
@@ -129,6 +134,11 @@ pub async fn before(
     folder: &ProjectFolder,
     frontend: &dyn Frontend,
 ) -> Result<Leased> {
+    if let Some(branch) = branch::of(sandbox)? {
+        // The box keeps the checkout out of the future of every other command.
+        return Box::pin(before_on_branch(&branch, guest, sandbox, folder, frontend)).await;
+    }
+
     // A private copy gets the folder once, before its first command, and never syncs by itself.
     if state::is_fork(sandbox) {
         if state::awaits_upload(sandbox) {
@@ -152,6 +162,51 @@ pub async fn before(
 
     messages::before(sandbox, &synced, frontend.reporter());
     lease(guest, sandbox, folder)
+}
+
+/// Uploads the folder to a sandbox that will check out a branch. A commit on this machine can leave an
+/// upload without the latest refs, and no later sync would add them, so such an upload is repeated.
+async fn upload_for_branch(
+    guest: &Guest<'_>,
+    sandbox: &v1::Sandbox,
+    folder: &ProjectFolder,
+    frontend: &dyn Frontend,
+) -> Result<()> {
+    set_mark(&folder.path)?;
+    for attempt in 1..=UPLOAD_ATTEMPTS {
+        let synced =
+            fork::merge(guest, sandbox, folder, frontend, v1::SyncFolder::default()).await?;
+        if is_complete(&synced) || attempt == UPLOAD_ATTEMPTS {
+            messages::before(sandbox, &synced, frontend.reporter());
+            break;
+        }
+        state::mark_if_private(sandbox)?;
+    }
+    Ok(())
+}
+
+/// Puts a new sandbox on its branch. The daemon then delivers its commits, and is started again if it
+/// dies while the guard lives.
+async fn before_on_branch(
+    branch: &Branch,
+    guest: &Guest<'_>,
+    sandbox: &v1::Sandbox,
+    folder: &ProjectFolder,
+    frontend: &dyn Frontend,
+) -> Result<Leased> {
+    if !branch.is_started() {
+        // An upload syncs in both directions. If another command repeated it during the checkout, it
+        // would bring that checkout to the user's folder.
+        let name = format!("branch-{}", &blake3::hash(&sandbox.id).to_hex()[..32]);
+        let _lock = lock::take(&name, "another command's upload", frontend.reporter()).await?;
+        if state::awaits_upload(sandbox) {
+            upload_for_branch(guest, sandbox, folder, frontend).await?;
+        }
+        if !branch.is_started() {
+            branch::start(branch, guest, sandbox, folder).await?;
+        }
+    }
+    Leased::new(guest.daemon(), &branch::follow(guest, sandbox, folder).await?)
 }
 
 /// Like [`before`], but only warns if the sandbox's disk is full, because the command may free it. If
@@ -254,6 +309,9 @@ pub async fn after(
     folder: &ProjectFolder,
     frontend: &dyn Frontend,
 ) -> Result<bool> {
+    if branch::of(sandbox)?.is_some() {
+        return branch::deliver_and_warn(guest, sandbox).await.map(|()| true);
+    }
     let Some(synced) = final_barrier(guest, sandbox, folder, frontend).await? else {
         return Ok(false);
     };

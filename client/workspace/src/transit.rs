@@ -384,6 +384,7 @@ impl<'a> Mover<'a> {
         }
 
         let sandbox = restart(&self.to, copy, journal.as_ref(), self.frontend).await?;
+        crate::branch::resume(&self.to, &sandbox, self.frontend).await;
         Ok(Outcome { cluster: self.to, sandbox, has_moved: true })
     }
 

@@ -66,7 +66,7 @@ impl<W: Workspace> Server<W> {
         let start = Box::pin(async {
             let running = self.workspace.start(created[0].clone()).await?;
             self.workspace.populate(&running).await?;
-            Ok::<_, Error>(view(&running, false))
+            Ok::<_, Error>(view(&self.workspace, &running, false))
         });
         self.adopt(&created, reservation, start, cancelled).await
     }
@@ -98,7 +98,7 @@ impl<W: Workspace> Server<W> {
         if self.renews_timeouts() && !has_timeout {
             self.workspace.client().await?.set_ttl(&running, RENEWED_TIMEOUT_S).await?;
         }
-        Ok(view(&running, false))
+        Ok(view(&self.workspace, &running, false))
     }
 
     /// Returns whether the agent may have `count` more sandboxes.
@@ -142,7 +142,11 @@ impl<W: Workspace> Server<W> {
         let entries = self.entries.borrow().clone();
         let mut all = Vec::new();
         for entry in entries {
-            all.extend(self.record(&entry).await?.map(|sandbox| view(&sandbox, !entry.is_own)));
+            all.extend(
+                self.record(&entry)
+                    .await?
+                    .map(|sandbox| view(&self.workspace, &sandbox, !entry.is_own)),
+            );
         }
         Ok(all)
     }
@@ -257,7 +261,7 @@ impl<W: Workspace> Server<W> {
     }
 }
 
-fn view(sandbox: &v1::Sandbox, given: bool) -> results::Sandbox {
+fn view(workspace: &impl Workspace, sandbox: &v1::Sandbox, given: bool) -> results::Sandbox {
     let spec = sandbox.spec.clone().unwrap_or_default();
     let shape = spec.shape.unwrap_or_default();
     results::Sandbox {
@@ -270,6 +274,7 @@ fn view(sandbox: &v1::Sandbox, given: bool) -> results::Sandbox {
         cpus: shape.cpus,
         memory_mib: shape.memory_mib,
         folder: spec.folder.map(|folder| String::from_utf8_lossy(&folder.path).into_owned()),
+        branch: workspace.branch(sandbox),
         given,
     }
 }

@@ -22,6 +22,9 @@ pub(super) struct Sandbox {
     /// The path of the workspace folder in the sandbox.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub folder: Option<String>,
+    /// The git branch that is checked out. Commit your work on it, and the user gets the commits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub branch: Option<String>,
     /// Whether the user gave this sandbox to you. Its folder may be synced with the user's.
     pub given: bool,
 }

@@ -14,7 +14,7 @@ use towline_workspace::images::second_copy;
 use towline_workspace::{parse, run_set, sandbox};
 
 use super::show;
-use crate::args::EnvArgs;
+use crate::args::{BranchFlags, EnvArgs};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 
@@ -25,6 +25,7 @@ const LABEL_MAX: usize = 60;
 
 /// The arguments that describe a new run set.
 #[derive(Debug, Args)]
+#[command(arg = BranchFlags::branch("End each attempt as the local git branch BRANCH-NUMBER"))]
 pub struct NewRunSetArgs {
     /// Name or ID of the prepared sandbox that each attempt is a copy of
     #[arg(value_name = "NAME", required = true)]
@@ -81,13 +82,20 @@ fn wait_s(text: &str) -> Result<u64, String> {
     }
 }
 
-pub(super) async fn run(args: NewRunSetArgs, env: &Env) -> Outcome {
+pub(super) async fn run(args: NewRunSetArgs, branch: Option<String>, env: &Env) -> Outcome {
     let spec = args.to_spec()?;
 
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let source = sandbox::find(&cluster, args.source.as_deref().unwrap_or_default()).await?;
+    if let Some(prefix) = &branch {
+        run_set::branches::check(&source, prefix, spec.items.len()).await?;
+    }
+
     let name = args.name.as_deref();
     let set = run_set::create(&cluster, source, spec, name, &args.allow_secret, env).await?;
+    if let Some(prefix) = &branch {
+        run_set::branches::request(&set, prefix)?;
+    }
 
     let name = &run_sets::name(&set);
     if !args.detach {
@@ -99,7 +107,8 @@ pub(super) async fn run(args: NewRunSetArgs, env: &Env) -> Outcome {
     run_set::wait_for_snapshot(&cluster, &set, env).await?;
     second_copy::wait_for_run_set(&cluster, &set, env).await;
     env.printer.result(&RunSetView::from(&set), name)?;
-    env.printer.hint(format!("`tow fan show {name}` shows its attempts"));
+    let branches = if branch.is_some() { ", and creates their branches" } else { "" };
+    env.printer.hint(format!("`tow fan show {name}` shows its attempts{branches}"));
     Ok(Exit::OK)
 }
 

@@ -12,7 +12,7 @@ use towline_sdk::views::RunSetView;
 use towline_workspace::cluster::Cluster;
 use towline_workspace::review::Interrupted;
 use towline_workspace::review::base::of_run_set;
-use towline_workspace::run_set::changes;
+use towline_workspace::run_set::{branches, changes};
 
 use super::table::{self, Summaries, Summary};
 use crate::env::Env;
@@ -96,7 +96,9 @@ pub(super) async fn show(
             drop(progress.take());
             tried.insert((attempt.number, is_final));
             match changes::of(cluster, &set, attempt, reading_env).await {
-                Ok((_, changes)) => table::add(&mut summaries, attempt.number, &changes),
+                Ok((_, changes)) => {
+                    table::add(&mut summaries, attempt.number, &changes, branches::of(attempt));
+                }
                 Err(error) if error.find::<Interrupted>().is_some() => return Err(error.into()),
                 Err(error) if is_final || !follow => errors.push(error),
                 Err(error) => tracing::debug!(%error, "could not read an attempt's changes"),

@@ -19,6 +19,9 @@ pub(super) struct Summary {
     lines_removed: u64,
     /// Equal for identical changes.
     digest: String,
+    /// The local branch that the attempt has ended as.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    branch: Option<String>,
     #[serde(skip)]
     text: String,
 }
@@ -26,12 +29,20 @@ pub(super) struct Summary {
 /// Summaries by attempt number.
 pub(super) type Summaries = BTreeMap<u32, Summary>;
 
-pub(super) fn add(summaries: &mut Summaries, attempt: u32, changes: &Changes) {
+pub(super) fn add(
+    summaries: &mut Summaries,
+    attempt: u32,
+    changes: &Changes,
+    branch: Option<String>,
+) {
     let (lines_added, lines_removed) = changes.lines();
     let files = changes.files.len();
     let digest = changes.digest();
     let text = summary(changes);
-    summaries.insert(attempt, Summary { attempt, files, lines_added, lines_removed, digest, text });
+    summaries.insert(
+        attempt,
+        Summary { attempt, files, lines_added, lines_removed, digest, branch, text },
+    );
 }
 
 pub(super) fn status(attempt: &v1::Attempt) -> String {
@@ -78,7 +89,7 @@ pub(super) fn attempts(set: &v1::RunSet, summaries: &Summaries) -> Vec<String> {
         set.attempts.iter().map(|attempt| (first_alike(attempt, summaries), attempt)).collect();
     attempts.sort_by_key(|(first, _)| *first);
 
-    let heading = ["#", "STATUS", "CHECK", "TIME", "CHANGES", "NODE", "ITEM", "DETAILS"];
+    let heading = ["#", "STATUS", "CHECK", "TIME", "CHANGES", "BRANCH", "NODE", "ITEM", "DETAILS"];
     let mut rows = vec![heading.map(String::from).to_vec()];
     rows.extend(attempts.into_iter().map(|(first, attempt)| {
         let changes = match summaries.get(&attempt.number) {
@@ -86,6 +97,7 @@ pub(super) fn attempts(set: &v1::RunSet, summaries: &Summaries) -> Vec<String> {
             Some(summary) => summary.text.clone(),
             None => "-".to_owned(),
         };
+        let branch = summaries.get(&attempt.number).and_then(|summary| summary.branch.clone());
         let number = attempt.number.to_string();
         let node = attempt.node.clone();
         let label = attempt.label.clone();
@@ -95,6 +107,7 @@ pub(super) fn attempts(set: &v1::RunSet, summaries: &Summaries) -> Vec<String> {
             check(attempt),
             time(attempt),
             changes,
+            branch.unwrap_or_default(),
             node,
             label,
             details(attempt),
@@ -156,7 +169,18 @@ mod tests {
         let summaries = [(1, "a"), (2, "b"), (3, "a")].map(|(attempt, digest)| {
             let digest = digest.to_owned();
             let text = "1 file".to_owned();
-            (attempt, Summary { attempt, files: 1, lines_added: 1, lines_removed: 0, digest, text })
+            (
+                attempt,
+                Summary {
+                    attempt,
+                    files: 1,
+                    lines_added: 1,
+                    lines_removed: 0,
+                    digest,
+                    branch: None,
+                    text,
+                },
+            )
         });
         let lines = super::attempts(&set, &summaries.into());
         let numbers: String = lines[2..].iter().map(|line| &line[..1]).collect();

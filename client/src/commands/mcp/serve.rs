@@ -10,14 +10,18 @@ use towline_mcp::server::Server;
 use towline_proto::v1;
 
 use super::reaper::Reaper;
-use crate::args::SpecArgs;
+use crate::args::{BranchFlags, SpecArgs};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::mcp::{self, ListenArgs};
 
+const BRANCH_HELP: &str =
+    "Bring a sandbox's commits to this git branch, and those of others to BRANCH-2 and so on";
+
 /// Arguments of `tow mcp serve`.
 #[derive(Debug, Args)]
 #[command(mut_arg("name", |it| it.hide(true)), mut_arg("private", |it| it.hide(true)))]
+#[command(arg = BranchFlags::branch(BRANCH_HELP))]
 pub struct ServeArgs {
     /// Transport flags.
     #[command(flatten)]
@@ -45,7 +49,7 @@ pub struct ServeArgs {
     pub spec: SpecArgs,
 }
 
-pub(super) async fn run(args: ServeArgs, env: &Env) -> Outcome {
+pub(super) async fn run(args: ServeArgs, branch: Option<String>, env: &Env) -> Outcome {
     if args.spec.name.is_some() {
         let failure = Failure::usage("the agent names its sandboxes");
         return Err(failure.hint("`--sandbox NAME` gives it an existing one").into());
@@ -58,6 +62,7 @@ pub(super) async fn run(args: ServeArgs, env: &Env) -> Outcome {
     options.sandboxes_max = args.max_sandboxes;
     options.may_pull = args.allow_pull;
     options.keep = args.keep;
+    options.branch = branch;
 
     let reaper = RefCell::new(None);
     let on_created = |sandboxes: &[v1::Sandbox]| {

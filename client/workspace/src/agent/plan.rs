@@ -16,7 +16,7 @@ use crate::frontend::Frontend;
 use crate::ports::PortSpec;
 use crate::spec::SpecOptions;
 use crate::workspace::Options;
-use crate::{sandbox, select, state};
+use crate::{branch, sandbox, select, state};
 
 /// The user's choices for one start of an agent. The default installs it and uses an API key.
 #[derive(Debug, Default)]
@@ -90,14 +90,15 @@ async fn existing(
     let folder = match (&options.spec.name, folder) {
         _ if options.new || options.remove => return Ok(None),
         (Some(name), _) => return Ok(cluster.find_sandbox(name).await?),
-        (None, Some(folder)) if !options.spec.private && options.spec.from.is_none() => folder,
+        (None, Some(folder)) if !options.is_always_new() => folder,
         (None, _) => return Ok(None),
     };
 
     let all = crate::folder_move::sandboxes_of(cluster, folder).await?;
     let suitable = all.into_iter().filter(|sandbox| {
         select::usable(sandbox)
-            && !state::is_fork(sandbox)
+            && branch::name(sandbox) == options.branch
+            && state::is_fork(sandbox) == options.branch.is_some()
             && !select::is_colleagues(cluster, sandbox)
             && state::agent(sandbox).as_ref() == Some(&agent.name)
             && !(wants_login && key_of(agent, sandbox).is_some())

@@ -18,8 +18,8 @@ use crate::folder::ProjectFolder;
 use crate::frontend::Frontend;
 use crate::guest::Guest;
 use crate::review::{self, Interrupted};
-use crate::state;
 use crate::sync::{self, fork};
+use crate::{branch, state};
 
 /// Timeout for a running sandbox's first response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -131,10 +131,14 @@ async fn of_running(
     response?;
 
     if is_synced {
-        of_synced_folder(&guest, running, folder, frontend).await
-    } else {
-        of_private_copy(cluster, running, frontend).await
+        return of_synced_folder(&guest, running, folder, frontend).await;
     }
+
+    // Commits that do not arrive are then found like any others that this machine lacks.
+    if let Err(error) = branch::deliver_and_warn(&guest, running).await {
+        frontend.reporter().warning(format!("{error:#}"));
+    }
+    of_private_copy(cluster, running, frontend).await
 }
 
 fn unknown(error: &Failure) -> Loss {
@@ -287,16 +291,24 @@ pub(crate) async fn of_private_copy(
     running: &v1::Sandbox,
     frontend: &dyn Frontend,
 ) -> Result<Vec<Loss>> {
+    let guest = Guest::of(frontend, cluster.clone(), running)?;
     let changes = review::changes(cluster, running, frontend).await?;
     let review = review::of(running)?;
     let mut losses = of_changes(&review, &changes);
     let has_only_commits = changes.is_empty() && losses.is_empty() && review.is_unsaved(&changes);
+    if !losses.is_empty() {
+        let mut undelivered = review.without_delivered(&guest, changes.clone()).await?;
+        // Changes are marked as applied only as a whole, which a part of them would not match.
+        if !review.is_unsaved(&changes) {
+            undelivered.files.clear();
+        }
+        losses = of_changes(&review, &undelivered);
+    }
 
     if fork::has_writable_volumes(running)? {
         losses.push(Loss::Volumes);
     }
 
-    let guest = Guest::of(frontend, cluster.clone(), running)?;
     let folder = &review.target().folder;
     match of_private_tree(&guest, running, &review, changes).await {
         Ok(Some(tree_losses)) => losses.extend(tree_losses),

@@ -10,6 +10,7 @@ use towline_sdk::removal::{Decision, decide, insist};
 use towline_sdk::{ErrorKind, human, run_sets};
 use towline_sync::review::Changes;
 
+use super::branches;
 use crate::cluster::Cluster;
 use crate::error::{Context as _, Failure, Result};
 use crate::frontend::Frontend;
@@ -26,13 +27,40 @@ const CACHE_GENERATION: &str = "review-cache-generation";
 /// kind of a loss and its text.
 const CACHE_LOSSES: &str = "review-cache-losses";
 
-/// Returns the sandbox and the changes of an attempt that has ended.
+/// Returns the sandbox and the changes of an attempt that has ended. If it is to end as a branch, creates
+/// that too.
 pub async fn of(
     cluster: &Cluster,
     set: &v1::RunSet,
     attempt: &v1::Attempt,
     frontend: &dyn Frontend,
 ) -> Result<(v1::Sandbox, Changes)> {
+    let sandbox = reviewable(cluster, set, attempt).await?;
+    let branch = branches::missing(set, attempt);
+    if branch.is_none()
+        && let Some(changes) = cached(&sandbox)
+    {
+        return Ok((sandbox, changes));
+    }
+
+    let changes = with_changes(cluster, set, attempt, frontend, async |running, changes| {
+        if let Some(branch) = &branch
+            && let Err(error) = branches::create(cluster, running, &changes, branch, frontend).await
+        {
+            frontend.reporter().warning(format!("could not create the branch {branch}: {error:#}"));
+        }
+        changes
+    })
+    .await?;
+    Ok((sandbox_of(cluster, attempt).await?, changes))
+}
+
+/// Returns the sandbox of an attempt that has ended, after giving it the set's base.
+async fn reviewable(
+    cluster: &Cluster,
+    set: &v1::RunSet,
+    attempt: &v1::Attempt,
+) -> Result<v1::Sandbox> {
     let name = run_sets::name(set);
     let number = attempt.number;
     if !attempt.state().is_final() {
@@ -47,21 +75,30 @@ pub async fn of(
 
     let sandbox = sandbox_of(cluster, attempt).await?;
     state::review(&folder, &sandbox.id)?.inherit(&base)?;
+    Ok(sandbox)
+}
+
+/// Starts the sandbox of an attempt that has ended, and passes its changes to `work` while it runs.
+#[doc(hidden)] // internal
+pub async fn with_changes<T>(
+    cluster: &Cluster,
+    set: &v1::RunSet,
+    attempt: &v1::Attempt,
+    frontend: &dyn Frontend,
+    work: impl AsyncFnOnce(&v1::Sandbox, Changes) -> T,
+) -> Result<T> {
+    let sandbox = reviewable(cluster, set, attempt).await?;
     let state = state::directory(&sandbox.id)?;
     let cache = state.join(CACHE);
     let marker = state.join(CACHE_GENERATION);
-    if let Some(changes) = cached(&sandbox) {
-        return Ok((sandbox, changes));
-    }
 
     // `tow fan rm` starts no sandbox, so it can name only the results that are found now.
-    review::check_base(cluster, &sandbox).await?;
-    let (changes, losses) =
-        review::while_running(cluster, &mut sandbox.clone(), frontend, async |running| {
-            let changes = review::changes(cluster, running, frontend).await?;
-            let guest = Guest::of(frontend, cluster.clone(), running)?;
+    let guest = Guest::of(frontend, cluster.clone(), &sandbox)?;
+    let (output, changes, losses) =
+        review::with_changes(cluster, &sandbox, frontend, async |running, changes| {
+            let output = work(running, changes.clone()).await;
             let losses = removal::of_private_results(&guest, running, &changes).await;
-            Ok((changes, losses.ok()))
+            (output, changes, losses.ok())
         })
         .await?;
 
@@ -73,7 +110,7 @@ pub async fn of(
         write_private(&marker, sandbox.generation.to_string().as_bytes())
             .with_context(|| format!("could not write `{}`", marker.display()))?;
     }
-    Ok((sandbox, changes))
+    Ok(output)
 }
 
 async fn sandbox_of(cluster: &Cluster, attempt: &v1::Attempt) -> Result<v1::Sandbox> {

@@ -11,7 +11,7 @@ use crate::error::Result;
 use crate::frontend::Frontend;
 use crate::guest::Guest;
 use crate::workspace::Workspace;
-use crate::{local_image, ports, sandbox, service, sync};
+use crate::{branch, local_image, ports, sandbox, service, sync};
 
 /// The state that a new sandbox must reach before [`start`] returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +66,7 @@ pub async fn resume(
     frontend: &dyn Frontend,
     relay: &impl Relay,
 ) -> Result<()> {
+    branch::resume(cluster, running, frontend).await;
     service::ensure_all(cluster, running, &Default::default(), frontend).await?;
     if devcontainer::has_record(running) {
         let guest = Guest::of(frontend, cluster.clone(), running)?;

@@ -19,12 +19,14 @@ use crate::guest::Guest;
 use crate::{applied_config, sandbox, state};
 
 /// The settings in a sandbox's or a volume's state directory that a fork inherits with the ledger.
-const INHERITED: [&str; 5] = [
+const INHERITED: [&str; 7] = [
     applied_config::FILE,
     crate::devcontainer::RECORD,
     volumes::RECORD,
     settings::NO_DEPENDENCIES,
     towline_sync::DEPENDENCIES_MARKER,
+    towline_sync::OUTER_MARKER,
+    towline_sync::BORROWED_MARKER,
 ];
 
 /// Whether a sandbox has a volume whose changes would sync back.
@@ -51,6 +53,7 @@ pub async fn merge(
     frontend: &dyn Frontend,
     options: v1::SyncFolder,
 ) -> Result<v1::FolderSynced> {
+    crate::branch::refuse_sync(fork)?;
     towline_sync::mark_fork(&state::directory(&fork.id)?).map_err(Failure::other)?;
     // End any session first. This also replaces a daemon of an older version, which would ignore
     // the marker.

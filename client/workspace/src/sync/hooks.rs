@@ -4,6 +4,7 @@
 
 use towline_proto::v1::{self};
 
+use crate::branch::Undelivered;
 use crate::command::outcome::Ended;
 use crate::error::{Context as _, Exit, Failure, Result};
 use crate::folder::ProjectFolder;
@@ -135,6 +136,14 @@ impl SyncResult {
                      `tow sync` retries",
                 );
                 Ok(Ended::Signalled(signal))
+            }
+            // `tow sync` does not deliver commits, and this error has advice of its own.
+            Self::Failed(error) if error.find::<Undelivered>().is_some() => {
+                if ended.exit() == Exit::OK {
+                    return Err(error);
+                }
+                reporter.warning(format!("{error:#}"));
+                Ok(ended)
             }
             Self::Failed(error) if ended.exit() == Exit::OK => Err(error.context(
                 "the command succeeded, but not all of its changes were synced; `tow sync` retries",

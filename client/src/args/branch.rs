@@ -1,0 +1,45 @@
+//! The flags that put a sandbox's commits on a local branch.
+//!
+//! The fields of the commands' argument types are released, and a new one would break code that builds
+//! them. These flags are therefore read separately, and passed to a command beside its arguments.
+
+use clap::{Arg, ArgAction, ArgMatches};
+
+const BRANCH: &str = "sandbox-branch";
+const SQUASH: &str = "squash-commits";
+
+/// The values of the flags.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct BranchFlags {
+    /// The branch of new sandboxes.
+    pub(crate) branch: Option<String>,
+    /// Whether `tow apply --branch` makes a single commit.
+    pub(crate) squash: bool,
+}
+
+impl BranchFlags {
+    /// Reads the flags of the innermost command.
+    pub(crate) fn of(matches: &ArgMatches) -> Self {
+        if let Some((_, nested)) = matches.subcommand() {
+            return Self::of(nested);
+        }
+        Self {
+            branch: matches.try_get_one::<String>(BRANCH).ok().flatten().cloned(),
+            squash: matches!(matches.try_get_one::<bool>(SQUASH), Ok(Some(true))),
+        }
+    }
+
+    /// Returns the definition of `--branch`.
+    pub(crate) fn branch(help: &'static str) -> Arg {
+        Arg::new(BRANCH).long("branch").value_name("BRANCH").help_heading(None).help(help)
+    }
+
+    /// Returns the definition of `--squash`.
+    pub(crate) fn squash() -> Arg {
+        Arg::new(SQUASH)
+            .long("squash")
+            .action(ArgAction::SetTrue)
+            .requires("branch")
+            .help("With --branch, make a single commit instead of keeping the sandbox's")
+    }
+}
