@@ -189,7 +189,9 @@ class Tools(Guide):
         self.start("root").prepare(f"{PROJECT} && TOWLINE_ISOLATION_PROCESS=1 tow up --detach")
         network().serve("models", PYTHON, "-B", HERE / "model_api.py", packages)
         wait_for("the mock", lambda: network().events("models-ready"))
-        (network().folder / "command").write_text("sed -i s/Helo/Hello/ README.md")
+        (network().folder / "command").write_text(
+            "if grep -q Helo README.md; then sed -i s/Helo/Hello/ README.md; git commit -qam 'Fix a typo'; "
+            "else sed -i s/world/world./ README.md; fi")
         self.machine.answers[": "] = network().token
         self.add_flags("agent", f"--isolation process -e NODE_EXTRA_CA_CERTS={BUNDLE}")
         self.follow()
