@@ -3,7 +3,7 @@
 pub(crate) mod conflicts;
 pub(crate) mod reasons;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use towline_filesync::TreePath;
@@ -105,6 +105,47 @@ pub struct Report {
     pub downloading: Vec<TreePath>,
     /// Number of changes that sync had missed, and that a fresh scan found.
     pub repaired: u64,
+    /// Before a command: the line that says why the sandbox lacks the repository outside its folder.
+    pub missing_repository: Option<String>,
+    /// Branches that one side has changed, and that stayed in place on the other.
+    pub kept_branches: BTreeSet<KeptBranch>,
+}
+
+/// A branch that sync did not move or delete, because a worktree is using it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum KeptBranch {
+    /// The worktree is on this machine.
+    UsedHere {
+        /// The branch's name.
+        name: String,
+        /// The ref that keeps the commit to which the sandbox had moved the branch.
+        sandbox_commit: Option<String>,
+    },
+    /// The worktree is in the sandbox.
+    UsedThere {
+        /// The branch's name.
+        name: String,
+    },
+}
+
+impl KeptBranch {
+    fn line(&self) -> String {
+        match self {
+            Self::UsedHere { name, sandbox_commit } => {
+                let commit =
+                    sandbox_commit.as_ref().map(|kept| format!("; the sandbox's commit is {kept}"));
+                format!(
+                    "branch kept: {name} (another worktree on this machine has it checked out{})",
+                    commit.unwrap_or_default()
+                )
+            }
+            Self::UsedThere { name } => format!(
+                "branch kept: {name} (a worktree in the sandbox has it checked out; to move or delete \
+                 it, first remove that worktree there)"
+            ),
+        }
+    }
 }
 
 /// Maximum number of paths per category that a report accumulates between barriers.
@@ -118,6 +159,9 @@ impl Report {
         self.held.truncate(REPORTED_MAX);
         self.failed.truncate(REPORTED_MAX);
         self.unlinked.truncate(REPORTED_MAX);
+        while self.kept_branches.len() > REPORTED_MAX {
+            self.kept_branches.pop_last();
+        }
     }
 
     /// Returns each path that did not sync with its reason, most important first.
@@ -150,6 +194,7 @@ impl Report {
             kept_back: self.kept_back.clone(),
             dead_rules: self.dead_rules.clone(),
             exposed: self.exposed.clone(),
+            missing_repository: self.missing_repository.clone(),
             skipped: self.skipped.clone(),
             unfit_here: self.unfit_here.clone(),
             unsettled: open_in_sandbox.cloned().collect(),
@@ -237,6 +282,8 @@ impl Report {
             ));
         }
 
+        lines.extend(self.missing_repository.clone());
+        lines.extend(self.kept_branches.iter().take(REASONS_MAX).map(KeptBranch::line));
         lines.extend(self.dependency_lines());
         for (reason, paths) in by_reason(self.reasons()) {
             lines.push(format!(

@@ -97,6 +97,7 @@ pub async fn create(
     allow(cluster, &spec, from_ref(&created))?;
     sleep::report_dropped(&spec, &created, reporter);
     state::mark_if_private(&created)?;
+    crate::sync::repository::include(cluster, &created, reporter).await?;
     Ok(created)
 }
 

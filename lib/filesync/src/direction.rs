@@ -5,6 +5,7 @@
 
 use crate::dependencies::Dependencies;
 use crate::layout::GitLayout;
+use crate::outer::{self, OuterRepository};
 use crate::path::TreePath;
 use crate::patterns::{Grammar, Pattern, Patterns, lines};
 use crate::restrictions::Restrictions;
@@ -28,6 +29,9 @@ pub struct DirectionRules {
     /// The whole tree is upload-only.
     upload_only: bool,
     restrictions: Restrictions,
+    /// Paths that are hidden in addition to those of the policy.
+    hidden: Vec<TreePath>,
+    outer: Option<OuterRepository>,
 }
 
 impl DirectionRules {
@@ -54,10 +58,22 @@ impl DirectionRules {
         let paths = layout.dependencies.iter().filter_map(|path| TreePath::from_bytes(path).ok());
         self.dependencies = paths.collect();
         self.upload_only = layout.upload_only;
+        self.outer.clone_from(&layout.outer);
     }
 
-    pub(crate) fn set_restrictions(&mut self, restrictions: Restrictions) {
+    pub(crate) fn set_restrictions(&mut self, restrictions: Restrictions, hidden: Vec<TreePath>) {
         self.restrictions = restrictions;
+        self.hidden = hidden;
+    }
+
+    pub(crate) fn hidden(&self) -> &[TreePath] {
+        &self.hidden
+    }
+
+    /// Returns false if [`Self::hides`] is false for every path.
+    #[doc(hidden)] // internal
+    pub fn may_hide(&self) -> bool {
+        !self.restrictions.is_empty() || !self.hidden.is_empty() || self.outer.is_some()
     }
 
     /// Returns the file rules of the sandbox's policy.
@@ -65,10 +81,11 @@ impl DirectionRules {
         &self.restrictions
     }
 
-    /// Returns whether the policy leaves a path no direction: it is hidden, or both read-only and
-    /// download-only.
+    /// Returns whether a path has no direction: it is hidden, or both read-only and download-only.
     pub fn hides(&self, path: &TreePath) -> bool {
         self.restrictions.hides(path)
+            || self.hidden.iter().any(|top| path == top || path.is_below(top))
+            || self.outer.as_ref().is_some_and(|repository| outer::hides(repository, path))
             || self.restrictions.is_read_only(path)
                 && [true, false].into_iter().any(|is_directory| {
                     self.of_lines(path, is_directory) == Some(SyncDirection::Down)

@@ -170,6 +170,13 @@ impl Tracked {
             .collect()
     }
 
+    /// Returns the paths below a directory, relative to it.
+    pub(crate) fn relative_to(&self, directory: &TreePath) -> Self {
+        let start = directory.as_bytes().len() + 1;
+        let inside = self.0.iter().filter(|path| path.is_below(directory));
+        inside.filter_map(|path| TreePath::from_bytes(&path.as_bytes()[start..]).ok()).collect()
+    }
+
     /// Returns whether the path is tracked.
     pub fn contains(&self, path: &TreePath) -> bool {
         self.0.contains(path)

@@ -39,6 +39,8 @@ pub mod initial;
 pub mod layout;
 mod lint;
 pub mod names;
+#[doc(hidden)] // internal
+pub mod outer;
 pub mod path;
 pub mod patterns;
 pub mod reconcile;

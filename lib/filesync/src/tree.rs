@@ -4,6 +4,7 @@
 //! never resolved again. `scan.rs` lists a tree, `listing.rs` updates a listing incrementally,
 //! `read.rs` reads, `apply.rs` writes, and `part.rs` retains partial files. `spelling.rs` keeps
 //! names exact where the file system ignores case, and `features.rs` probes what else it stores.
+//! `graft.rs` adds directories from outside the folder.
 
 mod apply;
 mod compare;
@@ -17,6 +18,7 @@ mod features;
 mod finder_files;
 mod flush;
 mod git_lock;
+mod graft;
 mod hints;
 mod listing;
 mod part;
@@ -81,6 +83,7 @@ pub struct Root {
     calls: Calls,
     spelling: Arc<spelling::Spelling>,
     open_files: Arc<writers::OpenFiles>,
+    grafts: Arc<[graft::Graft]>,
 }
 
 impl Root {
@@ -109,7 +112,7 @@ impl Root {
     fn new(fd: OwnedFd, calls: Calls) -> io::Result<Self> {
         let device = sys::fstat(&fd)?.st_dev;
         let spelling = Arc::new(spelling::Spelling::of(&fd, calls));
-        Ok(Self { fd, device, calls, spelling, open_files: Arc::default() })
+        Ok(Self { fd, device, calls, spelling, open_files: Arc::default(), grafts: Arc::default() })
     }
 
     /// Returns the system calls that this handle uses.
@@ -129,6 +132,7 @@ impl Root {
             fd: self.fd.try_clone()?,
             spelling,
             open_files: self.open_files.clone(),
+            grafts: self.grafts.clone(),
             ..*self
         })
     }
@@ -150,7 +154,7 @@ impl Root {
             Err(error) if is_absence(&error) => return Ok(None),
             Err(error) => return Err(error),
         };
-        match stat_at(parent.as_fd(), path.name()) {
+        match self.stat_in(parent.as_fd(), path) {
             Ok(result) => Ok(result.entry),
             Err(error) if is_absence(&error) => Ok(None),
             Err(error) => Err(error),
@@ -187,9 +191,10 @@ impl Root {
     /// its stamp, they tell a symlink or a directory from an earlier one whose inode it reuses.
     #[doc(hidden)] // internal
     pub fn identity(&self, path: &TreePath) -> io::Result<Option<Stamp>> {
-        let result = self
-            .parent(path)
-            .and_then(|parent| Ok(sys::statat(&parent, path.name(), AtFlags::SYMLINK_NOFOLLOW)?));
+        let result = self.parent(path).and_then(|parent| {
+            let (directory, name) = self.locate(parent.as_fd(), path);
+            Ok(sys::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?)
+        });
         match result {
             Ok(stat) => Ok(Some(Stamp {
                 inode: stat.st_ino,
@@ -228,6 +233,12 @@ impl Root {
 
     /// Opens a directory in any spelling; `None` is the root.
     fn directory(&self, path: Option<&TreePath>, purpose: Purpose) -> io::Result<OwnedFd> {
+        if let Some(path) = path
+            && let Some(graft) = self.graft_around(path)
+        {
+            return graft.open(path, purpose);
+        }
+
         Ok(match path {
             None => self.calls.open_directory(&self.fd, b".", purpose),
             Some(path) => self.calls.open_beneath(&self.fd, path.as_bytes(), purpose),

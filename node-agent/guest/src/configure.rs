@@ -212,7 +212,8 @@ async fn renew_incarnation(configure: &GuestConfigure) -> Result<bool, Refusal> 
     renewal.await.map_err(|error| Refusal::io("cannot record the disk's repair", &error))
 }
 
-/// Mounts the workspace folder and the volumes, and returns the guest agent's path to the folder.
+/// Mounts the workspace folder, its repository and the volumes. Returns the guest agent's path to the
+/// folder.
 async fn mount_folder(configure: &GuestConfigure, user: &User) -> Result<PathBuf, Refusal> {
     if configure.folder_from_image {
         let path = configure.folder.clone();
@@ -236,9 +237,12 @@ async fn mount_folder(configure: &GuestConfigure, user: &User) -> Result<PathBuf
 
     let owner = user.clone();
     let restored_ms = configure.restored_ms;
-    blocking(move || crate::volumes::mount_all(&owner, restored_ms))
-        .await
-        .map_err(|error| Refusal::io("cannot mount the volumes", &error))?;
+    let path = configure.folder.clone();
+    let mounting = blocking(move || {
+        crate::outer_repository::mount_stored(&path, &owner);
+        crate::volumes::mount_all(&owner, restored_ms)
+    });
+    mounting.await.map_err(|error| Refusal::io("cannot mount the volumes", &error))?;
     Ok(agents)
 }
 

@@ -100,7 +100,10 @@ impl Trees {
         let root = RootFiles::beneath(self.open(&self.root)?);
         let mut generated = etc.changes();
         generated.append(&mut crate::tool_settings::unchanged(&root, &self.made));
-        Ok(AgentPaths::new(self.made.iter().map(Vec::as_slice)).with_generated(generated))
+
+        let of_repository = crate::outer_repository::created_paths();
+        let created_paths = self.made.iter().chain(&of_repository).map(Vec::as_slice);
+        Ok(AgentPaths::new(created_paths).with_generated(generated))
     }
 
     fn compare(&self, parts: mpsc::Sender<Frame>) -> Result<DiffDone, Refusal> {

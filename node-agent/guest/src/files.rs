@@ -29,6 +29,7 @@ use towline_proto::limits::{GUEST_PROTOCOL, VOLUME_PROTOCOL};
 use towline_proto::v1::{FilesOpen, StreamErrorCode};
 use towline_streams::{FrameReader, FrameWriter};
 
+use crate::outer_repository::Mounter;
 use crate::refusal::Refusal;
 pub(crate) use command_delay::commands_released;
 pub(crate) use initial::adopt;
@@ -45,7 +46,7 @@ const QUEUE: usize = 4;
 pub async fn serve<R, W>(
     open: FilesOpen,
     reader: FrameReader<R>,
-    mut writer: FrameWriter<W>,
+    writer: FrameWriter<W>,
     root: &Path,
     uid: u32,
     gid: u32,
@@ -53,7 +54,36 @@ pub async fn serve<R, W>(
     R: AsyncRead + Unpin + Send + 'static,
     W: AsyncWrite + Unpin + Send + 'static,
 {
-    let served = match prepare(&open, root, uid, gid) {
+    serve_session(prepare(&open, root, uid, gid), reader, writer).await;
+}
+
+/// Like [`serve`], but also mounts a repository outside the folder for the workload.
+pub(crate) async fn serve_in_sandbox<R, W>(
+    open: FilesOpen,
+    reader: FrameReader<R>,
+    writer: FrameWriter<W>,
+    root: &Path,
+    mounter: Mounter,
+) where
+    R: AsyncRead + Unpin,
+    W: AsyncWrite + Unpin,
+{
+    let mut session = prepare(&open, root, mounter.owner.uid, mounter.owner.gid);
+    if let Ok(session) = &mut session {
+        session.mounter = Some(mounter);
+    }
+    serve_session(session, reader, writer).await;
+}
+
+async fn serve_session<R, W>(
+    session: Result<Session, Refusal>,
+    reader: FrameReader<R>,
+    mut writer: FrameWriter<W>,
+) where
+    R: AsyncRead + Unpin,
+    W: AsyncWrite + Unpin,
+{
+    let served = match session {
         Ok(session) => carry(session, reader, &mut writer).await,
         Err(refusal) => Err(refusal),
     };

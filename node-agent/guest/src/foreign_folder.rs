@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use crate::{root, volumes};
+use crate::{outer_repository, root, volumes};
 
 /// The file beside the folder with the id of the checkpoint for which it was emptied. It goes
 /// wherever the disk goes, so a fork or a restore of a later state keeps its files.
@@ -19,8 +19,9 @@ pub(crate) fn discard(checkpoint: &[u8]) -> io::Result<()> {
         return Ok(());
     }
 
-    for directory in [folder, Path::new(volumes::VOLUMES)].into_iter().filter(|path| path.exists())
-    {
+    let repository = folder.with_file_name(outer_repository::STORE);
+    let trees = [folder, &repository, Path::new(volumes::VOLUMES)];
+    for directory in trees.into_iter().filter(|path| path.exists()) {
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
             if entry.file_type()?.is_dir() {

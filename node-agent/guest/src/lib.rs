@@ -42,6 +42,7 @@ mod log;
 mod named_disks;
 pub mod net;
 pub mod nonblocking;
+mod outer_repository;
 pub mod process;
 mod reclaim;
 pub mod refusal;

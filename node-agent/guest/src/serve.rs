@@ -21,6 +21,7 @@ use crate::diff::{self, Trees};
 use crate::envd::{self, Envd};
 use crate::exec::{self, ExecTable};
 use crate::forward::{self, Forwards};
+use crate::outer_repository::Mounter;
 use crate::refusal::Refusal;
 use crate::tcp::{self, TcpTable};
 use crate::udp::{self, Flows};
@@ -125,7 +126,8 @@ where
         }
         Ok(Kind::Files(open)) => match services.tree(&open).await {
             Ok((root, user)) => {
-                return files::serve(open, reader, writer, &root, user.uid, user.gid).await;
+                let mounter = Mounter { execs: Arc::clone(&services.execs), owner: user.clone() };
+                return files::serve_in_sandbox(open, reader, writer, &root, mounter).await;
             }
             Err(refusal) => refusal,
         },

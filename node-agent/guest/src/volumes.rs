@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use prost::Message as _;
-use rustix::fs::{CWD, Gid, Uid};
+use rustix::fs::{CWD, Gid, StatVfsMountFlags, Uid};
 use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags};
 use rustix::thread::{ThreadNameSpaceType, UnshareFlags};
 use tokio::sync::Mutex;
@@ -109,29 +109,76 @@ fn add(volume: &Volume, owner: &User, init: &OwnedFd) -> io::Result<()> {
     record.write_all(&volume.encode_to_vec())?;
     record.sync_all()?;
 
-    let mounted = mount(volume, owner)?;
+    show_to_workload(&mount(volume, owner)?, &volume.path, init)
+}
+
+/// Returns a detached copy of a mount, with the mounts below it.
+fn clone_mount(mounted: &OwnedFd) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
-        | OpenTreeFlags::AT_EMPTY_PATH;
-    let clone = rustix::mount::open_tree(&mounted, c"", flags)?;
+        | OpenTreeFlags::AT_EMPTY_PATH
+        | OpenTreeFlags::AT_RECURSIVE;
+    Ok(rustix::mount::open_tree(mounted, c"", flags)?)
+}
+
+/// Repeats a mount of the guest agent's namespace at `path` in the running init's.
+pub(crate) fn show_to_workload(mounted: &OwnedFd, path: &[u8], init: &OwnedFd) -> io::Result<()> {
+    let clone = clone_mount(mounted)?;
     // Use a throwaway thread, because it stays in the namespace that it joins.
-    std::thread::scope(|scope| scope.spawn(|| attach(&clone, &volume.path, init)).join())
+    std::thread::scope(|scope| scope.spawn(|| attach(&clone, path, init)).join())
         .map_err(|_| io::Error::other("the mounting thread died"))?
 }
 
 /// Mounts a volume in the guest agent's namespace, and returns the mount's root.
 fn mount(volume: &Volume, owner: &User) -> io::Result<OwnedFd> {
     files::open_tree(&directory(volume).join(FOLDER), RESTORED_MS.load(Relaxed));
-    let target = root::make_mount_point(&volume.path, owner)?;
-    rustix::mount::mount_bind(directory(volume).join(FOLDER), root::proc_fd_path(target.as_fd()))?;
 
-    // Open the path again, because `target` still refers to the directory under the new mount.
-    let mounted = root::make_mount_point(&volume.path, owner)?;
+    // A volume may be the main checkout of the folder's repository, and git must still find the one copy
+    // of that repository which syncs together with the folder.
+    let repository = crate::outer_repository::mount_points();
+    let mounted = bind(&directory(volume).join(FOLDER), &volume.path, &repository, owner)?;
     if volume.read_only {
-        let flags = MountFlags::BIND | MountFlags::RDONLY;
-        rustix::mount::mount_remount(root::proc_fd_path(mounted.as_fd()), flags, c"")?;
+        make_read_only(&mounted)?;
     }
     Ok(mounted)
+}
+
+/// Mounts a directory at a path of the sandbox, in the guest agent's namespace, and returns the mount's
+/// root. Those of the `visible` mounts that it covers are mounted again on top of it.
+pub(crate) fn bind(
+    source: &Path,
+    path: &[u8],
+    visible: &[Vec<u8>],
+    owner: &User,
+) -> io::Result<OwnedFd> {
+    let mut covered = Vec::new();
+    for place in visible.iter().filter(|place| place.starts_with(&[path, b"/"].concat())) {
+        covered.push((place, clone_mount(&root::make_mount_point(place, owner)?)?));
+    }
+
+    let target = root::make_mount_point(path, owner)?;
+    rustix::mount::mount_bind(source, root::proc_fd_path(target.as_fd()))?;
+
+    // New directories belong to the owner only if they lie in the owner's home.
+    let owner = User { home: path.to_vec(), ..owner.clone() };
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+    for (place, clone) in covered {
+        rustix::mount::move_mount(&clone, c"", root::make_mount_point(place, &owner)?, c"", flags)?;
+    }
+
+    // Open the path again, because `target` still refers to the directory under the new mount.
+    root::make_mount_point(path, &owner)
+}
+
+/// Makes a bind mount read-only. It keeps its other restrictions, which the kernel does not let a process
+/// sandbox drop.
+pub(crate) fn make_read_only(mounted: &OwnedFd) -> io::Result<()> {
+    let current = rustix::fs::fstatvfs(mounted)?.f_flag;
+    let mut flags = MountFlags::BIND | MountFlags::RDONLY;
+    flags.set(MountFlags::NOSUID, current.contains(StatVfsMountFlags::NOSUID));
+    flags.set(MountFlags::NODEV, current.contains(StatVfsMountFlags::NODEV));
+    flags.set(MountFlags::NOEXEC, current.contains(StatVfsMountFlags::NOEXEC));
+    Ok(rustix::mount::mount_remount(root::proc_fd_path(mounted.as_fd()), flags, c"")?)
 }
 
 /// Moves this thread into the init's mount namespace, and attaches a detached mount there.

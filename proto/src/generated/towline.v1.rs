@@ -6335,6 +6335,28 @@ pub struct GitLayout {
     /// The whole folder is upload-only.
     #[prost(bool, tag = "3")]
     pub upload_only: bool,
+    #[prost(message, optional, tag = "4")]
+    pub outer: ::core::option::Option<OuterRepository>,
+}
+/// The parts of the folder's repository that lie outside the folder. The guest stores them beside the
+/// folder, and mounts them at these absolute paths.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OuterRepository {
+    /// The repository's common directory, which syncs under the name `.git`. Empty: it is in the folder.
+    #[prost(bytes = "vec", tag = "1")]
+    pub common_directory: ::prost::alloc::vec::Vec<u8>,
+    /// The place of the folder's `HEAD` and index in that directory: `worktrees/NAME/`, or empty.
+    #[prost(bytes = "vec", tag = "2")]
+    pub checkout: ::prost::alloc::vec::Vec<u8>,
+    /// The top of the working tree: the folder or one of its parents.
+    #[prost(bytes = "vec", tag = "3")]
+    pub top: ::prost::alloc::vec::Vec<u8>,
+    /// If not empty, the sandbox's checkout is sparse with these patterns, and the client's is not.
+    #[prost(bytes = "vec", tag = "4")]
+    pub sparse_patterns: ::prost::alloc::vec::Vec<u8>,
+    /// The object directories that the repository borrows from. They sync as `.git/borrowed-NUMBER`.
+    #[prost(bytes = "vec", repeated, tag = "5")]
+    pub borrowed: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
 }
 /// Paths are relative to the folder, with `/` between their components.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6356,6 +6378,9 @@ pub struct GitWorktree {
     /// core.ignoreCase.
     #[prost(bool, tag = "6")]
     pub ignore_case: bool,
+    /// If the folder is a subdirectory: its path in the index, ending in `/`.
+    #[prost(bytes = "vec", tag = "7")]
+    pub subdirectory: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GitIgnoreFile {
@@ -6424,6 +6449,9 @@ pub struct FilesReady {
     /// The sender takes BASIS, all fields of `FilesGet`, and `FilesHello.downloads_only`.
     #[prost(bool, tag = "18")]
     pub sends_deltas: bool,
+    /// The sender reads `GitLayout.outer`.
+    #[prost(bool, tag = "19")]
+    pub mounts_repositories: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FilesOwner {

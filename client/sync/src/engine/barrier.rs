@@ -1,5 +1,7 @@
 //! The occasions for a round: a barrier, which a command waits for, and live sync in between.
 
+use std::time::Duration;
+
 use towline_filesync::classes::may_be_secret;
 use towline_filesync::decide::Side;
 use towline_filesync::guard::Held;
@@ -8,13 +10,20 @@ use towline_filesync::{Kind, TreePath};
 
 use super::Engine;
 use crate::error::SyncError;
+use crate::git::outer::Withholding;
 use crate::ledger::Deletions;
 use crate::plan::RoundMode;
 use crate::request::{Awaited, BarrierOptions, Direction, State, SyncRequest, Trust};
 use crate::transfer::link::{Receiver, Sender};
 
 /// Maximum number of rounds in a barrier, to retry paths that raced.
-const ROUNDS: usize = 4;
+const ROUNDS: u32 = 4;
+
+/// The same while commands in other worktrees are changing the repository.
+const CONTENDED_ROUNDS: u32 = 24;
+
+/// The pause after such a round grows by this much each time.
+const CONTENTION_BACKOFF: Duration = Duration::from_millis(10);
 
 impl Engine {
     /// Runs a barrier, and returns the activity since the previous one.
@@ -71,7 +80,7 @@ impl Engine {
         self.pending.failed_locally.clear();
         self.report.failed.clear();
 
-        for _ in 0..ROUNDS {
+        for completed in 1..=CONTENDED_ROUNDS {
             if needs_scan {
                 let raced = Vec::from_iter(std::mem::take(&mut self.pending.raced));
                 self.scan_guest(out, incoming)?;
@@ -79,7 +88,9 @@ impl Engine {
             }
 
             self.round(RoundMode::Barrier(direction), out, incoming)?;
-            if self.pending.raced.is_empty() {
+            if self.is_repository_contended() {
+                std::thread::sleep(CONTENTION_BACKOFF * (completed - 1));
+            } else if self.pending.raced.is_empty() || completed >= ROUNDS {
                 break;
             }
             needs_scan = true;
@@ -195,7 +206,8 @@ impl Engine {
         report.unwatched_there = false;
         report.unwatched = folder.listing.watcher_degraded();
         report.dead_rules = local.dead_rules().cloned().collect();
-        report.exposed = folder.exposed.paths(&folder.path, &folder.root, local);
+        report.exposed = folder.exposed.paths(&folder.git.grafts, &folder.root, local);
+        report.missing_repository = folder.git.grafts.withholding.as_ref().map(Withholding::line);
     }
 
     /// Syncs the changes made while there was no stream. Returns the same as [`Self::follow`].

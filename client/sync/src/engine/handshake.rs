@@ -9,6 +9,7 @@ use towline_proto::v1;
 use super::Engine;
 use super::remote::Features;
 use crate::error::SyncError;
+use crate::folder::grafts::Peer;
 use crate::transfer::link::{Receiver, Sender};
 
 impl Engine {
@@ -110,8 +111,23 @@ impl Engine {
             self.discard_prescan();
         }
 
-        self.remote.is_current =
-            ready.index.is_some() && self.ledger.index() == ready.index.as_ref();
+        let peer = if self.initial.is_running {
+            Peer::Node
+        } else if ready.mounts_repositories {
+            Peer::Guest
+        } else {
+            Peer::OldGuest
+        };
+        if self.folder.git.grafts.set_peer(peer) {
+            self.discard_prescan();
+            self.pending.dirty = None;
+        }
+
+        // The guest may have created the grafts just now, and lists them only when it is asked to scan.
+        let may_lack_grafts = peer == Peer::Guest && self.folder.git.grafts.is_active();
+        self.remote.is_current = !may_lack_grafts
+            && ready.index.is_some()
+            && self.ledger.index() == ready.index.as_ref();
         self.remote.parts = wire::received_prefixes(ready.parts.clone())?;
         self.remote.answered.clear();
         self.unlisted.remote.clear();

@@ -42,7 +42,7 @@ impl Engine {
 
     /// Removes the hidden paths from a round, and drops their bases.
     pub(crate) fn drop_hidden(&mut self, unsettled: &mut BTreeSet<TreePath>, local: &Scan) {
-        if local.ways.restrictions().is_empty() {
+        if !local.ways.may_hide() {
             return;
         }
         let hidden: Vec<TreePath> =
@@ -59,6 +59,8 @@ impl Engine {
             Some("not synced: the sandbox has a named disk at this path")
         } else if path_rules.restrictions().hides(path) {
             Some("stays here: the sandbox's policy hides it")
+        } else if path_rules.hides(path) && !path_rules.restrictions().is_read_only(path) {
+            Some("not synced: the sandbox does not get this part of the repository")
         } else if path_rules.hides(path) {
             Some("not synced: it is download-only, and read-only by the sandbox's policy")
         } else if path_rules.restrictions().protects(path, is_symlink) {

@@ -9,6 +9,7 @@ use towline_filesync::git_index::Tracked;
 use towline_filesync::restrictions::Restrictions;
 use towline_filesync::tree::{Root, Scan, read_index};
 
+use super::grafts::Grafts;
 use crate::git::worktree::Worktree;
 
 /// The latest result, which is valid until the rules or an index change.
@@ -30,7 +31,7 @@ struct IndexFile {
 
 impl Exposed {
     /// Returns the hidden paths that are tracked by a repository whose objects are uploaded.
-    pub(crate) fn paths(&mut self, folder: &Path, root: &Root, scan: &Scan) -> Vec<TreePath> {
+    pub(crate) fn paths(&mut self, grafts: &Grafts, root: &Root, scan: &Scan) -> Vec<TreePath> {
         let rules = scan.ways.restrictions();
         if !rules.hides_any() {
             return Vec::new();
@@ -38,7 +39,7 @@ impl Exposed {
 
         let dot_gits = scan.entries.keys().filter(|path| path.name() == b".git");
         let indexes: Vec<IndexFile> =
-            dot_gits.filter_map(|path| uploaded_index(folder, path.parent(), scan)).collect();
+            dot_gits.filter_map(|path| uploaded_index(grafts, path.parent(), scan)).collect();
 
         if self.rules != *rules || self.indexes != indexes {
             let mut paths = Vec::new();
@@ -54,11 +55,10 @@ impl Exposed {
 }
 
 /// Returns the index of the working tree at `top`, if the sandbox gets its repository's objects.
-fn uploaded_index(folder: &Path, top: Option<TreePath>, scan: &Scan) -> Option<IndexFile> {
-    let folder = fs::canonicalize(folder).ok()?;
-    let directory = top.as_ref().map_or(folder.clone(), |top| folder.join(top.as_path()));
+fn uploaded_index(grafts: &Grafts, top: Option<TreePath>, scan: &Scan) -> Option<IndexFile> {
+    let directory = grafts.on_disk(top.as_ref().map_or(Path::new(""), TreePath::as_path));
     let worktree = Worktree::configured_at(&directory).ok()??;
-    let objects = relative_path(&folder, &worktree.common_directory.join("objects"))?;
+    let objects = grafts.in_tree(&worktree.common_directory.join("objects"))?;
     if !scan.entries.contains_key(&objects) || scan.ways.hides(&objects) {
         return None;
     }
@@ -66,9 +66,5 @@ fn uploaded_index(folder: &Path, top: Option<TreePath>, scan: &Scan) -> Option<I
     let index = worktree.git_directory.join("index");
     let metadata = fs::metadata(&index).ok()?;
     let modified = metadata.modified().ok()?;
-    Some(IndexFile { top, path: relative_path(&folder, &index)?, length: metadata.len(), modified })
-}
-
-fn relative_path(folder: &Path, path: &Path) -> Option<TreePath> {
-    TreePath::from_bytes(path.strip_prefix(folder).ok()?.as_os_str().as_encoded_bytes()).ok()
+    Some(IndexFile { top, path: grafts.in_tree(&index)?, length: metadata.len(), modified })
 }

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,10 +18,12 @@ use towline_filesync::tree::{Listing, Root, ScanOptions};
 use towline_filesync::{TreePath, guard};
 
 use crate::folder::dependencies::Tracker;
+use crate::folder::grafts::Grafts;
 use crate::git::command::{git, output};
 use crate::git::hooks::Hooks;
+use crate::git::outer::path_down;
 use crate::git::settings::Settings;
-use crate::git::worktree::{Worktree, read_bounded};
+use crate::git::worktree::{FileVersion, Worktree, read_bounded, version};
 use crate::target::SyncTarget;
 
 /// Limit on listings in one refresh. A nested repository's rules may reveal another repository, which
@@ -31,9 +32,6 @@ const LISTINGS_MAX: usize = 16;
 
 /// Size limit of the global rules for a guest agent that does not read the layout.
 const EXCLUDES_BYTES_MAX: usize = 64 << 10;
-
-/// A file's inode, size and change time, which change when the file does.
-type FileVersion = Option<(u64, u64, i64, i64)>;
 
 /// Keeps the layout of one folder up to date.
 #[derive(Debug, Default)]
@@ -57,6 +55,7 @@ pub(crate) struct Layout {
     tracked: BTreeMap<PathBuf, (FileVersion, GitWorktree)>,
     pub(crate) dependencies: Tracker,
     pub(crate) hooks: Hooks,
+    pub(crate) grafts: Grafts,
     /// The dependency directories are current. They are looked for once per barrier.
     knows_dependencies: bool,
     /// The folder's file system ignores case.
@@ -68,7 +67,8 @@ pub(crate) struct Layout {
 impl Layout {
     pub(crate) fn new(target: &SyncTarget) -> Self {
         let folder = fs::canonicalize(&target.folder).unwrap_or_else(|_| target.folder.clone());
-        Self { folder, dependencies: Tracker::new(target), ..Self::default() }
+        let grafts = Grafts::new(target, folder.clone());
+        Self { folder, grafts, dependencies: Tracker::new(target), ..Self::default() }
     }
 
     /// Makes the next refresh read git's configuration and look for dependency directories again.
@@ -87,6 +87,7 @@ impl Layout {
         let options = ScanOptions { git: true, secrets_stay: true, excludes: &[] };
         let mut all_changed = BTreeSet::new();
         self.ignores_case = root.ignores_case();
+        listing.set_hidden(self.grafts.hidden_paths());
         self.update()?;
         root.set_composes(self.settings.get(&self.folder).is_some_and(|(_, git)| git.precompose));
 
@@ -149,6 +150,15 @@ impl Layout {
         self.ignore_files.contains(path)
     }
 
+    /// Returns whether git runs the file at an absolute path as a hook of the folder's outer repository.
+    pub(crate) fn is_hook(&self, file: &Path) -> bool {
+        let settings = self.settings.get(&self.folder);
+        let configured = settings.and_then(|(_, settings)| settings.hooks_path.clone());
+        let hooks = configured.unwrap_or_else(|| self.grafts.on_disk(Path::new(".git/hooks")));
+        file.starts_with(&hooks)
+            || fs::canonicalize(&hooks).is_ok_and(|real| file.starts_with(real))
+    }
+
     /// Returns the top of the nested working tree that has this index.
     pub(crate) fn top_of(&self, index: &TreePath) -> Option<TreePath> {
         let worktree = self.current.worktrees.iter().find(|tree| tree.index == index.as_bytes())?;
@@ -202,7 +212,8 @@ impl Layout {
         let dependencies = self.dependencies.uploaded.iter().chain(generated_hooks);
         let dependencies = dependencies.map(|path| path.as_bytes().to_vec()).collect();
         let upload_only = self.upload_only;
-        let layout = GitLayout { worktrees, dependencies, upload_only };
+        let layout =
+            GitLayout { worktrees, dependencies, upload_only, outer: self.grafts.described() };
 
         if layout == *self.current {
             return Ok(false);
@@ -240,11 +251,14 @@ impl Layout {
         // `git init` would set `core.ignoreCase` in such a folder.
         described.ignore_case = settings.ignore_case || worktree.is_none() && self.ignores_case;
         let top = worktree.map_or(directory, |worktree| &worktree.top);
-        let global = settings.excludes_file.map(|file| self.read(&file, prefix(top, directory)));
+        let global = settings.excludes_file.map(|file| self.read(&file, path_down(top, directory)));
         described.ignore_files.push(global.transpose()?.unwrap_or_default());
 
         match worktree {
-            Some(worktree) if !worktree.git_directory.starts_with(&self.folder) => {
+            Some(worktree)
+                if !worktree.git_directory.starts_with(&self.folder)
+                    && described.index.is_empty() =>
+            {
                 Ok(self.with_tracked(directory, worktree, described))
             }
             _ => Ok(described),
@@ -264,6 +278,10 @@ impl Layout {
             ..GitWorktree::default()
         };
 
+        if directory == self.folder {
+            described.subdirectory = self.grafts.subdirectory().to_vec();
+        }
+
         // If the folder is a subdirectory of the working tree, the ignore files above it apply too.
         for parent in
             directory.ancestors().skip(1).filter(|parent| parent.starts_with(&worktree.top))
@@ -271,17 +289,17 @@ impl Layout {
             let file = parent.join(".gitignore");
             // Git does not follow such a link.
             if !file.is_symlink() {
-                described.ignore_files.push(self.read(&file, prefix(parent, directory))?);
+                described.ignore_files.push(self.read(&file, path_down(parent, directory))?);
             }
         }
 
         let exclude = worktree.common_directory.join("info/exclude");
         let is_linked = fs::canonicalize(&exclude).is_ok_and(|real| real != exclude);
         let exclude_in_folder = self.inside(&exclude);
-        if exclude_in_folder.is_some() && !is_linked {
+        if exclude_in_folder.is_some() && !is_linked && described.subdirectory.is_empty() {
             described.exclude = path_bytes(exclude_in_folder);
         } else {
-            described.ignore_files.push(self.read(&exclude, prefix(&worktree.top, directory))?);
+            described.ignore_files.push(self.read(&exclude, path_down(&worktree.top, directory))?);
         }
         Ok(described)
     }
@@ -376,10 +394,9 @@ impl Layout {
         files.iter().filter_map(|file| self.inside(file)).all(|file| is_guarded(&file))
     }
 
-    /// Returns a path relative to the folder; `None` for the folder itself and for paths outside
-    /// it.
+    /// Returns a path relative to the tree; `None` for the folder itself and for paths outside it.
     fn inside(&self, path: &Path) -> Option<TreePath> {
-        TreePath::from_bytes(path.strip_prefix(&self.folder).ok()?.as_os_str().as_bytes()).ok()
+        self.grafts.in_tree(path)
     }
 }
 
@@ -390,16 +407,4 @@ fn path_bytes(path: Option<TreePath>) -> Vec<u8> {
 
 fn is_guarded(path: &TreePath) -> bool {
     guard::guarded(path, |_| false).is_some()
-}
-
-/// Returns the path from a directory down to one of its descendants, with a final slash unless it
-/// is empty.
-fn prefix(from: &Path, to: &Path) -> Vec<u8> {
-    let names = to.strip_prefix(from).into_iter().flatten();
-    names.flat_map(|name| [name.as_bytes(), b"/"].concat()).collect()
-}
-
-fn version(file: &Path) -> FileVersion {
-    let metadata = fs::metadata(file).ok()?;
-    Some((metadata.ino(), metadata.size(), metadata.ctime(), metadata.ctime_nsec()))
 }

@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use super::outer::OuterCheckout;
 use super::worktree::{Worktree, read_bounded};
 
 /// How much of one of the repository's files is examined.
@@ -15,33 +16,12 @@ const FILE_BYTES_MAX: usize = 64 << 10;
 /// Returns one line for each limitation that a new sandbox of the folder has.
 pub fn notices(folder: &Path) -> Vec<String> {
     let Ok(Some(worktree)) = Worktree::around(folder) else { return Vec::new() };
-    if worktree.top != folder {
-        let top = worktree.top.display();
-        return vec![format!(
-            "git does not work in the sandbox: the folder is a subdirectory of the repository `{top}`"
-        )];
+    if OuterCheckout::of(folder).is_err() {
+        return Vec::new();
     }
 
     let common = &worktree.common_directory;
     let mut notices = Vec::new();
-    // `ProjectFolder::repository_elsewhere` covers the other case.
-    if !common.starts_with(folder.join(".git")) {
-        return notices;
-    }
-
-    let objects = common.join("objects");
-    let alternates = read_or_empty(&objects.join("info/alternates"));
-    let lines = alternates.split(|byte| *byte == b'\n');
-    let mut stores =
-        lines.filter_map(|line| fs::canonicalize(objects.join(OsStr::from_bytes(line))).ok());
-    if let Some(store) = stores.find(|store| !store.starts_with(folder)) {
-        notices.push(format!(
-            "git in the sandbox lacks the objects that this repository borrows from `{}`; to copy them, \
-             run `git repack -a -d && rm .git/objects/info/alternates` here",
-            store.display()
-        ));
-    }
-
     if common.join("reftable").is_dir() {
         notices
             .push("this repository uses reftable: the sandbox needs git 2.45 or later".to_owned());
@@ -57,7 +37,7 @@ pub fn notices(folder: &Path) -> Vec<String> {
         );
     }
 
-    notices.extend(hooks_notice(&worktree));
+    notices.extend(hooks_notice(&worktree, folder));
     notices
 }
 
@@ -74,7 +54,7 @@ fn git_output(worktree: &Worktree, arguments: &[&OsStr]) -> Option<Vec<u8>> {
 }
 
 /// Returns a warning if git runs hooks here that it cannot find in a sandbox.
-fn hooks_notice(worktree: &Worktree) -> Option<String> {
+fn hooks_notice(worktree: &Worktree, folder: &Path) -> Option<String> {
     let setting = git_output(
         worktree,
         &["config", "--null", "--show-origin", "--path", "core.hooksPath"].map(OsStr::new),
@@ -88,15 +68,16 @@ fn hooks_notice(worktree: &Worktree) -> Option<String> {
     let hooks = fs::canonicalize(named).ok().filter(|hooks| has_hook(hooks))?;
 
     let shown = hooks.display();
-    let (cause, remedy) = if !hooks.starts_with(&worktree.top) {
+    let synced = [folder, &worktree.common_directory];
+    let (cause, remedy) = if !is_in_any(&hooks, synced) {
         let remedy = "copy them into the folder and run `git config core.hooksPath DIRECTORY`";
         (format!("`{shown}` is outside the folder"), remedy.to_owned())
-    } else if let Some(origin) = origin.filter(|origin| !origin.starts_with(&worktree.top)) {
+    } else if let Some(origin) = origin.filter(|origin| !is_in_any(origin, synced)) {
         let cause = format!("`core.hooksPath` is set in `{}`", origin.display());
         (cause, format!("run `git config core.hooksPath {shown}` here"))
     } else {
         // Of the ignored directories, only the hooks' own is uploaded for them.
-        let parent = hooks.parent()?.strip_prefix(&worktree.top).ok()?;
+        let parent = hooks.parent()?.strip_prefix(folder).ok()?;
         let probe = hooks.parent()?.as_os_str();
         git_output(worktree, &[OsStr::new("check-ignore"), OsStr::new("--quiet"), probe])?;
         return Some(format!(
@@ -108,6 +89,10 @@ fn hooks_notice(worktree: &Worktree) -> Option<String> {
     Some(format!(
         "git hooks do not run in the sandbox, because {cause}; to run them there, {remedy}"
     ))
+}
+
+fn is_in_any(path: &Path, directories: [&Path; 2]) -> bool {
+    directories.iter().any(|directory| path.starts_with(directory))
 }
 
 fn has_hook(directory: &Path) -> bool {
@@ -150,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn subdirectories_alternates_reftable_and_lfs_get_a_notice() {
+    fn reftable_and_lfs_get_a_notice() {
         let scratch = tempfile::tempdir().unwrap();
         let scratch = scratch.path().canonicalize().unwrap();
         for arguments in [&["init", "plain"][..], &["clone", "--shared", "plain", "shared"]] {
@@ -160,9 +145,9 @@ mod tests {
         }
         let [plain, shared] = ["plain", "shared"].map(|name| scratch.join(name));
         assert_eq!(notices(&plain), Vec::<String>::new());
-        assert!(notices(&shared).concat().contains("plain/.git/objects`"));
+        assert_eq!(notices(&shared), Vec::<String>::new());
         fs::create_dir(plain.join("service")).unwrap();
-        assert!(notices(&plain.join("service")).concat().contains("is a subdirectory"));
+        assert_eq!(notices(&plain.join("service")), Vec::<String>::new());
         fs::create_dir(plain.join(".git/reftable")).unwrap();
         assert!(notices(&plain).concat().contains("reftable"));
         fs::create_dir_all(shared.join(".git/lfs/objects")).unwrap();

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use towline_filesync::patterns::RULES_BYTES_MAX;
@@ -80,6 +81,14 @@ impl Worktree {
     }
 }
 
+/// A file's inode, size and change time, which change when the file does.
+pub(crate) type FileVersion = Option<(u64, u64, i64, i64)>;
+
+pub(crate) fn version(file: &Path) -> FileVersion {
+    let metadata = fs::metadata(file).ok()?;
+    Some((metadata.ino(), metadata.size(), metadata.ctime(), metadata.ctime_nsec()))
+}
+
 /// Reads a regular file, up to one byte more than `max`; empty if there is none.
 pub(crate) fn read_bounded(path: &Path, max: usize) -> io::Result<Vec<u8>> {
     if existing(fs::metadata(path))?.is_some_and(|metadata| metadata.is_file()) {
@@ -89,7 +98,7 @@ pub(crate) fn read_bounded(path: &Path, max: usize) -> io::Result<Vec<u8>> {
 }
 
 /// Returns the path that a file contains after `prefix`, resolved from the file's directory.
-fn path_in(file: &Path, prefix: &[u8]) -> io::Result<Option<PathBuf>> {
+pub(crate) fn path_in(file: &Path, prefix: &[u8]) -> io::Result<Option<PathBuf>> {
     let text = read_bounded(file, PATH_FILE_BYTES_MAX)?;
     let path = text.trim_ascii_end().strip_prefix(prefix).filter(|path| !path.is_empty());
     let (Some(path), Some(parent)) = (path, file.parent()) else { return Ok(None) };

@@ -115,7 +115,7 @@ impl Trees {
 
     /// Removes the paths that the policy hides, so that neither side's copy changes.
     pub(crate) fn remove_hidden(&mut self, path_rules: &DirectionRules) {
-        if path_rules.restrictions().is_empty() {
+        if !path_rules.may_hide() {
             return;
         }
         for tree in [&mut self.bases, &mut self.laptop, &mut self.guest] {

@@ -351,6 +351,7 @@ impl HostileGuest {
             dependencies: false,
             keeps_ignored: self.byte() < 128,
             sends_deltas: self.byte() < 128,
+            mounts_repositories: true,
             initial: self.byte() < 32,
             owner: None,
             restored_ctime_ns: 0,

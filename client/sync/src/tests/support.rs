@@ -118,6 +118,15 @@ impl Pair {
         }
     }
 
+    /// A new sandbox of an existing folder. Its copy is at `guest`, relative to a directory of its own.
+    pub(super) fn for_folder(folder: &Path, guest: &str) -> Self {
+        let mut pair = Self::quick();
+        folder.clone_into(&mut pair.target.folder);
+        pair.guest = pair.guest.join(guest);
+        fs::create_dir_all(&pair.guest).unwrap();
+        pair
+    }
+
     /// Creates a second client for the same sandbox.
     pub(super) fn second_laptop(&self) -> Self {
         Self { guest: self.guest.clone(), ..Self::new() }

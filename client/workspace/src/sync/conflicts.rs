@@ -112,10 +112,11 @@ fn resolve_in(folder: &Path, path: &OsString, keep: Keep) -> Result<()> {
     };
 
     // Move the sandbox's latest version into place if it is wanted, and then delete the others.
+    let place = towline_sync::place_of(folder, &latest.path);
     let target = match keep {
         Keep::Mine => None,
-        Keep::Theirs => Some(folder.join(&latest.path)),
-        Keep::Both => Some(unused_sibling(&folder.join(&latest.path))),
+        Keep::Theirs => Some(place),
+        Keep::Both => Some(unused_sibling(&place)),
     };
     if let Some(target) = target {
         let saved = folder.join(&latest.kept);
@@ -148,7 +149,7 @@ fn restore(saved: &Path, is_link: bool, target: &Path) -> io::Result<()> {
         if let Some(before) = target.symlink_metadata().ok().filter(fs::Metadata::is_file) {
             fs::set_permissions(saved, before.permissions())?;
         }
-        return fs::rename(saved, target);
+        return move_file(saved, target);
     }
 
     // A link is saved as a file that contains its target. Make the link beside it, and rename it so
@@ -158,6 +159,19 @@ fn restore(saved: &Path, is_link: bool, target: &Path) -> io::Result<()> {
     let _ = fs::remove_file(&link);
     std::os::unix::fs::symlink(link_target, &link)?;
     fs::rename(&link, target)?;
+    fs::remove_file(saved)
+}
+
+/// Moves a file atomically, also into a repository on another file system.
+fn move_file(saved: &Path, target: &Path) -> io::Result<()> {
+    match fs::rename(saved, target) {
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {}
+        other => return other,
+    }
+
+    let copy = tempfile::NamedTempFile::new_in(target.parent().unwrap_or(target))?;
+    fs::copy(saved, &copy)?;
+    copy.persist(target)?;
     fs::remove_file(saved)
 }
 

@@ -18,6 +18,7 @@ use super::directories::{empty, hide, open_own_directory, remove_tree};
 use super::displaced::Displaced;
 use super::finder_files::remove_directory;
 use super::git_lock::GitLock;
+use super::graft::crosses_mounts;
 use super::read::open_file;
 use super::spelling::Presence;
 use super::{Root, StagedFile, content_of, is_absence, stat_at};
@@ -47,12 +48,12 @@ pub type Owner = Option<(Uid, Gid)>;
 #[derive(Debug)]
 pub struct Stage {
     pub(super) root: Root,
-    /// The directory that contains [`STAGE`]: the folder or its parent.
+    /// The directory that contains [`STAGE`]: the folder, its parent or a graft.
     home: OwnedFd,
     pub(super) fd: OwnedFd,
     pub(super) name: Vec<u8>,
-    owner: Owner,
-    durable: bool,
+    pub(super) owner: Owner,
+    pub(super) durable: bool,
     /// The number of names that [`Self::fresh_name`] has given out.
     name_count: u64,
     pub(super) displaced: Displaced,
@@ -68,18 +69,23 @@ impl Stage {
     /// Creates a staging directory for this session. With `durable`, each file is flushed before it
     /// is renamed into place.
     pub fn open(root: &Root, owner: Owner, durable: bool) -> io::Result<Self> {
-        Self::open_in(b".", root, owner, durable)
+        Self::open_in(root.directory(None, Purpose::Search)?, root, owner, durable)
     }
 
     /// Creates the staging directory next to the folder, where programs in the folder do not see
     /// it. The folder must not be a mount point.
     pub fn open_beside(root: &Root, owner: Owner, durable: bool) -> io::Result<Self> {
-        Self::open_in(b"..", root, owner, durable)
+        let parent = root.calls.open_directory(&root.fd, b"..", Purpose::Search)?;
+        Self::open_in(parent, root, owner, durable)
     }
 
-    fn open_in(home: &[u8], root: &Root, owner: Owner, durable: bool) -> io::Result<Self> {
+    pub(super) fn open_in(
+        home: OwnedFd,
+        root: &Root,
+        owner: Owner,
+        durable: bool,
+    ) -> io::Result<Self> {
         let root = root.try_clone()?;
-        let home = root.calls.open_directory(&root.fd, home, Purpose::Search)?;
         let stages = open_own_directory(home.as_fd(), STAGE)?;
         let name = hex::encode(random::<8>()?).into_bytes();
         let fd = open_own_directory(stages.as_fd(), &name)?;
@@ -185,8 +191,11 @@ impl Stage {
         staged: Staged,
         expected: Option<&Entry>,
     ) -> io::Result<Outcome> {
-        let result = self.try_put(path, &staged, expected);
-        if !matches!(result, Ok(Outcome::Done(_))) && !self.has_stray_file {
+        let mut result = self.try_put(path, &staged, expected);
+        if crosses_mounts(&result) {
+            result = self.put_in_graft(path, &staged, expected);
+            self.discard_staged(staged);
+        } else if !matches!(result, Ok(Outcome::Done(_))) && !self.has_stray_file {
             self.discard_staged(staged);
         }
         self.or_changed(path, result)
@@ -227,12 +236,17 @@ impl Stage {
             let now = self.root.stat(path)?;
             return Ok(if now.is_none() { Outcome::Done(None) } else { Outcome::Changed(now) });
         };
-        let result = self.try_remove(path, expected);
+
+        let mut result = self.try_remove(path, expected);
+        if crosses_mounts(&result) {
+            result = self.remove_from_graft(path, expected);
+        }
         self.or_changed(path, result)
     }
 
     /// Removes a directory recursively, without crossing mount points.
     pub fn remove_all(&mut self, path: &TreePath) -> io::Result<()> {
+        self.root.refuse_graft(path)?;
         let parent = self.root.parent(path)?;
         remove_tree(self.root.calls, &parent, path.name(), 0)?;
         self.root.forget_directories();
@@ -307,12 +321,13 @@ impl Stage {
         Ok(())
     }
 
-    fn try_put(
+    pub(super) fn try_put(
         &mut self,
         path: &TreePath,
         staged: &Staged,
         expected: Option<&Entry>,
     ) -> io::Result<Outcome> {
+        self.root.refuse_graft(path)?;
         let parent = match expected {
             Some(_) => self.root.parent(path)?,
             None => self.root.parent_for_new(path)?,
@@ -521,6 +536,11 @@ impl Stage {
     }
 
     fn try_directory(&mut self, path: &TreePath, mode: u32) -> io::Result<Outcome> {
+        if let Some(directory) = self.root.graft_at(path) {
+            self.set_mode(&directory.directory(None, Purpose::Read)?, mode)?;
+            return Ok(Outcome::Done(self.root.stat(path)?));
+        }
+
         let parent = self.root.parent_for_new(path)?;
         let is_new = self.create_directory(&parent, path)?;
         let existing = stat_at(parent.as_fd(), path.name())?;
@@ -544,6 +564,10 @@ impl Stage {
         mtime_ns: i64,
         expected: &Entry,
     ) -> io::Result<Outcome> {
+        if self.root.graft_at(path).is_some() {
+            return self.try_directory(path, mode);
+        }
+
         let parent = self.root.parent(path)?;
         let pinned = self.root.calls.pin(parent.as_fd(), path.name())?;
         if expected.kind == Kind::Symlink || !is_expected_version(&pinned.stat()?, expected) {
@@ -586,7 +610,8 @@ impl Stage {
         Ok(if is_untouched { Outcome::Done(Some(now)) } else { Outcome::Changed(Some(now)) })
     }
 
-    fn try_remove(&mut self, path: &TreePath, expected: &Entry) -> io::Result<Outcome> {
+    pub(super) fn try_remove(&mut self, path: &TreePath, expected: &Entry) -> io::Result<Outcome> {
+        self.root.refuse_graft(path)?;
         let parent = self.root.parent(path)?;
         if expected.kind == Kind::Directory {
             if !remove_directory(&parent, path.name())? {

@@ -11,6 +11,7 @@ use std::thread;
 
 use parking_lot::Mutex;
 use rustix::fs::{self as sys, Dir, DirEntry, FileType, Mode};
+use towline_system::files::Purpose;
 
 use super::scan::{DIRECTORY, Exclusion, RULE_FILES, child, differ, rule_stamps};
 use super::watch::{DirtyPaths, Extent};
@@ -139,6 +140,10 @@ impl<'a> Worker<'a> {
                 .collect(),
         };
         on_disk.retain(|(name, _)| !matches!(*name, b"." | b".."));
+        for grafted in self.root.grafted_names(*path) {
+            on_disk.retain(|(name, _)| *name != grafted);
+            on_disk.push((grafted, FileType::Directory));
+        }
         on_disk.sort_unstable_by_key(|(name, _)| *name);
 
         if !self.has_same_rules(*path, fd, |name| {
@@ -165,6 +170,10 @@ impl<'a> Worker<'a> {
 
     /// Opens a directory without following symlinks.
     fn open(&mut self, path: Option<&'a TreePath>) -> io::Result<OwnedFd> {
+        if path.is_some_and(|path| self.root.graft_around(path).is_some()) {
+            return self.root.directory(path, Purpose::Read);
+        }
+
         let mut names: Vec<&[u8]> = path.into_iter().flat_map(TreePath::components).collect();
         let last = names.pop().unwrap_or(b".");
         let shared = self.open.iter().zip(&names).take_while(|((open, _), name)| open == *name);
@@ -223,10 +232,12 @@ impl<'a> Worker<'a> {
     ) -> bool {
         match known {
             Known::Entry(before) => {
-                stat_at(fd, name).ok().and_then(|result| result.entry).is_some_and(|now| {
-                    // A mount or a replaced directory has another inode.
-                    now.is_version(before) && now.stamp.inode == before.stamp.inode
-                })
+                self.root.stat_in(fd, path).ok().and_then(|result| result.entry).is_some_and(
+                    |now| {
+                        // A mount or a replaced directory has another inode.
+                        now.is_version(before) && now.stamp.inode == before.stamp.inode
+                    },
+                )
             }
             Known::Ignored => {
                 let is_directory = match kind {

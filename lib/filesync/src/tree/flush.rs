@@ -27,7 +27,13 @@ impl Root {
 
     /// Flushes the whole file system to disk.
     pub fn sync(&self) -> io::Result<()> {
-        flush_file_system(&self.fd)
+        flush_file_system(&self.fd)?;
+        self.on_other_devices().try_for_each(|directory| flush_file_system(&directory.fd))
+    }
+
+    /// Returns the grafted directories that a flush of the folder's device does not cover.
+    fn on_other_devices(&self) -> impl Iterator<Item = &Self> {
+        self.with_grafts().filter(|directory| directory.device != self.device)
     }
 
     /// Flushes at least these paths and the directories that lead to them. Missing ones are skipped.
@@ -38,7 +44,11 @@ impl Root {
         match self.fsync_paths(paths.into_iter().collect()) {
             // A file that cannot be opened cannot be flushed by itself, so flush the whole file system.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => self.sync(),
-            other => other.and_then(|()| flush_drive(&self.fd)),
+            other => {
+                other?;
+                flush_drive(&self.fd)?;
+                self.on_other_devices().try_for_each(|directory| flush_drive(&directory.fd))
+            }
         }
     }
 

@@ -74,9 +74,12 @@ pub(super) struct Hints {
     source: HintSource,
     /// It outlives the watchers, because a caller may be polling its descriptor.
     queue: Option<Arc<Queue>>,
-    /// The watcher, with the path and birth of its root.
-    running: Option<(Running, (PathBuf, [u8; 16]))>,
+    /// The watchers of the folder and its grafts.
+    running: Option<(Vec<Running>, Place)>,
 }
+
+/// The path of a folder, and the births of the folder and its grafts.
+type Place = (PathBuf, Vec<[u8; 16]>);
 
 #[derive(Debug)]
 struct Queue {
@@ -105,17 +108,27 @@ impl Hints {
         self.running = self.start(root).ok();
     }
 
-    fn start(&mut self, root: &Root) -> io::Result<(Running, (PathBuf, [u8; 16]))> {
-        let place = (root.canonical_path()?, root.birth()?);
+    fn start(&mut self, root: &Root) -> io::Result<(Vec<Running>, Place)> {
+        let place = (root.canonical_path()?, root.births()?);
         if let Some(running) = self.running.take().filter(|(_, known)| *known == place) {
             return Ok(running);
         }
 
         let queue = self.queue.clone().map_or_else(Queue::new, Ok)?;
         self.queue = Some(queue.clone());
+
+        // Grafts contain git's files, and a change to those leads to a scan in any case.
+        let mut watchers = Vec::new();
+        for directory in root.with_grafts().skip(1) {
+            let queue = queue.clone();
+            let sink = Box::new(move |_: Hint<'_>| queue.push(Path::new("/"), Hint::Everything));
+            watchers.push((self.source.0)(directory, &directory.canonical_path()?, sink)?);
+        }
+
         let top = place.0.clone();
         let sink = Box::new(move |hint: Hint<'_>| queue.push(&top, hint));
-        Ok(((self.source.0)(root, &place.0, sink)?, place))
+        watchers.push((self.source.0)(root, &place.0, sink)?);
+        Ok((watchers, place))
     }
 
     pub(super) fn is_running(&self) -> bool {

@@ -20,7 +20,7 @@ use super::hints::{HintSource, Hints};
 use super::rule_files::{rules, track};
 use super::scan::{DIRECTORY, Exclusion, RULE_FILES, UNREADABLE, Walk, differ};
 use super::watch::{DirtyPaths, Extent, Watch};
-use super::{Root, Scan, ScanOptions, stat_at};
+use super::{Root, Scan, ScanOptions};
 use crate::classes::{Class, Rules, is_never_synced};
 use crate::content::ContentId;
 use crate::entry::{Entry, Kind};
@@ -39,6 +39,8 @@ pub struct Listing {
     state: Option<ScanState>,
     layout: Option<Arc<GitLayout>>,
     restrictions: Restrictions,
+    /// Paths that are hidden in addition to those of the policy.
+    hidden: Vec<TreePath>,
     /// Changed paths that `refresh` has not returned yet.
     changed: BTreeSet<TreePath>,
     /// [`Self::invalidate`] was called since the last refresh.
@@ -67,7 +69,7 @@ pub enum Watching {
 /// The state needed for an incremental rescan.
 #[derive(Debug)]
 struct ScanState {
-    birth: [u8; 16],
+    births: Vec<[u8; 16]>,
     git: bool,
     secrets_stay: bool,
     excludes: Vec<u8>,
@@ -125,6 +127,12 @@ impl Listing {
     /// Sets the file rules for the next refresh.
     pub fn set_restrictions(&mut self, restrictions: Restrictions) {
         self.restrictions = restrictions;
+    }
+
+    /// Hides these paths and their content from the next refresh on, as a policy can.
+    #[doc(hidden)] // internal
+    pub fn set_hidden(&mut self, paths: Vec<TreePath>) {
+        self.hidden = paths;
     }
 
     /// Returns a descriptor that becomes readable on a change; `None` without a watcher.
@@ -286,6 +294,9 @@ impl Listing {
             )?;
             rules.leave();
             self.set_state(root, options, rules, git_files, Some(watch))?;
+
+            // The entries are those of the folder alone.
+            self.must_scan |= !root.grafts.is_empty();
         }
 
         // An incremental scan is possible only if everything that classifies paths is as it was.
@@ -294,6 +305,7 @@ impl Listing {
         if let Some(state) = &mut before
             && state.layout == self.layout
             && *state.rules.directions().restrictions() == self.restrictions
+            && state.rules.directions().hidden() == self.hidden
             && state.is_of(root, options)?
             && let Some(mut dirty) = self.take_dirty(root, state)
             && self.incremental_scan(
@@ -435,7 +447,7 @@ impl Listing {
 
     fn load_rules(&self, root: &Root, options: ScanOptions<'_>) -> io::Result<Rules> {
         let mut rules = rules(root, options, self.layout.as_deref())?;
-        rules.set_restrictions(self.restrictions.clone());
+        rules.set_restrictions(self.restrictions.clone(), self.hidden.clone());
         Ok(rules)
     }
 
@@ -450,7 +462,7 @@ impl Listing {
     ) -> io::Result<()> {
         let racy = self.scan.entries.iter().filter(|(_, entry)| entry.racy);
         self.state = Some(ScanState {
-            birth: root.birth()?,
+            births: root.births()?,
             git: options.git,
             secrets_stay: options.secrets_stay,
             excludes: options.excludes.to_vec(),
@@ -524,7 +536,7 @@ impl ScanState {
     fn is_of(&self, root: &Root, options: ScanOptions<'_>) -> io::Result<bool> {
         let Self { git, secrets_stay, excludes, .. } = self;
         let before = ScanOptions { git: *git, secrets_stay: *secrets_stay, excludes };
-        Ok(before == options && self.composes == root.composes() && self.birth == root.birth()?)
+        Ok(before == options && self.composes == root.composes() && self.births == root.births()?)
     }
 
     /// Adds the racy paths and the scopes of changed rules; `None` if a full scan is needed.
@@ -594,7 +606,7 @@ impl Rescan<'_> {
             && let Some(directory) = directory
             && let Some(before) = self.walk.scan.entries.get(path)
             && before.kind == Kind::Directory
-            && let Ok(current) = stat_at(directory, path.name())
+            && let Ok(current) = root.stat_in(directory, path)
             && let Some(now) = current.entry
             && (now.kind, now.mode, now.stamp.inode)
                 == (Kind::Directory, before.mode, before.stamp.inode)
@@ -645,7 +657,8 @@ impl Rescan<'_> {
             let ignored = class == Class::Ignored;
             let is_excluded =
                 class == Class::Never || ignored && !self.walk.rules.tracks_below(directory);
-            let next = sys::openat(&fd, directory.name(), DIRECTORY, Mode::empty());
+            let (parent, name) = self.walk.root.locate(fd.as_fd(), directory);
+            let next = sys::openat(parent, name, DIRECTORY, Mode::empty());
             if matches!(next, Err(Errno::ACCESS)) {
                 self.walk.unfit(directory.clone(), UNREADABLE);
             }

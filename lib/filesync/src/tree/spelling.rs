@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
@@ -199,8 +199,13 @@ impl Root {
     /// Notices a directory that folds names although the root does not.
     pub(super) fn check_for_casefold(&self, directory: &OwnedFd) {
         if !self.may_fold() && self.calls.has_casefold(directory) {
-            self.spelling.may_fold.store(true, Ordering::Relaxed);
+            self.assume_folding();
         }
+    }
+
+    /// Checks the spelling of every name from now on.
+    pub(super) fn assume_folding(&self) {
+        self.spelling.may_fold.store(true, Ordering::Relaxed);
     }
 
     /// Forgets the directories that were read. Their versions are too coarse to be trusted for long.
@@ -234,8 +239,22 @@ impl Root {
         }
     }
 
-    /// Reads the names in a directory, in the spelling in which they sync.
+    /// Reads the names in a directory, in the spelling in which they sync, and adds its grafts.
     pub(super) fn read_names(
+        &self,
+        directory: Option<&TreePath>,
+        fd: &OwnedFd,
+    ) -> io::Result<Vec<Vec<u8>>> {
+        let mut names = self.read_stored_names(directory, fd)?;
+        for grafted in self.grafted_names(directory) {
+            if !names.iter().any(|name| name == grafted) {
+                names.push(grafted.to_vec());
+            }
+        }
+        Ok(names)
+    }
+
+    fn read_stored_names(
         &self,
         directory: Option<&TreePath>,
         fd: &OwnedFd,
@@ -272,7 +291,10 @@ impl Root {
     /// Returns the paths in a directory; none if it does not exist or cannot be read.
     pub(super) fn children(&self, directory: Option<&TreePath>) -> Vec<TreePath> {
         let opened = match directory {
-            Some(path) => self.parent(path).ok().and_then(|parent| open(&parent, path.name()).ok()),
+            Some(path) => self.parent(path).ok().and_then(|parent| {
+                let (parent, name) = self.locate(parent.as_fd(), path);
+                sys::openat(parent, name, DIRECTORY, Mode::empty()).ok()
+            }),
             None => open(&self.fd, b".").ok(),
         };
         let names = opened.and_then(|fd| self.read_names(directory, &fd).ok()).unwrap_or_default();
@@ -284,7 +306,8 @@ impl Root {
         let mut directory: Option<TreePath> = None;
         for name in path.components() {
             if let Some(directory) = &directory {
-                parent = self.calls.open_directory(&parent, directory.name(), Purpose::Search)?;
+                let (above, name) = self.locate(parent.as_fd(), directory);
+                parent = self.calls.open_directory(above, name, Purpose::Search)?;
             }
             let listed = self.listed_as(directory.as_ref(), &parent, name)?;
             match listed.and_then(|listed| child(directory.as_ref(), &listed)) {
@@ -304,6 +327,10 @@ impl Root {
         fd: &OwnedFd,
         name: &[u8],
     ) -> io::Result<Option<Vec<u8>>> {
+        if self.grafted_names(directory).contains(&name) {
+            return Ok(Some(name.to_vec()));
+        }
+
         let key = directory.cloned();
         let version = version(fd)?;
         if self

@@ -50,6 +50,10 @@ impl Stage {
             return None;
         }
 
+        if self.root.grafts.iter().any(|graft| graft.path.is_below(top)) {
+            return None;
+        }
+
         let name = [SUBTREE_PREFIX, &self.fresh_name()].concat();
         let result = self.build(&name, &creations).and_then(|entries| {
             self.place_new(&self.root.parent_for_new(top)?, top, &name)?;

@@ -40,7 +40,9 @@ pub(super) struct Watch {
 impl Watch {
     /// Creates an empty watcher; `None` if none is available or it would miss changes.
     pub(super) fn new(root: &Root) -> Option<Self> {
-        if is_local(root.fd.as_fd()).ok()? { Self::on_any_file_system() } else { None }
+        let mut directories = root.with_grafts();
+        let are_local = directories.all(|top| is_local(top.fd.as_fd()).unwrap_or(false));
+        if are_local { Self::on_any_file_system() } else { None }
     }
 
     /// Creates an empty watcher, which sees only the changes that are made through this kernel.

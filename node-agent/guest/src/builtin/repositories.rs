@@ -59,7 +59,14 @@ fn examine(directory: &Path) -> io::Result<WorkingTrees> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(WorkingTrees::default()),
         root => root?,
     };
-    let tops = find(&root)?;
+    let mut tops = find(&root)?;
+
+    // The repository may be outside the directory, which may be a subdirectory of its working tree.
+    if let Some(common) = git(&root, &["rev-parse", "--git-common-dir"]) {
+        let common = root.join(common.trim_end_matches('\n'));
+        let others = linked_worktrees(&common).filter(|top| !root.starts_with(top));
+        tops.extend(others.chain([root.clone()]).map(|top| (top, root.clone())));
+    }
 
     let mut trees = Vec::new();
     for (top, repository) in tops.iter().take(TREES_MAX) {
@@ -90,7 +97,9 @@ fn find(root: &Path) -> io::Result<BTreeMap<PathBuf, PathBuf>> {
         let entries: Vec<_> = fs::read_dir(&directory).into_iter().flatten().flatten().collect();
         if has_entry(&entries, ".git") {
             tops.entry(directory.clone()).or_insert_with(|| directory.clone());
-            tops.extend(linked_worktrees(&directory).map(|top| (top, directory.clone())));
+            tops.extend(
+                linked_worktrees(&directory.join(".git")).map(|top| (top, directory.clone())),
+            );
         } else if directory != root && CACHE_MARKERS.iter().any(|name| has_entry(&entries, name)) {
             continue;
         }
@@ -112,8 +121,8 @@ fn is_searched(entry: &fs::DirEntry) -> bool {
 }
 
 /// Returns the tops of a repository's linked worktrees that exist, wherever they are.
-fn linked_worktrees(top: &Path) -> impl Iterator<Item = PathBuf> {
-    let entries = fs::read_dir(top.join(".git/worktrees")).into_iter().flatten().flatten();
+fn linked_worktrees(common_directory: &Path) -> impl Iterator<Item = PathBuf> {
+    let entries = fs::read_dir(common_directory.join("worktrees")).into_iter().flatten().flatten();
     entries.filter_map(|entry| {
         let text = fs::read(entry.path().join("gitdir")).ok()?;
         let dot_git = entry.path().join(OsStr::from_bytes(text.trim_ascii_end()));
@@ -169,7 +178,8 @@ fn read(top: &Path, is_root: bool, has_repository: bool) -> Option<WorkingTree> 
 }
 
 /// Runs git without changing the repository, and returns its output if it succeeds.
-fn git(top: &Path, arguments: &[&str]) -> Option<String> {
+fn git(directory: &Path, arguments: &[&str]) -> Option<String> {
+    let top = directory.ancestors().find(|top| top.join(".git").symlink_metadata().is_ok())?;
     let mut command = Command::new("git");
     // Naming the repository also lets git read one that another user of the sandbox owns.
     command.args(["--git-dir=.git", "--work-tree=.", "--no-optional-locks"]).current_dir(top);

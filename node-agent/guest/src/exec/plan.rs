@@ -146,6 +146,7 @@ fn environment(
         env.insert(variable[..at].to_vec(), variable[at + 1..].to_vec());
     }
 
+    crate::outer_repository::configure_git(&mut env);
     if settings.has_gpus {
         crate::gpu::extend_paths(&mut env);
     }

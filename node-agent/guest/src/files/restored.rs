@@ -12,7 +12,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use towline_filesync::restoration::{COPIED, Reported, Restoration};
-use towline_filesync::tree::{Calls, Root, ScanOptions, scan};
+use towline_filesync::tree::{ScanOptions, scan};
 use towline_filesync::{Entry, TreePath, initial};
 use towline_system::time::unix_time;
 
@@ -109,7 +109,7 @@ pub fn open_tree(root: &Path, restored_ms: u64) -> bool {
 
 fn save_listing(root: &Path) -> io::Result<()> {
     let options = ScanOptions { git: true, secrets_stay: false, excludes: &[] };
-    let scanned = scan(&Root::open_with(root, Calls::Linux)?, options, &|_| true)?;
+    let scanned = scan(&crate::outer_repository::open_tree(root)?, options, &|_| true)?;
     let mut listing = Vec::new();
     for (path, entry) in &scanned.entries {
         initial::push(&mut listing, path, entry);

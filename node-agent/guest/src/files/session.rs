@@ -10,7 +10,7 @@ mod stale_locks;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
@@ -21,8 +21,8 @@ use towline_filesync::compression::WINDOW_LOG;
 use towline_filesync::layout::{self, GitLayout};
 use towline_filesync::restoration::Restoration;
 use towline_filesync::tree::{
-    Calls, FileReader, LISTED_MAX, LostMetadata, Part, Parts, Root, Scan, ScanOptions, Stage,
-    content_of, digest,
+    FileReader, LISTED_MAX, LostMetadata, Part, Parts, Root, Scan, ScanOptions, Stage, content_of,
+    digest,
 };
 use towline_filesync::wire::{self, FilesKind};
 use towline_filesync::{BLOCK, Entry, Kind, Stamp, TreePath, entry, guard};
@@ -39,6 +39,7 @@ use super::index::Index;
 use super::lock::TreeLock;
 use super::ops::Ops;
 use super::wire::{Input, Wire};
+use crate::outer_repository::{self, Mounter};
 use crate::refusal::Refusal;
 
 /// Interval between keepalives during a long operation.
@@ -78,6 +79,10 @@ impl From<wire::WireError> for Fault {
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) root: Root,
+    /// The guest agent's path to the tree.
+    path: PathBuf,
+    /// `None` if the tree is served without a sandbox around it.
+    pub(super) mounter: Option<Mounter>,
     pub(super) uid: u32,
     pub(super) gid: u32,
     tree_lock: TreeLock,
@@ -112,9 +117,10 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) fn new(root: &Path, uid: u32, gid: u32, tree_lock: TreeLock) -> io::Result<Self> {
-        let root = Root::open_with(root, Calls::Linux)?;
         Ok(Self {
-            root,
+            root: outer_repository::open_tree(root)?,
+            path: root.to_owned(),
+            mounter: None,
             uid,
             gid,
             tree_lock,
@@ -253,6 +259,7 @@ impl Session {
             holds_commands: hello.hold_commands,
             keeps_ignored: true,
             sends_deltas: true,
+            mounts_repositories: true,
             ..v1::FilesReady::default()
         };
 
@@ -267,7 +274,30 @@ impl Session {
     fn set_layout(&mut self, encoded: &[u8]) -> Result<(), Fault> {
         let layout =
             layout::decode(encoded).map_err(|error| Refusal::invalid(error.to_string()))?;
-        self.layout = layout.map(Arc::new).or(self.layout.take());
+        if layout.is_none() && self.layout.is_some() {
+            return Ok(());
+        }
+
+        self.layout = layout.map(Arc::new);
+        let grafted = self.graft_repository();
+        Ok(grafted.map_err(|error| Refusal::io("mounting the folder's git repository", &error))?)
+    }
+
+    /// Adds the layout's outer repository to the tree. A client that names none sees the folder alone,
+    /// whatever an earlier client has stored.
+    fn graft_repository(&mut self) -> io::Result<()> {
+        let Some(repository) = self.layout.as_ref().and_then(|layout| layout.outer.as_ref()) else {
+            self.root.set_grafts(Vec::new());
+            return Ok(());
+        };
+
+        if !self.is_review {
+            outer_repository::store(&self.path, repository, (self.uid, self.gid))?;
+            if let Some(mounter) = &self.mounter {
+                mounter.mount(repository)?;
+            }
+        }
+        self.root = outer_repository::open_tree(&self.path)?;
         Ok(())
     }
 

@@ -44,7 +44,7 @@ impl Engine {
             local.request_scan();
         }
 
-        let earlier = self.folder.reopen()?;
+        let earlier = self.folder.reopen(local.restrictions())?;
         self.folder.root.continue_from(&earlier, self.ledger.bases().keys());
 
         // A scan that fails may have changed the listing, so the next round must compare all paths.

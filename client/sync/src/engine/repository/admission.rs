@@ -310,6 +310,11 @@ impl Engine {
     /// Returns whether a held path is the patterns of a sparse checkout, or a `config.worktree` that
     /// differs only harmlessly.
     fn is_sparse_setting(&mut self, path: &TreePath, local: &Scan) -> bool {
+        // These would apply to the files outside the folder too.
+        if !self.folder.git.grafts.subdirectory().is_empty() {
+            return false;
+        }
+
         let is_patterns = path.as_bytes().ends_with(b"/info/sparse-checkout");
         let directory = match path.name() {
             _ if is_patterns => path.parent().and_then(|info| info.parent()),

@@ -17,6 +17,7 @@ use towline_filesync::{Kind, TreePath};
 
 use super::checkout::Checkout;
 use super::find::{Repository, git_directory_of};
+use super::other_checkouts::is_view_outdated;
 use super::sides::Sides;
 use super::{Claim, Stop};
 use crate::engine::Engine;
@@ -117,11 +118,14 @@ impl Engine {
                 arrives && path.parent().is_some_and(|parent| parent.name() == b"pack")
             });
 
+            let may_be_needed_outside =
+                side == Side::Laptop && !removed.is_empty() && is_view_outdated(repository, steps);
+
             match sides {
                 _ if removed.is_empty() => {}
                 // This side has changes that may need the objects. Send the objects back to the side
                 // that removed them, and drop their bases so that they count as new.
-                Some(Ok(sides)) if sides.has_changed(repository, side) => {
+                Some(Ok(sides)) if may_be_needed_outside || sides.has_changed(repository, side) => {
                     for path in removed {
                         let restoring_step = match side {
                             Side::Laptop => {

@@ -1,6 +1,7 @@
 //! Replaces the sandbox's side of a repository with the laptop's, which contains the merge of both.
 
 use std::collections::BTreeSet;
+use std::io;
 
 use towline_filesync::reconcile::below;
 use towline_filesync::{Kind, TreePath};
@@ -9,7 +10,7 @@ use super::checkout::Checkout;
 use super::find::Repository;
 use super::sides::{Sides, content_of};
 use super::snapshot::{Edit, PHASES, Phase, Role, in_checkout, split_checkout};
-use super::{Stop, index};
+use super::{Stop, blocked, index};
 use crate::engine::Engine;
 use crate::transfer::link::{Receiver, Sender};
 
@@ -23,7 +24,8 @@ impl Engine {
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<Vec<TreePath>, Stop> {
-        let mut edits = sides.ancestor.snapshot.edits_to(&sides.laptop);
+        let target = self.without_moves_in_sandbox(&sides);
+        let mut edits = sides.ancestor.snapshot.edits_to(target.as_ref().unwrap_or(&sides.laptop));
         let index_checkouts: Vec<&Checkout> = repository
             .checkouts
             .iter()
@@ -32,7 +34,9 @@ impl Engine {
             })
             .collect();
         for checkout in &index_checkouts {
-            edits.extend(self.index_edits(checkout, &sides));
+            edits.extend(
+                self.index_edits(checkout, &sides).map_err(blocked(&repository.directory))?,
+            );
         }
 
         if !edits.is_empty() {
@@ -55,6 +59,11 @@ impl Engine {
 
         self.record_parts(repository, &sides);
 
+        // Without a base, a ref that was left behind still counts as changed after a restart.
+        for (inner, _) in target.iter().flat_map(|target| target.differences(&sides.laptop)) {
+            self.exclude(&repository.folder_path(inner.as_bytes()));
+        }
+
         // An index that was just replaced has lost the flags that were held. The others lose their base,
         // so that they still count as changed after a restart.
         let held = sides
@@ -68,7 +77,7 @@ impl Engine {
     }
 
     /// Returns the edits that give the sandbox the laptop's index.
-    fn index_edits(&self, checkout: &Checkout, sides: &Sides) -> Vec<Edit> {
+    fn index_edits(&self, checkout: &Checkout, sides: &Sides) -> io::Result<Vec<Edit>> {
         let guest = &sides.ancestor.snapshot;
         let shared = sides.laptop.files(Role::SharedIndex).filter(|(path, _)| {
             split_checkout(path.as_bytes()).0 == checkout.prefix && !guest.0.contains_key(*path)
@@ -77,6 +86,14 @@ impl Engine {
             shared.map(|(path, file)| (path.clone(), Some(file.clone()))).collect();
 
         let mut index = sides.laptop.get(&checkout.prefix, "index").cloned();
+        if checkout.is_subdirectory()
+            && let Some(file) = &mut index
+            && let Some(parsed) = sides.laptop.index(&checkout.prefix)
+        {
+            file.bytes = checkout.skipping_outside(&file.bytes, &parsed)?.into();
+            file.entry.stamp.size = file.bytes.len() as u64;
+        }
+
         if let (Some(index), Some(owner)) = (&mut index, self.repositories.owner) {
             index.bytes = index::for_guest(&index.bytes, owner, |path| {
                 let base = self.ledger.bases().get(&checkout.folder_path(path)?)?;
@@ -89,7 +106,10 @@ impl Engine {
             .into();
         }
         files.extend(in_checkout(&checkout.prefix, "index").map(|path| (path, index)));
-        files.into_iter().map(|(path, file)| Edit { phase: Phase::Prepare, path, file }).collect()
+        Ok(files
+            .into_iter()
+            .map(|(path, file)| Edit { phase: Phase::Prepare, path, file })
+            .collect())
     }
 
     /// Records the versions on which both sides agree as bases, by which the next change is noticed.

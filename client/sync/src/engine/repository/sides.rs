@@ -1,10 +1,12 @@
 //! Reads the inputs of one repository's sync: both sides, and their common ancestor.
 
 use towline_filesync::decide::Side;
+use towline_filesync::outer::owner_of;
 use towline_filesync::tree::Scan;
 use towline_filesync::{ContentId, TreePath};
 
 use super::ancestor::Ancestor;
+use super::branches_in_use::Branches;
 use super::checkout::Checkout;
 use super::find::Repository;
 use super::snapshot::{File, Role, Snapshot, is_same, split_checkout};
@@ -33,6 +35,8 @@ pub(super) struct Sides {
     pub(super) sparse_files: Vec<TreePath>,
     /// The prefixes of the checkouts whose new flags wait for the user's acceptance.
     pub(super) held_flags: Vec<Vec<u8>>,
+    /// The branches of the worktrees that only the sandbox has, if the laptop has changed its refs.
+    pub(super) sandbox_branches: Branches,
 }
 
 impl Sides {
@@ -78,7 +82,7 @@ impl Engine {
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<Sides, Stop> {
-        if local.git_locked() || self.remote.is_git_locked {
+        if self.is_git_locked(local) {
             return Err(Stop::Locked);
         }
 
@@ -130,6 +134,11 @@ impl Engine {
             });
         }
 
+        let mut sandbox_branches = Branches::new();
+        if laptop.differences(&ancestor.snapshot).iter().any(|(_, role)| role.stores_refs()) {
+            sandbox_branches = self.branches_used_in_sandbox(repository, local, out, incoming)?;
+        }
+
         Ok(Sides {
             ancestor,
             saved,
@@ -140,6 +149,7 @@ impl Engine {
             copied,
             sparse_files: Vec::new(),
             held_flags: Vec::new(),
+            sandbox_branches,
         })
     }
 
@@ -153,7 +163,8 @@ impl Engine {
         side: Side,
     ) {
         for (inner, file) in &snapshot.0 {
-            let (prefix, _) = split_checkout(inner.as_bytes());
+            // The shared files began to sync as a repository together with its first checkout.
+            let prefix = owner_of(inner.as_bytes()).unwrap_or(&repository.checkouts[0].prefix);
             if ancestor.staged.contains_key(prefix) {
                 continue;
             }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use towline_filesync::git_index::Index;
+pub(super) use towline_filesync::outer::split_checkout;
 use towline_filesync::reconcile::below;
 use towline_filesync::{ContentId, Entry, Kind, TreePath};
 
@@ -73,14 +74,6 @@ impl Role {
     pub(super) fn is_touched_by_readers(path: &TreePath) -> bool {
         Self::of(path) == Some(Self::SharedIndex)
     }
-}
-
-/// Splits a path or a ref name into its checkout's prefix and the rest. The prefix is
-/// `worktrees/NAME/` for a linked worktree, and empty for the main one.
-pub(super) fn split_checkout(path: &[u8]) -> (&[u8], &[u8]) {
-    let rest = path.strip_prefix(b"worktrees/");
-    let slash = rest.and_then(|rest| rest.iter().position(|byte| *byte == b'/'));
-    path.split_at(slash.map_or(0, |at| "worktrees/".len() + at + 1))
 }
 
 /// Returns the path of a name in a checkout's git directory.

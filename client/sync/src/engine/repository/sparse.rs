@@ -52,7 +52,7 @@ impl Engine {
             let mut from_guest = Vec::new();
             for (path, step) in steps.iter().filter(|(_, step)| is_change(**step)) {
                 let Some(name) = checkout.name_of(path) else { continue };
-                let is_skipped = skipped.map(|side| side.contains(name));
+                let is_skipped = skipped.map(|side| side.contains(&name));
                 if is_skipped.laptop != is_skipped.guest {
                     affected_paths.push(path.clone());
                 }
@@ -162,10 +162,10 @@ impl Engine {
                 continue;
             }
 
-            let checkout = Checkout::new(&self.folder.path, &directory, Vec::new(), top);
+            let checkout = Checkout::new(&self.folder.git.grafts, &directory, Vec::new(), top);
             let skipped = Skipped::of(read_index(&self.folder.root, &index).as_ref());
             let names = new_paths.iter().filter_map(|path| checkout.name_of(path));
-            let hidden: BTreeSet<&[u8]> = names.filter(|name| skipped.contains(name)).collect();
+            let hidden: BTreeSet<Vec<u8>> = names.filter(|name| skipped.contains(name)).collect();
             if !hidden.is_empty()
                 && let Err(error) = checkout.stop_skipping(&hidden)
             {

@@ -4,7 +4,7 @@
 //! unit. If one part needs a review, all are held under the name of the `.git`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
 
 use towline_filesync::guard::{self, Held};
 use towline_filesync::reconcile::{Step, below};
@@ -93,7 +93,9 @@ impl Unit {
         let directory =
             self.git_directory.as_ref().filter(|directory| directory.name() != b".git")?;
         ancestors(directory).filter(|above| above.name() == b"modules").find_map(|modules| {
-            let config = modules.parent()?.join(b"config").ok()?;
+            let checkout = modules.parent()?;
+            let config =
+                repository_of_worktree(&checkout).unwrap_or(checkout).join(b"config").ok()?;
             let name =
                 str::from_utf8(&directory.as_bytes()[modules.as_bytes().len() + 1..]).ok()?;
             if local.entries.contains_key(&config) { Some((config, name.to_owned())) } else { None }
@@ -128,6 +130,11 @@ impl Engine {
 
     fn unit_at(&self, dot_git: &TreePath, step: Step, local: &Scan) -> Option<Unit> {
         if !is_git_directory(dot_git) || local.ways.of(dot_git, true).is_some() {
+            return None;
+        }
+
+        // An outer repository is not the sandbox's to add or remove.
+        if self.folder.git.grafts.checkout_in(dot_git).is_some() {
             return None;
         }
 
@@ -185,18 +192,17 @@ impl Engine {
             return None;
         }
 
-        if rest.starts_with(b"/") {
-            let inside = rest.strip_prefix(self.folder.path.as_os_str().as_bytes())?;
-            return TreePath::from_bytes(inside.strip_prefix(b"/")?).ok();
-        }
-
-        let mut names: Vec<&[u8]> = directory.into_iter().flat_map(TreePath::components).collect();
-        while let Some(after) = rest.strip_prefix(b"../") {
-            names.pop()?;
+        let grafts = &self.folder.git.grafts;
+        let mut start = grafts.on_disk(directory.map_or(Path::new(""), TreePath::as_path));
+        if let Some(after) = rest.strip_prefix(b"/") {
+            start = PathBuf::from("/");
             rest = after;
         }
-        names.extend(rest.split(|byte| *byte == b'/'));
-        TreePath::from_components(&names).ok()
+        while let Some(after) = rest.strip_prefix(b"../") {
+            start = start.parent()?.to_owned();
+            rest = after;
+        }
+        grafts.in_tree(&start.join(TreePath::from_bytes(rest).ok()?.as_path()))
     }
 
     /// Adds the `config` of each superproject to its new submodules, if they explain all of its

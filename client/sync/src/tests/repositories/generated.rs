@@ -30,12 +30,71 @@ const QUIT: &str =
     git reset -q; git bisect reset HEAD || true";
 
 /// Returns each seed to play, with the options of `git init` for it.
-fn seeds() -> Vec<(u64, &'static str)> {
+pub(super) fn seeds() -> Vec<(u64, &'static str)> {
     let all = first_seeds(number("TOWLINE_GIT_SEEDS").unwrap_or(2));
     let seeds = number("TOWLINE_GIT_SEED").map_or(all, |seed| seed..seed + 1);
     let mut formats = ref_formats();
     formats.extend(["", "--object-format=sha256"]);
     seeds.map(|seed| (seed, formats[usize::try_from(seed - 1).unwrap() % formats.len()])).collect()
+}
+
+/// Returns a random script. It may fail, as many do during an operation.
+pub(super) fn command(random: &mut Random, step: usize) -> String {
+    let file = random.one_of(&FILES);
+    let branch = random.one_of(&BRANCHES);
+    let other = random.one_of(&BRANCHES);
+    // Each version has its own length, so that git notices it within the same second.
+    let edit = format!("mkdir -p d; echo {} >{file}", "x".repeat(step + 10));
+    let each_operation =
+        |option: &str| OPERATIONS.map(|name| format!("git {name} {option}")).join(" || ");
+    match random.below(36) {
+        0..=5 => format!("{edit}; git add -A; git commit -m 'step {step}'"),
+        6 => edit,
+        7 => format!("{edit}; git add {file}"),
+        8 => {
+            format!("git {} {file}", random.one_of(&["rm -f", "rm --cached", "reset --", "add -N"]))
+        }
+        9 => format!("git commit --amend -m 'amended in step {step}'"),
+        10 | 11 => format!("git switch {branch}"),
+        12 => format!("git switch -c {branch} || git switch --detach {other}~"),
+        13 => format!("git branch {} {branch}", random.one_of(&["-D", "-f", "-m"])),
+        14 => format!("git tag -d v1 || git tag -am 'step {step}' v1 {branch}"),
+        15 => {
+            format!("git reset {} HEAD~", random.one_of(&["--soft", "--mixed", "--hard"]))
+        }
+        16 | 17 => format!(
+            "git merge {} {branch}",
+            random.one_of(&["", "--no-ff", "--squash", "--autostash"])
+        ),
+        18 | 19 => format!(
+            "git rebase {} {branch}",
+            random.one_of(&["", "--apply", "-ir", "--autostash", "-Xtheirs"])
+        ),
+        20 => "GIT_SEQUENCE_EDITOR='sed -i 1s/pick/edit/' git rebase -i HEAD~2".to_owned(),
+        21 => format!("git cherry-pick {branch} {}", random.one_of(&["", other])),
+        22 => format!("git revert {}", random.one_of(&["HEAD~", "HEAD~ HEAD"])),
+        23 => {
+            format!("git format-patch -2 --stdout {branch} | git am {}", random.one_of(&["", "-3"]))
+        }
+        24 => "git bisect good || git bisect start HEAD $(git rev-list --max-parents=0 HEAD)"
+            .to_owned(),
+        25 => "git bisect reset".to_owned(),
+        26 => format!("git stash {}", random.one_of(&["", "-u", "pop", "drop"])),
+        27 => format!("{edit}; git stash -u"),
+        28 => {
+            format!("git {}", random.one_of(&["gc --prune=now", "pack-refs --all", "repack -Ad"]))
+        }
+        29 => format!(
+            "git {}",
+            random.one_of(&[
+                "status",
+                "update-index --split-index",
+                "update-index --index-version 4"
+            ])
+        ),
+        30 | 31 => each_operation("--abort"),
+        _ => format!("git add -A; {}", each_operation("--continue")),
+    }
 }
 
 /// The run of one seed.
@@ -78,67 +137,8 @@ impl Game {
         }
     }
 
-    /// Returns a random script. It may fail, as many do during an operation.
     fn command(&mut self) -> String {
-        let step = self.history.len();
-        let file = self.random.one_of(&FILES);
-        let branch = self.random.one_of(&BRANCHES);
-        let other = self.random.one_of(&BRANCHES);
-        // Each version has its own length, so that git notices it within the same second.
-        let edit = format!("mkdir -p d; echo {} >{file}", "x".repeat(step + 10));
-        let each_operation =
-            |option: &str| OPERATIONS.map(|name| format!("git {name} {option}")).join(" || ");
-        match self.random.below(36) {
-            0..=5 => format!("{edit}; git add -A; git commit -m 'step {step}'"),
-            6 => edit,
-            7 => format!("{edit}; git add {file}"),
-            8 => format!(
-                "git {} {file}",
-                self.random.one_of(&["rm -f", "rm --cached", "reset --", "add -N"])
-            ),
-            9 => format!("git commit --amend -m 'amended in step {step}'"),
-            10 | 11 => format!("git switch {branch}"),
-            12 => format!("git switch -c {branch} || git switch --detach {other}~"),
-            13 => format!("git branch {} {branch}", self.random.one_of(&["-D", "-f", "-m"])),
-            14 => format!("git tag -d v1 || git tag -am 'step {step}' v1 {branch}"),
-            15 => {
-                format!("git reset {} HEAD~", self.random.one_of(&["--soft", "--mixed", "--hard"]))
-            }
-            16 | 17 => format!(
-                "git merge {} {branch}",
-                self.random.one_of(&["", "--no-ff", "--squash", "--autostash"])
-            ),
-            18 | 19 => format!(
-                "git rebase {} {branch}",
-                self.random.one_of(&["", "--apply", "-ir", "--autostash", "-Xtheirs"])
-            ),
-            20 => "GIT_SEQUENCE_EDITOR='sed -i 1s/pick/edit/' git rebase -i HEAD~2".to_owned(),
-            21 => format!("git cherry-pick {branch} {}", self.random.one_of(&["", other])),
-            22 => format!("git revert {}", self.random.one_of(&["HEAD~", "HEAD~ HEAD"])),
-            23 => format!(
-                "git format-patch -2 --stdout {branch} | git am {}",
-                self.random.one_of(&["", "-3"])
-            ),
-            24 => "git bisect good || git bisect start HEAD $(git rev-list --max-parents=0 HEAD)"
-                .to_owned(),
-            25 => "git bisect reset".to_owned(),
-            26 => format!("git stash {}", self.random.one_of(&["", "-u", "pop", "drop"])),
-            27 => format!("{edit}; git stash -u"),
-            28 => format!(
-                "git {}",
-                self.random.one_of(&["gc --prune=now", "pack-refs --all", "repack -Ad"])
-            ),
-            29 => format!(
-                "git {}",
-                self.random.one_of(&[
-                    "status",
-                    "update-index --split-index",
-                    "update-index --index-version 4"
-                ])
-            ),
-            30 | 31 => each_operation("--abort"),
-            _ => format!("git add -A; {}", each_operation("--continue")),
-        }
+        command(&mut self.random, self.history.len())
     }
 
     /// Returns a random script that changes settings, flags or the set of checkouts, and whether a
