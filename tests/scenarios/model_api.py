@@ -8,6 +8,7 @@ import functools
 import http.server
 import json
 import os
+import re
 import ssl
 import subprocess
 import sys
@@ -72,6 +73,10 @@ def responses(request):
     item = {"type": "message", "id": "msg_1", "role": "assistant", "content": [{"type": "output_text", "text": DONE}]}
     if call := shell_call(request.get("tools", []), json.dumps(request["input"]), "function_call_output"):
         item = {"type": "function_call", "call_id": "call_1", "name": call[0], "arguments": json.dumps({"cmd": call[1]["command"]})}
+    elif session := re.search(r"running with session ID (\d+)", json.dumps(request["input"][-1])):
+        # Codex waits only some seconds for a command, and would kill it when the model is done.
+        item = {"type": "function_call", "call_id": f"call_{len(request['input'])}", "name": "write_stdin",
+                "arguments": json.dumps({"session_id": int(session[1]), "chars": ""})}
     return [
         {"type": "response.created", "response": {"id": "resp_1"}},
         {"type": "response.output_item.done", "item": item},

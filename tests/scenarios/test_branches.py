@@ -247,7 +247,8 @@ class Variants(Case):
     def test_a_worktree_and_a_subdirectory_deliver_too(self):
         linked = self.root.parent / "linked"
         self.git("worktree", "add", "-q", linked)
-        for self.root, path in [(self.root / "app", "app/one"), (linked, "one")]:
+        for folder, path in [(self.root / "app", "app/one"), (linked, "one")]:
+            self.root = folder
             self.name = unique()
             self.write({"scratch": "untracked\n"})
             before = self.checkout()
