@@ -12,6 +12,7 @@ from typing import Any, Self
 
 import harness
 from differential_laptop import WALK, Laptop
+from differential_layouts import Layout
 from differential_registry import PORT, URL, registry
 from differential_trees import Tree, lineage
 from harness import HERE, PYTHON
@@ -61,13 +62,17 @@ def names(line: str, path: str) -> bool:
 class Twins(contextlib.AbstractContextManager["Twins"]):
     """A plain folder, and its twin with a sandbox. `setup` runs locally in both, before the sandbox exists."""
 
-    def __init__(self, laptop: Laptop, files: dict[str, str], setup: str) -> None:
+    def __init__(self, laptop: Laptop, files: dict[str, str], setup: str, layout: Layout | None = None) -> None:
         registry()
         self.laptop = laptop
+        self.layout = layout
         self.name = unique()
         self.folder = f"{self.name}/app"
 
         for machine in [laptop.plain, laptop.local]:
+            if layout:
+                machine.write(self.name, {})
+                machine.run(self.name, "sh", "-ec", PRELUDE + layout.script)
             machine.write(self.folder, files)
             machine.run(self.folder, "sh", "-ec", PRELUDE + setup)
 
@@ -83,6 +88,9 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
         self.said_behind: set[str] = set()
 
     def __enter__(self) -> Self:
+        if self.layout:
+            self.first_surroundings = self.describe(Side.LOCAL, "surroundings")
+
         self.tow("run", "--name", self.name, *self.laptop.shape, "--", "true")
         self.plain = self.walk(None)
         self.local = self.walk(Side.LOCAL)
@@ -107,15 +115,33 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
             return self.listen(self.tow("run", "--name", self.name, "--reverse", PORT, "--", *command, check=False))
         return (self.laptop.local if side else self.laptop.plain).run(self.folder, *command, check=False)
 
+    def describe(self, side: Side | None, *arguments: str) -> Tree:
+        """Runs `differential_walk.py` on one side, or in the plain folder."""
+        command = [PYTHON, "-IS", WALK, *arguments]
+        if side is Side.SANDBOX:
+            done = self.tow("exec", "--no-sync", self.name, "--", *command)
+        else:
+            done = (self.laptop.local if side else self.laptop.plain).run(self.folder, *command)
+        return Tree.parse(done.out)
+
     def walk(self, side: Side | None) -> Tree:
         """Describes the folder of one side, or the plain folder."""
-        if side is Side.SANDBOX:
-            done = self.tow("exec", "--no-sync", self.name, "--", PYTHON, "-IS", WALK)
-        else:
-            done = (self.laptop.local if side else self.laptop.plain).run(self.folder, PYTHON, "-IS", WALK)
-        tree = Tree.parse(done.out)
+        tree = self.describe(side, "layout") if self.layout else self.describe(side)
+        if side is Side.SANDBOX and self.layout and self.layout.is_subdirectory:
+            self.expect_sparse_checkout(tree)
+
         self.special_modes |= {path for path, it in tree.entries.items() if int(it.get("mode", "0"), 8) > 0o777}
         return tree
+
+    def expect_sparse_checkout(self, tree: Tree) -> None:
+        """Checks that the sandbox of a subdirectory skips each file outside it, and takes that difference out."""
+        if not tree.entries.pop(".git/info/sparse-checkout", None):
+            self.faults.append("the sandbox has no patterns for its sparse checkout")
+
+        answers = tree.repositories[""]
+        unskipped = re.findall(r"^[^S] .*\t(\.\./.*)", answers["index"], flags=re.MULTILINE)
+        self.faults += [f"the sandbox's index does not skip {path}" for path in unskipped]
+        answers["index"] = re.sub(r"^S( .*\t\.\./)", r"H\1", answers["index"], flags=re.MULTILINE)
 
     def step(self, side: Side, script: str, probe: str = "true", status: int = 0) -> None:
         """Runs a script and then a probe, and fails on each difference that `tow` has not named."""
@@ -138,6 +164,8 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
             self.compare_text("the local probe", answer.out, self.sh(Side.LOCAL, probe).out)
 
         self.compare(side)
+        if self.layout:
+            self.compare_surroundings()
         self.conclude(f"`{script.strip()}` {side.value}")
         harness.counts["steps"] += 1
 
@@ -178,6 +206,25 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
 
         self.plain = plain
         self.local = trees[Side.LOCAL]
+
+    def compare_surroundings(self) -> None:
+        """Compares the other checkouts and files around the folder with the plain run's. No message excuses a
+        difference there, and the sandbox must have none of their working files."""
+        plain = self.describe(None, "surroundings")
+        local = self.describe(Side.LOCAL, "surroundings")
+        sandbox = self.describe(Side.SANDBOX, "surroundings")
+
+        for path in plain.differences(local):
+            self.faults.append(f"../{path} is {local.entry(path)} locally, instead of {plain.entry(path)}")
+        for folder, answers in plain.repositories.items():
+            for question, answer in answers.items():
+                actual = local.repositories.get(folder, {}).get(question, "no repository")
+                self.compare_text(f"git's {question} of ../{folder} locally", answer, actual)
+
+        for path, entry in self.first_surroundings.working_files().items():
+            if local.entries.get(path) != entry:
+                self.faults.append(f"../{path} was written locally")
+        self.faults += [f"../{path} is in the sandbox" for path in sandbox.working_files()]
 
     def compare_sides(self) -> None:
         """Like `compare`, for a step that leaves something else each time. The sides must equal each other."""

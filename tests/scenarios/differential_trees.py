@@ -35,6 +35,11 @@ class Tree:
     def is_ignored(self, path: str) -> bool:
         return not self.ignored.isdisjoint(lineage(path))
 
+    def working_files(self) -> dict[str, dict[str, Any]]:
+        """Returns the files and links outside of git directories, whose names all end in `.git`."""
+        return {path: entry for path, entry in self.entries.items()
+                if entry["kind"] != "directory" and not any(above.endswith(".git") for above in lineage(path))}
+
     def dependency_directory(self, path: str) -> str | None:
         """Returns the ignored directory of installed packages that a path is in."""
         for above in lineage(path):

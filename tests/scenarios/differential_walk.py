@@ -1,7 +1,10 @@
 """Describes a folder as JSON: its entries, and what git says about each repository in it.
 
 The same program runs in the plain folder, the local folder and the sandbox. It shares no code with Towline's
-scanner, and asks git which paths are ignored.
+scanner, and asks git which paths are ignored. It takes one optional argument:
+
+    layout          The folder's repository may be outside it. Its common directory is described as `.git`.
+    surroundings    Describes the folder's parent instead, without the folder.
 """
 import hashlib
 import json
@@ -40,9 +43,12 @@ def describe(path: str) -> dict[str, Any]:
     return {"kind": "file", "mode": mode, "content": content, "time": status.st_mtime_ns}
 
 
-def git(repository: str, words: str) -> str:
-    # Looking must change nothing, and must find no repository further up.
-    env = os.environ | {"GIT_OPTIONAL_LOCKS": "0", "GIT_DIR": ".git", "GIT_WORK_TREE": "."}
+def git(repository: str, words: str, searches: bool = False) -> str:
+    # Looking must change nothing, and must find a repository further up only if that is wanted.
+    env = os.environ | {"GIT_OPTIONAL_LOCKS": "0"}
+    if not searches:
+        env |= {"GIT_DIR": ".git", "GIT_WORK_TREE": "."}
+
     done = subprocess.run(["git", "-c", "core.fsmonitor=false", *words.split()], cwd=repository, env=env,
                           stdin=subprocess.DEVNULL, capture_output=True, check=False)
     return os.fsdecode(done.stdout) if done.returncode == 0 else f"exit status {done.returncode}"
@@ -65,17 +71,23 @@ def is_broken_worktree(folder: str) -> bool:
     return not is_registered or main.returncode != 0
 
 
-def walk() -> dict[str, Any]:
+def ignored_in(folder: str, searches: bool = False) -> list[str]:
+    listed = git(folder, "ls-files -z --others --ignored --exclude-standard --directory", searches)
+    return [os.path.join(folder, path)[2:].rstrip("/") for path in listed.split("\0")[:-1]]
+
+
+def walk(left_out: str = ".tow", has_bare: bool = False) -> dict[str, Any]:
+    """Describes the current directory without one of its entries. Towline keeps the sandbox's versions of conflicts
+    in `.tow`, and `tow sync` lists those. With `has_bare`, a git directory can have any name."""
     entries = {}
     repositories = {}
     ignored = []
     for folder, directories, files in os.walk("."):
         names = {*directories, *files}
 
-        # Towline keeps the sandbox's versions of conflicts here, and `tow sync` lists those.
-        skipped = {".tow"} if folder == "." else set()
+        skipped = {left_out} if folder == "." else set()
         # A directory with a `HEAD` is a git directory, except under `logs`, which has the reflog of that name.
-        if ".git" in folder.split("/") and "HEAD" in files and "logs" not in folder.split("/"):
+        if (has_bare or ".git" in folder.split("/")) and "HEAD" in files and "logs" not in folder.split("/"):
             skipped = GIT_STORAGE | {name for name in names if name.startswith("sharedindex.")}
         directories[:] = set(directories) - skipped
 
@@ -89,10 +101,29 @@ def walk() -> dict[str, Any]:
         if ".git" in names:
             if not is_broken_worktree(folder):
                 repositories[folder[2:]] = {name: git(folder, words) for name, words in QUESTIONS.items()}
-            listed = git(folder, "ls-files -z --others --ignored --exclude-standard --directory")
-            ignored += [os.path.join(folder, path)[2:].rstrip("/") for path in listed.split("\0")[:-1]]
+            ignored += ignored_in(folder)
     return {"entries": entries, "repositories": repositories, "ignored": ignored}
 
 
+def walk_layout() -> dict[str, Any]:
+    tree = walk()
+
+    # In a subdirectory, `:/` makes git list the whole index.
+    questions = QUESTIONS | {"index": QUESTIONS["index"] + " :/"}
+    tree["repositories"][""] = {name: git(".", words, searches=True) for name, words in questions.items()}
+    tree["ignored"] += ignored_in(".", searches=True)
+
+    os.chdir(git(".", "rev-parse --git-common-dir", searches=True).rstrip("\n"))
+    tree["entries"] |= {f".git/{path}": entry for path, entry in walk(has_bare=True)["entries"].items()}
+    return tree
+
+
+def walk_surroundings() -> dict[str, Any]:
+    parent, name = os.path.split(os.getcwd())
+    os.chdir(parent)
+    return walk(left_out=name, has_bare=True)
+
+
 if __name__ == "__main__":
-    json.dump(walk(), sys.stdout)
+    walks = {"": walk, "layout": walk_layout, "surroundings": walk_surroundings}
+    json.dump(walks["".join(sys.argv[1:])](), sys.stdout)

@@ -20,6 +20,11 @@ class Workflow:
     # Starts each script.
     environment: str = ""
 
+    def replacing(self, old: str, new: str) -> "Workflow":
+        """Returns this workflow with a text replaced in the steps that succeed."""
+        steps = [step.replace(old, new) if isinstance(step, str) else step for step in self.steps]
+        return dataclasses.replace(self, steps=steps)
+
 
 PYTHON_FILES = {
     ".gitignore": ".venv\n__pycache__\n*.egg-info\n",
@@ -234,6 +239,8 @@ HISTORY = Workflow(
            "git bisect start HEAD HEAD~2", "git bisect reset", "git reset -q --hard; git clean -qfdx"],
     probe=GIT_PROBE,
 )
+# Ends with a merge that one side starts and the other finishes.
+SHORT_HISTORY = dataclasses.replace(HISTORY, steps=HISTORY.steps[:4])
 SUBMODULES = Workflow(
     files=GIT_FILES | {".gitignore": "/seed\n"},
     setup="git init -q -b main seed; cd seed; echo 1 >file; git add file; git commit -qm library\n"
@@ -275,3 +282,21 @@ PRE_COMMIT = Workflow(
            "pre-commit uninstall", REFUSED],
     probe=GIT_PROBE,
 )
+
+GIT = {"history": HISTORY, "sparse": SPARSE, "sparse_index": SPARSE_INDEX, "submodules": SUBMODULES,
+       "worktrees": WORKTREES, "husky": HUSKY, "pre_commit": PRE_COMMIT}
+# The sparse workflows are missing, because they remove files outside the folder, which no sandbox may do. Some commands
+# work only at the top of the repository.
+GIT_IN_SUBDIRECTORY = {
+    # The status in a commit's template would say that the sandbox has a sparse checkout.
+    "history": dataclasses.replace(
+        HISTORY.replacing("git bisect", "git -C .. bisect"), setup="git config commit.status false"),
+    # Adding, moving and removing a submodule write `.gitmodules`, which is outside the folder.
+    "submodules": dataclasses.replace(
+        SUBMODULES, setup=f"{SUBMODULES.setup}\n{SUBMODULES.steps[0]}", steps=SUBMODULES.steps[2:-2]),
+    # Git would copy the patterns of the sandbox's sparse checkout to a new worktree, where they have no effect.
+    "worktrees": WORKTREES.replacing("cd trees/one", "cd trees/one/app")
+                          .replacing("git worktree add", "git -c core.sparseCheckout=false worktree add"),
+    "husky": dataclasses.replace(HUSKY, setup="(cd ..; husky app/.husky)"),
+    "pre_commit": PRE_COMMIT,
+}

@@ -2,9 +2,11 @@
 import itertools
 import unittest
 
+import differential_layouts as layouts
 import differential_workflows as workflows
 from differential import Side, Twins
 from differential_laptop import ORDINARY_UID, Laptop, installed, laptop
+from differential_layouts import Layout
 from differential_registry import registry
 from differential_workflows import Workflow
 from harness import long_only
@@ -14,11 +16,12 @@ SANDBOX_FIRST = [Side.SANDBOX, Side.LOCAL]
 LOCAL_FIRST = [Side.LOCAL, Side.SANDBOX]
 
 
-def play(machines: Laptop, workflow: Workflow, sides: list[Side]) -> None:
-    """Runs a workflow's steps on the given sides in turn."""
+def play(machines: Laptop, workflow: Workflow, sides: list[Side], layout: Layout | None = None) -> None:
+    """Runs a workflow's steps on the given sides in turn. Without a layout, the folder has its own repository."""
     start = workflow.environment + "\n"
-    setup = f"{start}git init -q -b main\n{workflow.setup}\n{workflows.COMMIT}"
-    with Twins(machines, workflow.files, setup) as twins:
+    init = "" if layout else "git init -q -b main"
+    setup = f"{start}{init}\n{workflow.setup}\n{workflows.COMMIT}"
+    with Twins(machines, workflow.files, setup, layout) as twins:
         for step, side in zip(workflow.steps, itertools.cycle(sides)):
             script, status = (step, 0) if isinstance(step, str) else step
             if side is Side.LOCAL and twins.behind:
@@ -36,13 +39,16 @@ class Short(unittest.TestCase):
     def test_husky(self) -> None:
         self.check(workflows.HUSKY, IN_SANDBOX)
 
+    def test_linked_worktree(self) -> None:
+        play(laptop("uv", "husky"), workflows.SHORT_HISTORY, SANDBOX_FIRST, layouts.LINKED_WORKTREE)
 
-def on_all_sides(tools: list[str], **named: Workflow) -> type[unittest.TestCase]:
+
+def on_all_sides(tools: list[str], layout: Layout | None = None, **named: Workflow) -> type[unittest.TestCase]:
     """Returns a class with a test for each workflow and each order of sides."""
     orders = {"in_the_sandbox": IN_SANDBOX, "sandbox_first": SANDBOX_FIRST, "local_first": LOCAL_FIRST}
 
     def case(workflow: Workflow, sides: list[Side]) -> object:
-        return lambda self: play(laptop(*tools), workflow, sides)
+        return lambda self: play(laptop(*tools), workflow, sides, layout)
 
     tests = {f"test_{name}_{order}": case(workflow, sides)
              for name, workflow in named.items() for order, sides in orders.items()}
@@ -59,9 +65,14 @@ Node = on_all_sides(["pnpm", "yarn", "berry"], pnpm=workflows.PNPM, pnpm_reinsta
                     npm=workflows.NPM, yarn=workflows.YARN, berry=workflows.BERRY)
 Builds = on_all_sides(["rust"], cargo=workflows.CARGO, make=workflows.MAKE, copies=workflows.COPIES,
                       more_copies=workflows.MORE_COPIES)
-Git = on_all_sides(["husky", "pre-commit"], history=workflows.HISTORY, sparse=workflows.SPARSE,
-                   sparse_index=workflows.SPARSE_INDEX, submodules=workflows.SUBMODULES, worktrees=workflows.WORKTREES,
-                   husky=workflows.HUSKY, pre_commit=workflows.PRE_COMMIT)
+
+HOOK_TOOLS = ["husky", "pre-commit"]
+Git = on_all_sides(HOOK_TOOLS, **workflows.GIT)
+LinkedWorktree = on_all_sides(HOOK_TOOLS, layouts.LINKED_WORKTREE, **workflows.GIT)
+BareWorktree = on_all_sides(HOOK_TOOLS, layouts.BARE_WORKTREE, **workflows.GIT)
+Submodule = on_all_sides(HOOK_TOOLS, layouts.SUBMODULE, **workflows.GIT)
+Alternates = on_all_sides(HOOK_TOOLS, layouts.ALTERNATES, **workflows.GIT)
+Subdirectory = on_all_sides(HOOK_TOOLS, layouts.SUBDIRECTORY, **workflows.GIT_IN_SUBDIRECTORY)
 
 
 @long_only
