@@ -218,8 +218,10 @@ impl Engine {
             |path| self.ledger.guest().get(path).is_some_and(|entry| entry.kind == Kind::Directory),
             |path| self.guards.accepts(path) || self.is_in_accepted_unit(path),
         );
+        let accepted = self.repositories.units.iter().filter(|unit| unit.is_accepted);
+        let arriving: Vec<_> = accepted.filter_map(|unit| unit.git_directory.clone()).collect();
         let mut postponed = self.keep_units_whole(steps, local, round_mode);
-        self.protect_other_checkouts(steps, local, round_mode);
+        self.protect_other_checkouts(steps, &arriving, local, round_mode);
 
         for Claim { repository, must_sync, sides, .. } in claims {
             let is_pruned = [Step::RemoveLaptop, Step::RemoveGuest]

@@ -84,8 +84,15 @@ impl Engine {
             || self.pending.raced.iter().any(|path| guard::git_directory(path).is_some())
     }
 
-    /// Adapts the steps in the folder's `.git` if others use that repository too.
-    pub(super) fn protect_other_checkouts(&self, steps: &mut Steps, local: &Scan, mode: RoundMode) {
+    /// Adapts the steps in the folder's `.git` if others use that repository too. `arriving` has the git
+    /// directories of the new checkouts that the user has accepted.
+    pub(super) fn protect_other_checkouts(
+        &self,
+        steps: &mut Steps,
+        arriving: &[TreePath],
+        local: &Scan,
+        mode: RoundMode,
+    ) {
         let Ok(directory) = TreePath::from_bytes(b".git") else { return };
         let mut paths: Vec<TreePath> = below(steps, &directory).cloned().collect();
         let grafts = &self.folder.git.grafts;
@@ -107,10 +114,14 @@ impl Engine {
         let is_damaged = is_shared && self.repository_at(&directory, local).is_none();
 
         for path in paths {
+            // A submodule that the sandbox has just checked out has no working tree here yet.
+            let is_of_new_checkout = steps[&path] == Step::Held(Held::PartOfOperation)
+                || arriving.iter().any(|directory| path.is_below(directory));
+
             let local_entry = local.entries.get(&path);
             let is_of_others = path == directory
                 || belongs_to(&outside, &directory, &path) && !is_main_config(&path)
-                || self.is_in_submodule_elsewhere(&path, local);
+                || !is_of_new_checkout && self.is_in_submodule_elsewhere(&path, local);
             let is_missing_part = is_damaged && !self.ledger.guest().contains_key(&path);
 
             let needs_review = is_of_others
