@@ -76,6 +76,15 @@ class Layouts(Project):
         self.tow("sync", "accept", ".git/config")
         self.assertEqual(self.here("git remote"), "other")
 
+    def test_other_worktrees_come_and_go(self) -> None:
+        self.lay_out("linked worktree")
+        listed = "git worktree prune; git worktree list; ls .."
+        for change in ["add -q ../other", "move ../other ../moved", "remove ../moved", "add -q ../last"]:
+            self.here(f"git worktree {change}")
+            self.assertEqual(self.there(listed).out, self.here(listed))
+        self.assertNotIn(str(self.root.parent), self.tow("diff", self.name).out)
+        self.assertEqual(self.tow("rm", self.name).err, "")
+
     def test_the_main_checkout_can_be_a_volume(self) -> None:
         for mode in ["rw", "ro"]:
             self.lay_out("linked worktree")

@@ -69,7 +69,9 @@ pub(crate) async fn serve_in_sandbox<R, W>(
     W: AsyncWrite + Unpin,
 {
     let mut session = prepare(&open, root, mounter.owner.uid, mounter.owner.gid);
-    if let Ok(session) = &mut session {
+    if open.volume.is_none()
+        && let Ok(session) = &mut session
+    {
         session.mounter = Some(mounter);
     }
     serve_session(session, reader, writer).await;

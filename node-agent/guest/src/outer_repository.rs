@@ -4,6 +4,8 @@
 //! the paths that they have on the client, so git's own links between them stay valid. A record mounts
 //! them again at each boot. All functions block.
 
+mod placeholders;
+
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
@@ -122,6 +124,7 @@ pub(crate) fn mount_points() -> Vec<Vec<u8>> {
 pub(crate) fn created_paths() -> Vec<Vec<u8>> {
     let repository = MOUNTED.lock().clone().unwrap_or_default();
     let mut paths = repository.borrowed;
+    paths.extend(placeholders::paths());
     if !repository.common_directory.is_empty() {
         paths.extend([repository.common_directory, [&repository.top[..], b"/.git"].concat()]);
     }

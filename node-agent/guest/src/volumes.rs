@@ -89,6 +89,12 @@ pub(crate) fn folders() -> Vec<PathBuf> {
     directories().into_iter().map(|directory| directory.join(FOLDER)).collect()
 }
 
+/// Returns the paths of all volumes in the sandbox.
+pub(crate) fn mount_points() -> Vec<Vec<u8>> {
+    let records = directories().into_iter().flat_map(|directory| fs::read(directory.join(RECORD)));
+    records.flat_map(|record| Volume::decode(&record[..])).map(|volume| volume.path).collect()
+}
+
 fn directories() -> Vec<PathBuf> {
     fs::read_dir(VOLUMES).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }

@@ -126,7 +126,11 @@ fn linked_worktrees(common_directory: &Path) -> impl Iterator<Item = PathBuf> {
     entries.filter_map(|entry| {
         let text = fs::read(entry.path().join("gitdir")).ok()?;
         let dot_git = entry.path().join(OsStr::from_bytes(text.trim_ascii_end()));
-        Some(fs::canonicalize(dot_git).ok()?.parent()?.to_owned())
+        // A directory is only the placeholder of one of the client's worktrees.
+        let dot_git = fs::canonicalize(dot_git)
+            .ok()
+            .filter(|dot_git| !dot_git.ends_with(".git") || dot_git.is_file())?;
+        Some(dot_git.parent()?.to_owned())
     })
 }
 

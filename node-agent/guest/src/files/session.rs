@@ -81,7 +81,7 @@ pub(super) struct Session {
     pub(super) root: Root,
     /// The guest agent's path to the tree.
     path: PathBuf,
-    /// `None` if the tree is served without a sandbox around it.
+    /// `None` for a volume, and if the tree is served without a sandbox around it.
     pub(super) mounter: Option<Mounter>,
     pub(super) uid: u32,
     pub(super) gid: u32,
@@ -514,6 +514,12 @@ impl Session {
     pub(super) fn record(&mut self, path: &TreePath, entry: Option<&Entry>) -> Result<(), Fault> {
         let file = entry.filter(|entry| entry.kind == Kind::File);
         crate::events::synced(&self.mount, true, file.map_or(0, |file| file.stamp.size));
+        if let Some(mounter) = &self.mounter
+            && let Err(error) = mounter.follow_worktree(&self.root, path)
+        {
+            crate::agent::log(&format!("cannot create the placeholder of a worktree: {error}"));
+        }
+
         let index: &mut Index = self.tree_lock.index()?;
         let before = index.sequence();
         let after = index.record(path, entry);
