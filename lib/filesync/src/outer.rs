@@ -17,8 +17,9 @@ pub const SPARSE_PATTERNS: &str = "info/sparse-checkout";
 /// The start of the name of a borrowed object directory in `.git`.
 const BORROWED_PREFIX: &str = "borrowed-";
 
-/// The names in a git directory that all worktrees share (gitrepository-layout(5)).
-const SHARED_NAMES: &str = "annex branches common config crypt description gc.log git-crypt hooks \
+/// The names in a git directory that all worktrees share (gitrepository-layout(5)). `branches` and
+/// `common` are left out: git does not need them, and people keep worktrees under such names.
+const SHARED_NAMES: &str = "annex config crypt description gc.log git-crypt hooks \
     info lfs logs lost-found objects packed-refs refs reftable remotes rr-cache shallow svn worktrees";
 
 /// The names that each worktree has for itself, apart from those like `MERGE_HEAD`.

@@ -4,9 +4,9 @@
 //! whatever happens to the folder's `.git` later.
 
 use std::ffi::OsStr;
-use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use towline_filesync::TreePath;
 use towline_filesync::outer::{self, OuterRepository};
@@ -18,7 +18,8 @@ use crate::git::outer::{OuterCheckout, Withholding, borrowed_directories};
 use crate::git::worktree::{FileVersion, version};
 use crate::target::SyncTarget;
 
-/// The marker of a sandbox that gets the repository outside its folder.
+/// The marker of a sandbox that gets the repository outside its folder. It has the path from the top of
+/// the working tree down to the folder.
 pub const OUTER_MARKER: &str = "outer-repository";
 
 /// The marker of a sandbox that gets the objects which its repository borrows.
@@ -45,7 +46,7 @@ pub fn include_repository(target: &SyncTarget) -> io::Result<Inclusion> {
             return Ok(Inclusion::Refused(Withholding::Ignored(checkout.worktree.top).line()));
         }
         Ok(Some(checkout)) => {
-            write_private(&target.state.join(OUTER_MARKER), b"")?;
+            write_private(&target.state.join(OUTER_MARKER), &checkout.subdirectory)?;
             inclusion = Inclusion::Included;
             checkout.worktree.common_directory
         }
@@ -99,6 +100,8 @@ pub(crate) enum Peer {
 pub(crate) struct Grafts {
     folder: PathBuf,
     wants_repository: bool,
+    /// The folder's path in its working tree when the sandbox was created.
+    first_subdirectory: Vec<u8>,
     wants_borrowed: bool,
     peer: Peer,
     /// The checkout whose common directory is grafted as `.git`.
@@ -123,6 +126,7 @@ impl Grafts {
         Self {
             folder,
             wants_repository: target.state.join(OUTER_MARKER).exists(),
+            first_subdirectory: fs::read(target.state.join(OUTER_MARKER)).unwrap_or_default(),
             wants_borrowed: target.state.join(BORROWED_MARKER).exists(),
             ..Self::default()
         }
@@ -158,6 +162,11 @@ impl Grafts {
 
         if self.wants_repository {
             let checkout = OuterCheckout::of(&self.folder)?.ok_or(Withholding::Lost)?;
+            // A submodule or worktree that loses its `.git` becomes a subdirectory of the repository
+            // around it. The user has never agreed to upload that one.
+            if checkout.subdirectory != self.first_subdirectory {
+                return Err(Withholding::Lost);
+            }
             self.check_policy(&checkout, rules)?;
             self.checkout = Some(checkout);
         }
@@ -165,6 +174,11 @@ impl Grafts {
         let hides_objects =
             TreePath::from_bytes(b".git/objects").is_ok_and(|path| rules.hides(&path));
         if self.wants_borrowed && !hides_objects {
+            if self.checkout.is_none()
+                && let Some(checkout) = OuterCheckout::within(&self.folder)
+            {
+                self.check_policy(&checkout, rules)?;
+            }
             self.borrowed = borrowed_directories(&self.folder, &self.on_disk(Path::new(".git")));
         }
         Ok(())

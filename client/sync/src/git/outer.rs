@@ -123,27 +123,44 @@ impl OuterCheckout {
         Ok(Some(Self { worktree, prefix, subdirectory }))
     }
 
+    /// Returns the checkout of a folder that contains its git directory. Only its borrowed objects can
+    /// lie outside.
+    pub(crate) fn within(folder: &Path) -> Option<Self> {
+        let worktree = Worktree::configured_at(folder).ok()??;
+        Some(Self { worktree, prefix: Vec::new(), subdirectory: Vec::new() })
+    }
+
     /// Returns whether the repository ignores the folder, and tracks nothing in it. Blocks.
     pub(crate) fn ignores_folder(&self) -> bool {
         let Some(folder) = self.subdirectory.strip_suffix(b"/") else { return false };
         self.run(&["check-ignore", "-z", "--stdin"], &[b"./", folder, b"\0"].concat()).is_ok()
     }
 
-    /// Fails if the policy hides a file that the folder's index tracks. Blocks.
+    /// Fails if the policy hides a file that the folder's index or a submodule's tracks. Blocks.
     pub(crate) fn check_index(&self, rules: &Restrictions) -> Result<(), Withholding> {
-        let names = self.run(&["ls-files", "-z"], b"").map_err(unchecked)?;
+        let names =
+            self.run(&["ls-files", "-z", "--recurse-submodules"], b"").map_err(unchecked)?;
         self.check_names(names.split(|byte| *byte == 0), rules)
     }
 
-    /// Fails if the policy hides the repository, or a file of any branch, tag or worktree. Blocks.
+    /// Fails if the policy hides the repository, or a file of any branch, tag, stash or worktree.
+    /// Blocks.
     pub(crate) fn check_branches(&self, rules: &Restrictions) -> Result<(), Withholding> {
         if TreePath::from_bytes(b".git/objects").is_ok_and(|objects| rules.hides(&objects)) {
             return Err(Withholding::HiddenRepository);
         }
 
+        // A stash keeps untracked files in one of its parents. The command fails if there is no stash.
+        let stashes =
+            self.run(&["rev-list", "--walk-reflogs", "--parents", "refs/stash", "--"], b"");
+        let mut stashes = stashes.unwrap_or_default();
+        for space in stashes.iter_mut().filter(|byte| **byte == b' ') {
+            *space = b'\n';
+        }
+
         let list = ["rev-list", "--objects", "--no-walk", "--missing=allow-any", "--all"];
-        let lines =
-            self.run(&[&list[..], &["--indexed-objects"]].concat(), b"").map_err(unchecked)?;
+        let list = [&list[..], &["--indexed-objects", "--stdin"]].concat();
+        let lines = self.run(&list, &stashes).map_err(unchecked)?;
         // A line has an object's id, and its path after a space.
         let lines = lines.split(|byte| *byte == b'\n');
         self.check_names(

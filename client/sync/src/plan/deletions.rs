@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use towline_filesync::dependencies::Dependencies;
-use towline_filesync::reconcile::{Step, below};
+use towline_filesync::reconcile::{MASS_DELETION_FILES, Step, below};
 use towline_filesync::{Kind, TreePath, guard};
 
 use super::Steps;
@@ -24,6 +24,8 @@ pub(crate) struct DeletionGuard<'a> {
     /// The files that the sandbox has moved to another path.
     pub(crate) moved: &'a BTreeSet<TreePath>,
     pub(crate) dependencies: &'a Dependencies,
+    /// The tree's `.git` has files from outside the folder.
+    pub(crate) has_grafts: bool,
 }
 
 impl DeletionGuard<'_> {
@@ -40,8 +42,33 @@ impl DeletionGuard<'_> {
 
     /// Counts the protected files that the folder still has from before the command.
     pub(crate) fn files(&self) -> usize {
+        if self.has_grafts
+            && let Some(working_files) = self.working_files_if_most_are_deleted()
+        {
+            return working_files;
+        }
+
         let protected = self.listings.bases.keys().filter(|path| self.protects(path)).count();
         protected.saturating_sub(self.counts.files_added)
+    }
+
+    /// Like [`Self::files`], but without those in `.git`, if the sandbox has deleted more than half.
+    ///
+    /// A subdirectory can be much smaller than its repository. Among all of those files, the loss of the
+    /// whole subdirectory would not look like a mass deletion.
+    fn working_files_if_most_are_deleted(&self) -> Option<usize> {
+        let mut files = 0_usize;
+        let mut deleted = self.counts.files_removed;
+        for path in self.listings.bases.keys() {
+            if !path.as_bytes().starts_with(b".git/") && self.protects(path) {
+                files += 1;
+                deleted += usize::from(!self.listings.guest.contains_key(path));
+            }
+        }
+
+        let files = files.saturating_sub(self.counts.files_added);
+        let at_start = files + self.counts.files_removed;
+        if at_start >= MASS_DELETION_FILES && deleted * 2 > at_start { Some(files) } else { None }
     }
 
     /// Returns whether a plan's deletions exceed the limit during a command.

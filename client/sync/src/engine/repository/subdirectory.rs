@@ -5,12 +5,14 @@
 //!
 //! That must not let a sandbox write outside its folder. So a file follows without a review only from
 //! one committed version to another, and a sandbox's commit that changes such a file needs a review too.
-//! Every version that is written unreviewed is therefore one that the user already had.
+//! Every version that is written unreviewed is therefore one that the user already had, provided
+//! that git's objects are genuine. Sync does not verify them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use towline_filesync::git_index::StagedObject;
+use towline_filesync::outer::owner_of;
 use towline_filesync::tree::Scan;
 use towline_filesync::{TreePath, guard};
 
@@ -45,11 +47,13 @@ impl<'a> Moment<'a> {
     }
 
     /// Returns the tips of all history. Notes and git-annex keep their data in commits too, which nobody
-    /// checks out.
+    /// checks out. Another worktree's `HEAD` does not count, because that of a worktree which the sandbox
+    /// has created arrives without this check.
     fn tips(self, checkout: &Checkout) -> BTreeSet<&'a [u8]> {
         let of_history = self.refs.iter().filter(|(name, value)| {
             let is_data = name.starts_with(b"refs/notes/") || name.ends_with(b"/git-annex");
-            refs::is_permanent(name) && refs::is_object_id(value) && !is_data
+            let is_of_others = owner_of(name).is_some_and(|prefix| prefix != checkout.prefix);
+            refs::is_permanent(name) && refs::is_object_id(value) && !is_data && !is_of_others
         });
         of_history.map(|(_, id)| &id[..]).chain(self.heads(checkout)).collect()
     }

@@ -142,8 +142,9 @@ async fn a_worktree_on_another_file_system_syncs_with_either_watcher() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bare_repositorys_directory_gives_away_no_working_files() {
     let script = "git clone -q --bare main bare.git; cd bare.git; echo marker >.env
-        for tree in own other worktrees/third; do git worktree add -q $tree; done
-        echo marker >other/notes; echo marker >worktrees/third/notes";
+        for tree in own other worktrees/third branches/fourth; do git worktree add -q $tree; done
+        echo marker >other/notes; echo marker >worktrees/third/notes
+        echo marker >branches/fourth/notes";
     let (scratch, ..) = layout("", script);
     let folder = scratch.path().join("bare.git/own");
     let sandbox = Sandbox::of(&folder).await;
@@ -280,6 +281,46 @@ async fn a_policy_that_hides_a_tracked_file_keeps_the_repository_back() {
         assert_eq!(pair.guest().with_file_name("outer").exists(), has_git, "{pattern}");
         assert!(pair.guest().join("shared").exists());
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hidden_file_arrives_in_no_stash_submodule_or_borrowed_object() {
+    let commit = "echo a >main/key; git -C main add key; git -C main commit -qm key";
+    let stashed = format!(
+        "{LINKED}; cd main; for file in key other; do echo $file >$file; git stash -qu; done"
+    );
+    let borrowed = format!("{commit}; git clone -qs main task");
+    let in_submodule = format!(
+        "{commit}; git init -q top; cd top; mkdir api; touch api/a; git add api
+        git -c protocol.file.allow=always submodule -q add ../main"
+    );
+
+    for (script, folder) in [(stashed, "task"), (borrowed, "task"), (in_submodule, "top/api")] {
+        let (scratch, ..) = layout("", &script);
+        let pair = Pair::for_folder(&scratch.path().join(folder), "top");
+        assert_eq!(include(&pair).await, Inclusion::Included);
+
+        let rules = Restrictions::new(&["key".to_owned()], &[]).unwrap();
+        let live = pair
+            .start_restricted(Arc::new(move || Box::pin(std::future::ready(Ok(rules.clone())))));
+        let report = barrier(&live.handle(), Direction::Up).await;
+        live.end().await;
+
+        assert!(report.missing_repository.is_some(), "{script}");
+        assert!(!pair.guest().with_file_name("outer").exists(), "{script}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sandbox_never_gets_the_repository_around_its_own() {
+    let script =
+        "git init -q top; git -C top -c protocol.file.allow=always submodule -q add ../main";
+    let (scratch, ..) = layout("", script);
+    let sandbox = Sandbox::of(&scratch.path().join("top/main")).await;
+
+    sh(scratch.path(), "cd top; git rm -qf --cached main; rm main/.git");
+    assert!(sandbox.pair.push().await.missing_repository.is_some());
+    assert_eq!(sandbox.sh("git status -s"), "");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,7 +7,7 @@ use towline_filesync::TreePath;
 
 use super::generated::{command, seeds};
 use super::outer::{Sandbox, layout};
-use super::{accept, describe, sh, try_sh};
+use super::{accept, describe, held, sh, try_sh};
 use crate::tests::support::{Random, number, read};
 
 /// Creates a repository with the folder `api`, whose branch `feature` differs inside and outside of it.
@@ -78,6 +78,39 @@ async fn a_sandbox_writes_nothing_of_its_own_outside_the_folder_without_a_review
         assert_eq!(sh(&folder, "git diff"), "");
         assert_ne!(describe(&folder), before.0);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sandbox_cannot_pass_its_own_version_off_as_the_users() {
+    let plant =
+        "git update-index --cacheinfo 100644,$(echo planted | git hash-object -w --stdin),library";
+    let as_tree = format!("{plant}; git write-tree >$GIT_DIR/MERGE_HEAD");
+    let in_worktree = format!(
+        "{plant}; commit=$(git commit-tree -m a -p @ $(git write-tree)); git reset -q
+        git worktree add -q --detach --no-checkout inner $commit; echo $commit >commit"
+    );
+
+    for scripts in [&[&*as_tree][..], &[&in_worktree, "git merge -q --ff-only $(cat commit)"]] {
+        let (_scratch, folder) = monorepo("");
+        let sandbox = Sandbox::of(&folder).await;
+        let before = outside(&folder);
+        for script in scripts {
+            sandbox.sh(script);
+            sandbox.pair.pull().await;
+        }
+        assert_eq!(outside(&folder), before, "{scripts:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mass_deletion_is_held_in_a_small_part_of_a_large_repository() {
+    let (_scratch, folder) = monorepo("");
+    sh(&folder, "for n in $(seq 120); do echo $n >draft-$n; git branch topic-$n; done");
+    let sandbox = Sandbox::of(&folder).await;
+
+    sandbox.sh("rm draft-*");
+    assert_eq!(held(&sandbox.pair).await.len(), 120);
+    assert_eq!(sh(&folder, "ls draft-* | wc -l").trim(), "120");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -98,10 +98,10 @@ impl Checkout {
         Ok(changes)
     }
 
-    /// Lists the files of a commit.
+    /// Lists the files of a commit. Fails for a tree, whose files no review of commits has seen.
     pub(crate) fn files_of(&self, commit: &[u8]) -> io::Result<BTreeMap<Vec<u8>, Blob>> {
         let mut git = self.git(["ls-tree", "-r", "-z", "--full-tree"]);
-        git.arg(OsStr::from_bytes(commit));
+        git.arg(OsStr::from_bytes(&[commit, b"^{commit}"].concat()));
         let output = run(git, b"")?;
         let files = output.split(|byte| *byte == 0).filter_map(parse_tree_record);
         Ok(files.map(|(name, mode, id)| (name.to_vec(), Blob { mode, id })).collect())
