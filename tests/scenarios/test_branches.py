@@ -174,6 +174,46 @@ class Variants(Case):
         self.assertIn("would overwrite", self.on_task("git reset -q --hard main; commit other").err)
         self.assertEqual(self.log(), ["given", "one"])
 
+    def test_a_rebase_arrives_although_it_changes_the_patch(self):
+        for branch, text in [("main", "1\n2\n3\n4\n5\n"), ("task", "1\n2\n3\n4\nfive\n"), ("main", "1\ntwo\n3\n4\n5\n")]:
+            self.git("switch", "-q", *(["-c"] if branch == "task" else []), branch)
+            self.write({"notes": text})
+            self.git("commit", "-qam", branch)
+        self.assertNotIn("warning", self.on_task("git rebase -q main").err)
+        self.assertEqual(self.git("rev-parse", "task^"), self.git("rev-parse", "main"))
+
+    def test_a_resolved_merge_of_the_user_is_not_dropped(self):
+        self.on_task("echo theirs >notes; commit one")
+        self.write({"notes": "mine\n"})
+        self.git("commit", "-qam", "mine")
+        self.git("switch", "-q", "task")
+        self.git("merge", "main", check=False)
+        self.write({"notes": "resolved\n"})
+        self.git("commit", "-qam", "merged")
+        self.git("switch", "-q", "main")
+
+        self.on_task("git reset -q --hard HEAD^")
+        self.assertEqual(self.log(), ["one", "merged"])
+
+    def test_a_start_during_the_users_commit_can_be_repeated(self):
+        self.write({".git/index.lock": ""})
+        self.assertIn("holds a lock", self.on_task("true", check=False).err)
+        (self.root / ".git/index.lock").unlink()
+        self.on_task("commit one")
+        self.assertEqual((self.log(), self.git("status", "-sb")), (["one"], "## main"))
+
+    def test_a_hidden_file_does_not_follow_on_the_branch(self):
+        policy = self.client.policy('[files]\nhide = ["key"]')
+        self.on_task("true", "--policy", policy)
+        self.git("switch", "-q", "task")
+        self.commit_here("key")
+        self.git("switch", "-q", "main")
+        self.assertIn("may lack your latest commits", self.on_task("test ! -e key", "--policy", policy).err)
+
+    def test_an_edit_that_git_overlooks_keeps_the_sandbox(self):
+        self.on_task("commit one; git update-index --assume-unchanged notes; echo edited >notes")
+        self.refused("rm", self.name)
+
     def test_a_temporary_sandbox_stays_only_for_work_that_has_not_arrived(self):
         self.sh("commit one", "--branch=task", "--rm")
         self.sh("git commit -q --amend -m reworded", "--branch=task", "--rm")

@@ -192,8 +192,13 @@ pub(crate) async fn catch_up(guest: &Guest<'_>, sandbox: &v1::Sandbox) -> Result
         return Ok(());
     }
 
-    let result = match branch.deliver(guest, &rules(guest, sandbox).await?).await {
-        Ok(None) => branch.catch_up(guest).await,
+    let rules = rules(guest, sandbox).await?;
+    let result = match branch.deliver(guest, &rules).await {
+        Ok(None) => {
+            // Once the sandbox has caught up, its earlier commits count as the user's.
+            warn_of_new_guarded(guest, sandbox).await?;
+            branch.catch_up(guest, &rules).await
+        }
         delivered => delivered.map(drop),
     };
     if let Err(error) = result {

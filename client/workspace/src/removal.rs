@@ -46,6 +46,8 @@ pub struct Refusal {
     needs_force: bool,
     /// It has a private copy of the folder, whose work can be applied.
     is_private: bool,
+    /// It works on a branch, and so never syncs.
+    has_branch: bool,
 }
 
 impl Refusal {
@@ -60,7 +62,8 @@ impl Refusal {
     fn new(facts: &Facts, losses: Vec<Loss>) -> Self {
         let needs_force = matches!(decide(facts, Intent::Requested), Decision::Keep(_));
         let is_private = matches!(facts.folder, FolderKind::Private | FolderKind::Fork);
-        Self { name: sandbox::name(&facts.sandbox), losses, needs_force, is_private }
+        let has_branch = crate::branch::name(&facts.sandbox).is_some();
+        Self { name: sandbox::name(&facts.sandbox), losses, needs_force, is_private, has_branch }
     }
 
     /// Returns the error of a command that was to remove the sandbox.
@@ -84,8 +87,16 @@ impl Refusal {
                 "`tow apply {name} --branch NEW` brings the commits of its checkout"
             ));
         }
-        for step in self.losses.iter().filter_map(|loss| remedy(loss, name)) {
-            if !steps.contains(&step) {
+
+        for loss in &self.losses {
+            let step = if self.has_branch && matches!(loss, Loss::Volumes) {
+                Some(format!("`tow cp {name}:PATH .` copies files"))
+            } else {
+                remedy(loss, name)
+            };
+            if let Some(step) = step
+                && !steps.contains(&step)
+            {
                 steps.push(step);
             }
         }

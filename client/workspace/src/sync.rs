@@ -22,6 +22,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use towline_daemon::client::{DaemonClient, OpenError};
+use towline_filesync::{TreePath, guard};
 use towline_proto::v1;
 use towline_sdk::{ErrorKind, config, human};
 use towline_sync::SyncTarget;
@@ -40,6 +41,8 @@ const ATTEMPTS: u32 = 3;
 
 /// Number of attempts at a complete upload to a sandbox that works on a branch.
 const UPLOAD_ATTEMPTS: u32 = 3;
+/// Time between those attempts, in which a git command can finish.
+const UPLOAD_PAUSE: Duration = Duration::from_secs(1);
 
 /// Delay before a retry, and before continuous sync is requested so that short commands pay nothing
 /// for it.
@@ -176,13 +179,25 @@ async fn upload_for_branch(
     for attempt in 1..=UPLOAD_ATTEMPTS {
         let synced =
             fork::merge(guest, sandbox, folder, frontend, v1::SyncFolder::default()).await?;
-        if is_complete(&synced) || attempt == UPLOAD_ATTEMPTS {
+        if !lacks_refs(&synced) && (is_complete(&synced) || attempt == UPLOAD_ATTEMPTS) {
             messages::before(sandbox, &synced, frontend.reporter());
-            break;
+            return Ok(());
         }
+
         state::mark_if_private(sandbox)?;
+        tokio::time::sleep(UPLOAD_PAUSE).await;
     }
-    Ok(())
+
+    let text = "a git command on this machine holds a lock, so the branch could not be uploaded";
+    let hint =
+        "finish that command, or remove the `.lock` file that it left in `.git`, and try again";
+    Err(Failure::new(text).hint(hint))
+}
+
+/// Returns whether an upload has left out git's refs or index, as it does while git has a lock.
+fn lacks_refs(synced: &v1::FolderSynced) -> bool {
+    let mut held = synced.held.iter().filter_map(|held| TreePath::from_bytes(&held.path).ok());
+    held.any(|path| guard::waits_for_git(&path))
 }
 
 /// Puts a new sandbox on its branch. The daemon then delivers its commits, and is started again if it

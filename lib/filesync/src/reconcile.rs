@@ -251,7 +251,13 @@ impl Trees<'_> {
             | Step::Held(_) => return None,
         }
 
-        let held = self.guarded(path)?;
+        // Only its mode protects annexed content, so root in a sandbox writes through the link unnoticed.
+        // That would replace what may be the user's only copy.
+        let replaces_annexed = matches!(step, Step::ToLaptop(_) | Step::Conflict)
+            && laptop_mode.is_some()
+            && guard::annex::is_object(path);
+
+        let held = if replaces_annexed { Held::Git } else { self.guarded(path)? };
         if (self.context.accepted)(path) { None } else { Some(held) }
     }
 

@@ -14,6 +14,7 @@ mod start;
 mod tests;
 mod watch;
 
+use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::Path;
@@ -275,13 +276,25 @@ impl Branch {
     }
 
     /// Returns whether the history of `given` has a change that neither `tip` nor another ref has. A
-    /// commit that was only rebased or reworded still counts as present.
+    /// commit still counts as present if it has kept its patch, or its author, date and subject.
     async fn drops(&self, git: &LocalGit, given: &str, tip: &str) -> Result<bool, ReviewError> {
         let range = format!("{given}...{tip}");
         let own = format!("--exclude={}", self.name);
-        let dropped = ["rev-list", "-1", "--cherry-pick", "--left-only", "--no-merges", &range];
-        let others = ["--not", &own, "--branches", "--tags", "--"];
-        Ok(!git.text(&[&dropped[..], &others[..]].concat()).await?.is_empty())
+        let missing = ["--left-only", &range, "--not", &own, "--branches", "--tags", "--"];
+
+        // A merge has a change of its own only where somebody has resolved a conflict.
+        let merges = git.run(&[&["rev-list", "--merges"], &missing[..]].concat(), b"").await?;
+        let resolutions =
+            git.run(&["diff-tree", "--stdin", "--cc", "--no-commit-id"], &merges).await?;
+        if !resolutions.trim_ascii().is_empty() {
+            return Ok(true);
+        }
+
+        // A rebase changes a patch if the new base has changed the lines around it.
+        let list = ["rev-list", "--no-merges", "--format=%an %ae %at %s"];
+        let dropped = git.text(&[&list[..], &["--cherry-pick"], &missing[..]].concat()).await?;
+        let added = git.text(&[&list[..], &["--right-only", &range, "--"]].concat()).await?;
+        Ok(!descriptions(&dropped).is_subset(&descriptions(&added)))
     }
 
     /// Fails if the policy keeps the sandbox from changing the branch.
@@ -333,6 +346,11 @@ impl Branch {
             Err(TryLockError::Error(error)) => Err(failed("lock", &path)(error)),
         }
     }
+}
+
+/// Returns the formatted lines in the output of `git rev-list`, which prints each after a line with an id.
+fn descriptions(output: &str) -> BTreeSet<&str> {
+    output.lines().skip(1).step_by(2).collect()
 }
 
 async fn relation(git: &LocalGit, tip: &str, local: Option<&str>) -> Result<Relation, ReviewError> {

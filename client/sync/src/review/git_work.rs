@@ -55,7 +55,12 @@ impl Review {
         // Only the sandbox's git can tell whether a file is committed, because it may apply filters.
         let committed = sandbox.paths(&["ls-tree", "-r", "-z", "--name-only", &head]).await?;
         let diff = ["diff", "-z", "--name-only", "--relative", "--no-renames", &head, "--"];
-        let modified = sandbox.paths(&diff).await?;
+        let mut modified = sandbox.paths(&diff).await?;
+
+        // That comparison skips files with the flag assume-unchanged or skip-worktree, whose tag is not `H`.
+        let tagged = sandbox.run(&["ls-files", "-z", "-v"], b"").await?;
+        let flagged = tagged.split(|byte| *byte == 0).filter(|record| !record.starts_with(b"H "));
+        modified.extend(flagged.filter_map(|record| TreePath::from_bytes(record.get(2..)?).ok()));
 
         changes.files.retain(|change| {
             modified.contains(&change.path)

@@ -8,6 +8,7 @@ use ring::digest::{SHA256, digest};
 use towline_sdk::transport::Transport;
 
 use super::local_git::{LocalGit, is_object_id};
+use super::quarantine::check_room;
 use super::sandbox_git::SandboxGit;
 use super::{ReviewError, TOTAL_BYTES_MAX, failed};
 use crate::error::protocol_error;
@@ -60,6 +61,8 @@ pub(super) async fn fetch(
         if id_of(&content) != id {
             return Err(protocol_error("a file in Git LFS does not match its pointer").into());
         }
+
+        check_room(local.common_directory(), content.len())?;
         store(&destination, &content).map_err(failed("write", &destination))?;
     }
     Ok(())

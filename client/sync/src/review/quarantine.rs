@@ -1,17 +1,19 @@
 //! Receives a sandbox's commits. They are checked in a directory of their own, and enter the
 //! repository only if all of their objects are present, well-formed and within the limits.
 
-use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
+use std::{fs, io};
 
 use tempfile::TempDir;
+use towline_filesync::tree::Root;
 use towline_sdk::transport::Transport;
 
 use super::local_git::LocalGit;
 use super::sandbox_git::SandboxGit;
 use super::{ReviewError, failed, lfs};
 use crate::error::protocol_error;
+use crate::transfer::fetch::DISK_RESERVE;
 
 const OBJECTS_MAX: u32 = 1_000_000;
 /// Size limit of all objects of one pack, once they are decompressed.
@@ -59,6 +61,7 @@ impl Quarantine {
             return Err(protocol_error("its pack is invalid, or has too many objects").into());
         }
 
+        check_room(state, pack.len())?;
         let directory = tempfile::Builder::new().prefix(".new-").tempdir_in(state);
         let directory = directory.map_err(failed("write", state))?;
         for name in ["info", "pack"] {
@@ -94,6 +97,7 @@ impl Quarantine {
     ) -> Result<(), ReviewError> {
         lfs::fetch(&self.git, sandbox, &self.small_blobs).await?;
 
+        check_room(local.common_directory(), self.pack.len())?;
         if object_count(&self.pack).is_some_and(|count| count < UNPACK_LIMIT) {
             local.run(&["unpack-objects", "-q"], &self.pack).await?;
         } else {
@@ -101,6 +105,15 @@ impl Quarantine {
         }
         Ok(())
     }
+}
+
+/// Fails unless a directory's disk can take this many bytes, and still keep sync's reserve.
+pub(super) fn check_room(directory: &Path, bytes: usize) -> Result<(), ReviewError> {
+    let free = Root::open(directory).and_then(|root| root.free_bytes());
+    if free.map_err(failed("write", directory))? < DISK_RESERVE + bytes as u64 {
+        return Err(failed("write", directory)(io::ErrorKind::StorageFull.into()));
+    }
+    Ok(())
 }
 
 /// Reads the number of objects from a pack's header.

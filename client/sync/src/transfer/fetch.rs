@@ -21,7 +21,7 @@ use crate::error::{SyncError, printable, protocol_error};
 use crate::request::Progress;
 
 /// Local disk space that downloads always leave free.
-const DISK_RESERVE: u64 = 64 << 20;
+pub(crate) const DISK_RESERVE: u64 = 64 << 20;
 
 /// Bytes written between two checks of the free space.
 const DISK_CHECK: u64 = 8 << 20;

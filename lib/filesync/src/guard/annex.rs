@@ -93,6 +93,15 @@ fn is_key(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphabetic()) && name.contains("--")
 }
 
+/// Returns whether a path is the content of an annexed file, which never changes once it is written.
+pub(crate) fn is_object(path: &TreePath) -> bool {
+    let name = path.name();
+    path.parent().is_some_and(|directory| directory.name() == name)
+        && path.components().any(|name| name == b".git")
+        && String::from_utf8_lossy(path.as_bytes()).contains("/annex/objects/")
+        && is_key(&String::from_utf8_lossy(name))
+}
+
 /// Returns whether a symlink's target is an annexed object, as git-annex writes it.
 pub(super) fn is_link_to_object(target: &[u8]) -> bool {
     let target = String::from_utf8_lossy(target);

@@ -142,7 +142,11 @@ impl Branch {
 
     /// Moves the sandbox's checkout to the local branch, if all of its commits have been delivered. A
     /// branch that the user has deleted starts anew. Uncommitted changes stay, or make this fail.
-    pub async fn catch_up(&self, transport: &impl Transport) -> Result<(), ReviewError> {
+    pub async fn catch_up(
+        &self,
+        transport: &impl Transport,
+        rules: &Restrictions,
+    ) -> Result<(), ReviewError> {
         let _lock = self.lock().await?;
         let git = self.git()?;
         let sandbox = SandboxGit(transport);
@@ -158,6 +162,10 @@ impl Branch {
         let is_delivered = tip == record.agreed.commit || git.contains(&start.commit, &tip).await?;
         if !is_delivered || self.leftovers(transport).await?.other_branch.is_some() {
             return Ok(());
+        }
+
+        if let Some(hidden) = git.tree(&start.commit).await?.keys().find(|path| rules.hides(path)) {
+            return Err(ReviewError::Protected(hidden.clone()));
         }
 
         let revisions = format!("{}\n^{tip}\n", start.commit);

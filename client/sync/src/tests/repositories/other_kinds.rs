@@ -160,6 +160,20 @@ fn annexed_content_arrives_and_leaves_in_its_read_only_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_sandbox_does_not_overwrite_annexed_content() {
+    let pair = Pair::quick();
+    let object = ".git/annex/objects/Z7/PF/MD5--1/MD5--1";
+    write(&pair.laptop().join(object), "original");
+    pair.push().await;
+
+    for content in ["replaced", "longer than before"] {
+        write(&pair.guest().join(object), content);
+        assert_eq!(held(&pair).await, [(path(object), guard::Held::Git)]);
+        assert_eq!(read(&pair.laptop().join(object)), "original");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn location_logs_of_both_sides_are_left_for_git_annex_to_merge() {
     for format in ref_formats() {
         let pair = annexed(format).await;
