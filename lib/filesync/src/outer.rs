@@ -17,8 +17,7 @@ pub const SPARSE_PATTERNS: &str = "info/sparse-checkout";
 /// The start of the name of a borrowed object directory in `.git`.
 const BORROWED_PREFIX: &str = "borrowed-";
 
-/// The names in a git directory that all worktrees share (gitrepository-layout(5)). `branches` and
-/// `common` are left out: git does not need them, and people keep worktrees under such names.
+/// The names in a git directory that all worktrees share (gitrepository-layout(5)).
 const SHARED_NAMES: &str = "annex config crypt description gc.log git-crypt hooks \
     info lfs logs lost-found objects packed-refs refs reftable remotes rr-cache shallow svn worktrees";
 
@@ -96,6 +95,12 @@ pub(crate) fn hides(outer: &OuterRepository, path: &TreePath) -> bool {
     let name = inside.split(|byte| *byte == b'/').next().unwrap_or_default();
     if name == b"modules" {
         return !is_own_checkout;
+    }
+
+    // `git init` creates this directory, but git no longer uses it. Whatever is in it is the user's, such
+    // as the worktree `branches/fix` of a bare repository.
+    if name == b"branches" {
+        return inside != name;
     }
 
     // People keep worktrees and other files in a bare repository's directory, and some tools put

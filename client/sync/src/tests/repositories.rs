@@ -74,7 +74,9 @@ async fn synced(init_options: &str) -> Pair {
 /// Describes the refs, the index, the status and the operation in progress, and changes nothing.
 const DESCRIBE: &str = "export GIT_OPTIONAL_LOCKS=0
         git for-each-ref --format='%(refname) %(objectname) %(tree)'; git stash list --format=%H
-        git ls-files --stage; git status --porcelain=v2 --branch; git status";
+        git ls-files --stage; git status --porcelain=v2 --branch
+        # During a long rebase, git names a file in the git directory, whose place differs between copies.
+        git status | sed 's|in file .*/rebase-merge/|in file |'";
 
 fn describe(folder: &Path) -> String {
     sh(folder, DESCRIBE)
