@@ -53,6 +53,8 @@ pub mod ports;
 pub mod session;
 pub mod sync;
 pub mod system_update;
+#[doc(hidden)] // internal
+pub mod toolchains;
 
 // Private copies of the folder, and the work in them.
 #[doc(hidden)] // internal

@@ -19,6 +19,7 @@ use crate::guest::Guest;
 use crate::local_image::follows_this_machine;
 use crate::reported::Reported;
 use crate::spec::host;
+use crate::toolchains::watch;
 use crate::{lock, sandbox, state, user};
 
 /// Files that the system's package manager rewrites when it installs anything.
@@ -28,17 +29,6 @@ const PACKAGE_DATABASES: [&str; 5] = [
     "/var/lib/pacman/local",
     "/var/lib/rpm/rpmdb.sqlite",
     "/lib/apk/db/installed",
-];
-/// Directories in the home that change when a toolchain is installed or updated.
-const TOOLCHAIN_DIRECTORIES: [&str; 8] = [
-    ".rustup/toolchains",
-    ".rustup/update-hashes",
-    ".local/share/uv/python",
-    ".local/share/mise/installs",
-    ".local/share/fnm/node-versions",
-    ".nvm/versions/node",
-    ".pyenv/versions",
-    ".asdf/installs",
 ];
 /// The marker in a sandbox's state directory whose time is that of its last read of a changed file.
 const STALE_READ_MARKER: &str = "stale-read";
@@ -164,7 +154,7 @@ fn change(sandbox: &v1::Sandbox, argv: &[Vec<u8>]) -> Option<String> {
     // then the traces of a package manager.
     let command = argv.first().and_then(|word| host::resolve(Path::new(OsStr::from_bytes(word))));
     let command = command.filter(|program| host::is_served(program, home.as_deref()));
-    let in_home = TOOLCHAIN_DIRECTORIES.iter().filter_map(|path| Some(home.as_ref()?.join(path)));
+    let in_home = home.as_deref().into_iter().flat_map(watch::directories);
     let mut indicators = PACKAGE_DATABASES.iter().map(PathBuf::from).chain(in_home);
 
     let changed = command

@@ -299,6 +299,7 @@ impl Workspace for LocalWorkspace<'_> {
                 branch::assign_unused(&cluster, sandbox, &project.folder, name).await?;
             }
             sync::before(&guest, sandbox, &project.folder, frontend).await?;
+            towline_workspace::toolchains::settings::deliver(&guest, sandbox).await;
             service::ensure_all(&cluster, sandbox, &project.config.services, frontend).await
         })
         .await

@@ -11,7 +11,7 @@ use crate::error::Result;
 use crate::frontend::Frontend;
 use crate::guest::Guest;
 use crate::workspace::Workspace;
-use crate::{branch, local_image, ports, sandbox, service, sync};
+use crate::{branch, local_image, ports, sandbox, service, sync, toolchains};
 
 /// The state that a new sandbox must reach before [`start`] returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,6 +47,7 @@ pub async fn start(
         && let Some(folder) = workspace.synced_folder()
     {
         let _lease = sync::before(&guest, &created, folder, frontend).await?;
+        toolchains::settings::deliver(&guest, &created).await;
         if devcontainer::has_record(&created) {
             let lifecycle = LifecycleCommands::lock(&guest, &created, reporter).await?;
             lifecycle.run(&guest, &created, Occasion::Start, relay).await?;

@@ -6,7 +6,6 @@
 use towline_proto::{limits, v1};
 use towline_sdk::{disks, gpus, human, storage, views};
 
-use super::host::TOOLCHAIN_VARIABLES;
 use super::{LOCAL, SpecOptions};
 use crate::error::Result;
 use crate::folder::{FolderConfig, ShapeConfig};
@@ -204,7 +203,7 @@ fn removed_variables(
 ) -> Vec<Mismatch> {
     // With a local image, the first variable of each of these names came from this machine.
     let mut from_machine = match spec.user {
-        Some(_) => [&["PATH"], TOOLCHAIN_VARIABLES].concat(),
+        Some(_) => [vec!["PATH"], crate::toolchains::locations()].concat(),
         None => Vec::new(),
     };
     // So did Jujutsu's identity, with any image.

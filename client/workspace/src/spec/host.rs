@@ -1,5 +1,5 @@
-//! The variables of this machine that the tools of a local image need: `PATH` and the locations of
-//! toolchains, nothing else.
+//! The variables of this machine that the tools of a local image need: `PATH`, and the locations and
+//! settings of toolchains.
 
 mod pnpm;
 
@@ -12,35 +12,16 @@ use towline_images::local::rules;
 use towline_proto::v1::{self, image_ref::Source};
 use towline_sdk::{env_vars, human};
 
-use crate::user;
+use crate::toolchains::clean::Cleaner;
+use crate::{toolchains, user};
 
 /// The activated virtualenv.
 pub(crate) const VIRTUAL_ENV: &str = "VIRTUAL_ENV";
-/// The activated Conda environment.
-const CONDA_PREFIX: &str = "CONDA_PREFIX";
 /// The directories of Nix and Guix, to which their profiles link.
 const PACKAGE_STORES: [&str; 2] = ["/nix/store", "/gnu/store"];
 /// The standard program directories of a Linux system.
 const SYSTEM_PATH: &[&str] =
     &["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
-/// Variables that locate a toolchain. They are no secrets, and the tools of a local image need
-/// them.
-pub(crate) const TOOLCHAIN_VARIABLES: &[&str] = &[
-    "CARGO_HOME",
-    "RUSTUP_HOME",
-    "RUSTUP_TOOLCHAIN",
-    "GOROOT",
-    "GOPATH",
-    "JAVA_HOME",
-    "NVM_DIR",
-    "NVM_BIN",
-    "PYENV_ROOT",
-    "PYENV_VERSION",
-    "RBENV_ROOT",
-    "SDKMAN_DIR",
-    VIRTUAL_ENV,
-    CONDA_PREFIX,
-];
 
 /// Returns whether a sandbox's image is the system of this user.
 pub(crate) fn is_local(sandbox: &v1::Sandbox) -> bool {
@@ -52,7 +33,7 @@ pub(crate) fn is_local(sandbox: &v1::Sandbox) -> bool {
 /// Returns the variables for a new sandbox. Activated environments are left to each command, which
 /// could not unset them.
 pub(crate) fn for_sandbox(folder: Option<&Path>) -> Vec<Vec<u8>> {
-    variables(folder, &[VIRTUAL_ENV, CONDA_PREFIX])
+    variables(folder, &toolchains::lasting_locations())
 }
 
 /// Returns the variables for a command; none unless the sandbox has the local image.
@@ -63,7 +44,8 @@ pub fn for_command(sandbox: &v1::Sandbox) -> Vec<Vec<u8>> {
         return Vec::new();
     }
 
-    let mut env = variables(folder, &[]);
+    let mut env = variables(folder, &toolchains::locations());
+    env.extend(toolchains::clean_variables(&mut cleaner(sandbox)));
     if let Some(folder) = folder
         && let Some(home) = user::home()
     {
@@ -72,12 +54,39 @@ pub fn for_command(sandbox: &v1::Sandbox) -> Vec<Vec<u8>> {
     env
 }
 
-fn variables(folder: Option<&Path>, except: &[&str]) -> Vec<Vec<u8>> {
-    let virtualenv = env_vars::get(VIRTUAL_ENV).map(PathBuf::from);
-    let synced: Vec<&Path> = folder.into_iter().chain(virtualenv.as_deref()).collect();
+/// Returns the cleaner for the settings of a sandbox with the local image.
+pub(crate) fn cleaner(sandbox: &v1::Sandbox) -> Cleaner {
+    let mut cleaner = Cleaner::default();
+    cleaner.lacks = Some(is_lacking);
+    if let Some(spec) = &sandbox.spec {
+        let names = spec.env.iter().filter_map(|it| str::from_utf8(it).ok()?.split('=').next());
+        cleaner.provided = names.map(str::to_owned).chain(spec.secrets.clone()).collect();
+    }
+    cleaner
+}
+
+/// Returns whether a setting that names a path would fail in a sandbox. A tool can create a directory
+/// in the home, but not a file such as a certificate.
+fn is_lacking(path: &Path) -> bool {
+    let home = user::home();
+    let is_in_home = home.as_ref().is_some_and(|home| path.starts_with(home));
+    let is_available = is_served(path, home.as_deref())
+        || is_in_home && !path.is_file()
+        || activated_roots().iter().any(|root| path.starts_with(root));
+    !is_available
+}
+
+fn activated_roots() -> Vec<PathBuf> {
+    toolchains::activated().into_iter().map(|(_, root)| root).collect()
+}
+
+fn variables(folder: Option<&Path>, names: &[&str]) -> Vec<Vec<u8>> {
+    let activated = activated_roots();
+    let synced: Vec<&Path> =
+        folder.into_iter().chain(activated.iter().map(PathBuf::as_path)).collect();
     let path = local_path(std::env::var_os("PATH").as_deref(), user::home().as_deref(), &synced);
     let mut env = vec![[b"PATH=", path.as_bytes()].concat()];
-    for name in TOOLCHAIN_VARIABLES.iter().filter(|name| !except.contains(name)) {
+    for name in names {
         if let Some(value) = env_vars::get(name) {
             env.push([name.as_bytes(), b"=", value.as_bytes()].concat());
         }
@@ -155,7 +164,7 @@ pub(crate) fn other_program(sandbox: &v1::Sandbox, command: &[u8]) -> Option<Str
     // The sandbox has the same program if sync or the image provides it.
     let folder = sandbox.spec.as_ref().and_then(|spec| spec.folder.as_ref());
     let folder = folder.map(|folder| PathBuf::from(OsStr::from_bytes(&folder.path)));
-    let mut synced = folder.into_iter().chain(env_vars::get(VIRTUAL_ENV).map(PathBuf::from));
+    let mut synced = folder.into_iter().chain(activated_roots());
     let is_synced = here.is_relative() || synced.any(|root| here.starts_with(root));
     if is_synced || is_served(&here, user::home().as_deref()) {
         return None;

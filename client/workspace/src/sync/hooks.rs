@@ -12,6 +12,7 @@ use crate::frontend::{Frontend, Reporter};
 use crate::guest::Guest;
 use crate::signal::Termination;
 use crate::sync::{self, Leased};
+use crate::toolchains;
 
 /// A sandbox and its local folder, or `None` if sync is disabled.
 pub(crate) type SyncTarget<'a> = Option<(&'a v1::Sandbox, &'a ProjectFolder)>;
@@ -24,7 +25,9 @@ pub async fn sync_before(
 ) -> Result<Option<Leased>> {
     match synced {
         Some((sandbox, folder)) => {
-            sync::before_command(guest, sandbox, folder, frontend).await.map(Some)
+            let leased = sync::before_command(guest, sandbox, folder, frontend).await?;
+            toolchains::settings::deliver(guest, sandbox).await;
+            Ok(Some(leased))
         }
         None => Ok(None),
     }
@@ -42,6 +45,9 @@ pub(crate) async fn start_and_sync(
         let running = starting.await?;
         let synced = synced.map(|(_, folder)| (&running, folder));
         let leased = sync_before(guest, synced, frontend).await?;
+        if leased.is_none() {
+            toolchains::settings::deliver(guest, &running).await;
+        }
         return Ok((running, leased));
     };
 
@@ -56,6 +62,7 @@ pub(crate) async fn start_and_sync(
         Some(leased) => leased,
         None => sync::before(guest, &running, folder, frontend).await?,
     };
+    toolchains::settings::deliver(guest, &running).await;
     Ok((running, Some(leased)))
 }
 

@@ -6,7 +6,6 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use towline_images::local::rules;
 use towline_proto::v1;
 use towline_sdk::config::write_private;
 use towline_sdk::{env_vars, human};
@@ -14,7 +13,7 @@ use towline_sdk::{env_vars, human};
 use super::volumes::{self, Origin, Surroundings, Volume};
 use crate::error::{Context as _, Failure, Result};
 use crate::folder::{FILE, FolderConfig, ProjectFolder};
-use crate::{sandbox, spec, state, user};
+use crate::{sandbox, spec, state, toolchains, user};
 
 /// The marker in the state directory of a sandbox that was given `--no-dependencies`.
 pub(super) const NO_DEPENDENCIES: &str = "no-dependencies";
@@ -121,14 +120,16 @@ impl Settings {
         let before = volumes::of_sandbox(&sandbox.id)?;
         let mut all = self.added_to(&before, sandbox)?;
 
-        // An activated virtualenv is a convenience. One that cannot be a volume is left out without
+        // An activated installation is a convenience. One that cannot be a volume is left out without
         // an error.
-        if dependencies
-            && !state::is_detached(sandbox)
-            && let Some(virtualenv) = activated_virtualenv()
-            && virtualenv.check(&self.around, &all).is_ok()
-        {
-            all.push(virtualenv);
+        if dependencies && !state::is_detached(sandbox) {
+            for (variable, root) in toolchains::activated() {
+                if let Some(volume) = activated_volume(variable, root)
+                    && volume.check(&self.around, &all).is_ok()
+                {
+                    all.push(volume);
+                }
+            }
         }
 
         if all != before {
@@ -180,15 +181,14 @@ impl Settings {
     }
 }
 
-/// Returns the activated virtualenv as a volume, unless it is part of the system.
-fn activated_virtualenv() -> Option<Volume> {
-    let guest: PathBuf = Path::new(&env_vars::get(spec::host::VIRTUAL_ENV)?).components().collect();
+/// Returns an activated installation as a volume, unless the local image has it.
+fn activated_volume(variable: &str, guest: PathBuf) -> Option<Volume> {
     let host = fs::canonicalize(&guest).ok()?;
-    let is_system =
-        rules::SYSTEM.iter().any(|allowed| guest.starts_with(Path::new("/").join(allowed.path)));
+    // A virtualenv changes often and is small, so one in the home is uploaded in any case.
+    let home = if variable == spec::host::VIRTUAL_ENV { None } else { user::home() };
     let is_text = guest.to_str().and(host.to_str()).is_some();
-    let is_usable = guest.is_absolute() && is_text && host.join("pyvenv.cfg").is_file();
-    if !is_usable || is_system {
+    let may_have_credentials = toolchains::file_with_credentials(&host).is_some();
+    if !is_text || may_have_credentials || spec::host::is_served(&guest, home.as_deref()) {
         return None;
     }
     Some(Volume { host, guest, read_only: false, origin: Origin::Virtualenv })
