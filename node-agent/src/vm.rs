@@ -358,8 +358,8 @@ pub struct Capabilities {
     pub disk_limit: bool,
     /// Whether a sandbox's memory is limited.
     pub memory_limit: bool,
-    /// Whether running out of memory kills the whole command, not just the last process to
-    /// allocate.
+    /// Whether each command has a memory cgroup of its own. Running out of memory ends only one
+    /// process in either case.
     pub memory_limit_ends_commands: bool,
     /// Whether a sandbox's process count is limited.
     pub process_limit: bool,

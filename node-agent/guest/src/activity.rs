@@ -4,9 +4,13 @@ use std::fs;
 
 use towline_proto::v1::Activity;
 
-use crate::exec::{ExecKey, ExecTable};
+use crate::exec::{ExecKey, ExecTable, HELPER_NAME};
 use crate::listening;
 use crate::workload::Cgroups;
+
+/// The process names of shells.
+const SHELLS: [&str; 11] =
+    ["sh", "ash", "bash", "dash", "zsh", "fish", "ksh", "mksh", "csh", "tcsh", "nu"];
 
 /// A command that has not exited.
 #[derive(Debug, Clone, Copy)]
@@ -32,6 +36,10 @@ pub(crate) fn measure(execs: &ExecTable) -> Activity {
     let running = execs.list().execs.into_iter().filter(|exec| exec.exited.is_none());
     let commands = running.filter_map(|exec| {
         let key = ExecKey::try_from(exec.exec_id).ok()?;
+        let is_abandoned = exec.terminal && !exec.detached && exec.unheard == Some(true);
+        if is_abandoned && has_only_shells(execs, &key) {
+            return None;
+        }
         Some(Command { key, is_detached: exec.detached, restarts: execs.restarts().has(&key) })
     });
     let listeners: Vec<_> = listening::processes().into_iter().filter_map(cgroups_of).collect();
@@ -45,6 +53,19 @@ pub(crate) fn measure(execs: &ExecTable) -> Activity {
     }
 
     Activity { cpu_us: cpu_us(execs).unwrap_or(0), ..activity }
+}
+
+/// Returns whether a command's processes are all shells. With a terminal, it then waits at a prompt.
+fn has_only_shells(execs: &ExecTable, key: &ExecKey) -> bool {
+    let Some(cgroups) = execs.workload().cgroups() else { return false };
+    let processes = cgroups.processes(key);
+
+    !processes.is_empty()
+        && processes.iter().all(|pid| {
+            let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+            let name = name.trim_end();
+            SHELLS.contains(&name) || name.as_bytes() == HELPER_NAME.to_bytes()
+        })
 }
 
 /// Reads the list of a process's cgroups. Returns `None` if the process is gone.

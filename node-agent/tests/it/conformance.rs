@@ -184,16 +184,9 @@ impl Guest {
         // A bystander command that must survive.
         let (mut other, mut other_writer) = self.open(start(&["cat"])).await;
         let _started: ExecStarted = message(&mut other, FrameKind::Started).await;
-        let together = self.capabilities.memory_limit_ends_commands;
-        let argv =
-            if self.supports("a hog ends its command", "memory_limit_ends_commands", together) {
-                // One endless line, which `tail` must buffer whole.
-                ["sh", "-c", "head -c 1000m /dev/zero | tail; echo survived"]
-            } else {
-                ["perl", "-e", "my $x = 'y' x (900 << 20); print 'survived'"]
-            };
-        let out = self.run(&argv).await;
-        assert_eq!((out.code, out.stdout.as_str()), (137, ""), "{out:?}");
+        // One endless line, which `tail` must buffer whole. The shell outlives it.
+        let out = self.run(&["sh", "-c", "head -c 1000m /dev/zero | tail; echo $?"]).await;
+        assert_eq!((out.code, out.stdout.trim()), (0, "137"), "{out:?}");
         assert!(out.reason.contains("out of memory"), "{out:?}");
         other_writer.send_data(FrameKind::StdinEof, 0, &[]).await.unwrap();
         assert_eq!(wait_for_exit(&mut other, &mut other_writer).await.code, 0);

@@ -53,7 +53,9 @@ pub(crate) async fn wait_for_exit(
         status.reason = stale::EXPLANATION.into();
     }
     if let Some(reason) = cgroup.and_then(ExecCgroup::out_of_memory) {
-        status.reason = reason;
+        // The command's own process may have outlived the one that was killed.
+        let was_killed = status.how == Some(How::Signal(libc::SIGKILL));
+        status.reason = if was_killed { reason } else { format!("a process was {reason}") };
         is_stale = false;
     }
 

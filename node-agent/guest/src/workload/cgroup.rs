@@ -1,5 +1,5 @@
 //! The guest's cgroups: `init` for the workload's init, and `workload`, which has the limits and
-//! one child per exec. An OOM kill thus affects only one exec, whose exit status reports it.
+//! one child per exec. An OOM kill ends only one process, and its exec's exit status reports it.
 //!
 //! The guest agent stays in the unlimited root cgroup with the lowest OOM score. On a shared
 //! kernel, the root is the sandbox's cgroup, limited by the node, and the guest agent moves to
@@ -198,9 +198,6 @@ impl Cgroups {
         let limit = self.limits.memory;
         let memory = self.memory;
         let mut cgroup = ExecCgroup { path, limit, memory, before: 0 };
-        if memory == OomSource::PerExec {
-            fs::write(cgroup.path.join("memory.oom.group"), "1")?;
-        }
         cgroup.before = cgroup.kills().unwrap_or(0);
         Ok(cgroup)
     }
@@ -223,6 +220,13 @@ impl Cgroups {
                     .is_ok_and(|events| events.contains("populated 1"))
         });
         abandoned.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).collect()
+    }
+
+    /// Returns the pids of an exec's processes.
+    pub(crate) fn processes(&self, key: &ExecKey) -> Vec<u32> {
+        let path = self.workload().join(hex::encode(key)).join("cgroup.procs");
+        let members = fs::read_to_string(path).unwrap_or_default();
+        members.lines().filter_map(|line| line.parse().ok()).collect()
     }
 
     fn exec_paths(&self) -> Vec<PathBuf> {
