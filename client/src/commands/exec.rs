@@ -155,6 +155,7 @@ async fn execute(args: ExecArgs, env: &Env) -> Outcome {
     let auto_publish = !args.detach && !args.appear.no_auto_publish && env.printer.hints();
     let forwarded_ports = forwards.ports_here();
     let follow = ports::with_auto_publish(auto_publish, &guest, env, forwarded_ports, follow);
+    let began_ms = human::now_ms();
     let (ended, blocked) = blocked::during(&guest, &env.printer, follow).await;
 
     if args.detach && ended.is_ok() {
@@ -176,9 +177,7 @@ async fn execute(args: ExecArgs, env: &Env) -> Outcome {
         None => stop_reason::report(&guest, &ended, env).await,
     }
 
-    for line in &blocked {
-        env.printer.hint(line);
-    }
+    Box::pin(blocked::report(&guest, &blocked, began_ms, &ended, &env.printer)).await;
     Ok(finish(env, &ended, &guest.again(exec_id.as_bytes())))
 }
 

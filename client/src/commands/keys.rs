@@ -91,7 +91,7 @@ pub(super) async fn run(verb: KeysVerb, env: &Env) -> Outcome {
         }
         KeysVerb::Retire(args) => {
             let status = reach(KeyPhase::Stable, env, || admin.retire_keys(args.force)).await?;
-            env.printer.hint("take a new backup: older ones hold keys that nodes no longer trust");
+            env.printer.note("take a new backup: older ones hold keys that nodes no longer trust");
             status
         }
     };

@@ -111,7 +111,7 @@ async fn add(
 
     let owner = sandbox::ensure_running(cluster, owner, &env.printer).await?;
     if owner.services.iter().any(|it| it.name == name) {
-        env.printer.hint(format!("the service {name} exists already; `--name` adds another one"));
+        env.printer.note(format!("the service {name} exists already; `--name` adds another one"));
     }
     let url = service::add(cluster, &owner, &name, &config, env).await?;
 

@@ -10,6 +10,7 @@ mod dialer;
 mod driver;
 mod outage;
 mod output;
+mod peek;
 mod sandbox;
 mod signals;
 mod stdin;

@@ -8,6 +8,8 @@ use tokio::time::timeout;
 use towline_proto::v1::{EgressDecision, FeedEntry};
 use towline_sdk::{connections, feed, human};
 
+use crate::command::outcome::Ended;
+use crate::error::Exit;
 use crate::events;
 use crate::frontend::Reporter;
 use crate::guest::Guest;
@@ -25,6 +27,31 @@ pub async fn during<T>(
     let Some(start) = start else { return (result, Vec::new()) };
     let entries = read(guest, start).await;
     (result, entries.map(|entries| events::blocked_lines(&entries)).unwrap_or_default())
+}
+
+/// Prints the lines of [`during`]. Off a terminal there are none, so that a script does not wait for
+/// the feed. If its command has failed, the connections since `began_ms` are read now instead.
+#[doc(hidden)] // internal
+pub async fn report(
+    guest: &Guest<'_>,
+    lines: &[String],
+    began_ms: u64,
+    ended: &Ended,
+    reporter: &dyn Reporter,
+) {
+    for line in lines {
+        reporter.hint(line);
+    }
+
+    let has_failed = matches!(ended, Ended::Exited(_)) && ended.exit() != Exit::OK;
+    if !has_failed || reporter.shows_hints() || reporter.is_quiet() {
+        return;
+    }
+    let mut entries = read(guest, 0).await.unwrap_or_default();
+    entries.retain(|entry| entry.unix_ms >= began_ms);
+    for line in events::blocked_lines(&entries) {
+        reporter.caveat(line);
+    }
 }
 
 /// Runs `command`, and meanwhile shows each connection that waits for approval. Reads nothing if

@@ -109,6 +109,14 @@ impl dyn Reporter + '_ {
         self.report(Level::Note, text.as_ref());
     }
 
+    /// Reports something that changes the outcome. Unlike a hint, it also reaches a script or a log.
+    #[doc(hidden)] // internal
+    pub fn caveat(&self, text: impl AsRef<str>) {
+        if !self.is_quiet() {
+            self.note(text);
+        }
+    }
+
     /// Reports a [`Level::Warning`].
     pub fn warning(&self, text: impl AsRef<str>) {
         self.report(Level::Warning, text.as_ref());

@@ -102,6 +102,15 @@ pub(crate) fn hint_once(sandbox: &v1::Sandbox, hint: String, reporter: &dyn Repo
     }
 }
 
+/// Prints a caveat, unless it was printed for this sandbox before.
+pub(crate) fn caveat_once(sandbox: &v1::Sandbox, caveat: String, reporter: &dyn Reporter) {
+    if !reporter.is_quiet() {
+        for caveat in Reported::of(sandbox, reporter).unmentioned("hints", vec![caveat]) {
+            reporter.caveat(caveat);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -184,6 +184,7 @@ impl Session<'_> {
         let follow =
             ports::with_auto_publish(command.auto_publish, &guest, frontend, reserved, follow);
         let follow = relay.serve_during(&guest, &running, Box::pin(follow));
+        let began_ms = towline_sdk::human::now_ms();
         let (followed, blocked) = blocked::during(&guest, reporter, follow).await;
         let (ended, state) = followed?;
 
@@ -198,7 +199,8 @@ impl Session<'_> {
                 hooks::wait(final_sync, signals).await.end(ended, reporter)
             }
             Ok(Ended::Signalled(signal))
-                if workspace.options.remove && state != CommandState::NeverBegan =>
+                if (workspace.options.remove && state != CommandState::NeverBegan)
+                    || (signal == towline_proto::signal::HUP && state == CommandState::Over) =>
             {
                 // After a failure or a timeout the sandbox is kept, and that is reported.
                 let deadline = cleanup_deadline(Some(signal), async || signals.next().await);
@@ -220,9 +222,7 @@ impl Session<'_> {
         let ended = missing::explain(&guest, &running, argv, ended, frontend).await;
         if let Ok(ended) = &ended {
             report_failure_cause(&guest, &running, ended, frontend).await;
-        }
-        for line in &blocked {
-            reporter.hint(line);
+            Box::pin(blocked::report(&guest, &blocked, began_ms, ended, reporter)).await;
         }
         Ok(Finished { ended: ended?, published })
     }

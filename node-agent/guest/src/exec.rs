@@ -10,6 +10,7 @@ mod child;
 mod daemon;
 mod end;
 mod follow;
+mod input_pipe;
 mod job;
 mod login;
 mod output;

@@ -28,13 +28,14 @@ use super::detach::DetachKeys;
 use super::dialer::{Dialer, ExecStream};
 use super::outage::Outage;
 use super::output::{Output, Written};
+use super::peek::Peeker;
 use super::signals::{Received, Signals};
-use super::stdin;
+use super::stdin::{self, Reading};
 use super::type_ahead::{self, TypeAhead};
 use crate::error::Failure;
 use crate::tunnel::terminal::{self, RawMode};
 
-/// Time that a command has to exit after its output was closed.
+/// Time that a command has to exit after its output or its terminal was closed.
 const SIGPIPE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval and timeout for probing the guest after a termination signal was forwarded. A dead link
 /// takes much longer to break.
@@ -94,6 +95,14 @@ struct Session<'a, D> {
     typed: Option<TypeAhead>,
     /// The amount of input that the command had read when it exited.
     input_read: Option<u64>,
+    /// The source of the input, if bytes stay in it until the command has read them.
+    peeker: Option<Arc<Peeker>>,
+    /// The offset of this client's first byte in the command's input.
+    input_start: u64,
+    /// Whether the command ends with this terminal. One that `tow` only attached to does not.
+    owns_command: bool,
+    /// Whether the terminal was closed, and the command was sent SIGHUP.
+    has_hung_up: bool,
     detach: DetachKeys,
     output: Output,
     /// Dropped before `signals`: no signal may end `tow` in raw mode.
@@ -127,12 +136,17 @@ impl<'a, D: Dialer> Session<'a, D> {
             client.on_input_end();
         }
 
+        let owns_command = matches!(client.open().how, Some(v1::exec_open::How::Start(_)));
         Ok(Self {
             dialer,
             client,
             input: None,
             typed: None,
             input_read: None,
+            peeker: None,
+            input_start: 0,
+            owns_command,
+            has_hung_up: false,
             detach: DetachKeys::new(io.detach_keys.clone()),
             output: Output::spawn().context("starting the output thread")?,
             signals: Signals::listen().context("installing signal handlers")?,
@@ -158,6 +172,9 @@ impl<'a, D: Dialer> Session<'a, D> {
                 Err(stop) => stop,
             };
             self.client.broken();
+            if self.has_hung_up {
+                return Ok(Ended::Signalled(signal::HUP));
+            }
 
             let (cause, refused) = match stop {
                 Stop::Ended(ended) => {
@@ -191,6 +208,15 @@ impl<'a, D: Dialer> Session<'a, D> {
 
         if let Some(notice) = type_ahead::give_back(&typed.unread(read)) {
             self.dialer.notice(&notice);
+        }
+    }
+
+    /// Removes the bytes that the command has read from the local file or pipe.
+    fn consume_input(&self, offset: u64) {
+        if let Some(peeker) = &self.peeker
+            && let Err(error) = peeker.consume_to(offset.saturating_sub(self.input_start))
+        {
+            tracing::debug!(%error, "could not consume standard input");
         }
     }
 
@@ -294,6 +320,13 @@ impl<'a, D: Dialer> Session<'a, D> {
             self.signalled = false;
         }
 
+        if let Ok(Some(frame)) = &frame
+            && frame.is(FrameKind::Ack)
+            && let Ok(ack) = frame.decode::<v1::ExecAck>()
+        {
+            self.consume_input(ack.stdin_offset);
+        }
+
         match frame {
             Ok(Some(frame)) if frame.is(FrameKind::Stopped) => {
                 self.on_command_stopped();
@@ -325,6 +358,8 @@ impl<'a, D: Dialer> Session<'a, D> {
             }
             Event::Exited(exit) => {
                 self.input_read = exit.stdin_bytes;
+                // An older guest may not know the amount. No byte must then be read twice.
+                self.consume_input(exit.stdin_bytes.unwrap_or(u64::MAX));
                 Some(Stop::Ended(Ended::Exited(exit.status.unwrap_or_default())))
             }
             Event::Refused(error) => {
@@ -351,6 +386,7 @@ impl<'a, D: Dialer> Session<'a, D> {
         }
         if is_first {
             self.io.terminal |= started.terminal;
+            self.input_start = started.stdin_received;
             let is_typed = self.io.stdin && std::io::stdin().is_terminal();
             self.typed = if is_typed { Some(TypeAhead::at(started.stdin_received)) } else { None };
             return self.begin().err().map(Stop::Failed);
@@ -369,7 +405,11 @@ impl<'a, D: Dialer> Session<'a, D> {
             self.take_terminal().context("switching the terminal to raw mode")?;
         }
         if self.io.stdin {
-            self.input = Some(stdin::spawn().context("starting the input thread")?);
+            let reading = Reading::select(self.io.terminal);
+            if let Reading::Peeking(peeker) = &reading {
+                self.peeker = Some(Arc::clone(peeker));
+            }
+            self.input = Some(stdin::spawn(reading).context("starting the input thread")?);
         }
         if self.io.terminal {
             self.resize();
@@ -387,7 +427,7 @@ impl<'a, D: Dialer> Session<'a, D> {
             self.input = None;
             if self.raw.is_some() {
                 // The terminal is gone. Treat this as a hangup, even if SIGHUP arrives later.
-                return Some(Ended::Signalled(signal::HUP));
+                return self.hang_up();
             }
             self.client.on_input_end();
             return None;
@@ -400,6 +440,21 @@ impl<'a, D: Dialer> Session<'a, D> {
         let typed = self.detach.on_typed(&bytes);
         self.pass_input(typed.pass.into());
         if typed.detach { Some(Ended::Left) } else { None }
+    }
+
+    /// Passes the end of the terminal on to the command, which gets a limited time to exit. Without
+    /// a link, the session ends at once and the command keeps running.
+    fn hang_up(&mut self) -> Option<Ended> {
+        if !self.owns_command || !self.begun || self.outage.is_some() {
+            return Some(Ended::Signalled(signal::HUP));
+        }
+
+        if !std::mem::replace(&mut self.has_hung_up, true) {
+            self.client.signal(signal::HUP);
+            self.closed = [true; 2];
+            self.output_closed_at = Some(Instant::now());
+        }
+        None
     }
 
     fn pass_input(&mut self, bytes: Bytes) {
@@ -443,6 +498,12 @@ impl<'a, D: Dialer> Session<'a, D> {
     /// Sends SIGPIPE to the command, as a closed pipe would locally. Further output is discarded
     /// for a limited time, so that the command can exit cleanly.
     fn on_output_closed(&mut self, stream: Stream, error: &std::io::Error) {
+        // A write can be the first sign that the terminal was closed.
+        let is_hangup = rustix::io::Errno::from_io_error(error) == Some(rustix::io::Errno::IO);
+        if is_hangup && self.raw.is_some() && self.hang_up().is_none() {
+            return;
+        }
+
         if !self.closed[index(stream)] {
             tracing::debug!(?stream, %error, "output closed");
             self.closed[index(stream)] = true;
@@ -467,6 +528,7 @@ impl<'a, D: Dialer> Session<'a, D> {
                 }
                 self.client.signal(signal);
             }
+            Received::Signal(signal::HUP) => return self.hang_up(),
             Received::Signal(signal) => return Some(Ended::Signalled(signal)),
         }
         None

@@ -1,7 +1,7 @@
 //! The signals that `tow` handles while a command runs.
 //!
 //! Without a terminal they are forwarded to the command. With one, keys arrive as bytes, and a
-//! signal terminates `tow` itself.
+//! signal terminates `tow` itself. SIGHUP also hangs the command up.
 
 use std::io;
 

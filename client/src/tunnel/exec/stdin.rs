@@ -1,30 +1,99 @@
 //! Reads standard input on a dedicated thread, because a blocking read cannot be cancelled.
 //!
 //! At most [`CHUNKS`] chunks are queued for the driver. The thread ends with the process, and takes
-//! no more keys from a terminal once the driver has gone.
+//! no more keys from a terminal once the driver has gone. It only peeks at a file or a pipe,
+//! and leaves a terminal's keys to a pager.
 
 use std::io::{self, IsTerminal as _};
 use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use rustix::io::Errno;
+use rustix::termios::{LocalModes, tcgetattr};
 use tokio::sync::mpsc;
 use towline_proto::limits::DATA_CHUNK_MAX;
 use towline_system::descriptors::{self, Operation};
 
+use super::peek::Peeker;
 use crate::tunnel::terminal::{FOREGROUND_POLL_INTERVAL, is_foreground};
 
 /// Capacity of the input queue.
 const CHUNKS: usize = 2;
+/// Time in which another program of the pipeline, such as a password prompt, can take a typed line.
+const OTHER_READER_DELAY: Duration = Duration::from_millis(20);
+
+/// The way in which standard input is read.
+#[derive(Debug)]
+pub(super) enum Reading {
+    /// Everything is taken at once.
+    Eager,
+    /// A file or a pipe is copied, and the driver consumes what the command has read.
+    Peeking(Arc<Peeker>),
+    /// The terminal is shared with the programs that read the command's output.
+    SharedTerminal,
+}
+
+impl Reading {
+    /// Chooses the way for a command. One that has a terminal takes all input.
+    pub(super) fn select(has_terminal: bool) -> Self {
+        if has_terminal {
+            return Self::Eager;
+        }
+        if io::stdin().is_terminal() && !io::stdout().is_terminal() {
+            return Self::SharedTerminal;
+        }
+        Peeker::new(io::stdin()).map_or(Self::Eager, |peeker| Self::Peeking(Arc::new(peeker)))
+    }
+}
 
 /// Starts the reader thread. The channel closes at the end of input.
-pub(super) fn spawn() -> io::Result<mpsc::Receiver<Bytes>> {
+pub(super) fn spawn(reading: Reading) -> io::Result<mpsc::Receiver<Bytes>> {
     let (send, receive) = mpsc::channel(CHUNKS);
-    std::thread::Builder::new().name("stdin".into()).spawn(move || read_all(&send))?;
+    std::thread::Builder::new().name("stdin".into()).spawn(move || read_all(&reading, &send))?;
     Ok(receive)
 }
 
-fn read_all(send: &mpsc::Sender<Bytes>) {
+/// Sends copies of the input. Returns whether the rest of it must be read in the ordinary way.
+fn peek_all(peeker: &Peeker, send: &mpsc::Sender<Bytes>) -> io::Result<bool> {
+    while !peeker.is_long_pipe() {
+        let mut bytes = Bytes::from(peeker.peek()?);
+        if bytes.is_empty() {
+            return Ok(false);
+        }
+
+        while !bytes.is_empty() {
+            if send.blocking_send(bytes.split_to(bytes.len().min(DATA_CHUNK_MAX))).is_err() {
+                return Ok(false);
+            }
+        }
+    }
+
+    peeker.consume_to(u64::MAX)?;
+    Ok(true)
+}
+
+/// Waits briefly, and returns whether the keys in a shared terminal are left for the command.
+fn are_keys_unclaimed(terminal: &io::Stdin) -> bool {
+    std::thread::sleep(OTHER_READER_DELAY);
+
+    // The command cannot change this terminal's mode. If it delivers single keys instead of lines,
+    // a local program such as a pager has asked for them.
+    let is_claimed =
+        tcgetattr(terminal).is_ok_and(|modes| !modes.local_modes.contains(LocalModes::ICANON));
+    !is_claimed && descriptors::wait(terminal, Operation::Read, Some(Duration::ZERO)) != Ok(false)
+}
+
+fn read_all(reading: &Reading, send: &mpsc::Sender<Bytes>) {
+    if let Reading::Peeking(peeker) = reading {
+        match peek_all(peeker, send) {
+            Ok(true) => {}
+            Ok(false) => return,
+            Err(error) => return tracing::debug!(%error, "standard input ended"),
+        }
+    }
+
     // With SIGTTIN blocked, a read of the terminal in the background fails instead of stopping `tow`.
     towline_workspace::signal::block(rustix::process::Signal::TTIN);
     let stdin = io::stdin();
@@ -38,6 +107,12 @@ fn read_all(send: &mpsc::Sender<Bytes>) {
             && send.is_closed()
         {
             return;
+        }
+
+        if matches!(reading, Reading::SharedTerminal)
+            && (!are_keys_unclaimed(&stdin) || send.is_closed())
+        {
+            continue;
         }
 
         match read_some(stdin.as_fd()) {

@@ -17,7 +17,7 @@ pub(super) fn before(sandbox: &v1::Sandbox, synced: &v1::FolderSynced, reporter:
     if !synced.missing_dependencies.is_empty() {
         let paths = named(&synced.missing_dependencies);
         let hint = format!("stayed here: {paths} (install the dependencies in the sandbox too)");
-        reported::hint_once(sandbox, hint, reporter);
+        reported::caveat_once(sandbox, hint, reporter);
     }
 }
 

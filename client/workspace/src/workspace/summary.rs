@@ -104,6 +104,6 @@ pub(super) async fn other_repositories(folder: &ProjectFolder, reporter: &dyn Re
 /// Tells the user where git behaves differently in a sandbox of this folder.
 pub(super) fn git_limits(folder: &ProjectFolder, reporter: &dyn Reporter) {
     for notice in git::notices(&folder.path) {
-        reporter.notice(notice);
+        reporter.caveat(notice);
     }
 }

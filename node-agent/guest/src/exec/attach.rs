@@ -280,7 +280,8 @@ impl Attachment {
             return Ok(EndReason::Broken);
         }
 
-        let mut acked_stdin = self.started.stdin_offset;
+        // An earlier stream may have lost an ACK, so the first one repeats it.
+        let mut acked_stdin = if self.exec.info.terminal { self.started.stdin_offset } else { 0 };
         let mut last = OutputKind::Stderr;
         loop {
             // The next action is chosen under the exec's lock, and performed without it.
@@ -318,11 +319,18 @@ impl Attachment {
             return Some(if is_same { Next::Broken } else { Next::TakenOver });
         }
 
+        // Input through a pipe is acknowledged only once the process has read it, because the client
+        // then removes it from its own file or pipe.
         let consumed = state.stdin.consumed;
-        let is_drained = consumed == state.stdin.accepted();
-        if self.own && consumed > acked_stdin && (is_drained || consumed - acked_stdin >= ACK_STEP)
-        {
-            return Some(Next::Ack(consumed));
+        let is_due =
+            consumed == state.stdin.accepted() || consumed.saturating_sub(acked_stdin) >= ACK_STEP;
+        let acknowledged = match state.stdin.read {
+            Some(read) if !self.exec.info.terminal => read,
+            _ if is_due => consumed,
+            _ => acked_stdin,
+        };
+        if self.own && acknowledged > acked_stdin {
+            return Some(Next::Ack(acknowledged));
         }
 
         // The outputs take turns, so that a busy one cannot starve the other.
@@ -486,7 +494,17 @@ impl Attachment {
             .terminal
             .as_ref()
             .and_then(|terminal| rustix::termios::tcgetpgrp(&**terminal).ok());
-        send_signal(foreground.unwrap_or(running.pid), number);
+        let group = foreground.unwrap_or(running.pid);
+        send_signal(group, number);
+
+        // A hang-up also reaches the session's leader, such as a shell, which passes it on to its
+        // jobs. A stopped process acts on it only after it continues.
+        if number == libc::SIGHUP && running.terminal.is_some() {
+            if group != running.pid {
+                send_signal(running.pid, number);
+            }
+            send_signal(running.pid, libc::SIGCONT);
+        }
         Ok(())
     }
 

@@ -236,8 +236,8 @@ async fn keep(exec: &Exec, which: OutputKind, bytes: &[u8]) {
     });
 }
 
-/// Writes the input to the process until its end, then closes it.
-pub(crate) async fn pump_stdin(exec: Arc<Exec>, to: Arc<NonBlocking>, terminal: bool) {
+/// Writes the input to the process's terminal until its end.
+pub(crate) async fn pump_terminal_input(exec: Arc<Exec>, to: Arc<NonBlocking>) {
     let mut last = b'\n';
 
     loop {
@@ -260,21 +260,21 @@ pub(crate) async fn pump_stdin(exec: Arc<Exec>, to: Arc<NonBlocking>, terminal: 
                     Err(_) => break,
                 }
             }
-            Next::Close if terminal => {
+            Next::Close => {
                 type_end_of_file(&to, last).await;
                 // Further input is discarded, but the terminal stays open for output.
                 break;
             }
-            Next::Close | Next::Dead => break,
+            Next::Dead => break,
         }
     }
 
     // Record how much of the input the process has read, which is less than was written to it if
-    // some is still in the pipe or terminal.
+    // some is still in the terminal.
     exec.change(|state| {
         if state.has_exited() {
             let written = state.stdin.consumed;
-            let remaining = if written == 0 { Ok(0) } else { unread::count(&*to, terminal) };
+            let remaining = if written == 0 { Ok(0) } else { unread::count(&*to, true) };
             state.stdin.read = remaining.ok().map(|remaining| written.saturating_sub(remaining));
         }
         state.with_stdin(Stdin::kill);

@@ -11,9 +11,10 @@ use tokio::io::AsyncReadExt;
 use towline_proto::v1::{ExecInfo, ExecStart, ProcessEvent, StreamErrorCode, Terminal, User};
 
 use super::child::{Child, REPORT_LEN, Stage};
+use super::input_pipe;
 use super::output::Output;
 use super::plan::{Plan, plan};
-use super::pumps::{OutputKind, pump_output, pump_stdin, settle};
+use super::pumps::{OutputKind, pump_output, pump_terminal_input, settle};
 use super::spool::Spool;
 use super::table::ExecTable;
 use super::{Exec, ExecKey, Phase, Running, end, job};
@@ -208,7 +209,11 @@ fn run(
     });
 
     if let Some(stdin) = stdin {
-        tokio::spawn(pump_stdin(Arc::clone(exec), stdin, is_terminal));
+        if is_terminal {
+            tokio::spawn(pump_terminal_input(Arc::clone(exec), stdin));
+        } else {
+            tokio::spawn(input_pipe::pump(Arc::clone(exec), stdin));
+        }
     }
     tokio::spawn(pump_output(Arc::clone(exec), OutputKind::Stdout, stdout, logs.clone()));
     if let Some(stderr) = stderr {

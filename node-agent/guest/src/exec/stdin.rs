@@ -23,7 +23,7 @@ pub(crate) struct Stdin {
     queued: usize,
     /// Offset after the last byte written to the process.
     pub(crate) consumed: u64,
-    /// The number of bytes that the process had read when it exited, if that is known.
+    /// The number of bytes that the process has read. For a terminal, it is known only after the exit.
     pub(crate) read: Option<u64>,
     /// Offset of the end of input.
     eof: Option<u64>,

@@ -122,7 +122,7 @@ fn rm_keeps_a_sandbox_with_work_that_did_not_sync() {
     assert_eq!(project.read(".envrc"), "only-copy");
     project.tow("rm held").ok();
 
-    // With a terminal, a signal ends `tow` and not the command.
+    // With a terminal, SIGHUP ends both `tow` and the command.
     for (name, script, is_kept) in [("hup-held", "echo x >.npmrc", true), ("hup", "true", false)] {
         let script = format!("{script}; echo >{name}; sleep 600");
         let tow = project.start(&format!("{} -t", run(name)), &script);

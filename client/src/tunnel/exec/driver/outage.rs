@@ -209,6 +209,11 @@ impl<D: Dialer> Session<'_, D> {
     /// Handles raw-mode input during an outage. Ctrl-c counts as a signal once the outage has been
     /// reported.
     pub(super) fn on_keys_in_outage(&mut self, bytes: Option<Bytes>) -> Option<Ended> {
+        if bytes.is_none() {
+            // The terminal is gone, and there is no link over which to hang the command up.
+            return Some(Ended::Signalled(signal::HUP));
+        }
+
         if self.outage.as_ref().is_some_and(Outage::is_reported) {
             let pressed = bytes.as_deref().map_or(0, interrupts);
             if pressed + usize::from(self.signalled) > 1 {
