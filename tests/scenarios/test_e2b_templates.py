@@ -3,6 +3,7 @@ import functools
 import json
 import os
 import textwrap
+import time
 import unittest
 import urllib.error
 import urllib.request
@@ -251,6 +252,18 @@ class Results(unittest.TestCase):
         self.assertEqual((listed["web"], [name for name in listed if "/" in name]), (forced, []))
         box = builder.rest("POST", "/v2/sandboxes", {"templateID": f"web:{first}"})[1]
         self.assertEqual(box["memoryMB"], 640)
+
+    def test_a_fixed_wait_lasts_only_while_something_of_the_start_command_runs(self):
+        builder = Builder(self.api)
+        self.assertEqual(builder.build("shell", startCmd="bash", readyCmd="sleep 15")["status"], "ready")
+        builder.read("shell", "/dev/null")
+        began = time.monotonic()
+        builder.read("shell", "/dev/null")
+        self.assertLess(time.monotonic() - began, 15)
+
+        daemon = "(sleep 3; echo up >/tmp/state) >/dev/null 2>&1 &"
+        self.assertEqual(builder.build("daemon", startCmd=daemon, readyCmd="sleep 5")["status"], "ready")
+        self.assertEqual(builder.read("daemon", "/tmp/state"), "up")
 
     def test_identical_builds_run_once(self):
         builder = Builder(self.api)

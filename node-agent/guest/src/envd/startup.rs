@@ -70,12 +70,12 @@ impl Startup {
         let exec =
             started.ok_or_else(|| Error::internal("the start command was interrupted"))??;
 
-        let Some(ready) = self.command(READY_VARIABLE) else { return Ok(()) };
+        let Some(ready) = self.text(READY_VARIABLE) else { return Ok(()) };
         let mut is_ready = self.is_ready.lock().await;
         if !*is_ready {
             let seconds = READY_TIMEOUT.as_secs();
             let outcome = tokio::select! {
-                outcome = timeout(READY_TIMEOUT, self.probe(&ready)) => outcome,
+                outcome = timeout(READY_TIMEOUT, self.wait(&ready, exec.as_deref())) => outcome,
                 error = failure(exec.as_deref()) => return Err(error),
             };
             let Ok(result) = outcome else {
@@ -87,6 +87,37 @@ impl Startup {
             *is_ready = true;
         }
         Ok(())
+    }
+
+    /// Waits as the ready command says.
+    async fn wait(&self, ready: &str, exec: Option<&Exec>) -> Result<()> {
+        let (Some(duration), Some(exec)) = (fixed_wait(ready), exec) else {
+            return self.probe(&Start::shell(ready)).await;
+        };
+
+        // E2B's SDKs give every `CMD` a fixed wait, even `bash`, which ends at once. If nothing of
+        // the start command runs any more, waiting longer cannot make the sandbox more ready.
+        tokio::select! {
+            () = sleep(duration) => {}
+            () = self.until_nothing_runs(exec) => {}
+        }
+        Ok(())
+    }
+
+    /// Returns once the start command has succeeded, unless it may have left something running.
+    async fn until_nothing_runs(&self, exec: &Exec) {
+        exec.until(|state| match &state.phase {
+            Phase::Ended(status) if status.how == Some(How::Code(0)) => Some(()),
+            _ => None,
+        })
+        .await;
+
+        // A container that the command has started belongs to the engine, and not to its cgroup.
+        let workload = self.execs.workload();
+        let is_empty = workload.cgroups().is_some_and(|cgroups| cgroups.left_behind().is_empty());
+        if !is_empty || workload.engine().is_some() {
+            std::future::pending::<()>().await;
+        }
     }
 
     /// Repeats the ready command until it succeeds. Its runs are not execs, which would flood the
@@ -112,9 +143,18 @@ impl Startup {
     }
 
     fn command(&self, variable: &str) -> Option<Start> {
-        let text = variables(&self.execs.settings()).remove(variable)?;
-        (!text.is_empty()).then(|| Start::shell(&text))
+        self.text(variable).map(|text| Start::shell(&text))
     }
+
+    fn text(&self, variable: &str) -> Option<String> {
+        variables(&self.execs.settings()).remove(variable).filter(|text| !text.is_empty())
+    }
+}
+
+/// Returns the duration of a ready command that is nothing but `sleep SECONDS`.
+fn fixed_wait(ready: &str) -> Option<Duration> {
+    let seconds = ready.trim().strip_prefix("sleep ")?.parse().ok()?;
+    Duration::try_from_secs_f64(seconds).ok()
 }
 
 /// Returns the sandbox's environment.
