@@ -9,6 +9,7 @@ pub(crate) mod idle;
 pub(crate) mod meter;
 pub(crate) mod procfs;
 mod record;
+pub(crate) mod requests;
 mod sandbox;
 
 use std::collections::BTreeMap;

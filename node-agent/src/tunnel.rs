@@ -39,7 +39,7 @@ use towline_system::time::unix_time;
 use towline_telemetry::trace::{self, Span};
 
 use self::answers::{answer_from_disk, relay};
-use crate::access::Accesses;
+use crate::access::{Accesses, requests};
 use crate::checkpoint::Checkpoints;
 use crate::feed::{self, Feeds};
 use crate::gates::{Gates, Refused};
@@ -620,6 +620,7 @@ impl Tunnel {
         } else {
             Arc::default()
         };
+        let (send, recv) = requests::watch(&guest.access, open.kind.as_ref(), send, recv);
         let mut send = uses.count(activity.count(send));
         let recv = uses.count(activity.count(recv));
         drop(guest);

@@ -7,6 +7,7 @@
 /zeros    sends `length` zeros
 /raw      sends `text` instead of a response, and closes the connection
 /last     answers, and closes the connection as soon as it has read another request
+/slow     answers after `seconds`
 /count    returns the number of requests that `/last` has dropped, and of open upgrades
 Any other path returns a description of the request. `header=NAME:VALUE` adds a header.
 """
@@ -15,6 +16,7 @@ import hashlib
 import json
 import sys
 import threading
+import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs
 
@@ -69,6 +71,9 @@ class Handler(BaseHTTPRequestHandler):
             self.head(200, f"Content-Length: {length}")
             for start in range(0, length, len(BLOCK)):
                 self.wfile.write(BLOCK[:length - start])
+        elif path == "/slow":
+            time.sleep(float(query["seconds"][0]))
+            self.head(200, "Content-Length: 0")
         elif path == "/raw":
             self.wfile.write(query["text"][0].encode())
             self.close_connection = True
