@@ -104,13 +104,33 @@ class Previews(Case):
         self.assertEqual([seen["headers"][name] for name in ["cookie", "host", "origin"]],
                          ["own=1", "localhost:8000", "http://localhost:8000"])
         self.assertEqual(seen["sha256"], hashlib.sha256(b"body").hexdigest())
-        self.assertEqual(preview.open("POST /page", cookie | {"Origin": other.origin}).status, 403)
+        self.assertEqual(preview.open("POST /page", cookie | {"Origin": "http://other.example"}).status, 403)
         self.assertEqual([preview.status(""), preview.status(other.token), other.status()], [403, 403, 200])
         self.upgraded(preview)
         listed = embedded().json("share", "ls", box.name)
         self.assertEqual([(it["url"], it["token"]) for it in listed], [(f"{it.origin}/", None) for it in [preview, other]])
         embedded().tow("share", "rm", preview.id)
         self.assertEqual([preview.status(), other.status()], [403, 200])
+
+    def test_a_page_calls_another_port_of_its_sandbox(self):
+        box = self.serve()
+        page, api = Preview(box), Preview(box, 8001)
+        foreign = page.origin[:page.origin.index(".") - 4] + "0000" + page.origin[page.origin.index("."):]
+        preflight = ANONYMOUS | {"Access-Control-Request-Method": "PUT", "Access-Control-Request-Headers": "x-a"}
+        # The server knows no OPTIONS, so only the ingress can have answered.
+        answer = api.open("OPTIONS /", preflight | {"Origin": page.origin})
+        allowed = [answer.headers[f"Access-Control-Allow-{name}"] for name in ["Origin", "Methods", "Headers"]]
+        self.assertEqual((answer.status, allowed), (204, [page.origin, "PUT", "x-a"]))
+        self.assertEqual(api.open("OPTIONS /", preflight | {"Origin": foreign}).status, 403)
+
+        def call(origin, token):
+            headers = ANONYMOUS | {"Origin": origin, "Cookie": f"towline_preview={token}"}
+            return api.open("POST /?header=Access-Control-Allow-Origin:http://localhost:8000", headers)
+
+        answer = call(page.origin, api.token)
+        self.assertEqual(json.loads(answer.text)["headers"]["origin"], "http://localhost:8000")
+        self.assertEqual(answer.headers["Access-Control-Allow-Origin"], page.origin)
+        self.assertEqual([call(foreign, api.token).status, call(page.origin, page.token).status], [403, 403])
 
 
 @long_only
@@ -244,6 +264,21 @@ class Access(Case):
         self.assertEqual((preview.status("0" * 64), box.inspect()["state"]), (403, "asleep"))
         self.assertEqual(preview.json("POST /", body=b"wake")["method"], "POST")
 
+    def test_an_unanswered_request_is_use_and_a_silent_websocket_is_not(self):
+        box = Sandbox(embedded(), unique())
+        source = (harness.HERE / "preview_server.py").read_text()
+        embedded().tow("run", "--no-sync", "--detach", "--restart", "--name", box.name, *embedded().flags(image="local"),
+                       "--", harness.PYTHON, "-Ic", source, 8000)
+        self.addCleanup(box.remove)
+        preview = Preview(box)
+        wait_for("the server", lambda: preview.status() == 200)
+        self.upgraded(preview)
+        with preview.send("GET /slow?seconds=10") as connection:
+            Api.of(embedded()).ok("POST", f"sandboxes/{box.name}/idle", {"idle_s": 2})
+            generation = box.inspect()["generation"]
+            self.assertEqual((response_on(connection).status, box.inspect()["generation"]), (200, generation))
+        wait_for("the sandbox to fall asleep", lambda: box.inspect()["state"] == "asleep")
+
     def test_a_request_waits_for_a_server_that_starts_again(self):
         box = Sandbox(embedded(), unique())
         server = "echo hello >/index.html; sleep 1; exec httpd -f -p 8000 -h /"
@@ -371,10 +406,9 @@ class Browser(Case, BrowserTest):
         expect(page.locator("body")).to_have_text("secondvisit 3")
         page.goto("about:blank")
 
-    def test_a_preview_cannot_use_the_cookie_of_another(self):
+    def test_a_preview_cannot_use_the_cookie_of_another_sandbox(self):
         playwright()
-        box = self.serve()
-        victim, hostile = Preview(box), Preview(box, 8001)
+        victim, hostile = Preview(self.serve()), Preview(self.serve())
         window = self.window("about:blank")
         window.origins, page = [victim.origin, hostile.origin], window.page
         self.assertEqual([page.goto(it.url).status for it in [victim, hostile]], [200, 200])

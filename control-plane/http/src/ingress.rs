@@ -14,6 +14,7 @@ mod proofs;
 mod proxy;
 mod refusal;
 mod server;
+mod sibling;
 mod signature;
 mod target;
 mod upstream;

@@ -146,7 +146,7 @@ fn host_only(cookie: &HeaderValue) -> Option<HeaderValue> {
 }
 
 /// Replaces the origin of the URL in a header, if it is `from`.
-fn replace_origin(headers: &mut HeaderMap, name: HeaderName, from: &str, to: &str) {
+pub(super) fn replace_origin(headers: &mut HeaderMap, name: HeaderName, from: &str, to: &str) {
     let rest = headers.get(&name).and_then(|url| url.to_str().ok()?.strip_prefix(from));
     if let Some(rest) = rest.filter(|rest| rest.is_empty() || rest.starts_with(['/', '?', '#'])) {
         let url = format!("{to}{rest}");

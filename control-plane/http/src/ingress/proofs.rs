@@ -8,6 +8,7 @@ use towline_proto::v1;
 use towline_sdk::shares::{TOKEN_PARAMETER, time_left};
 
 use super::refusal::Refusal;
+use super::sibling::Sibling;
 use super::signature::SignedUrl;
 use super::target::IngressTarget;
 
@@ -57,7 +58,9 @@ impl Proofs {
         let mut tokens: Vec<String> = headers.collect();
 
         let cookies = take_cookies(&mut parts.headers, target.origin.as_deref());
-        if target.origin.as_deref().is_some_and(|origin| is_first_party(parts, origin)) {
+        if target.origin.as_deref().is_some_and(|origin| is_first_party(parts, origin))
+            || Sibling::of(&parts.headers, target).is_some()
+        {
             tokens.extend(cookies);
         }
         tokens.truncate(TOKENS_MAX);

@@ -22,6 +22,7 @@ use super::headers::HostName;
 use super::limits::{BODY_MAX, BODY_TIMEOUT, IDLE_TIMEOUT, SILENCE_TIMEOUT};
 use super::proofs::{Grant, Proof, Proofs};
 use super::refusal::{Refusal, add_own_headers, wants_page};
+use super::sibling::Sibling;
 use super::target::IngressTarget;
 use super::upstream::{Pool, PoolKey, Upstream};
 use super::{Ingress, MASKED_HOST_KEY, body, headers};
@@ -40,7 +41,14 @@ pub(super) async fn serve(
     body: Incoming,
 ) -> Result<Response, Refusal> {
     let proofs = Proofs::take(&mut parts, target)?;
-    let (sandbox, grant) = ingress.authorise(target, &proofs).await?;
+    let sibling = Sibling::of(&parts.headers, target);
+    let (sandbox, grant) = match ingress.authorise(target, &proofs).await {
+        Err(Refusal::Unauthorised) => {
+            let preflight = sibling.and_then(|sibling| sibling.answer_preflight(&parts));
+            return preflight.ok_or(Refusal::Unauthorised);
+        }
+        authorised => authorised?,
+    };
     grant.conceal(&mut parts.headers);
 
     if let Some(response) = exchange_link(&parts, target, &proofs, &grant) {
@@ -61,7 +69,17 @@ pub(super) async fn serve(
 
     let upgrade = parts.extensions.remove::<OnUpgrade>();
     let upgrade = if headers::is_websocket(&parts.headers) { upgrade } else { None };
-    headers::to_sandbox(&mut parts, target, host_name(&sandbox, &grant.share), upgrade.is_some());
+    let host_name = host_name(&sandbox, &grant.share);
+    headers::to_sandbox(&mut parts, target, host_name, upgrade.is_some());
+
+    // With a public preview or a token in the URL, the server gets the preflights too, and so has
+    // been told to allow the page's real origin.
+    let is_local = host_name == HostName::Localhost && grant.by == Proof::Token;
+    let sibling = if is_local { sibling } else { None };
+    if let Some(sibling) = &sibling {
+        sibling.rewrite_request(&mut parts.headers);
+    }
+
     // A command's input is one body, with pauses of any length.
     let timeout = if target.is_envd() { SILENCE_TIMEOUT } else { BODY_TIMEOUT };
     let request = Request::from_parts(parts, body::bounded(Body::new(body), timeout));
@@ -100,6 +118,10 @@ pub(super) async fn serve(
     }
 
     headers::to_client(&mut parts, target, false);
+    if let Some(sibling) = &sibling {
+        sibling.rewrite_response(&mut parts.headers);
+    }
+
     let lent = Some((key, upstream));
     let pool = Arc::clone(&ingress.pool);
     let body = ResponseBody { inner, has_ended: false, pool, lent, _exchange: exchange };
