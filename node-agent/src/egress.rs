@@ -9,6 +9,7 @@
 pub(crate) mod advice;
 mod connection;
 pub mod dial;
+mod forward;
 mod http;
 pub mod local_addresses;
 pub mod lookup;
@@ -16,6 +17,7 @@ pub mod name;
 pub mod policy;
 pub mod proxy;
 pub mod resolver;
+mod revealed;
 pub mod rules;
 mod screen;
 pub mod special;
@@ -49,6 +51,7 @@ use name::TargetName;
 use policy::Policy;
 use proxy::EgressProxy;
 use resolver::Resolve;
+use revealed::Revealed;
 use rules::OperatorRules;
 use screen::{Attempt, Screen};
 
@@ -135,6 +138,7 @@ impl Egress {
             tcp: Arc::new(Semaphore::new(TCP_MAX)),
             udp: Arc::new(Semaphore::new(UDP_MAX)),
             lookups: Semaphore::new(LOOKUPS_MAX),
+            revealed: Revealed::default(),
             approval_slots: Semaphore::new(HELD_MAX),
             approval_timeout: APPROVAL_TIMEOUT,
         })
@@ -154,6 +158,7 @@ pub struct SandboxEgress {
     tcp: Arc<Semaphore>,
     udp: Arc<Semaphore>,
     lookups: Semaphore,
+    revealed: Revealed,
     approval_slots: Semaphore,
     approval_timeout: Duration,
 }

@@ -30,6 +30,8 @@ pub(crate) enum Failure {
     InvalidSecret,
     #[error("cannot connect to the server: {0}")]
     Unreachable(io::Error),
+    #[error("the node's proxy answered with HTTP {0} instead of passing the request on")]
+    Proxy(u16),
     #[error(
         "the node does not trust the server's certificate, and sent no request ({0}): fix the \
          certificate, or add its CA to the node's trust store"
@@ -64,7 +66,9 @@ impl Failure {
                 (StatusCode::SERVICE_UNAVAILABLE, "secret_unavailable")
             }
             Self::Certificate(_) => (StatusCode::BAD_GATEWAY, "bad_certificate"),
-            Self::Unreachable(_) | Self::Handshake(_) => (StatusCode::BAD_GATEWAY, "unreachable"),
+            Self::Unreachable(_) | Self::Proxy(_) | Self::Handshake(_) => {
+                (StatusCode::BAD_GATEWAY, "unreachable")
+            }
             Self::Timeout => (StatusCode::GATEWAY_TIMEOUT, "unreachable"),
             Self::Upstream(_) | Self::Closed | Self::Upgrade | Self::Unmaskable(_) => {
                 (StatusCode::BAD_GATEWAY, "bad_response")

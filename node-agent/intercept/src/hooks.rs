@@ -7,7 +7,7 @@ use std::{fmt, io};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
-use crate::Secrets;
+use crate::{ForwardProxy, Secrets};
 
 /// The caller's side of one guest connection.
 pub trait Hooks: Send + Sync + 'static {
@@ -26,6 +26,15 @@ pub trait Hooks: Send + Sync + 'static {
 
     /// Opens a TCP connection to the target. It is called only for an allowed request.
     fn dial(&self) -> impl Future<Output = Result<Self::Upstream, DialError>> + Send;
+
+    /// Like `dial`, for HTTP without TLS. The connection may lead to a proxy instead of the target.
+    #[doc(hidden)] // internal
+    fn dial_plain(
+        &self,
+    ) -> impl Future<Output = Result<(Self::Upstream, Option<ForwardProxy>), DialError>> + Send
+    {
+        async { Ok((self.dial().await?, None)) }
+    }
 
     /// Returns the sandbox's current secrets.
     fn secrets(&self) -> Arc<Secrets>;

@@ -14,6 +14,7 @@ mod escapes;
 mod exchange;
 mod failure;
 mod filter;
+mod forward;
 mod hooks;
 mod inflate;
 mod inject;
@@ -36,6 +37,8 @@ mod upstream;
 mod websocket;
 
 pub use authority::{Authority, AuthorityError};
+#[doc(hidden)] // internal
+pub use forward::ForwardProxy;
 #[doc(hidden)] // internal
 pub use hooks::Destination;
 /// The name under which `Destination` was released.

@@ -14,6 +14,7 @@ use rustls::AlertDescription;
 use tokio::io::BufReader;
 
 use crate::failure::Failure;
+use crate::forward::{self, ForwardProxy};
 use crate::streams::{LenientEnd, LenientWrites, Stream};
 use crate::tasks::Tasks;
 use crate::tls::{HTTP1, HTTP2};
@@ -31,8 +32,14 @@ const MAX_FRAME: u32 = 64 << 10;
 pub(crate) const MAX_HEADER_LIST: u32 = 64 << 10;
 
 enum Sender {
-    Http1(http1::SendRequest<Upload>),
+    Http1(Http1Sender),
     Http2(http2::SendRequest<Upload>),
+}
+
+struct Http1Sender {
+    requests: http1::SendRequest<Upload>,
+    /// `None`: the connection leads to the server itself.
+    proxy: Option<ForwardProxy>,
 }
 
 pub(crate) struct Upstream {
@@ -44,7 +51,7 @@ pub(crate) struct Upstream {
     /// Locked while dialling, so that concurrent requests share one HTTP/2 connection.
     http2: tokio::sync::Mutex<Option<http2::SendRequest<Upload>>>,
     /// The HTTP/1 connections, some of which may still be carrying a body.
-    http1: parking_lot::Mutex<Vec<http1::SendRequest<Upload>>>,
+    http1: parking_lot::Mutex<Vec<Http1Sender>>,
 }
 
 impl Upstream {
@@ -85,23 +92,26 @@ impl Upstream {
         Ok(Connection { upstream: self, sender, reused })
     }
 
-    async fn free_http1(&self) -> Option<http1::SendRequest<Upload>> {
+    async fn free_http1(&self) -> Option<Http1Sender> {
         let mut sender = {
             let mut senders = self.http1.lock();
-            senders.retain(|sender| !sender.is_closed());
+            senders.retain(|sender| !sender.requests.is_closed());
             // An HTTP/1 guest has finished its previous request, so that connection is almost free.
-            let free = senders.iter().position(|sender| sender.is_ready() || !self.guest_http2)?;
+            let free = senders
+                .iter()
+                .position(|sender| sender.requests.is_ready() || !self.guest_http2)?;
             senders.swap_remove(free)
         };
-        tokio::time::timeout(REUSE_TIMEOUT, sender.ready()).await.ok()?.ok()?;
+        tokio::time::timeout(REUSE_TIMEOUT, sender.requests.ready()).await.ok()?.ok()?;
         Some(sender)
     }
 
     /// Connects with the guest's version of HTTP, or else with the server's.
     async fn connect(&self, hooks: &impl Hooks, websocket: bool) -> Result<Sender, Failure> {
         let Some(roots) = &self.roots else {
-            let stream = LenientWrites { stream: hooks.dial().await? };
-            return self.handshake(Box::new(stream), self.guest_http2).await;
+            let (stream, proxy) = hooks.dial_plain().await?;
+            let http2 = self.guest_http2 && proxy.is_none();
+            return self.handshake(Box::new(LenientWrites { stream }), http2, proxy).await;
         };
 
         let mut protocols: &[&[u8]] = if self.guest_http2 { &[HTTP2, HTTP1] } else { &[HTTP1] };
@@ -112,7 +122,7 @@ impl Upstream {
             let error = match roots.connect(stream, &self.target, protocols).await {
                 Ok(stream) => {
                     let http2 = stream.get_ref().1.alpn_protocol() == Some(HTTP2);
-                    return self.handshake(Box::new(LenientEnd { stream }), http2).await;
+                    return self.handshake(Box::new(LenientEnd { stream }), http2, None).await;
                 }
                 Err(error) => error,
             };
@@ -132,7 +142,12 @@ impl Upstream {
         }
     }
 
-    async fn handshake(&self, stream: Box<dyn Stream>, http2: bool) -> Result<Sender, Failure> {
+    async fn handshake(
+        &self,
+        stream: Box<dyn Stream>,
+        http2: bool,
+        proxy: Option<ForwardProxy>,
+    ) -> Result<Sender, Failure> {
         let stream = TokioIo::new(stream);
         if http2 {
             let (sender, connection) = http2::Builder::new(self.tasks.clone())
@@ -156,7 +171,7 @@ impl Upstream {
             .await
             .map_err(Failure::Upstream)?;
         self.tasks.spawn(connection.with_upgrades());
-        Ok(Sender::Http1(sender))
+        Ok(Sender::Http1(Http1Sender { requests: sender, proxy }))
     }
 }
 
@@ -189,7 +204,15 @@ impl Connection<'_> {
             let result = match self.sender {
                 Sender::Http1(mut sender) => {
                     to_http1(&mut request);
-                    let result = sender.try_send_request(request).await;
+                    if let Some(proxy) = &sender.proxy {
+                        proxy.address(&mut request)?;
+                    }
+
+                    let result = sender.requests.try_send_request(request).await;
+                    if let (Some(_), Ok(response)) = (&sender.proxy, &result) {
+                        forward::check(response)?;
+                    }
+
                     let mut senders = upstream.http1.lock();
                     if senders.len() < MAX_STREAMS as usize {
                         senders.push(sender);

@@ -13,6 +13,7 @@ use towline_proto::v1::{EgressDecision, EgressProtocol, StreamErrorCode};
 use towline_streams::{FrameReader, FrameWriter};
 
 use super::dial::{self, DialTarget, Verdict};
+use super::forward::{Forwarding, HTTP_PORT};
 use super::policy::{Decision, PUBLIC_RULE};
 use super::proxy::Route;
 use super::screen::{Admission, Attempt, ConnectionHistory, Grant, by_node};
@@ -45,6 +46,15 @@ impl From<Failure> for Refused {
             Failure::Failed(refused) => refused,
         }
     }
+}
+
+/// The way to an allowed destination.
+#[derive(Debug)]
+pub(super) enum Dialled {
+    /// A connection to it, which may be a tunnel.
+    Stream(TcpStream),
+    /// The node's proxy opens no tunnel, but may take requests.
+    Forward(Forwarding),
 }
 
 /// One connection or flow that a guest requested.
@@ -127,20 +137,30 @@ impl Connection {
     }
 
     /// Connects to the destination, through the node's proxy if it has one.
-    pub(super) async fn dial(&self, grant: &Grant) -> Result<TcpStream, Failure> {
+    pub(super) async fn dial(&self, grant: &Grant) -> Result<Dialled, Failure> {
         let route = self.route(grant).await?;
         let port = self.attempt.port;
         let error = match self.egress.node.dialer.tunnel(&route.tunnels, port).await {
-            None => return Ok(dial::connect(&route.direct, port).await?),
-            Some(Ok(stream)) => return Ok(stream),
+            None => return Ok(Dialled::Stream(dial::connect(&route.direct, port).await?)),
+            Some(Ok(stream)) => return Ok(Dialled::Stream(stream)),
             Some(Err(error)) => error,
+        };
+
+        let forwarding = Forwarding::after(&error, &route, port);
+        let patience = if forwarding.is_some() && port == HTTP_PORT {
+            dial::HTTP_FALLBACK_TIMEOUT
+        } else {
+            dial::FALLBACK_TIMEOUT
         };
 
         // The proxy has failed. The route has direct addresses unless the proxy is required.
         let direct = dial::connect(&route.direct, port);
-        if let Ok(Ok(stream)) = timeout(dial::FALLBACK_TIMEOUT, direct).await {
+        if let Ok(Ok(stream)) = timeout(patience, direct).await {
             tracing::debug!(sandbox = %self.egress.sandbox, %error, "connected without the proxy");
-            return Ok(stream);
+            return Ok(Dialled::Stream(stream));
+        }
+        if let Some(forwarding) = forwarding {
+            return Ok(Dialled::Forward(forwarding));
         }
 
         self.record_denial(&by_node("proxy", error.to_string()));
@@ -160,7 +180,8 @@ impl Connection {
             DialTarget::Name(_) => Some(egress.lookups.acquire().await),
             DialTarget::Address(_) => None,
         };
-        let chosen = egress.node.dialer.choose(target, *port, *protocol, |address| {
+        let dialer = &egress.node.dialer;
+        let chosen = dialer.choose(target, *port, *protocol, &egress.revealed, |address| {
             let denial = self.denial_of(address)?;
             Some(Decision { allowed: false, rule: denial.rule, hint: denial.command })
         });

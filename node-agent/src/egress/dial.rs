@@ -22,6 +22,7 @@ use super::name::TargetName;
 use super::policy::{self, Decision, Destination, Policy};
 use super::proxy::{self, Allowed, EgressProxy, Route};
 use super::resolver::{Resolve, ResolveError};
+use super::revealed::Revealed;
 use super::rules::OperatorRules;
 use super::socket_refusal;
 use crate::gates::Refused;
@@ -34,6 +35,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the direct route after the proxy has failed.
 pub(super) const FALLBACK_TIMEOUT: Duration = Duration::from_secs(8);
+/// The same on port 80, where the proxy very likely takes ordinary requests.
+pub(super) const HTTP_FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for resolving a name that the proxy may resolve instead.
 const PROXIED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Cache lifetime of the proxy's addresses.
@@ -73,6 +76,17 @@ pub(crate) enum Verdict {
     Blocked(Option<IpAddr>, Decision),
 }
 
+/// The networks to which a name's addresses lead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reach {
+    /// All are on the internet.
+    Public,
+    /// Some are not, but the node dials none of those.
+    Blocked,
+    /// One is in a private network that the operator has opened.
+    Private,
+}
+
 /// Resolves targets and applies the policy.
 #[derive(Debug)]
 pub(crate) struct Dialer {
@@ -91,9 +105,10 @@ impl Dialer {
         target: &DialTarget,
         port: u16,
         protocol: EgressProtocol,
+        revealed: &Revealed,
         denied: impl Fn(IpAddr) -> Option<Decision>,
     ) -> Result<Verdict, Refused> {
-        let (name, addresses) = match target {
+        let (name, mut addresses) = match target {
             DialTarget::Address(address) => (None, vec![*address]),
             DialTarget::Name(name) => match self.resolve(name).await {
                 Ok(addresses) => (Some(name), addresses),
@@ -108,6 +123,8 @@ impl Dialer {
                 }
             },
         };
+
+        revealed.put_first(&mut addresses);
 
         // A name can have both allowed and blocked addresses. Only the allowed ones enter the route.
         let of_proxy = self.proxy_addresses().await;
@@ -143,6 +160,24 @@ impl Dialer {
                 Err(Refused::new(StreamErrorCode::NameNotFound, "the name has no addresses"))
             }
         }
+    }
+
+    /// Classifies the addresses of a name.
+    pub(super) async fn reach(&self, name: &TargetName, addresses: &[IpAddr]) -> Reach {
+        let of_proxy = self.proxy_addresses().await;
+        let mut reach = Reach::Public;
+        for &address in addresses {
+            let Ok(own) = self.own.addresses(address).await else { return Reach::Private };
+            if policy::is_public(address, &self.rules, &own, &of_proxy) {
+                continue;
+            }
+
+            if policy::is_opened(name, address, &self.rules, &own, &of_proxy) {
+                return Reach::Private;
+            }
+            reach = Reach::Blocked;
+        }
+        reach
     }
 
     /// Resolves a name, without waiting long for one that the proxy may resolve instead.
@@ -212,7 +247,7 @@ impl Dialer {
 }
 
 /// Prepares a tunnel, and rejects one to an address that the proxy has gained since its lookup.
-fn set_up_tunnel(stream: &TcpStream, host: &str) -> io::Result<()> {
+pub(super) fn set_up_tunnel(stream: &TcpStream, host: &str) -> io::Result<()> {
     let proxy = stream.peer_addr()?.ip().to_canonical();
     if host.parse::<IpAddr>().is_ok_and(|address| address.to_canonical() == proxy) {
         return Err(io::Error::other("it is the proxy's own address"));

@@ -12,13 +12,16 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::watch;
 use towline_intercept::{
-    Denial, Destination, DialError, Event, Hooks, RequestLine, Secrets, ServeError, Transport,
+    Denial, Destination, DialError, Event, ForwardProxy, Hooks, RequestLine, Secrets, ServeError,
+    Transport,
 };
 use towline_policy::{Decision, Inspect};
 use towline_proto::v1::{EgressDecision, EgressProtocol};
 
 use super::Permit;
-use super::connection::{Connection, Failure};
+use super::connection::{Connection, Dialled, Failure};
+use super::dial::DialTarget;
+use super::forward::Forwarding;
 use super::screen::{Grant, Handling, by_node};
 use crate::access::Current;
 use crate::access::meter::Metered;
@@ -28,18 +31,23 @@ use crate::gates::Guarded;
 const TEXT_MAX: usize = 200;
 
 impl Connection {
-    /// Proxies the guest's requests. `unused` is a connection to the server that has carried nothing.
+    /// Proxies the guest's requests. `unused` is a way to the server that has carried nothing.
     pub(super) async fn proxy<S>(
         self: &Arc<Self>,
         guest: S,
         handling: Handling,
         grant: Grant,
-        unused: Option<TcpStream>,
+        unused: Option<Dialled>,
     ) where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let Some(transport) = self.transport(handling) else { return };
-        let hooks = Requests { connection: Arc::clone(self), grant, unused: Mutex::new(unused) };
+        let hooks = Requests {
+            connection: Arc::clone(self),
+            grant,
+            unused: Mutex::new(unused),
+            forwarding: Mutex::default(),
+        };
         match towline_intercept::serve(guest, self.http_target(), transport, hooks).await {
             Ok(()) => {}
             Err(error @ (ServeError::Handshake(_) | ServeError::ServerName { .. })) => {
@@ -86,10 +94,49 @@ impl Connection {
 struct Requests {
     connection: Arc<Connection>,
     grant: Grant,
-    unused: Mutex<Option<TcpStream>>,
+    unused: Mutex<Option<Dialled>>,
+    /// Set while requests go to the node's proxy, until the feed has explained a failure of one.
+    forwarding: Mutex<Option<Forwarding>>,
 }
 
 impl Requests {
+    /// Returns a way to the server, and its place among the sandbox's connections.
+    async fn next_way(&self) -> Result<(Dialled, Option<Permit>), DialError> {
+        // The way that was dialled before the first request needs no permit of its own, because the
+        // guest's connection has one.
+        let unused = self.unused.lock().take();
+        if let Some(dialled) = unused {
+            return Ok((dialled, None));
+        }
+
+        let permit =
+            self.connection.egress.permit(EgressProtocol::Tcp).map_err(io::Error::other)?;
+        match self.connection.dial(&self.grant).await {
+            Ok(dialled) => Ok((dialled, Some(permit))),
+            Err(Failure::Denied(denial)) => Err(DialError::Denied(denial)),
+            Err(Failure::Failed(refused)) => Err(io::Error::other(refused).into()),
+        }
+    }
+
+    /// Makes a connection count against the sandbox's limits.
+    fn upstream(&self, stream: TcpStream, permit: Option<Permit>) -> <Self as Hooks>::Upstream {
+        let Connection { egress, pass, .. } = &*self.connection;
+        let (from, to) = stream.into_split();
+        let meter = &egress.access.egress;
+        let from = Receiving { from: meter.count(from), _permit: permit };
+        tokio::io::join(from, pass.guard(meter.count(to)))
+    }
+
+    /// Records a response for which the node's proxy may be to blame.
+    fn record_forwarded(&self, status: u16) {
+        let is_named = matches!(self.connection.target, DialTarget::Name(_));
+        let mut forwarding = self.forwarding.lock();
+        if let Some(denial) = forwarding.as_ref().and_then(|it| it.explain(status, is_named)) {
+            *forwarding = None;
+            self.connection.record_denial(&denial);
+        }
+    }
+
     fn check(&self, request: &RequestLine) -> Result<Decision, Denial> {
         let Connection { egress, attempt, .. } = &*self.connection;
         egress.screen(&egress.access.current()).request(attempt, request)
@@ -130,27 +177,25 @@ impl Hooks for Requests {
     }
 
     async fn dial(&self) -> Result<Self::Upstream, DialError> {
-        let Connection { egress, pass, .. } = &*self.connection;
-
-        // The connection that was dialled before the first request needs no permit of its own,
-        // because the guest's connection has one.
-        let unused = self.unused.lock().take();
-        let (stream, _permit) = match unused {
-            Some(stream) => (stream, None),
-            None => {
-                let permit = egress.permit(EgressProtocol::Tcp).map_err(io::Error::other)?;
-                match self.connection.dial(&self.grant).await {
-                    Ok(stream) => (stream, Some(permit)),
-                    Err(Failure::Denied(denial)) => return Err(DialError::Denied(denial)),
-                    Err(Failure::Failed(refused)) => return Err(io::Error::other(refused).into()),
-                }
+        match self.next_way().await? {
+            (Dialled::Stream(stream), permit) => Ok(self.upstream(stream, permit)),
+            (Dialled::Forward(forwarding), _) => {
+                self.connection.record_denial(&forwarding.denial());
+                Err(io::Error::other("the node's proxy did not open the connection").into())
             }
-        };
+        }
+    }
 
-        let (from, to) = stream.into_split();
-        let meter = &egress.access.egress;
-        let from = Receiving { from: meter.count(from), _permit };
-        Ok(tokio::io::join(from, pass.guard(meter.count(to))))
+    async fn dial_plain(&self) -> Result<(Self::Upstream, Option<ForwardProxy>), DialError> {
+        match self.next_way().await? {
+            (Dialled::Stream(stream), permit) => Ok((self.upstream(stream, permit), None)),
+            (Dialled::Forward(forwarding), permit) => {
+                let (stream, proxy) =
+                    forwarding.connect(&self.connection.egress.node.dialer).await?;
+                *self.forwarding.lock() = Some(forwarding);
+                Ok((self.upstream(stream, permit), Some(proxy)))
+            }
+        }
     }
 
     fn secrets(&self) -> Arc<Secrets> {
@@ -159,7 +204,7 @@ impl Hooks for Requests {
 
     fn report(&self, event: Event) {
         match event {
-            Event::Answered { .. } => {}
+            Event::Answered { status, .. } => self.record_forwarded(status),
             Event::Failed { request, status, message } => {
                 let rule = format!("HTTP {status}: {}", shortened(&message));
                 self.record(&request, self.connection.entry(false, &rule));

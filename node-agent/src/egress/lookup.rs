@@ -1,5 +1,5 @@
 //! Name lookups for the guest agent's DNS server: whether a name exists, its address families, or
-//! its records of another type. Addresses are not revealed to the guest.
+//! its records of another type. Only a public address is ever revealed to the guest.
 //!
 //! A name that is not allowed is never looked up, so not even its labels leak. Except under policy
 //! `none`, it still has an IPv4 address: the connection to it then waits for an approval, or is denied
@@ -9,12 +9,13 @@ use std::net::IpAddr;
 
 use tokio::io::AsyncWrite;
 use towline_proto::frame::{Frame, FrameKind};
-use towline_proto::v1::{EgressDecision, EgressProtocol, LookupAnswer, LookupOpen};
+use towline_proto::v1::{DnsRecord, EgressDecision, EgressProtocol, LookupAnswer, LookupOpen};
 use towline_streams::FrameWriter;
 
 use super::connection::entry;
-use super::dial::DialTarget;
+use super::dial::{DialTarget, Reach};
 use super::name::TargetName;
+use super::proxy::looks_public;
 use super::resolver::ResolveError;
 use super::screen::{Admission, Attempt};
 use super::{SandboxEgress, host_of, invalid};
@@ -76,12 +77,10 @@ impl SandboxEgress {
         let permit = self.lookups.acquire().await;
         let resolver = &self.node.dialer.resolver;
         let answer = if [A, AAAA].contains(&wanted) {
-            let answer = self.node.dialer.resolve(&name).await.map(|addresses| LookupAnswer {
-                has_ipv4: addresses.iter().any(IpAddr::is_ipv4),
-                has_ipv6: addresses.iter().any(IpAddr::is_ipv6),
-                ..LookupAnswer::default()
-            });
-            answer.or_else(|error| self.answer_for_proxy(name).ok_or(error))
+            match self.node.dialer.resolve(&name).await {
+                Ok(addresses) => Ok(self.answer_with(&name, addresses, wanted).await),
+                Err(error) => self.answer_for_proxy(name, wanted).ok_or(error),
+            }
         } else {
             let records = resolver.records(name, wanted).await;
             records.map(|records| LookupAnswer { records, ..LookupAnswer::default() })
@@ -96,6 +95,38 @@ impl SandboxEgress {
             },
             ..LookupAnswer::default()
         }))
+    }
+
+    /// Returns the answer for a name that has these addresses.
+    async fn answer_with(
+        &self,
+        name: &TargetName,
+        mut addresses: Vec<IpAddr>,
+        wanted: u16,
+    ) -> LookupAnswer {
+        let dialer = &self.node.dialer;
+        let reach = dialer.reach(name, &addresses).await;
+        let mut answer = LookupAnswer {
+            has_ipv4: addresses.iter().any(IpAddr::is_ipv4),
+            has_ipv6: addresses.iter().any(IpAddr::is_ipv6),
+            ..LookupAnswer::default()
+        };
+
+        if reach == Reach::Private {
+            return answer;
+        }
+
+        // Once a real address stands for a name, dialling the address is dialling the name. Rules
+        // and proxies treat the two differently, so with either the guest makes an address up.
+        let has_rules = !self.access.current().rules.is_unrestricted();
+        if reach != Reach::Public || has_rules || dialer.proxy.used().is_some() {
+            answer.records.push(public_record(wanted, None));
+            return answer;
+        }
+
+        addresses.retain(|address| address.is_ipv4() == (wanted == A));
+        answer.records.push(public_record(wanted, self.revealed.choose(addresses)));
+        answer
     }
 
     /// Returns the answer to a query that the sandbox's rules keep from the resolver.
@@ -122,9 +153,7 @@ impl SandboxEgress {
         }
 
         Ok(Some(match wanted {
-            A | AAAA if !current.rules.is_closed() => {
-                LookupAnswer { has_ipv4: true, ..LookupAnswer::default() }
-            }
+            A | AAAA if !current.rules.is_closed() => answer_without_lookup(name, wanted),
             _ => LookupAnswer { response_code: REFUSED, ..LookupAnswer::default() },
         }))
     }
@@ -136,13 +165,30 @@ impl SandboxEgress {
 
     /// Returns an answer for an unresolved name if the proxy may resolve it. If only the operator's
     /// consent is missing, records that in the feed.
-    fn answer_for_proxy(&self, name: TargetName) -> Option<LookupAnswer> {
+    fn answer_for_proxy(&self, name: TargetName, wanted: u16) -> Option<LookupAnswer> {
         let protocol = EgressProtocol::Unspecified;
         let decision = self.node.dialer.unresolved(&name, 0, protocol)?;
         if !decision.allowed {
             self.record_lookup(&DialTarget::Name(name), &decision.rule, decision.hint);
             return None;
         }
-        Some(LookupAnswer { has_ipv4: true, ..LookupAnswer::default() })
+        Some(answer_without_lookup(&name, wanted))
     }
+}
+
+/// Returns the answer for a name whose addresses the node does not know.
+fn answer_without_lookup(name: &TargetName, wanted: u16) -> LookupAnswer {
+    let records = if looks_public(name) { vec![public_record(wanted, None)] } else { Vec::new() };
+    LookupAnswer { has_ipv4: true, records, ..LookupAnswer::default() }
+}
+
+/// Returns the record that makes the guest agent give a name a public address. If it has no data,
+/// the guest agent makes one up. An older guest agent ignores the record.
+fn public_record(wanted: u16, address: Option<IpAddr>) -> DnsRecord {
+    let data = match address {
+        Some(IpAddr::V4(address)) => address.octets().to_vec(),
+        Some(IpAddr::V6(address)) => address.octets().to_vec(),
+        None => Vec::new(),
+    };
+    DnsRecord { record_type: wanted.into(), ttl_s: 0, data }
 }

@@ -129,6 +129,20 @@ pub(crate) fn is_public(
     blocks(address, rules, own, proxy).is_empty()
 }
 
+/// Returns whether an operator's rule opens a name's address on any port.
+pub(super) fn is_opened(
+    name: &TargetName,
+    address: IpAddr,
+    rules: &OperatorRules,
+    own: &OwnAddresses,
+    proxy: &[IpAddr],
+) -> bool {
+    let blocks = blocks(address, rules, own, proxy);
+    let protocol = EgressProtocol::Unspecified;
+    let wanted = Destination { name: Some(name), address, port: 0, protocol };
+    rules.all().iter().any(|rule| admits(rule, &wanted, &blocks))
+}
+
 /// Returns every blocked range that contains the address in any of its forms.
 fn blocks(
     address: IpAddr,

@@ -255,7 +255,8 @@ fn is_numeric(name: &TargetName) -> bool {
     !top_level(name).starts_with(|first: char| first.is_ascii_alphabetic())
 }
 
-fn looks_public(name: &TargetName) -> bool {
+/// Returns whether a name could be on the internet, without looking it up.
+pub(super) fn looks_public(name: &TargetName) -> bool {
     name.as_str().contains('.') && !is_numeric(name) && !PRIVATE_DOMAINS.contains(&top_level(name))
 }
 

@@ -110,6 +110,11 @@ impl OperatorRules {
         Self { file, ..self }
     }
 
+    /// Returns the rules for all ports.
+    pub(super) fn all(&self) -> &[Rule] {
+        &self.rules
+    }
+
     /// Returns the rules that cover this port.
     pub(crate) fn for_port(&self, port: u16) -> impl Iterator<Item = &Rule> {
         self.rules.iter().filter(move |rule| rule.has_port(port))

@@ -20,7 +20,8 @@ use towline_intercept::{Denial, Opening, Prefixed, classify};
 use towline_policy::Inspect;
 use towline_streams::{FrameReader, FrameWriter};
 
-use super::connection::{Connection, Failure};
+use super::connection::{Connection, Dialled, Failure};
+use super::forward::Forwarding;
 use super::screen::{Grant, Handling};
 use crate::streams;
 
@@ -84,7 +85,7 @@ impl Connection {
             Err(denial) => Err(Failure::Denied(denial)),
             // The server of a host with `http` rules is dialled only for an allowed request.
             Ok(grant) if grant.inspect == Inspect::Required => Ok((grant, None)),
-            Ok(grant) => self.dial(&grant).await.map(|stream| (grant, Some(stream))),
+            Ok(grant) => self.dial(&grant).await.map(|dialled| (grant, Some(dialled))),
         };
 
         // Under a policy with rules, a denied connection is accepted anyway, so that an HTTP client
@@ -95,7 +96,17 @@ impl Connection {
         };
 
         match dialled {
-            Ok((grant, stream)) => {
+            Ok((grant, Some(Dialled::Forward(forwarding)))) => {
+                let forward = async {
+                    self.forward(grant, forwarding, Client::accept(reader, writer).await?).await
+                };
+                self.while_allowed(forward).await.unwrap_or(Ok(()))
+            }
+            Ok((grant, dialled)) => {
+                let stream = match dialled {
+                    Some(Dialled::Stream(stream)) => Some(stream),
+                    Some(Dialled::Forward(_)) | None => None,
+                };
                 let upstream = Upstream(stream);
                 let carry = async {
                     self.carry(grant, upstream, Client::accept(reader, writer).await?).await
@@ -145,7 +156,8 @@ impl Connection {
                 // The proxy can reuse the server's connection only if nothing has been sent on it.
                 let unused = if sent_bytes == 0 { upstream.0.take() } else { None };
                 drop(upstream);
-                self.proxy(client.into_stream(), handling, grant, unused).await;
+                self.proxy(client.into_stream(), handling, grant, unused.map(Dialled::Stream))
+                    .await;
             }
             Err(denial) => {
                 drop(upstream);
@@ -153,6 +165,33 @@ impl Connection {
                 self.explain(client, &opening, denial).await;
             }
         }
+        Ok(())
+    }
+
+    /// Carries a connection for which the node's proxy opens no tunnel, if it is plain HTTP.
+    async fn forward<R, W>(
+        self: &Arc<Self>,
+        grant: Grant,
+        forwarding: Forwarding,
+        mut client: Client<R, W>,
+    ) -> io::Result<()>
+    where
+        R: AsyncRead + Unpin + Send + 'static,
+        W: AsyncWrite + Unpin + Send + 'static,
+    {
+        let opening = client.opening().await?;
+        let denial = match self.handle(&opening) {
+            Ok(_) if matches!(opening, Opening::Http1 | Opening::Http2) => {
+                let unused = Some(Dialled::Forward(forwarding));
+                self.proxy(client.into_stream(), Handling::Http, grant, unused).await;
+                return Ok(());
+            }
+            Ok(_) => forwarding.denial(),
+            Err(denial) => denial,
+        };
+
+        self.record_denial(&denial);
+        self.explain(client, &opening, denial).await;
         Ok(())
     }
 

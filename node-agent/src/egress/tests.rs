@@ -289,6 +289,38 @@ async fn lookups_reflect_the_resolvers_answer() {
 }
 
 #[tokio::test]
+async fn only_a_name_that_leads_to_a_private_network_gets_a_reserved_address() {
+    for (addresses, record) in [
+        (&["2600::1", "11.0.0.1"][..], Some(vec![11, 0, 0, 1])),
+        // The node blocks these, and does not tell where the name points.
+        (&["11.0.0.1", "10.0.0.1"], Some(vec![])),
+        (&["11.22.33.44"], Some(vec![])),
+        // The fixture's rule opens this one.
+        (&["11.0.0.1", "127.0.0.1"], None),
+    ] {
+        let fixture = fixture(Policy::Public, &[1], FakeResolver::new(&[addresses]));
+        let answer = fixture.look_up("a.example", 1).await;
+        assert_eq!(answer.records.first().map(|it| it.data.clone()), record, "{addresses:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_name_keeps_its_address_while_the_resolver_rotates_them() {
+    let names = FakeResolver::new(&[&["11.0.0.1", "11.0.0.2"], &["11.0.0.2", "11.0.0.1"]]);
+    let fixture = fixture(Policy::Public, &[], names);
+    for _ in 0..2 {
+        assert_eq!(fixture.look_up("a.example", 1).await.records[0].data, [11, 0, 0, 1]);
+    }
+
+    let egress = &fixture.egress;
+    let target = DialTarget::Name(TargetName::parse("a.example").unwrap());
+    let chosen =
+        egress.node.dialer.choose(&target, 80, EgressProtocol::Tcp, &egress.revealed, |_| None);
+    let Ok(dial::Verdict::Allowed(_, _, route)) = chosen.await else { panic!("not allowed") };
+    assert_eq!(route.direct, [IpAddr::from([11, 0, 0, 1]), IpAddr::from([11, 0, 0, 2])]);
+}
+
+#[tokio::test]
 async fn datagrams_are_relayed_and_errors_reported() {
     let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let port = server.local_addr().unwrap().port();

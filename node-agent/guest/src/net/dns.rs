@@ -1,6 +1,6 @@
 //! Sans-IO DNS handling: parses queries and builds responses from the node's lookup results.
 //!
-//! Address records are synthesised here. Response codes and all other records come from the node.
+//! A name's address is chosen here. Response codes and all other records come from the node.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -89,7 +89,10 @@ pub(super) fn read<'a>(bytes: &'a [u8], by_tcp: bool, names: &Names) -> Parsed<'
         Rtype::PTR => match reverse(&query.name).map(addresses::classify) {
             Some(AddressKind::Name(number)) => Parsed::Answer(query.pointer(names, number)),
             Some(AddressKind::Resolver) => Parsed::Answer(query.answer_with(Rcode::NXDOMAIN)),
-            Some(AddressKind::Real) | None => Parsed::Node(query),
+            Some(AddressKind::PublicName(number)) if names.name(number).is_some() => {
+                Parsed::Answer(query.pointer(names, number))
+            }
+            Some(AddressKind::PublicName(_) | AddressKind::Real) | None => Parsed::Node(query),
         },
         // RFC 6761: localhost is the sandbox's loopback, not the node's.
         _ if is_localhost(&query.name) => Parsed::Answer(query.localhost()),
@@ -118,13 +121,26 @@ impl Query<'_> {
             return self.answer_with(Rcode::NOERROR);
         }
 
-        match names.bind(&self.name) {
-            Some(number) if rtype == Rtype::A => {
-                self.address(IpAddr::V4(addresses::name_v4(number)))
-            }
-            Some(number) => self.address(IpAddr::V6(addresses::name_v6(number))),
-            None => self.failure(),
+        let Some(number) = names.bind(&self.name) else { return self.failure() };
+
+        // The node adds a record only for a public name. Its data is a real address, or empty.
+        let record = result.records.first();
+        let is_public = record.is_some();
+
+        // Of several names that share a server, only the first gets its real address. Otherwise a
+        // connection would not show which of them the program meant.
+        if let Some(real) = record.and_then(|record| real_address(&record.data, rtype))
+            && names.claim(real, number)
+        {
+            return self.address(real);
         }
+
+        self.address(match rtype {
+            Rtype::A if is_public => addresses::public_name_v4(number).into(),
+            Rtype::A => addresses::name_v4(number).into(),
+            _ if is_public => addresses::public_name_v6(number).into(),
+            _ => addresses::name_v6(number).into(),
+        })
     }
 
     /// Builds the response for a failed lookup.
@@ -171,7 +187,7 @@ impl Query<'_> {
             for record in result.records.iter().take(RECORDS_MAX) {
                 let rtype = u16::try_from(record.record_type).map(Rtype::from_int);
                 let Ok(rtype) = rtype else { continue };
-                // Forward only the requested type, so that real addresses never leak.
+                // Forward only the requested type, because an address must stand for its name.
                 if rtype.to_int() != self.record_type {
                     continue;
                 }
@@ -217,6 +233,15 @@ impl Query<'_> {
             }
         }
         additional.finish().into_target()
+    }
+}
+
+/// Returns the address that the node has revealed, if it is of the requested family.
+fn real_address(bytes: &[u8], rtype: Rtype) -> Option<IpAddr> {
+    if rtype == Rtype::A {
+        <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from)
+    } else {
+        <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from)
     }
 }
 

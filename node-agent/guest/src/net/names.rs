@@ -1,10 +1,11 @@
-//! Maps synthetic addresses to DNS names. An address is never reassigned, so a program that caches
-//! one never reaches a different host.
+//! Maps addresses to DNS names. An address stands for one name and is never reassigned, so the node
+//! can decide each connection by name, and a program that caches one never reaches a different host.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::addresses::{NAMES_FIRST, NAMES_MAX};
+use super::addresses::{self, AddressKind, NAMES_FIRST, NAMES_MAX};
 
 /// Longest name, as text without its final dot.
 pub(super) const NAME_MAX: usize = 253;
@@ -14,6 +15,8 @@ pub(super) const NAME_MAX: usize = 253;
 pub(super) struct Names {
     by_number: Vec<Arc<str>>,
     by_name: HashMap<Arc<str>, u32>,
+    /// The real addresses that stand for a name, each with the name's number.
+    by_real_address: HashMap<IpAddr, u32>,
 }
 
 impl Names {
@@ -31,6 +34,31 @@ impl Names {
         self.by_number.push(Arc::clone(&name));
         self.by_name.insert(name, number);
         Some(number)
+    }
+
+    /// Lets a real address stand for the name with this number. Returns `false` if it stands for
+    /// another name, or if the table is full.
+    pub(super) fn claim(&mut self, address: IpAddr, number: u32) -> bool {
+        if let Some(holder) = self.by_real_address.get(&address) {
+            return *holder == number;
+        }
+        if self.by_real_address.len() >= NAMES_MAX
+            || addresses::classify(address) != AddressKind::Real
+        {
+            return false;
+        }
+
+        self.by_real_address.insert(address, number);
+        true
+    }
+
+    /// Returns the name that an address stands for.
+    pub(super) fn name_at(&self, address: IpAddr) -> Option<Arc<str>> {
+        match addresses::classify(address) {
+            AddressKind::Name(number) | AddressKind::PublicName(number) => self.name(number),
+            AddressKind::Real => self.name(*self.by_real_address.get(&address)?),
+            AddressKind::Resolver => None,
+        }
     }
 
     /// Returns the name with this number.

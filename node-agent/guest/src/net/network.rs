@@ -95,7 +95,7 @@ impl Network {
         self.shared.node.send_replace(Some(session));
     }
 
-    /// Returns the host name that a synthetic address stands for.
+    /// Returns the host name that an address stands for.
     pub(crate) fn name_of(&self, address: IpAddr) -> Option<String> {
         match self.shared.target(address)? {
             Target::Name(name) => Some(name),
@@ -203,17 +203,19 @@ impl Shared {
         }
     }
 
-    /// Returns the egress target for an address, or `None` for an unassigned synthetic address.
+    /// Returns the egress target for an address, or `None` for an unassigned reserved one.
     fn target(&self, address: IpAddr) -> Option<Target> {
-        match addresses::classify(address) {
-            AddressKind::Name(number) => {
-                self.names.lock().name(number).map(|name| Target::Name(name.as_ref().into()))
-            }
-            AddressKind::Resolver | AddressKind::Real => Some(Target::Address(match address {
-                IpAddr::V4(address) => address.octets().to_vec(),
-                IpAddr::V6(address) => address.octets().to_vec(),
-            })),
+        if let Some(name) = self.names.lock().name_at(address) {
+            return Some(Target::Name(name.as_ref().into()));
         }
+        if matches!(addresses::classify(address), AddressKind::Name(_)) {
+            return None;
+        }
+
+        Some(Target::Address(match address {
+            IpAddr::V4(address) => address.octets().to_vec(),
+            IpAddr::V6(address) => address.octets().to_vec(),
+        }))
     }
 
     /// Returns the time since the network started.

@@ -39,9 +39,9 @@ impl Drop for Server {
     }
 }
 
-/// Responds to HTTP requests on port 8080 of `host` with the client's address.
-fn serve_web(lan: &Lan, host: &str) {
-    let listener = lan.on(host, || TcpListener::bind("0.0.0.0:8080")).expect("a listener");
+/// Responds to HTTP requests on a port of `host` with the client's address.
+fn serve_web(lan: &Lan, host: &str, port: u16) {
+    let listener = lan.on(host, || TcpListener::bind(("0.0.0.0", port))).expect("a listener");
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
@@ -121,7 +121,8 @@ fn everything_works_where_only_the_proxy_has_routes() {
     }
     let dir = laptop.root().to_owned();
     let _servers = (start_proxy(&lan, &dir), start_registry(&lan, &dir));
-    ["web", "proxy"].into_iter().for_each(|host| serve_web(&lan, host));
+    ["web", "proxy"].into_iter().for_each(|host| serve_web(&lan, host, 8080));
+    serve_web(&lan, "web", 80);
     let proxy = lan.address("proxy").to_owned();
     let web = lan.address("web").to_owned();
     laptop.set("HTTPS_PROXY", &format!("alice:{PASSWORD}@{proxy}:3128"));
@@ -138,6 +139,8 @@ fn everything_works_where_only_the_proxy_has_routes() {
     // The proxy carries connections to checked addresses, and its refusals are explained.
     assert_eq!(fetch(laptop, &format!("{web}:8080")), Some(proxy.clone()));
     assert_eq!(fetch(laptop, &format!("{web}:8081")), None);
+    // It refuses CONNECT to port 80, but takes ordinary requests.
+    assert_eq!(fetch(laptop, &web), Some(proxy.clone()));
     // It could reach all of these, but is never asked to.
     let unlisted = ["packages.example", "wiki.example", "alias.example"];
     let private = [INTRANET, &proxy, &format!("[::ffff:{proxy}]"), "wiki.internal"];
@@ -156,11 +159,16 @@ fn everything_works_where_only_the_proxy_has_routes() {
     fleet.start_node_agent("n1");
     let body = wait_for("the listed name", BOOT, || fetch(laptop, "packages.example:8080"));
     assert_eq!(body, proxy);
+    assert_eq!(fetch(laptop, "packages.example"), Some(proxy.clone()));
+    for host in ["wiki.example", INTRANET, &proxy] {
+        assert_eq!(fetch(laptop, host), None, "{host}");
+    }
     assert_eq!(fetch(laptop, "wiki.example:8080"), None);
     let requests = read_to_string(dir.join("tinyproxy.out")).unwrap();
     assert!(requests.contains("CONNECT packages.example:8080"), "{requests}");
     for host in ["wiki", "alias", INTRANET, &proxy, "["] {
         assert!(!requests.contains(&format!("CONNECT {host}")), "{host}: {requests}");
+        assert!(!requests.contains(&format!("GET http://{host}")), "{host}: {requests}");
     }
 
     // A daemon that was started with an outdated proxy takes the next command's.
@@ -193,7 +201,7 @@ fn direct_routes_keep_working_with_a_proxy_that_cannot_serve_them() {
         (Ok(lan), Ok(laptop), Ok(image)) => (lan, laptop.without_vms(), image),
         (Err(why), ..) | (_, Err(why), _) | (.., Err(why)) => skipped!("{why}"),
     };
-    serve_web(&lan, "web");
+    serve_web(&lan, "web", 8080);
     let web = format!("{}:8080", lan.address("web"));
     let nodes = ["n1", "n2"].map(|node| lan.address(node).to_owned());
     // Nothing listens there.

@@ -22,7 +22,7 @@ fn question(name: &str, rtype: Rtype, edns: Option<u16>) -> Vec<u8> {
 }
 
 fn result(response_code: u32, has_ipv4: bool, has_ipv6: bool) -> LookupAnswer {
-    LookupAnswer { response_code, has_ipv4, has_ipv6, records: vec![] }
+    LookupAnswer { response_code, has_ipv4, has_ipv6, ..LookupAnswer::default() }
 }
 
 /// Resolves a query with the given node result. Returns the forwarded query, if any, and the
@@ -72,6 +72,29 @@ fn names_get_distinct_addresses() {
         request(&mut names, &question("mirror.example.", Rtype::AAAA, None), false, &yes);
     assert_eq!(shown(&answer), ["mirror.example AAAA fd74:6f77:6c69::100"]);
     assert_eq!(names.name(256).as_deref(), Some("mirror.example"));
+}
+
+#[test]
+fn public_names_that_share_a_server_get_distinct_public_addresses() {
+    let mut names = Names::default();
+    let record = DnsRecord { record_type: 1, ttl_s: 0, data: vec![11, 0, 0, 2] };
+    let public = LookupAnswer { records: vec![record], ..result(0, true, true) };
+
+    for (name, rtype, address) in [
+        ("a.example", Rtype::A, "11.0.0.2"),
+        ("b.example", Rtype::A, "28.18.1.1"),
+        ("a.example", Rtype::A, "11.0.0.2"),
+        ("a.example", Rtype::AAAA, "3f74:6f77:6c69::100"),
+    ] {
+        let (_, answer) = request(&mut names, &question(name, rtype, None), false, &public);
+        assert_eq!(shown(&answer), [format!("{name} {rtype} {address}")]);
+        assert_eq!(names.name_at(address.parse().unwrap()).as_deref(), Some(name));
+    }
+
+    for unassigned in ["11.0.0.3", "28.18.1.2"] {
+        assert_eq!(names.name_at(unassigned.parse().unwrap()), None);
+    }
+    assert!(!names.claim("28.18.1.1".parse().unwrap(), 256), "it stands for b.example");
 }
 
 #[test]
