@@ -24,7 +24,7 @@ const V4_BASE: u32 = u32::from_be_bytes([198, 18, 0, 0]);
 const V4_MASK: u32 = 0xfffe_0000;
 /// fd74:6f77:6c69::/48.
 const V6_BASE: u128 = 0xfd74_6f77_6c69 << 80;
-/// 28.18.0.0/15. Its holder offers no service to the internet there.
+/// 28.18.0.0/15. It is allocated, so an address that stands for no name is dialled as it is.
 const PUBLIC_V4_BASE: u32 = u32::from_be_bytes([28, 18, 0, 0]);
 /// 3f74:6f77:6c69::/48, which is global unicast but allocated to nobody.
 const PUBLIC_V6_BASE: u128 = 0x3f74_6f77_6c69 << 80;
