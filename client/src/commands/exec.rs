@@ -177,6 +177,7 @@ async fn execute(args: ExecArgs, env: &Env) -> Outcome {
         None => stop_reason::report(&guest, &ended, env).await,
     }
 
+    // The box keeps the reading of the feed out of the future of every command.
     Box::pin(blocked::report(&guest, &blocked, began_ms, &ended, &env.printer)).await;
     Ok(finish(env, &ended, &guest.again(exec_id.as_bytes())))
 }

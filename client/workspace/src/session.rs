@@ -222,6 +222,8 @@ impl Session<'_> {
         let ended = missing::explain(&guest, &running, argv, ended, frontend).await;
         if let Ok(ended) = &ended {
             report_failure_cause(&guest, &running, ended, frontend).await;
+
+            // The box keeps the reading of the feed out of the future of every command.
             Box::pin(blocked::report(&guest, &blocked, began_ms, ended, reporter)).await;
         }
         Ok(Finished { ended: ended?, published })
