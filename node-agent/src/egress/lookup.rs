@@ -116,8 +116,9 @@ impl SandboxEgress {
             return answer;
         }
 
-        // Once a real address stands for a name, dialling the address is dialling the name. Rules
-        // and proxies treat the two differently, so with either the guest makes an address up.
+        // The guest reports a connection to a revealed address as one to its name, even if the
+        // program was given the bare address. Rules and proxies treat names and addresses
+        // differently, so if there are any, the guest uses a stand-in address instead.
         let has_rules = !self.access.current().rules.is_unrestricted();
         if reach != Reach::Public || has_rules || dialer.proxy.used().is_some() {
             answer.records.push(public_record(wanted, None));

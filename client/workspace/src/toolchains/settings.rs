@@ -54,7 +54,8 @@ async fn copy(
     home: &Path,
     folder: Option<&Path>,
 ) -> Result<Vec<String>> {
-    // The record is the cluster's word. Only this machine's own state shows the user's consent.
+    // A hostile cluster could claim that any sandbox has the local image. Settings are therefore sent
+    // only if this machine's own state shows that the user chose that image.
     let state = state::directory(&running.id)?;
     let cluster = guest.cluster().await?;
     let has_consent = local_image::follows_this_machine(cluster, running)
