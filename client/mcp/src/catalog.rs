@@ -8,6 +8,7 @@ mod file;
 mod import;
 mod index;
 mod launch;
+mod oauth;
 mod plain;
 
 use std::collections::BTreeMap;
@@ -25,6 +26,8 @@ pub use file::{CatalogFile, Conflict};
 pub use import::{Imported, Note, Token};
 pub use index::Index;
 pub(crate) use launch::parse_url;
+#[doc(hidden)] // internal
+pub use oauth::OAuth;
 pub use plain::{Entries, Entry, Import, built_in};
 
 /// Maximum size of a catalog file in bytes.

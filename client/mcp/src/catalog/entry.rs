@@ -9,6 +9,7 @@ use towline_proto::limits::DISK_MOUNTS_MAX;
 use towline_sdk::user::{InvalidUser, UserSpec};
 use towline_sdk::{disks, human};
 
+use super::OAuth;
 use super::launch::parse_url;
 
 /// The gateway's own names, which no entry may shadow.
@@ -76,7 +77,10 @@ pub struct Definition {
     /// The headers of each request to `url`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, String>,
-    /// The values that `{{NAME}}` stands for in `command`, `env`, `url` and `headers`.
+    /// Present if `url` is known to need a sign-in. A user can also sign in to an entry without it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub oauth: Option<OAuth>,
+    /// The values that `{{NAME}}` stands for in `command`, `env`, `url`, `headers` and `oauth`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub config: BTreeMap<String, ConfigValue>,
 }
@@ -131,7 +135,9 @@ pub enum EntryError {
     DockerConfig,
     #[error("`url` must be an `https://` or `http://` address without a user or password")]
     Url,
-    #[error("`headers` needs a `url`, and a server with a `url` has no `command` or `disks`")]
+    #[error(
+        "`headers` and `oauth` need a `url`, and a server with a `url` has no `command` or `disks`"
+    )]
     RemoteKeys,
     #[error("the header `{}` has an invalid name or value", human::excerpt(.0))]
     Header(String),
@@ -245,7 +251,8 @@ impl Definition {
 
     fn check_remote(&self) -> Result<(), EntryError> {
         if self.url.is_none() {
-            return if self.headers.is_empty() { Ok(()) } else { Err(EntryError::RemoteKeys) };
+            let has_remote_keys = !self.headers.is_empty() || self.oauth.is_some();
+            return if has_remote_keys { Err(EntryError::RemoteKeys) } else { Ok(()) };
         }
         if !self.command.is_empty() || !self.disks.is_empty() {
             return Err(EntryError::RemoteKeys);
@@ -257,6 +264,13 @@ impl Definition {
         let is_waiting = self.config.values().any(|it| it.value.is_none()) && url.contains("{{");
         if !is_waiting && parse_url(&url).is_none() {
             return Err(EntryError::Url);
+        }
+
+        if let Some(oauth) = &self.oauth {
+            oauth.check()?;
+            if parse_url(&url).is_some_and(|url| url.scheme() != "https") {
+                return Err(EntryError::Shape("the `url` of a server with OAuth", "HTTPS"));
+            }
         }
 
         for (name, value) in &resolved.headers {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use url::Url;
 
-use super::Definition;
+use super::{Definition, OAuth};
 
 /// The image of servers from npm. It also carries the connections to remote servers.
 const NODE_IMAGE: &str = "node:lts";
@@ -96,6 +96,11 @@ impl Definition {
             headers: fill_table(&self.headers, values),
             // An address cannot be left out. It keeps its braces, and fails to connect.
             url: self.url.as_ref().map(|url| fill(url, values).unwrap_or_else(|| url.clone())),
+            oauth: self.oauth.as_ref().map(|oauth| OAuth {
+                client_id: oauth.client_id.as_ref().and_then(|id| fill(id, values)),
+                client_secret: oauth.client_secret.as_ref().and_then(|text| fill(text, values)),
+                ..oauth.clone()
+            }),
             ..self.clone()
         }
     }
