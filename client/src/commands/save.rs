@@ -325,6 +325,7 @@ impl SaveArgs {
                 user: self.user.clone(),
                 labels: self.label.clone(),
                 message: self.message.clone(),
+                ..Default::default()
             }),
             squash: self.squash,
             with_folder: self.with_folder,

@@ -383,7 +383,7 @@ fn request(open: SaveOpen, base: Digest, base_name: String) -> Result<SaveReques
 }
 
 fn settings(sent: ImageSettings) -> Result<Settings, Refused> {
-    let ImageSettings { cmd, entrypoint, env, workdir, user, labels, message } = sent;
+    let ImageSettings { cmd, entrypoint, env, workdir, user, labels, message, .. } = sent;
     let lists = [cmd.as_ref(), entrypoint.as_ref()];
     let arguments = lists.iter().flatten().flat_map(|list| &list.arguments);
     let texts: Vec<&String> = arguments
