@@ -145,6 +145,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
             "towline-sdk",
             "towline-images",
             "towline-policy",
+            "towline-proxy",
             "towline-proto",
         ],
     ),
