@@ -66,7 +66,13 @@ impl ImageAccess {
     ) -> Result<(), Refused> {
         let user = self.actor.name.clone();
         let operator = self.user.is_none();
-        let request = RecordImageUploadRequest { user, digest: digest.to_owned(), bytes, operator };
+        let request = RecordImageUploadRequest {
+            user,
+            digest: digest.to_owned(),
+            bytes,
+            operator,
+            ..Default::default()
+        };
         self.cluster.stored.send_replace(());
 
         let call = self.cluster.call_control_plane(|channel| {

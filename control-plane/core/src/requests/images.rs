@@ -151,7 +151,7 @@ impl ControlPlane {
         caller: &Caller,
         upload: v1::RecordImageUploadRequest,
     ) -> Result<(), Refusal> {
-        let v1::RecordImageUploadRequest { user, digest, bytes, operator } = upload;
+        let v1::RecordImageUploadRequest { user, digest, bytes, operator, .. } = upload;
         check_digest(&digest)?;
         if let Some(node) = self.state.nodes.id_of(&caller.name) {
             self.sightings.note(&digest, node);

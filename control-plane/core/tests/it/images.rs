@@ -41,6 +41,7 @@ impl Tenants {
             digest: digest(number),
             bytes,
             operator: user == "root",
+            ..Default::default()
         };
         self.0.ask_as(Role::Node, "n", Request::RecordImageUpload(upload))
     }

@@ -73,7 +73,7 @@ fn a_user_needs_to_have_saved_the_image_and_an_operator_does_not() {
     assert_eq!(cluster.try_fan("ada", spec.clone()).unwrap_err().kind, RefusalKind::NotFound);
     cluster.try_fan("root", RunSetSpec { name: "other".into(), ..spec.clone() }).unwrap();
     let upload =
-        v1::RecordImageUploadRequest { user: "ada".into(), digest, bytes: 1, operator: false };
+        v1::RecordImageUploadRequest { user: "ada".into(), digest, bytes: 1, ..Default::default() };
     cluster.world.ask_as(Role::Node, "n", Request::RecordImageUpload(upload)).unwrap();
     cluster.try_fan("ada", spec).unwrap();
 }
