@@ -118,6 +118,9 @@ nodeDefaults:
   # `process` is for GPU machines without KVM: sandboxes share the machine's kernel and its GPUs' driver.
   # It needs `tokenSecret`, and a `pool` that has the same isolation.
   isolation: vm
+  # With `isolation: process`, a Debian or Ubuntu machine without a CDI spec gets NVIDIA's driver and one.
+  # Turn this off if something else installs them, such as NVIDIA's GPU Operator.
+  installDriver: true
   # A Secret whose key `node` is a join token, which these nodes get in place of the node secret.
   tokenSecret: ""
   # Allows `--isolation process` beside microVMs, for trusted users. The node agent then runs as root.

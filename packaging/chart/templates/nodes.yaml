@@ -79,9 +79,17 @@ spec:
       {{- if $pool.isProcess }}
         - name: gpus
           {{- include "towline.image" (list $ "node") | nindent 10 }}
+          {{- if $pool.installDriver }}
+          securityContext:
+            privileged: true
+          {{- else }}
           {{- include "towline.unprivileged" 0 | nindent 10 }}
+          {{- end }}
           resources: {{ toJson $pool.resources }}
           command: [sh, -c, {{ $.Files.Get "find-gpus.sh" | replace "$" "$$" | quote }}, find-gpus, /host, {{ $cdi }}]
+          {{- if $pool.installDriver }}
+          args: [{{ print ($.Files.Get "setup.sh") ($.Files.Get "process.sh") | replace "$" "$$" | quote }}]
+          {{- end }}
           volumeMounts:
             - {name: run, mountPath: /run/towline}
             - {name: host, mountPath: /host, readOnly: true, mountPropagation: HostToContainer}

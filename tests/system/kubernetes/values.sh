@@ -62,6 +62,9 @@ count 0 CHECKPOINTS__BUCKET__CREDENTIALS_FILE
 count 1 'secretName: "keys"'
 count 0 TOWLINE_NODE_AGENT__ACCEL
 count 1 TOWLINE_NODE_AGENT__GPUS__CDI
+count 1 'prepare_gpus() {'
+render --set $process,nodeDefaults.installDriver=false
+count 0 'prepare_gpus() {'
 render --set $bucket,bucket.identity=aws,$process
 count 1 'serviceAccountName: towline-bucket'
 if render --set nodeDefaults.isolation=process,nodeDefaults.pool=gpu 2>/dev/null; then

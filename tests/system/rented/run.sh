@@ -201,9 +201,20 @@ emulated_boot gpu2 10.74.0.12 "$root"
 has_gpu() { as bob run --gpus 1 -- sh probe </dev/null | grep -qx 'GPU [01]'; }
 eventually 600 has_gpu
 
-step "an erased machine becomes a cluster of its own"
+step "the chart's script writes the CDI spec of an erased machine, from a pod's namespaces"
 as operator down --host gpu1 --purge --yes
 ssh gpu1 test ! -e /etc/systemd/system/towline-gpus.service
+ssh gpu1 'rm /etc/cdi/nvidia.yaml && sh -s tool' <"$here/stand-ins.sh"
+tar --create --dereference --directory "$checkout/packaging/chart" find-gpus.sh setup.sh process.sh | ssh gpu1 tar --extract
+ssh gpu1 unshare --mount --net --pid --fork sh -eus <<'END'
+mkdir /host
+mount --rbind / /host
+mount -o remount,bind,ro /host
+sh find-gpus.sh /host /run/pod.yaml "$(cat setup.sh process.sh)"
+grep -q 'hostPath: /host/usr/local/bin/nvidia-smi' /run/pod.yaml
+END
+
+step "that machine becomes a cluster of its own"
 up --host gpu1 --isolation process --name alone
 says 'also has the control plane'
 as operator image import "$work/image" busybox

@@ -70,6 +70,7 @@ cat >"$work/terraform/cluster/main.tf" <<END
 module "packages" {
   source    = "../modules/packages"
   directory = "$dist"
+  with_client = true
   cloud_hypervisor = { url = "http://127.0.0.1:8000/vmm", sha256 = "$(sha256sum <"$work/files/vmm" | cut -c 1-64)" }
 }
 module "core" {
@@ -77,12 +78,19 @@ module "core" {
   members         = { for i in [1, 2, 3] : "cp\${i}" => { address = "10.74.0.1\${i}", extra_config = local.http } }
   node_groups     = { any = { name_command = ["hostname"], address_command = ["echo", "10.74.0.20"], pool = "cpu", labels = { zone = "a" }, extra_config = "accel = 'auto'" } }
   secret_commands = { for role in ["member", "node", "operator"] : role => ["cat", "/opt/\${role}"] }
-  packages        = { for key, file in module.packages.files : key => { command = ["cat", "/opt/\${basename(file.path)}"], sha256 = file.sha256 } }
+  packages        = local.packages
+  client_package  = local.packages.client
   cloud_hypervisor = module.packages.cloud_hypervisor_download
   member_files     = { for file in ["http.pem", "http.key"] : file => ["cat", "/opt/\${file}"] }
-  autoscale_script = "#!/bin/sh\necho \"\$TOWLINE_NODES/\$TOWLINE_UNRESPONSIVE_NODES\" >/var/lib/towline/member/hook\n"
+  autoscale_script = <<-SH
+    #!/bin/sh
+    cd /var/lib/towline/member
+    [ -s token ] || tow token create --admin-socket /var/lib/towline/member/admin.sock --role node --name i-1 --ttl 3600s >token
+    echo "\$TOWLINE_NODES/\$TOWLINE_UNRESPONSIVE_NODES" >hook
+  SH
 }
 locals {
+  packages = { for key, file in module.packages.files : key => { command = ["cat", "/opt/\${basename(file.path)}"], sha256 = file.sha256 } }
   http = <<-TOML
     [http]
     listen = "0.0.0.0:8443"
@@ -117,7 +125,7 @@ openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=cp1 -addext subjectAltName=I
 cloud_machine node1 10.74.0.20 "$work/secrets/node" "$dist"/towline-node_*.deb
 nsenter --net="$work/node1.net" "$root/bin/busybox" httpd -f -p 127.0.0.1:8000 -h "$work/files" &
 server=$!
-for i in 3 1 2; do cloud_machine "cp$i" "10.74.0.1$i" "$work"/secrets/* "$dist"/towline-control-plane_*.deb; done
+for i in 3 1 2; do cloud_machine "cp$i" "10.74.0.1$i" "$work"/secrets/* "$dist"/towline-control-plane_*.deb "$dist"/towline_*.deb; done
 use_cluster 10.74.0.11:7420 10.74.0.12:7420 10.74.0.13:7420 --name three
 equal "$(tow member ls | grep -cE '^cp[123] .*(leader|voter|follower)')" 3
 for name in cp1 node1; do
@@ -129,6 +137,10 @@ token=$(tow console --print-token)
 curl -fsS --noproxy '*' --cacert "$work/secrets/http.pem" -H "Authorization: Bearer $token" https://10.74.0.11:8443/api/v1/nodes | grep -q node1
 hook_got() { grep -qx "$1" "$work"/cp?/var/lib/towline/member/hook; }
 eventually 60 hook_got node1/
+
+# The clouds' hooks create the token of a machine with process isolation in the same way.
+eventually 60 sh -c "grep -q '^tow1\.' '$work'/cp?/var/lib/towline/member/token"
+tow token ls | grep -q 'node .*i-1'
 
 step "the setup script restarts nothing for the same VMM, and installs none with another digest"
 pids() { on "$1" systemctl show --property=MainPID --value towline-node-agent towline-node-helper; }
