@@ -148,7 +148,7 @@ impl Load {
             user: user(number).name,
             digest: digest(number),
             bytes: 1 << 20,
-            operator: false,
+            ..Default::default()
         });
         self.cluster.call("Record an upload", node(number), upload)?;
 
