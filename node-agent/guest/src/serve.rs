@@ -81,14 +81,17 @@ impl Services {
 
     /// Returns the guest agent's path to the tree of a files stream, and the tree's owner.
     async fn tree(&self, open: &FilesOpen) -> Result<(PathBuf, &User), Refusal> {
+        // A volume needs no workspace folder. The sandbox of an MCP server has only volumes.
+        if let Some(volume) = &open.volume {
+            let owner = self.folder.as_ref().map_or(&self.user, |(_, owner)| owner);
+            return Ok((volumes::open(volume, owner, self.execs.workload()).await?, owner));
+        }
+
         let Some((folder, user)) = &self.folder else {
             let text = "this sandbox was created without a workspace folder";
             return Err(Refusal::new(StreamErrorCode::Unsupported, text));
         };
-        match &open.volume {
-            Some(volume) => Ok((volumes::open(volume, user, self.execs.workload()).await?, user)),
-            None => Ok((folder.clone(), user)),
-        }
+        Ok((folder.clone(), user))
     }
 
     /// Returns the context for a copy as the requested user, by default the sandbox's.
