@@ -47,6 +47,10 @@ pub struct Definition {
     pub description: String,
     /// The shell script that starts the agent, with the user's arguments in `"$@"`.
     pub run: String,
+    /// The arguments before a prompt that make the agent work on it alone, and then exit.
+    #[serde(default)]
+    #[doc(hidden)] // internal
+    pub task: Vec<String>,
     #[serde(default, deserialize_with = "patterns")]
     pub(crate) hosts: Vec<Pattern>,
     /// The alternative API keys, in order of preference.
