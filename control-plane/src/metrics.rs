@@ -162,6 +162,10 @@ fn image_gauges(all: &mut metrics::Metrics, images: &ImageCounts) {
     if let Some(age_s) = images.database_age_s {
         all.gauge("scan_database_age_seconds", "Age of the vulnerability database", age_s);
     }
+    if let Some(is_failing) = images.refresh_is_failing {
+        let help = "Whether the refresh of the vulnerability database is failing";
+        all.gauge("scan_database_refresh_failing", help, u64::from(is_failing));
+    }
 }
 
 fn storage_figures(all: &mut metrics::Metrics, storage: &StorageMetrics) {

@@ -218,3 +218,12 @@ groups:
           runbook_url: >-
             {{ with query "towline_runbooks_info" }}{{ sortByLabel "url" . | first | label "url" }}{{ else -}}
             file:///usr/share/towline/monitoring/runbooks.md{{ end }}#towlineimagesunscanned
+      - alert: TowlineDatabaseRefreshFailed
+        expr: towline_scan_database_refresh_failing == 1 and on (instance) towline_leader == 1
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: "The vulnerability database cannot be refreshed. See `tow image db status`."
+          runbook_url: >-
+            {{ with query "towline_runbooks_info" }}{{ sortByLabel "url" . | first | label "url" }}{{ else -}}
+            file:///usr/share/towline/monitoring/runbooks.md{{ end }}#towlinedatabaserefreshfailed

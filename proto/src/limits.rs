@@ -185,7 +185,6 @@ pub fn journal_mib(size_mib: u64) -> u64 {
 /// Maximum number of build ids that an image's name keeps.
 pub const BUILD_IDS_MAX: usize = 256;
 
-/// Number of an image's findings that are kept for each severity, both with and without a fix, however
-/// many more severe ones it has.
+/// Bounds of the interval at which the vulnerability database is refreshed, in seconds.
 #[doc(hidden)] // internal
-pub const FINDINGS_PER_CLASS: usize = 16;
+pub const DATABASE_REFRESH_INTERVAL_S: std::ops::RangeInclusive<u32> = 1..=7 * 24 * 3600;

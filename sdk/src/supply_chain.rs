@@ -104,4 +104,13 @@ impl Admin {
         let request = v1::SetScanDatabaseRequest { idempotency_key, database, allow_older };
         call!(self.control_plane(), set_scan_database, request).await
     }
+
+    /// Makes the cluster look for a newer database in Grype's listing at `url`, at once and then every
+    /// `interval_s` seconds. An empty URL turns that off. [`Client::scan_database`] shows the results.
+    pub async fn set_database_refresh(&self, url: &str, interval_s: u32) -> Result<()> {
+        let idempotency_key = new_key();
+        let url = url.to_owned();
+        let request = v1::SetDatabaseRefreshRequest { idempotency_key, url, interval_s };
+        call!(self.control_plane(), set_database_refresh, request).await.map(drop)
+    }
 }

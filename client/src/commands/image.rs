@@ -52,7 +52,7 @@ pub enum ImageVerb {
     Inspect(ImageNamesArgs),
     /// List an image's known vulnerabilities
     Scan(scan::ScanArgs),
-    /// Import or show the vulnerability database
+    /// Import, refresh or show the vulnerability database
     #[command(subcommand)]
     Db(database::DatabaseVerb),
     /// Add a name to an image

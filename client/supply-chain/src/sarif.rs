@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
-use towline_policy::severity_name;
+use towline_policy::{origin_name, severity_name};
 use towline_proto::v1::{self, VulnerabilitySeverity};
 
-use crate::scan::{Finding, Scan};
+use crate::scan::{Finding, Scan, fix_date};
 
 /// The characters that are escaped in the path of a URI.
 const ESCAPED: &AsciiSet =
@@ -78,12 +78,16 @@ fn message(text: &str) -> Value {
 fn rule(advisory: &v1::ScanMatch) -> Value {
     let description =
         if advisory.description.is_empty() { &advisory.id } else { &advisory.description };
+    let mut tags = vec!["security"];
+    if advisory.known_exploited {
+        tags.push("known-exploited");
+    }
     let mut rule = json!({
         "id": advisory.id,
         "shortDescription": message(&advisory.id),
         "fullDescription": message(description),
         "help": message(description),
-        "properties": { "security-severity": level(advisory.severity()).1, "tags": ["security"] },
+        "properties": { "security-severity": level(advisory.severity()).1, "tags": tags },
     });
     if advisory.url.starts_with("https://") && !advisory.url.contains(' ') {
         rule["helpUri"] = json!(advisory.url);
@@ -94,13 +98,16 @@ fn rule(advisory: &v1::ScanMatch) -> Value {
 fn result(scan: &Scan<'_>, finding: &Finding<'_>) -> Value {
     let advisory = finding.found;
     let v1::ScanMatch { id, package, version, path, .. } = advisory;
-    let fix = match advisory.fixed_in.as_str() {
-        "" => "There is no fix.".to_owned(),
-        fixed_in => format!("It is fixed in {fixed_in}."),
+    let date = fix_date(advisory);
+    let fix = match (advisory.fixed_in.as_str(), &date) {
+        ("", _) => "There is no fix.".to_owned(),
+        (fixed_in, Some(date)) => format!("It is fixed in {fixed_in}, available since {date}."),
+        (fixed_in, None) => format!("It is fixed in {fixed_in}."),
     };
+    let exploited = if advisory.known_exploited { " It is known to be exploited." } else { "" };
     let image = &scan.image.name;
     let severity = severity_name(advisory.severity());
-    let text = format!("{package} {version} in {image} has {id} ({severity}). {fix}");
+    let text = format!("{package} {version} in {image} has {id} ({severity}).{exploited} {fix}");
 
     let relative = Some(path.trim_start_matches('/')).filter(|path| !path.is_empty());
     let uri = utf8_percent_encode(relative.unwrap_or(image), ESCAPED).to_string();
@@ -118,6 +125,11 @@ fn result(scan: &Scan<'_>, finding: &Finding<'_>) -> Value {
         }],
         "partialFingerprints": { "finding/v1": format!("{id} {package} {path}") },
         "suppressions": suppressions.collect::<Vec<_>>(),
+        "properties": {
+            "knownExploited": advisory.known_exploited,
+            "fixDate": date,
+            "origin": origin_name(advisory.origin()),
+        },
     })
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use jiff::Timestamp;
 use towline_proto::v1;
 use towline_sdk::human;
 
@@ -90,6 +91,13 @@ impl<'a> Scan<'a> {
         }
         warnings
     }
+}
+
+/// Returns the date of a match's fix, such as `2030-01-31`, if it is known.
+#[doc(hidden)] // internal
+pub fn fix_date(scan_match: &v1::ScanMatch) -> Option<String> {
+    let fixed_ms = i64::try_from(scan_match.fixed_ms).ok().filter(|time_ms| *time_ms != 0)?;
+    Some(Timestamp::from_millisecond(fixed_ms).ok()?.strftime("%Y-%m-%d").to_string())
 }
 
 /// Returns the warning about a stale database.

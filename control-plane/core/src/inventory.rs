@@ -31,6 +31,7 @@ pub struct Inventory {
     sandboxes: Table<SandboxId, v1::SandboxRecord>,
     policies: Policies,
     recovery_problems: Vec<RecoveryProblem>,
+    database_refresh: Option<v1::DatabaseRefresh>,
     usage: UsageReport,
 }
 
@@ -52,6 +53,7 @@ impl Inventory {
             sandboxes: state.sandboxes.by_id.clone(),
             policies: state.policies.clone(),
             recovery_problems: state.recovery_problems(state.now_ms),
+            database_refresh: state.database_refresh_status(now_ms),
             usage: UsageReport::of(state, now_ms),
         }
     }
@@ -79,6 +81,12 @@ impl Inventory {
     #[doc(hidden)] // internal
     pub fn recovery_problems(&self) -> &[RecoveryProblem] {
         if self.is_operator() { &self.recovery_problems } else { &[] }
+    }
+
+    /// Returns the refresh of the vulnerability database, unless it is off.
+    #[doc(hidden)] // internal
+    pub fn database_refresh(&self) -> Option<&v1::DatabaseRefresh> {
+        self.database_refresh.as_ref()
     }
 
     /// Returns a node as the caller may see it.

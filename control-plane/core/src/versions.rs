@@ -110,6 +110,9 @@ pub(crate) enum Feature {
     DedicatedNodes,
     /// GPUs that have failed while they were in use.
     FailedGpus,
+    /// The refresh of the vulnerability database, and policies that read known exploitation or the
+    /// dates of fixes.
+    Advisories,
 }
 
 /// One row of the version table.
@@ -123,7 +126,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::FailedGpus;
+    pub(crate) const LATEST: Self = Self::Advisories;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -164,7 +167,8 @@ impl Feature {
             | Self::NodeDirectories
             | Self::Queue
             | Self::DedicatedNodes
-            | Self::FailedGpus => (28, 27),
+            | Self::FailedGpus
+            | Self::Advisories => (28, 27),
         };
         Versions { command, snapshot }
     }
@@ -570,6 +574,7 @@ fn of_policy_spec(v1::PolicySpec { document }: &v1::PolicySpec) -> Feature {
         Feature::Policies,
         Feature::HostLists.when(towline_policy::includes_lists(document)),
         Feature::DedicatedNodes.when(towline_policy::requires_vm(document)),
+        Feature::Advisories.when(towline_policy::uses_advisory_details(document)),
     ])
 }
 

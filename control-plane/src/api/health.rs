@@ -56,6 +56,7 @@ impl Service {
         let inventory = self.inventory(caller).await?;
         facts.for_operator = inventory.is_operator();
         facts.recovery = inventory.recovery_problems().to_vec();
+        facts.database_refresh = inventory.database_refresh().cloned();
         facts.started_ms = monitor.started_ms();
         facts.member_versions = monitor.versions();
         facts.members = members.into_iter().map(|member| monitor.status(member)).collect();

@@ -16,6 +16,7 @@ pub(super) enum Alert {
     NodeCertificateExpiring,
     BackupFailed,
     BackupOverdue,
+    DatabaseRefreshFailed,
     GpuUnhealthy,
     CapacityLow,
     MixedVersions,
@@ -49,6 +50,9 @@ impl Alert {
             Self::NodeCertificateExpiring => "Look for the failed renewal in the node agent's log.",
             Self::BackupFailed => "Check that the destination is writable and has space.",
             Self::BackupOverdue => "Look for a failed or hanging backup in the member's log.",
+            Self::DatabaseRefreshFailed => {
+                "Remove the cause, and run `tow image db refresh` to try again."
+            }
             Self::GpuUnhealthy => "Run `tow node inspect` to see the cause.",
             Self::CapacityLow => "Add nodes, or remove sandboxes that are not needed.",
             Self::MixedVersions => "Finish the upgrade.",

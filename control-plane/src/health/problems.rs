@@ -33,6 +33,7 @@ pub(crate) struct Facts {
     pub(crate) members: Vec<v1::MemberStatus>,
     pub(crate) member_versions: BTreeSet<String>,
     pub(crate) recovery: Vec<RecoveryProblem>,
+    pub(crate) database_refresh: Option<v1::DatabaseRefresh>,
 }
 
 /// Returns the health of a cluster, given each node with its latest report.
@@ -68,6 +69,9 @@ pub(crate) fn assess<'a>(
     // Only operators are told about the members and their reports.
     if facts.for_operator {
         findings.check_member_reports(&facts);
+        if let Some(refresh) = &facts.database_refresh {
+            findings.check_database_refresh(refresh);
+        }
         let of_members = facts.member_versions.iter().map(String::as_str);
         findings.check_versions(of_members.chain(versions.keys().copied()).collect());
         findings.health.members = facts.members;
@@ -240,6 +244,13 @@ impl Findings {
         if facts.now_ms.saturating_sub(since_ms) > allowed_ms {
             let text = format!("knows of no backup since {}", timestamp(since_ms));
             self.add(Alert::BackupOverdue, subject, &text);
+        }
+    }
+
+    fn check_database_refresh(&mut self, refresh: &v1::DatabaseRefresh) {
+        if !refresh.error.is_empty() {
+            let text = format!("failed to refresh its vulnerability database: {}", refresh.error);
+            self.add(Alert::DatabaseRefreshFailed, Subject::Cluster, &text);
         }
     }
 

@@ -8,7 +8,10 @@ use crate::error::ImageError;
 use crate::layer::listing::{Lower, Meta};
 use crate::layer::normalize::{self, Budget};
 use crate::prepare;
-use crate::store::{Store, read_document};
+use crate::store::{SAVED_BY, Store, read_document};
+
+/// The `created_by` of a layer that was moved to another base.
+const REBASED_BY: &str = "tow image rebase";
 
 /// Returns the base that a stored image's manifest names, if any. [`adds_only`] verifies it.
 pub fn claimed_base(store: &Store, image: &Digest) -> Result<Option<Digest>, ImageError> {
@@ -17,6 +20,21 @@ pub fn claimed_base(store: &Store, image: &Digest) -> Result<Option<Digest>, Ima
         .map_err(|error| ImageError::document("manifest", error))?;
     let base = manifest["annotations"]["org.opencontainers.image.base.digest"].as_str();
     Ok(base.and_then(|base| base.parse().ok()))
+}
+
+/// Returns the diff ids of the layers that, by its history, were saved on top of an image's base.
+pub fn claimed_own_layers(store: &Store, image: &Digest) -> Result<Vec<Digest>, ImageError> {
+    let (manifest, mut config) = documents(store, image)?;
+    let digest = manifest.config.digest;
+    let text = read_document(&store.blob(&digest), &digest, "config")?;
+    let document: serde_json::Value =
+        serde_json::from_slice(&text).map_err(|error| ImageError::document("config", error))?;
+
+    let newest_first = document["history"].as_array().into_iter().flatten().rev();
+    let saves = newest_first
+        .take_while(|event| event["created_by"] == SAVED_BY || event["created_by"] == REBASED_BY);
+    let count = saves.filter(|event| event["empty_layer"] != true).count();
+    Ok(config.diff_ids.split_off(config.diff_ids.len().saturating_sub(count)))
 }
 
 /// Returns whether `image` has the layers and the settings of `base`, and one more layer that changes

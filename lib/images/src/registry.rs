@@ -36,6 +36,8 @@ mod upload;
 
 pub use address_policy::PrivateRegistries;
 pub use credentials::Credentials;
+#[doc(hidden)] // internal
+pub use download::Download;
 pub use download::{download_artifact, download_pinned, download_url};
 pub use error::PullError;
 pub use pull::{PullRequest, PulledReferrers, Puller};

@@ -299,6 +299,9 @@ impl Document {
             document.node_features.push(NodeFeature::EventRules);
         }
         if let Some(images) = images {
+            if images.uses_advisory_details() {
+                document.node_features.push(NodeFeature::AdvisoryDetails);
+            }
             document.images = images.build().map_err(|(at, error)| (at, Problem::Images(error)))?;
             document.node_features.push(NodeFeature::ImageAdmission);
         }

@@ -134,6 +134,7 @@ pub(crate) struct ImagesText {
     database_max_age: Option<Text>,
     ignore: Vec<Text>,
     ignore_unfixed: bool,
+    count_from_fix: Option<bool>,
 }
 
 #[derive(Default, Deserialize)]
@@ -143,13 +144,34 @@ struct DeadlinesText {
     high: Option<Text>,
     medium: Option<Text>,
     low: Option<Text>,
+    exploited: Option<Text>,
+}
+
+/// Returns whether a valid document has a key about known exploitation or the dates of fixes, which
+/// earlier releases cannot read.
+#[doc(hidden)] // internal
+pub fn uses_advisory_details(text: &str) -> bool {
+    #[derive(Deserialize)]
+    struct Outline {
+        images: ImagesText,
+    }
+
+    // A quoted key can be spelt with escapes.
+    let may_use = ["exploited", "count_from_fix", "\\"].iter().any(|word| text.contains(word));
+    may_use
+        && toml::from_str::<Outline>(crate::document::without_bom(text))
+            .is_ok_and(|outline| outline.images.uses_advisory_details())
 }
 
 impl ImagesText {
     /// Returns the deadlines and the greatest age of the database.
-    pub(crate) fn ages(&self) -> [&Option<Text>; 5] {
-        let DeadlinesText { critical, high, medium, low } = &self.deadlines;
-        [critical, high, medium, low, &self.database_max_age]
+    pub(crate) fn ages(&self) -> [&Option<Text>; 6] {
+        let DeadlinesText { critical, high, medium, low, exploited } = &self.deadlines;
+        [critical, high, medium, low, exploited, &self.database_max_age]
+    }
+
+    pub(crate) fn uses_advisory_details(&self) -> bool {
+        self.deadlines.exploited.is_some() || self.count_from_fix.is_some()
     }
 
     pub(crate) fn build(self) -> Result<ImageRules, Located> {
@@ -162,7 +184,7 @@ impl ImagesText {
             }
         }
 
-        let DeadlinesText { critical, high, medium, low } = self.deadlines;
+        let DeadlinesText { critical, high, medium, low, exploited } = self.deadlines;
         let severities = [Severity::Critical, Severity::High, Severity::Medium, Severity::Low];
         for (severity, text) in severities.into_iter().zip([critical, high, medium, low]) {
             if let Some(text) = text {
@@ -170,6 +192,8 @@ impl ImagesText {
             }
         }
 
+        rules.clock.exploited = exploited.map(|text| at(&text, duration)).transpose()?;
+        rules.clock.count_from_fix = self.count_from_fix.unwrap_or_default();
         rules.clock.database_max_age =
             self.database_max_age.map(|text| at(&text, duration)).transpose()?;
         rules.clock.ignore.extend(list(&self.ignore, advisory)?);

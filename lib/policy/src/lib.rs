@@ -19,6 +19,7 @@ mod decision;
 mod document;
 mod events;
 mod files;
+mod findings;
 mod host;
 mod http;
 mod images;
@@ -40,7 +41,11 @@ pub use decision::{Decision, Inspect, Origin, Request, Verdict};
 pub use document::{DOCUMENT_MAX, Document, DocumentError, RULES_MAX};
 pub use events::{EventAction, EventWatch};
 pub use files::Files;
+#[doc(hidden)] // internal
+pub use findings::{FindingClass, advise_on_finding, origin_name};
 pub use host::{Host, HostError, carried_addresses};
+#[doc(hidden)] // internal
+pub use images::uses_advisory_details;
 pub use images::{ImageRules, Requirement, Signer};
 pub use include::includes_lists;
 #[doc(hidden)] // internal

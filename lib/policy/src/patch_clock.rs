@@ -1,10 +1,12 @@
-//! The patch clock: the time that an image may keep a finding, counted from its first appearance.
+//! The patch clock: the time that an image may keep a finding, counted from its first appearance or,
+//! if a document asks for that, from the date of its fix.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use towline_proto::limits::FINDINGS_PER_CLASS;
 use towline_proto::v1::{self, ImageFinding, ScanState, VulnerabilitySeverity as Severity};
+
+use crate::findings::FindingClass;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// The default age at which a vulnerability database is stale, in days.
@@ -19,6 +21,10 @@ pub struct PatchClock {
     pub(crate) ignore: BTreeSet<String>,
     /// Findings without a fix have no deadline.
     pub(crate) ignore_unfixed: bool,
+    /// The deadline of findings that are known to be exploited, whatever their severity.
+    pub(crate) exploited: Option<Duration>,
+    /// A deadline counts from the date of the fix, if that is before the finding's first appearance.
+    pub(crate) count_from_fix: bool,
 }
 
 impl PatchClock {
@@ -32,6 +38,8 @@ impl PatchClock {
             self.database_max_age.into_iter().chain(other.database_max_age).min();
         self.ignore.extend(other.ignore.iter().cloned());
         self.ignore_unfixed |= other.ignore_unfixed;
+        self.exploited = self.exploited.into_iter().chain(other.exploited).min();
+        self.count_from_fix |= other.count_from_fix;
     }
 
     /// Returns the time that is allowed for a finding of this severity, unless it is unlimited.
@@ -53,49 +61,60 @@ impl PatchClock {
             return None;
         }
 
-        let deadline = self.deadline_of_class(finding.severity(), !finding.fixed_in.is_empty())?;
-        Some(finding.first_seen_ms.saturating_add(millis(deadline)))
+        let deadline = self.deadline_of_class(finding.into())?;
+        let start_ms = if self.count_from_fix && finding.fixed_ms != 0 {
+            finding.first_seen_ms.min(finding.fixed_ms)
+        } else {
+            finding.first_seen_ms
+        };
+        Some(start_ms.saturating_add(millis(deadline)))
     }
 
-    fn deadline_of_class(&self, severity: Severity, has_fix: bool) -> Option<Duration> {
-        if self.ignore_unfixed && !has_fix {
+    fn deadline_of_class(&self, class: FindingClass) -> Option<Duration> {
+        if self.ignore_unfixed && !class.has_fix {
             return None;
         }
-        self.deadline(severity)
+        let exploited = if class.known_exploited { self.exploited } else { None };
+        self.deadline(class.severity).into_iter().chain(exploited).min()
     }
 
-    /// Returns a severity of which the scan's record may have left out an overdue finding.
-    ///
-    /// A record keeps the oldest findings of each class, that is, of each severity with and without a
-    /// fix. Those are due first, so the others matter only if all that it has kept are ignored.
+    /// Returns whether the clock reads known exploitation or the dates of fixes.
+    pub(crate) fn needs_details(&self) -> bool {
+        self.exploited.is_some() || self.count_from_fix
+    }
+
+    /// Returns whether a scan's record has everything that this clock needs. One that an older node
+    /// or member has written may not.
     #[doc(hidden)] // internal
-    pub fn severity_in_doubt(&self, scan: &v1::ScanRecord) -> Option<Severity> {
-        let counts = scan.counts.unwrap_or_default();
-        let totals = [
-            (Severity::Critical, counts.critical),
-            (Severity::High, counts.high),
-            (Severity::Medium, counts.medium),
-            (Severity::Low, counts.low),
-        ];
+    pub fn can_judge(&self, scan: &v1::ScanRecord) -> bool {
+        let v1::FindingCounts { critical, high, medium, low, other } =
+            scan.counts.unwrap_or_default();
+        let total: u64 = [critical, high, medium, low, other].into_iter().map(u64::from).sum();
+        let omitted: u64 = scan.omitted.iter().map(|omitted| u64::from(omitted.count)).sum();
 
-        for (severity, total) in totals {
-            let recorded = scan.findings.iter().filter(|finding| finding.severity() == severity);
-            let (unfixed, fixed): (Vec<_>, Vec<_>) =
-                recorded.partition(|finding| finding.fixed_in.is_empty());
-            if fixed.len() + unfixed.len() >= total as usize {
-                continue;
-            }
+        let accounts_for_all = scan.findings.len() as u64 + omitted >= total;
+        accounts_for_all && (scan.detailed || !self.needs_details())
+    }
 
-            // Beyond the share of each class, those with a fix are kept first.
-            let may_lack_fixed = unfixed.len() <= FINDINGS_PER_CLASS;
-            for (class, has_fix, may_lack) in
-                [(fixed, true, may_lack_fixed), (unfixed, false, true)]
-            {
-                let is_all_ignored = class.iter().all(|finding| self.due_ms(finding).is_none());
-                let has_deadline = self.deadline_of_class(severity, has_fix).is_some();
-                if may_lack && class.len() >= FINDINGS_PER_CLASS && is_all_ignored && has_deadline {
-                    return Some(severity);
-                }
+    /// Returns a class of which the scan's record may have left out an overdue finding. The result
+    /// matters only if no recorded finding is overdue.
+    #[doc(hidden)] // internal
+    pub fn class_in_doubt(&self, scan: &v1::ScanRecord, now_ms: u64) -> Option<FindingClass> {
+        for omitted in &scan.omitted {
+            let class = FindingClass::from(omitted);
+            let Some(deadline) = self.deadline_of_class(class) else { continue };
+
+            let has_old_fix = self.count_from_fix
+                && omitted.fixed_ms != 0
+                && omitted.fixed_ms.saturating_add(millis(deadline)) <= now_ms;
+
+            // A record keeps the findings of each class that appeared first. As long as one of them
+            // is in time, so are the omitted ones. An ignored one proves nothing.
+            let mut recorded = scan.findings.iter().filter(|it| FindingClass::from(*it) == class);
+            let is_all_ignored = recorded.all(|finding| self.due_ms(finding).is_none());
+
+            if has_old_fix || is_all_ignored {
+                return Some(class);
             }
         }
         None
@@ -158,5 +177,7 @@ pub fn severity_name(severity: Severity) -> &'static str {
 pub fn describe_finding(finding: &ImageFinding) -> String {
     let ImageFinding { id, package, version, fixed_in, .. } = finding;
     let fix = if fixed_in.is_empty() { "no fix".into() } else { format!("fixed in {fixed_in}") };
-    format!("{id} ({}) in {package} {version}, {fix}", severity_name(finding.severity()))
+    let severity = severity_name(finding.severity());
+    let exploited = if finding.known_exploited { ", known to be exploited" } else { "" };
+    format!("{id} ({severity}{exploited}) in {package} {version}, {fix}")
 }

@@ -10,8 +10,12 @@ mod confine;
 mod database;
 mod error;
 mod job;
+#[doc(hidden)] // internal
+pub mod listing;
 mod matches;
+mod origin;
 mod programs;
+mod trial;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -126,6 +130,18 @@ impl Scanner {
     ) -> Result<v1::ScanDatabase, ScanError> {
         let store = store.clone();
         self.run(on_stage, move |job| database::import(job, &store, input)).await
+    }
+
+    /// Fails unless a stored database has advisories, and Grype can read a sample of them.
+    #[doc(hidden)] // internal
+    pub async fn try_database(
+        &self,
+        store: &Store,
+        database: &v1::ScanDatabase,
+    ) -> Result<(), ScanError> {
+        let store = store.clone();
+        let database = database.clone();
+        self.run(&|_| {}, move |job| trial::run(job, &store, &database)).await
     }
 
     /// Matches the packages of an image against a database. Both must be in the store.

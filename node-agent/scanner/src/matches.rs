@@ -3,12 +3,16 @@
 use std::cmp::Reverse;
 use std::fs;
 
+use jiff::civil::Date;
+use jiff::tz::TimeZone;
 use serde::Deserialize;
-use towline_images::{Digest, Store};
+use serde::de::IgnoredAny;
+use towline_images::{Digest, Store, derived};
 use towline_proto::v1::{self, VulnerabilitySeverity};
 
 use crate::error::excerpt;
 use crate::job::{Job, Run, parse};
+use crate::origin::{self, Location};
 use crate::{Program, Report, ScanError, catalog, database};
 
 /// Maximum number of matches of an image, as in a report to the control plane.
@@ -46,11 +50,33 @@ struct Vulnerability {
     #[serde(default, rename = "dataSource")]
     url: String,
     fix: Option<Fix>,
+    /// The entries of CISA's catalogue for the vulnerability's CVEs.
+    #[serde(rename = "knownExploited")]
+    known_exploited: Option<Vec<IgnoredAny>>,
+}
+
+impl Vulnerability {
+    fn is_known_exploited(&self) -> bool {
+        self.known_exploited.as_ref().is_some_and(|entries| !entries.is_empty())
+    }
+
+    /// Returns the start of the day of the first fix, or 0 if it is unknown.
+    fn fixed_ms(&self) -> u64 {
+        let releases = self.fix.iter().flat_map(|fix| &fix.available).flatten();
+        releases.filter_map(|release| start_of_day_ms(&release.date)).min().unwrap_or(0)
+    }
 }
 
 #[derive(Deserialize)]
 struct Fix {
     versions: Option<Vec<String>>,
+    available: Option<Vec<FixRelease>>,
+}
+
+#[derive(Deserialize)]
+struct FixRelease {
+    #[serde(default)]
+    date: String,
 }
 
 #[derive(Deserialize)]
@@ -62,11 +88,6 @@ struct Artifact {
     #[serde(default)]
     purl: String,
     locations: Option<Vec<Location>>,
-}
-
-#[derive(Deserialize)]
-struct Location {
-    path: String,
 }
 
 pub(crate) fn scan(
@@ -109,7 +130,8 @@ pub(crate) fn scan(
         distribution: catalog.distribution(),
         unmatched_packages: u32::try_from(catalog.unmatched()).unwrap_or(u32::MAX),
     };
-    Ok(Report { matches: sorted(parse(Program::Grype, &output)?)?, scanned })
+    let own_layers = derived::claimed_own_layers(store, image)?;
+    Ok(Report { matches: sorted(parse(Program::Grype, &output)?, &own_layers)?, scanned })
 }
 
 /// Returns whether a database with a schema such as `v6.1.9` covers Go's standard library.
@@ -119,13 +141,14 @@ fn has_go_advisories(schema: &str) -> bool {
     numbers.is_ok_and(|numbers| numbers[..] >= GO_ADVISORIES_SCHEMA[..])
 }
 
-fn sorted(output: Output) -> Result<Vec<v1::ScanMatch>, ScanError> {
+fn sorted(output: Output, own_layers: &[Digest]) -> Result<Vec<v1::ScanMatch>, ScanError> {
     if output.matches.len() > MATCHES_MAX {
         let what = "the number of findings".into();
         return Err(ScanError::Limit { what, limit: MATCHES_MAX.to_string() });
     }
 
-    let mut matches: Vec<_> = output.matches.into_iter().map(convert).collect();
+    let mut matches: Vec<_> =
+        output.matches.into_iter().map(|it| convert(it, own_layers)).collect();
     matches.sort_by_cached_key(|it| {
         (Reverse(it.severity), [&it.id, &it.package, &it.version, &it.path].map(String::clone))
     });
@@ -133,14 +156,22 @@ fn sorted(output: Output) -> Result<Vec<v1::ScanMatch>, ScanError> {
     Ok(matches)
 }
 
-fn convert(Match { vulnerability, related, artifact }: Match) -> v1::ScanMatch {
+fn convert(
+    Match { vulnerability, related, artifact }: Match,
+    own_layers: &[Digest],
+) -> v1::ScanMatch {
     let related = related.unwrap_or_default();
     let aliases = related.iter().filter(|other| other.id != vulnerability.id);
     // A distribution's advisory often leaves the description to the CVE record.
     let mut descriptions = [&vulnerability].into_iter().chain(&related).map(|it| &it.description);
     let description = descriptions.find(|text| !text.is_empty());
     let fixed_in = vulnerability.fix.as_ref().and_then(|fix| fix.versions.as_ref());
-    let path = artifact.locations.iter().flatten().next();
+    let locations = artifact.locations.unwrap_or_default();
+    let path = locations.first();
+
+    // Grype reports exploitation with a CVE's own record, which may be a related one.
+    let known_exploited =
+        vulnerability.is_known_exploited() || related.iter().any(Vulnerability::is_known_exploited);
 
     v1::ScanMatch {
         id: excerpt(&vulnerability.id, NAME_MAX),
@@ -154,7 +185,15 @@ fn convert(Match { vulnerability, related, artifact }: Match) -> v1::ScanMatch {
         purl: excerpt(&artifact.purl, TEXT_MAX),
         path: path.map(|location| excerpt(&location.path, TEXT_MAX)).unwrap_or_default(),
         fixed_in: fixed_in.map(|all| excerpt(&all.join(", "), NAME_MAX)).unwrap_or_default(),
+        known_exploited,
+        fixed_ms: vulnerability.fixed_ms(),
+        origin: origin::of(&artifact.kind, &artifact.name, &locations, own_layers).into(),
     }
+}
+
+fn start_of_day_ms(date: &str) -> Option<u64> {
+    let start = date.parse::<Date>().ok()?.to_zoned(TimeZone::UTC).ok()?;
+    u64::try_from(start.timestamp().as_millisecond()).ok().filter(|time_ms| *time_ms != 0)
 }
 
 fn severity(name: &str) -> VulnerabilitySeverity {
@@ -179,7 +218,7 @@ mod tests {
         };
         let output =
             json!({"matches": [one("A", "Unknown"), one("B", "Low"), one("C", "Critical")]});
-        let matches = sorted(serde_json::from_value(output).unwrap()).unwrap();
+        let matches = sorted(serde_json::from_value(output).unwrap(), &[]).unwrap();
         assert_eq!(matches.iter().map(|it| it.id.as_str()).collect::<Vec<_>>(), ["C", "B", "A"]);
         assert_eq!((&*matches[0].package, &*matches[0].description), ("a [2J", "flaw"));
         assert_eq!(matches[0].aliases, ["CVE-2099-1"]);

@@ -143,14 +143,15 @@ impl Admission<'_> {
             return false;
         }
 
-        // A new scan helps only if the database is fresh and the image's last scan is not.
+        // A new scan helps only if the database is fresh, and the image's last scan is stale or lacks
+        // something that the clock needs.
         self.documents.iter().any(|(_, rules)| {
             rules.require.contains(&Requirement::NoOverdue)
                 && !rules.clock.is_stale(database.built_ms, trust.now_ms)
                 && image
                     .scan
                     .as_ref()
-                    .is_none_or(|scan| rules.clock.is_stale(scan.database_built_ms, trust.now_ms))
+                    .is_none_or(|scan| !check::is_conclusive(&rules.clock, scan, trust.now_ms))
         })
     }
 

@@ -1,6 +1,7 @@
-//! Vulnerability scans: the streams that scan an image or import a database, and the rescans that
-//! the control plane assigns to this node. Every scan's result is reported to the control plane.
+//! Vulnerability scans: the streams that scan an image or import a database, and the rescans and
+//! refreshes that the control plane assigns to this node. Every scan's result is reported to the control plane.
 
+mod refresh;
 mod rescan;
 
 use std::io;
@@ -22,6 +23,7 @@ use crate::image::access::ImageAccess;
 use crate::image::peers::Peers;
 use crate::image::{Images, pull};
 use crate::streams;
+pub(crate) use refresh::refresh_forever;
 pub(crate) use rescan::rescan_forever;
 
 /// Matches per frame. The scanner bounds the size of each.
@@ -197,6 +199,7 @@ async fn attempt(
         database: database.digest.clone(),
         findings: scanned.iter().flat_map(|report| &report.matches).map(finding).collect(),
         error: scanned.as_ref().err().map(|refused| refused.message.clone()).unwrap_or_default(),
+        detailed: true,
     };
     let reported = peers.report_scan(request).await;
     // The control plane repeats its request for a scan that it has not recorded.
@@ -219,6 +222,9 @@ fn finding(scan_match: &v1::ScanMatch) -> v1::ImageFinding {
         package: scan_match.package.clone(),
         version: scan_match.version.clone(),
         fixed_in: scan_match.fixed_in.clone(),
+        known_exploited: scan_match.known_exploited,
+        fixed_ms: scan_match.fixed_ms,
+        origin: scan_match.origin,
         ..Default::default()
     }
 }

@@ -39,6 +39,18 @@ impl Peers {
         call.await.map(drop)
     }
 
+    /// Reports the result of an attempt to refresh the vulnerability database.
+    pub(crate) async fn report_refresh(
+        &self,
+        report: &v1::ReportDatabaseRefreshRequest,
+    ) -> Result<(), RpcError> {
+        let call = self.call_control_plane(|channel| {
+            let report = report.clone();
+            async move { grpc::control_plane(channel).report_database_refresh(report).await }
+        });
+        call.await.map(drop)
+    }
+
     /// Returns an image's records and the keys to verify its attestations with.
     pub async fn image_trust(
         &self,

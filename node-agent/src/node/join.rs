@@ -20,7 +20,7 @@ use crate::config::{Config, RelayChoice};
 use crate::error::chain;
 use crate::host;
 use crate::image::attestations;
-use crate::image::scans::rescan_forever;
+use crate::image::scans::{refresh_forever, rescan_forever};
 use crate::sandbox::executor::EffectExecutor;
 use crate::store::Store;
 use crate::tunnel::Tunnel;
@@ -99,6 +99,7 @@ impl Join<'_> {
             () = renewal => {}
             () = report_gpus => {}
             never = rescan_forever(&executor.images, &executor.neighbours) => match never {},
+            never = refresh_forever(&executor.images, &executor.neighbours) => match never {},
             never = spot::watch(config.spot_notice.as_ref(), drain) => match never {},
             () = attestations::replicate(&executor.neighbours, executor.images.store()) => {}
             () = replicate_images(executor) => {}
@@ -163,6 +164,8 @@ fn registration(
             NodeFeature::AwsKeys,
             NodeFeature::SubmittedJobs,
             NodeFeature::ImageTickets,
+            NodeFeature::DatabaseRefresh,
+            NodeFeature::AdvisoryDetails,
         ]
         .into_iter()
         .chain(config.checkpoint_bucket.as_ref().map(|_| NodeFeature::Bucket))

@@ -2399,6 +2399,10 @@ pub enum NodeFeature {
     SubmittedJobs = 16,
     /// `Ticket.image_digests`.
     ImageTickets = 17,
+    /// `ImageDuties.refresh`.
+    DatabaseRefresh = 18,
+    /// The keys `deadlines.exploited` and `count_from_fix` of `\[images\]`.
+    AdvisoryDetails = 19,
 }
 impl NodeFeature {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2427,6 +2431,8 @@ impl NodeFeature {
             Self::AwsKeys => "NODE_FEATURE_AWS_KEYS",
             Self::SubmittedJobs => "NODE_FEATURE_SUBMITTED_JOBS",
             Self::ImageTickets => "NODE_FEATURE_IMAGE_TICKETS",
+            Self::DatabaseRefresh => "NODE_FEATURE_DATABASE_REFRESH",
+            Self::AdvisoryDetails => "NODE_FEATURE_ADVISORY_DETAILS",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2452,6 +2458,8 @@ impl NodeFeature {
             "NODE_FEATURE_AWS_KEYS" => Some(Self::AwsKeys),
             "NODE_FEATURE_SUBMITTED_JOBS" => Some(Self::SubmittedJobs),
             "NODE_FEATURE_IMAGE_TICKETS" => Some(Self::ImageTickets),
+            "NODE_FEATURE_DATABASE_REFRESH" => Some(Self::DatabaseRefresh),
+            "NODE_FEATURE_ADVISORY_DETAILS" => Some(Self::AdvisoryDetails),
             _ => None,
         }
     }
@@ -2935,10 +2943,7 @@ pub struct ReportCheckpointRequest {
     /// request, because the node may have deleted that copy since. 0 is not checked. Never logged.
     #[prost(uint64, tag = "10")]
     pub fetch_id: u64,
-    #[prost(
-        oneof = "report_checkpoint_request::Outcome",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9"
-    )]
+    #[prost(oneof = "report_checkpoint_request::Outcome", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
     pub outcome: ::core::option::Option<report_checkpoint_request::Outcome>,
 }
 /// Nested message and enum types in `ReportCheckpointRequest`.
@@ -4377,6 +4382,37 @@ pub struct ScanDatabase {
     #[prost(uint64, tag = "5")]
     pub imported_ms: u64,
 }
+/// The automatic refresh of the vulnerability database. One shared node at a time makes an attempt.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DatabaseRefresh {
+    /// The URL of Grype's listing, or of the directory that has `v6/latest.json`.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub interval_s: u32,
+    /// The id of the next attempt. It changes with the settings and with each result.
+    #[prost(uint64, tag = "3")]
+    pub attempt: u64,
+    /// The end of the latest attempt, and of the latest successful one. 0: none with these settings.
+    #[prost(uint64, tag = "4")]
+    pub attempted_ms: u64,
+    #[prost(uint64, tag = "5")]
+    pub succeeded_ms: u64,
+    /// The name of the node that made the latest attempt.
+    #[prost(string, tag = "6")]
+    pub node: ::prost::alloc::string::String,
+    /// The number of attempts that have failed since the latest successful one.
+    #[prost(uint32, tag = "7")]
+    pub failures: u32,
+    /// The cause of the failures. Empty: the latest attempt succeeded.
+    #[prost(string, tag = "8")]
+    pub error: ::prost::alloc::string::String,
+    /// Responses only: the time of the next attempt, and whether a node is making it now.
+    #[prost(uint64, tag = "9")]
+    pub next_ms: u64,
+    #[prost(bool, tag = "10")]
+    pub running: bool,
+}
 /// An advisory that applies to a package of an image. Its id and package identify it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImageFinding {
@@ -4404,6 +4440,30 @@ pub struct ImageFinding {
     /// Other ids of the vulnerability, such as the CVE of a GitHub advisory.
     #[prost(string, repeated, tag = "9")]
     pub aliases: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The vulnerability is in CISA's catalogue of known exploited vulnerabilities.
+    #[prost(bool, tag = "10")]
+    pub known_exploited: bool,
+    /// The start of the day, in UTC, on which the fix became available. 0: unknown, or there is no fix.
+    #[prost(uint64, tag = "11")]
+    pub fixed_ms: u64,
+    #[prost(enumeration = "PackageOrigin", tag = "12")]
+    pub origin: i32,
+}
+/// The findings of one class that a record has left out. The cluster has known none of them for longer
+/// than a recorded finding of that class.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OmittedFindings {
+    #[prost(enumeration = "VulnerabilitySeverity", tag = "1")]
+    pub severity: i32,
+    #[prost(bool, tag = "2")]
+    pub has_fix: bool,
+    #[prost(bool, tag = "3")]
+    pub known_exploited: bool,
+    #[prost(uint32, tag = "4")]
+    pub count: u32,
+    /// The earliest of their `fixed_ms`. 0: none has one.
+    #[prost(uint64, tag = "5")]
+    pub fixed_ms: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FindingCounts {
@@ -4435,6 +4495,12 @@ pub struct ScanRecord {
     /// All findings, including those left out of `findings`.
     #[prost(message, optional, tag = "5")]
     pub counts: ::core::option::Option<FindingCounts>,
+    /// The findings that `findings` leaves out. A record from an older member lacks this list.
+    #[prost(message, repeated, tag = "6")]
+    pub omitted: ::prost::alloc::vec::Vec<OmittedFindings>,
+    /// The findings have `known_exploited` and `fixed_ms`, which an older node or member drops.
+    #[prost(bool, tag = "7")]
+    pub detailed: bool,
 }
 /// A scan that failed after the latest successful one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4655,7 +4721,40 @@ pub struct ScanDatabaseStatus {
     pub stale: bool,
     #[prost(uint64, tag = "3")]
     pub now_ms: u64,
+    /// Absent: the automatic refresh is off.
+    #[prost(message, optional, tag = "4")]
+    pub refresh: ::core::option::Option<DatabaseRefresh>,
 }
+/// Replaces the settings of the refresh. The first attempt with them is due at once.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetDatabaseRefreshRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    /// As in `DatabaseRefresh`. Empty: turn the refresh off, and keep the current database.
+    #[prost(string, tag = "2")]
+    pub url: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub interval_s: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetDatabaseRefreshResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportDatabaseRefreshRequest {
+    /// Unless this is `DatabaseRefresh.attempt`, the call fails with FAILED_PRECONDITION.
+    #[prost(uint64, tag = "1")]
+    pub attempt: u64,
+    /// The database that the node has downloaded and stored. Absent: there is no newer one.
+    #[prost(message, optional, tag = "2")]
+    pub database: ::core::option::Option<ScanDatabase>,
+    /// The reason why the attempt failed. Empty: it succeeded.
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
+    /// The node cannot run Grype, so the failure says nothing about the source.
+    #[prost(bool, tag = "4")]
+    pub lacks_scanner: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportDatabaseRefreshResponse {}
 /// The result of a scan. The control plane counts all findings, and keeps the most severe.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReportScanRequest {
@@ -4670,6 +4769,9 @@ pub struct ReportScanRequest {
     /// The reason why the scan failed. Empty: it succeeded.
     #[prost(string, tag = "4")]
     pub error: ::prost::alloc::string::String,
+    /// As in `ScanRecord`.
+    #[prost(bool, tag = "5")]
+    pub detailed: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportScanResponse {}
@@ -4684,6 +4786,17 @@ pub struct ImageDuties {
     /// The attestation indexes that the node must store.
     #[prost(string, repeated, tag = "3")]
     pub attestations: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The attempt to refresh the database that this node must make and report.
+    #[prost(message, optional, tag = "4")]
+    pub refresh: ::core::option::Option<RefreshDuty>,
+}
+/// As in `DatabaseRefresh`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RefreshDuty {
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub attempt: u64,
 }
 /// New or newly overdue findings of an image.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4716,10 +4829,12 @@ pub struct SupplyChainSnapshot {
     pub database: ::core::option::Option<ScanDatabase>,
     #[prost(message, repeated, tag = "3")]
     pub images: ::prost::alloc::vec::Vec<ImageTrustRecord>,
+    #[prost(message, optional, tag = "4")]
+    pub refresh: ::core::option::Option<DatabaseRefresh>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SupplyChainCommand {
-    #[prost(oneof = "supply_chain_command::What", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "supply_chain_command::What", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub what: ::core::option::Option<supply_chain_command::What>,
 }
 /// Nested message and enum types in `SupplyChainCommand`.
@@ -4739,6 +4854,10 @@ pub mod supply_chain_command {
         /// Removes the records of images that have no name, upload or sandbox.
         #[prost(bool, tag = "6")]
         RemoveUnused(bool),
+        #[prost(message, tag = "7")]
+        SetRefresh(super::SetDatabaseRefreshCommand),
+        #[prost(message, tag = "8")]
+        RecordRefresh(super::RecordDatabaseRefreshCommand),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4773,6 +4892,22 @@ pub struct SetScanDatabaseCommand {
     #[prost(bool, tag = "2")]
     pub allow_older: bool,
 }
+/// As in `SetDatabaseRefreshRequest`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetDatabaseRefreshCommand {
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub interval_s: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordDatabaseRefreshCommand {
+    /// The name of the node that has sent the report.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub report: ::core::option::Option<ReportDatabaseRefreshRequest>,
+}
 /// As in `ReportScanRequest`, with only the findings that are kept.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecordScanCommand {
@@ -4786,6 +4921,10 @@ pub struct RecordScanCommand {
     pub counts: ::core::option::Option<FindingCounts>,
     #[prost(string, tag = "5")]
     pub error: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "6")]
+    pub omitted: ::prost::alloc::vec::Vec<OmittedFindings>,
+    #[prost(bool, tag = "7")]
+    pub detailed: bool,
 }
 /// Raises the event for findings whose deadline has passed.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4797,6 +4936,46 @@ pub struct MarkOverdueCommand {
     /// Only their ids and packages.
     #[prost(message, repeated, tag = "3")]
     pub findings: ::prost::alloc::vec::Vec<ImageFinding>,
+}
+/// The way in which a package came into an image, which decides how it is patched.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum PackageOrigin {
+    Unspecified = 0,
+    /// The package is part of the distribution or the language runtime, and so usually of the base image.
+    Base = 1,
+    /// The package is the distribution's, and was installed or upgraded on top of the base image.
+    Installed = 2,
+    /// The package is a dependency of the application.
+    Application = 3,
+    /// The package is a compiler's standard library, which is linked into a program.
+    Compiler = 4,
+}
+impl PackageOrigin {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "PACKAGE_ORIGIN_UNSPECIFIED",
+            Self::Base => "PACKAGE_ORIGIN_BASE",
+            Self::Installed => "PACKAGE_ORIGIN_INSTALLED",
+            Self::Application => "PACKAGE_ORIGIN_APPLICATION",
+            Self::Compiler => "PACKAGE_ORIGIN_COMPILER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PACKAGE_ORIGIN_UNSPECIFIED" => Some(Self::Unspecified),
+            "PACKAGE_ORIGIN_BASE" => Some(Self::Base),
+            "PACKAGE_ORIGIN_INSTALLED" => Some(Self::Installed),
+            "PACKAGE_ORIGIN_APPLICATION" => Some(Self::Application),
+            "PACKAGE_ORIGIN_COMPILER" => Some(Self::Compiler),
+            _ => None,
+        }
+    }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -5730,6 +5909,9 @@ pub struct RecordImageUploadRequest {
     /// The user is an operator. The upload counts against no quota, and grants no project access.
     #[prost(bool, tag = "4")]
     pub operator: bool,
+    /// The bytes of the manifest. A dedicated node must send them, to prove that it knows more than the digest.
+    #[prost(bytes = "vec", tag = "5")]
+    pub manifest: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordImageUploadResponse {}
@@ -6611,6 +6793,13 @@ pub struct ScanMatch {
     /// Empty: there is no fix.
     #[prost(string, tag = "11")]
     pub fixed_in: ::prost::alloc::string::String,
+    /// As in `ImageFinding`.
+    #[prost(bool, tag = "12")]
+    pub known_exploited: bool,
+    #[prost(uint64, tag = "13")]
+    pub fixed_ms: u64,
+    #[prost(enumeration = "PackageOrigin", tag = "14")]
+    pub origin: i32,
 }
 /// The next matches, most severe first.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -8959,6 +9148,15 @@ pub struct ImageSettings {
     /// A comment for the image history.
     #[prost(string, tag = "7")]
     pub message: ::prost::alloc::string::String,
+    /// `PORT/PROTOCOL`. An older node ignores this field and the next two.
+    #[prost(string, repeated, tag = "8")]
+    pub exposed_ports: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Absolute paths.
+    #[prost(string, repeated, tag = "9")]
+    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// A name such as `SIGINT`.
+    #[prost(string, optional, tag = "10")]
+    pub stop_signal: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ArgumentList {
@@ -9135,10 +9333,7 @@ pub struct FeedEntry {
     pub unix_ms: u64,
     #[prost(enumeration = "FeedSource", tag = "15")]
     pub source: i32,
-    #[prost(
-        oneof = "feed_entry::What",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14"
-    )]
+    #[prost(oneof = "feed_entry::What", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14")]
     pub what: ::core::option::Option<feed_entry::What>,
 }
 /// Nested message and enum types in `FeedEntry`.
@@ -10214,10 +10409,7 @@ pub struct DaemonRequest {
     /// The daemon uses them for new connections. Empty: it keeps its settings.
     #[prost(string, repeated, tag = "16")]
     pub proxy_variables: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(
-        oneof = "daemon_request::Request",
-        tags = "3, 4, 5, 7, 8, 9, 10, 11, 12, 13, 14"
-    )]
+    #[prost(oneof = "daemon_request::Request", tags = "3, 4, 5, 7, 8, 9, 10, 11, 12, 13, 14")]
     pub request: ::core::option::Option<daemon_request::Request>,
 }
 /// Nested message and enum types in `DaemonRequest`.
@@ -11415,10 +11607,7 @@ pub struct DedupRecord {
 /// The result of a command, stored to answer a repeated request.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Outcome {
-    #[prost(
-        oneof = "outcome::What",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 20, 70, 110, 111, 120"
-    )]
+    #[prost(oneof = "outcome::What", tags = "1, 2, 3, 4, 5, 6, 7, 8, 20, 70, 110, 111, 120")]
     pub what: ::core::option::Option<outcome::What>,
 }
 /// Nested message and enum types in `Outcome`.

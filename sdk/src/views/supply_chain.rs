@@ -97,6 +97,12 @@ pub struct FindingView {
     pub version: String,
     /// The version with a fix; null if there is none.
     pub fixed_in: Option<String>,
+    /// Unix time of the day on which the fix became available; null if it is unknown.
+    pub fixed_ms: Option<u64>,
+    /// Whether the vulnerability is known to be exploited.
+    pub known_exploited: bool,
+    /// `base`, `installed`, `application` or `compiler`; null if it is unknown.
+    pub origin: Option<&'static str>,
     /// Unix time at which the patch clock started, in milliseconds.
     pub first_seen_ms: u64,
     /// Unix time of the deadline; null if there is none.
@@ -165,6 +171,9 @@ impl From<&v1::ImageFinding> for FindingView {
             package: finding.package.clone(),
             version: finding.version.clone(),
             fixed_in: non_empty(&finding.fixed_in),
+            fixed_ms: non_zero(finding.fixed_ms),
+            known_exploited: finding.known_exploited,
+            origin: towline_policy::origin_name(finding.origin()),
             first_seen_ms: finding.first_seen_ms,
             due_ms: non_zero(finding.due_ms),
             overdue: finding.overdue,

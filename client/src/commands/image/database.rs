@@ -1,4 +1,6 @@
-//! `tow image db`: imports and shows the cluster's vulnerability database.
+//! `tow image db`: imports, refreshes and shows the cluster's vulnerability database.
+
+mod refresh;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -13,22 +15,25 @@ use towline_sdk::images::scan;
 use towline_supply_chain::scan::describe_stale;
 use towline_workspace::cluster::{Cluster, Start, operator_admin};
 use towline_workspace::images::describe;
-use towline_workspace::images::nodes::on_scanning_node;
+use towline_workspace::images::nodes::on_shared_scanning_node;
 
+use self::refresh::{RefreshArgs, RefreshView};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome, to_failure};
 use crate::output::time;
 
 /// The next step when the database is missing or stale.
-pub(super) const IMPORT_HINT: &str = "an operator imports a current Grype database with `tow image \
-                                      db import FILE`; `grype db list` shows where to download one";
+pub(super) const IMPORT_HINT: &str = "an operator turns on downloads with `tow image db refresh`, or \
+                                      loads a Grype database with `tow image db import FILE`";
 
 /// Subcommands of `tow image db`.
 #[derive(Debug, Subcommand)]
 pub enum DatabaseVerb {
     /// Import a Grype database and rescan images (operators only)
     Import(DatabaseImportArgs),
-    /// Show the database; exit with 1 if it is missing or stale
+    /// Download the newest database now, and from then on regularly (operators only)
+    Refresh(RefreshArgs),
+    /// Show the database and its refresh; exit with 1 if it is missing or stale
     Status {
         /// Print JSON
         #[arg(long)]
@@ -70,10 +75,19 @@ impl<'a> DatabaseView<'a> {
     }
 }
 
+/// The database with its refresh, which is null if it is off.
+#[derive(Debug, Serialize)]
+struct StatusView<'a> {
+    #[serde(flatten)]
+    database: DatabaseView<'a>,
+    refresh: Option<RefreshView<'a>>,
+}
+
 impl DatabaseVerb {
     pub(super) fn json(&self) -> bool {
         match self {
             Self::Import(args) => args.json,
+            Self::Refresh(args) => args.json,
             Self::Status { json } => *json,
         }
     }
@@ -82,6 +96,7 @@ impl DatabaseVerb {
 pub(super) async fn run(verb: DatabaseVerb, env: &Env) -> Outcome {
     match verb {
         DatabaseVerb::Import(args) => import(&args, env).await,
+        DatabaseVerb::Refresh(args) => refresh::run(args, env).await,
         DatabaseVerb::Status { .. } => {
             let stale = show(&Cluster::open(env, Start::UnlessDown).await?, env).await?;
             Ok(if stale { Exit::NO } else { Exit::OK })
@@ -92,10 +107,18 @@ pub(super) async fn run(verb: DatabaseVerb, env: &Env) -> Outcome {
 /// Returns the cluster's database and whether it is stale. Fails if there is none.
 pub(super) async fn current(cluster: &Cluster) -> anyhow::Result<(v1::ScanDatabase, bool)> {
     let status = cluster.scan_database().await?;
-    let database = status.database.ok_or_else(|| {
-        Failure::new("the cluster has no vulnerability database").hint(IMPORT_HINT)
-    })?;
-    Ok((database, status.stale))
+    Ok((database_of(&status)?.clone(), status.stale))
+}
+
+fn database_of(status: &v1::ScanDatabaseStatus) -> Result<&v1::ScanDatabase, Failure> {
+    const MISSING: &str = "the cluster has no vulnerability database";
+    status.database.as_ref().ok_or_else(|| match &status.refresh {
+        None => Failure::new(MISSING).hint(IMPORT_HINT),
+        Some(refresh) => match refresh::describe_failure(refresh) {
+            Some(failure) => Failure::new(format!("{MISSING}, and {failure}")).hint(IMPORT_HINT),
+            None => Failure::new(format!("{MISSING} yet")).hint("a node is downloading one"),
+        },
+    })
 }
 
 async fn import(args: &DatabaseImportArgs, env: &Env) -> Outcome {
@@ -109,7 +132,7 @@ async fn import(args: &DatabaseImportArgs, env: &Env) -> Outcome {
 
     let progress = env.printer.progress("importing the database");
     let on_step = |step: &_| progress.set(describe("importing", "the database", step));
-    let import = on_scanning_node(&cluster, &[], env, async |guest| {
+    let import = on_shared_scanning_node(&cluster, env, async |guest| {
         Ok(scan::import_database(guest, open(path).map_err(to_failure)?, &on_step).await?)
     });
     let database = import.await?;
@@ -154,9 +177,14 @@ fn time_and_age(unix_ms: u64) -> String {
 
 /// Prints the current database, and returns whether it is stale.
 async fn show(cluster: &Cluster, env: &Env) -> anyhow::Result<bool> {
-    let (database, stale) = current(cluster).await?;
+    let status = cluster.scan_database().await?;
+    let database = database_of(&status)?;
+    let stale = status.stale;
+    let refresh = status.refresh.as_ref();
+
     if env.printer.json() {
-        env.printer.view(&DatabaseView::new(&database, stale))?;
+        let database = DatabaseView::new(database, stale);
+        env.printer.view(&StatusView { database, refresh: refresh.map(RefreshView::from) })?;
     } else {
         let rows = [
             ("digest", database.digest.clone()),
@@ -165,11 +193,16 @@ async fn show(cluster: &Cluster, env: &Env) -> anyhow::Result<bool> {
             ("built", time_and_age(database.built_ms)),
             ("imported", time_and_age(database.imported_ms)),
         ];
-        let rows = rows.map(|(name, value)| vec![name.to_owned(), value]);
+        let rows = rows.into_iter().chain(refresh::rows(refresh));
+        let rows: Vec<_> = rows.map(|(name, value)| vec![name.to_owned(), value]).collect();
         env.printer.answer_lines(&human::table(&rows))?;
     }
+
+    if let Some(failure) = refresh.and_then(refresh::describe_failure) {
+        env.printer.warning(failure);
+    }
     if stale {
-        env.printer.warning(describe_stale(&database));
+        env.printer.warning(describe_stale(database));
     }
     Ok(stale)
 }

@@ -11,6 +11,8 @@ use crate::error::{Exit, Failure, Outcome};
 
 /// Maximum number of names in a cell or a warning.
 const NAMES_MAX: usize = 3;
+/// Maximum number of images that get a hint on their worst finding.
+const ADVISED_MAX: usize = 10;
 
 pub(super) async fn run(all_projects: bool, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
@@ -21,9 +23,7 @@ pub(super) async fn run(all_projects: bool, env: &Env) -> Outcome {
     };
     if trust.database.is_none() {
         let message = "the cluster has no vulnerability database, so no image has been scanned";
-        return Err(Failure::new(message)
-            .hint("an operator can run `tow image db import FILE`")
-            .into());
+        return Err(Failure::new(message).hint(super::database::IMPORT_HINT).into());
     }
 
     let (overdue, others): (Vec<_>, Vec<_>) = trust.images.iter().partition(|it| it.overdue > 0);
@@ -64,15 +64,20 @@ pub(super) async fn run(all_projects: bool, env: &Env) -> Outcome {
     if !unknown.is_empty() {
         env.printer.hint("`tow image scan NAME` scans an image, or says why it cannot");
     }
-    if !overdue.is_empty() {
-        env.printer.hint("`tow image rebase` moves an image to a patched base");
+    for image in overdue.iter().take(ADVISED_MAX) {
+        let name = image.names.first().cloned().unwrap_or_else(|| short(&image.digest));
+        let advice = towline_policy::advise_on_finding(&worst_finding(image));
+        env.printer.hint(human::printable(&format!("{name}: {advice}")));
     }
     Ok(Exit::OK)
 }
 
+fn worst_finding(image: &v1::ImageTrust) -> v1::ImageFinding {
+    image.scan.iter().flat_map(|scan| &scan.findings).next().cloned().unwrap_or_default()
+}
+
 fn row(image: &v1::ImageTrust, all_projects: bool) -> Vec<String> {
-    let worst =
-        image.scan.iter().flat_map(|scan| &scan.findings).next().cloned().unwrap_or_default();
+    let worst = worst_finding(image);
     let severity = towline_policy::severity_name(worst.severity());
     let sandboxes: Vec<_> = image
         .sandboxes

@@ -37,7 +37,35 @@ pub async fn on_scanning_node<T>(
     frontend: &dyn Frontend,
     work: impl AsyncFn(&Guest<'_>) -> Result<T>,
 ) -> Result<T> {
-    let mut nodes = cluster.list_nodes().await?;
+    on_first_with_scanner(cluster, cluster.list_nodes().await?, preferred, frontend, work).await
+}
+
+/// Like [`on_scanning_node`], for work whose result every project trusts. A sandbox may have become
+/// root on a dedicated node, so none of those is used.
+#[doc(hidden)] // internal
+pub async fn on_shared_scanning_node<T>(
+    cluster: &Cluster,
+    frontend: &dyn Frontend,
+    work: impl AsyncFn(&Guest<'_>) -> Result<T>,
+) -> Result<T> {
+    let nodes = cluster.list_nodes().await?.into_iter();
+    let (shared, dedicated): (Vec<_>, Vec<_>) = nodes.partition(|node| node.dedication.is_none());
+    if shared.is_empty() && !dedicated.is_empty() {
+        let message = "every node has process isolation, so none is trusted by all projects";
+        return Err(
+            Failure::new(message).hint("add a node outside the pools with process isolation")
+        );
+    }
+    on_first_with_scanner(cluster, shared, &[], frontend, work).await
+}
+
+async fn on_first_with_scanner<T>(
+    cluster: &Cluster,
+    mut nodes: Vec<v1::Node>,
+    preferred: &[Vec<u8>],
+    frontend: &dyn Frontend,
+    work: impl AsyncFn(&Guest<'_>) -> Result<T>,
+) -> Result<T> {
     nodes.retain(|node| node.state() == v1::NodeState::Ready);
 
     // `false` sorts first: nodes with free disk space, and among those the preferred ones.

@@ -49,6 +49,8 @@ pub(crate) fn name(feature: NodeFeature) -> &'static str {
         NodeFeature::ReadOnlyDisks => "read-only disks",
         NodeFeature::AwsKeys => "AWS keys",
         NodeFeature::ImageTickets => "tickets for one image",
+        NodeFeature::DatabaseRefresh => "the refresh of the vulnerability database",
+        NodeFeature::AdvisoryDetails => "`deadlines.exploited` and `count_from_fix`",
         NodeFeature::Bucket => "a bucket",
         NodeFeature::ProjectSelection => "images of a selected project",
         NodeFeature::ImageAdmission => "the `[images]` section of a policy or ceiling",

@@ -25,6 +25,10 @@ pub enum SupplyChainRequest {
     SetDatabase(v1::SetScanDatabaseRequest),
     /// Records a node's scan of an image.
     ReportScan(v1::ReportScanRequest),
+    /// Turns the refresh of the vulnerability database on or off.
+    SetRefresh(v1::SetDatabaseRefreshRequest),
+    /// Records a node's attempt to refresh the vulnerability database.
+    ReportRefresh(v1::ReportDatabaseRefreshRequest),
 }
 
 /// The response to a [`SupplyChainRequest`] that reads.

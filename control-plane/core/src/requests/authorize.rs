@@ -168,7 +168,9 @@ fn may_use_storage(request: &StorageRequest) -> Allowed {
 fn may_use_supply_chain(request: &SupplyChainRequest) -> Allowed {
     match request {
         SupplyChainRequest::ListImages(list) if list.all_projects => Allowed::Operators,
-        SupplyChainRequest::SetDatabase(_) => Allowed::Operators,
+        SupplyChainRequest::SetDatabase(_) | SupplyChainRequest::SetRefresh(_) => {
+            Allowed::Operators
+        }
         SupplyChainRequest::ListKeys(_)
         | SupplyChainRequest::RotateKey(..)
         | SupplyChainRequest::ListImages(_) => Allowed::People,
@@ -177,7 +179,8 @@ fn may_use_supply_chain(request: &SupplyChainRequest) -> Allowed {
         | SupplyChainRequest::GetDatabase => Allowed::PeopleAndNodes,
         SupplyChainRequest::KeyFor(..)
         | SupplyChainRequest::SetAttestations(_)
-        | SupplyChainRequest::ReportScan(_) => Allowed::Nodes,
+        | SupplyChainRequest::ReportScan(_)
+        | SupplyChainRequest::ReportRefresh(_) => Allowed::Nodes,
     }
 }
 

@@ -3,6 +3,7 @@
 mod findings;
 mod views;
 
+use towline_proto::limits::DATABASE_REFRESH_INTERVAL_S;
 use towline_proto::v1::supply_chain_command::What;
 use towline_proto::v1::{self, Idempotency};
 
@@ -14,6 +15,7 @@ use crate::input::{Answer, Request, RequestId};
 use crate::refusal::Refusal;
 use crate::state::catalog::images::SHARED;
 use crate::state::catalog::supply_chain::command;
+use crate::state::catalog::supply_chain::refresh::check_listing_url;
 use crate::state::tenants::scoped_tokens::ended;
 
 /// Maximum length of a database's format version.
@@ -50,6 +52,17 @@ impl ControlPlane {
             }
             SupplyChainRequest::ReportScan(report) => {
                 (None, What::RecordScan(findings::bounded(report, &self.state.supply_chain)?))
+            }
+            SupplyChainRequest::SetRefresh(set) => {
+                let key = idempotency_for(&caller, &set.idempotency_key, &set)?;
+                (Some(key), refresh_command(set)?)
+            }
+            SupplyChainRequest::ReportRefresh(mut report) => {
+                report.database.iter().try_for_each(|database| self.check_database(database))?;
+                report.error = findings::plain(&report.error, findings::ERROR_MAX);
+                let record =
+                    v1::RecordDatabaseRefreshCommand { node: caller.name, report: Some(report) };
+                (None, What::RecordRefresh(record))
             }
             read @ (SupplyChainRequest::ListKeys(_)
             | SupplyChainRequest::KeyFor(..)
@@ -106,6 +119,8 @@ impl ControlPlane {
             | SupplyChainRequest::RotateKey(..)
             | SupplyChainRequest::SetAttestations(_)
             | SupplyChainRequest::SetDatabase(_)
+            | SupplyChainRequest::SetRefresh(_)
+            | SupplyChainRequest::ReportRefresh(_)
             | SupplyChainRequest::ReportScan(_) => {
                 return Err(Refusal::invalid("a write was routed as a read"));
             }
@@ -211,4 +226,15 @@ impl ControlPlane {
         }
         Ok(())
     }
+}
+
+fn refresh_command(set: v1::SetDatabaseRefreshRequest) -> Result<What, Refusal> {
+    let v1::SetDatabaseRefreshRequest { url, interval_s, .. } = set;
+    if !url.is_empty() {
+        check_listing_url(&url)?;
+        if !DATABASE_REFRESH_INTERVAL_S.contains(&interval_s) {
+            return Err(Refusal::invalid("the interval of a refresh is from 1 second to 7 days"));
+        }
+    }
+    Ok(What::SetRefresh(v1::SetDatabaseRefreshCommand { url, interval_s }))
 }

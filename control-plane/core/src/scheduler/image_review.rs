@@ -1,5 +1,5 @@
-//! The leader's review of images: it assigns scans and copies of attestations to nodes, proposes the
-//! events of the patch clock, and counts what is overdue.
+//! The leader's review of images: it assigns scans, copies of attestations and the refresh of the
+//! database to nodes, proposes the events of the patch clock, and counts what is overdue.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,6 +39,8 @@ pub struct ImageCounts {
     pub unscanned: u64,
     /// The age of the vulnerability database.
     pub database_age_s: Option<u64>,
+    /// Whether the database's refresh is failing. Absent if it is off.
+    pub refresh_is_failing: Option<bool>,
 }
 
 /// The soft state of the review.
@@ -66,6 +68,8 @@ fn deadlines(state: &State, usage: &Usage<'_>, now_ms: u64) -> Deadlines {
     let mut clocks = Clocks::new(state);
     let database = state.supply_chain.database.as_ref();
     deadlines.counts.database_age_s = database.map(|it| now_ms.saturating_sub(it.built_ms) / 1000);
+    let refresh = state.database_refresh_status(now_ms);
+    deadlines.counts.refresh_is_failing = refresh.map(|it| !it.error.is_empty());
 
     for (&(project, digest), uses) in usage {
         let clock = clocks.of(project);
@@ -135,12 +139,20 @@ impl Scheduler<'_> {
         let state = self.state;
         let now_ms = self.time_ms();
         let usage = state.image_usage(None);
-        let Deadlines { counts, marks, upcoming_ms } = deadlines(state, &usage, now_ms);
+        let Deadlines { counts, marks, mut upcoming_ms } = deadlines(state, &usage, now_ms);
         let mut commands: Vec<_> =
             marks.into_iter().take(EVENTS_MAX).map(What::MarkOverdue).collect();
         if !state.unused_records(&usage, now_ms).is_empty() {
             commands.push(What::RemoveUnused(true));
         }
+
+        let refresh = match state.next_refresh() {
+            Some(next) if next.due_ms > now_ms => {
+                upcoming_ms.push(next.due_ms);
+                None
+            }
+            due => due,
+        };
 
         // Send each node its duties, unless its session already has them.
         let mut duties = self.image_duties(&usage, now_ms);
@@ -148,10 +160,12 @@ impl Scheduler<'_> {
         let mut sent = BTreeMap::new();
         for (node, session) in sessions {
             let (scan, attestations) = duties.remove(node).unwrap_or_default();
+            let own_refresh = refresh.as_ref().filter(|next| next.node == Some(*node));
             let wanted = v1::ImageDuties {
                 database: state.supply_chain.database.clone(),
                 scan: scan.into_iter().collect(),
                 attestations: attestations.into_iter().collect(),
+                refresh: own_refresh.map(|next| next.duty.clone()),
             };
             if self.soft.image_review.sent.get(session) != Some(&wanted) {
                 let duties = directive(Directive::ImageDuties(wanted.clone()));

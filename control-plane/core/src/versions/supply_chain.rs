@@ -19,9 +19,17 @@ pub(super) fn of_command(v1::SupplyChainCommand { what }: &v1::SupplyChainComman
                 findings,
                 counts: _,
                 error: _,
+                omitted: _,
+                detailed: _,
             })
             | What::MarkOverdue(v1::MarkOverdueCommand { project: _, digest: _, findings }),
         ) => newest(findings.iter().map(of_finding)),
+        Some(What::SetRefresh(v1::SetDatabaseRefreshCommand { url: _, interval_s: _ })) => {
+            Feature::Advisories
+        }
+        Some(What::RecordRefresh(v1::RecordDatabaseRefreshCommand { node: _, report })) => {
+            Feature::Advisories.max(newest(report.iter().map(of_refresh_report)))
+        }
         None
         | Some(
             What::RemoveUnused(_)
@@ -38,8 +46,9 @@ pub(super) fn of_command(v1::SupplyChainCommand { what }: &v1::SupplyChainComman
 }
 
 pub(super) fn of_snapshot(snapshot: &v1::SupplyChainSnapshot) -> Feature {
-    let v1::SupplyChainSnapshot { keys, database, images } = snapshot;
+    let v1::SupplyChainSnapshot { keys, database, images, refresh } = snapshot;
     let parts = keys.iter().map(of_key).chain(database.iter().map(of_database));
+    let parts = parts.chain(refresh.iter().map(of_refresh));
     Feature::SupplyChain.max(newest(parts.chain(images.iter().map(of_record))))
 }
 
@@ -58,6 +67,28 @@ pub(super) fn of_key(key: &v1::SigningKey) -> Feature {
 fn of_database(database: &v1::ScanDatabase) -> Feature {
     let v1::ScanDatabase { digest: _, built_ms: _, bytes: _, schema: _, imported_ms: _ } = database;
     Feature::SupplyChain
+}
+
+fn of_refresh(refresh: &v1::DatabaseRefresh) -> Feature {
+    let v1::DatabaseRefresh {
+        url: _,
+        interval_s: _,
+        attempt: _,
+        attempted_ms: _,
+        succeeded_ms: _,
+        node: _,
+        failures: _,
+        error: _,
+        next_ms: _,
+        running: _,
+    } = refresh;
+    Feature::Advisories
+}
+
+fn of_refresh_report(report: &v1::ReportDatabaseRefreshRequest) -> Feature {
+    let v1::ReportDatabaseRefreshRequest { attempt: _, database, error: _, lacks_scanner: _ } =
+        report;
+    newest(database.iter().map(of_database))
 }
 
 fn of_record(record: &v1::ImageTrustRecord) -> Feature {
@@ -79,6 +110,10 @@ fn of_scan(scan: &v1::ScanRecord) -> Feature {
         scanned_ms: _,
         findings,
         counts: None | Some(v1::FindingCounts { critical: _, high: _, medium: _, low: _, other: _ }),
+        // No command's effect depends on these two, and admission scans an image again if its record
+        // lacks what it needs. A version would end the option of a downgrade with the first scan.
+        omitted: _,
+        detailed: _,
     } = scan;
     newest(findings.iter().map(of_finding))
 }
@@ -95,6 +130,10 @@ fn of_finding(finding: &v1::ImageFinding) -> Feature {
         due_ms: _,
         // Only the leader's exceptions read them. Without them, a finding is overdue at worst.
         aliases: _,
+        // A member that drops these also drops `ScanRecord.detailed`.
+        known_exploited: _,
+        fixed_ms: _,
+        origin: _,
     } = finding;
     Feature::SupplyChain
 }

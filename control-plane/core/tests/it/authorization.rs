@@ -191,6 +191,8 @@ fn supply_chain_rows() -> Vec<(Request, &'static [Role])> {
         GetDatabase => PEOPLE_AND_NODES,
         SetDatabase(empty()) => OPERATORS,
         ReportScan(empty()) => NODES,
+        SetRefresh(empty()) => OPERATORS,
+        ReportRefresh(empty()) => NODES,
     };
     rows.into_iter().map(|(request, roles)| (Request::SupplyChain(request), roles)).collect()
 }
@@ -231,9 +233,11 @@ const SERVED_AS: &[(&str, &str)] = &[
     ("MoveSandbox", "Move"),
     ("OpenCheckpoint", "Open"),
     ("ReportCheckpoint", "Report"),
+    ("ReportDatabaseRefresh", "ReportRefresh"),
     ("RestoreSandbox", "Restore"),
     ("RotateKeys", "SetKeyRing"),
     ("RotateSigningKey", "RotateKey"),
+    ("SetDatabaseRefresh", "SetRefresh"),
     ("SetScanDatabase", "SetDatabase"),
     ("SignStatement", "KeyFor"),
 ];

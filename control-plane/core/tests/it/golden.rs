@@ -5,7 +5,7 @@ use prost::Message as _;
 use towline_control_core::raft::snapshot;
 use towline_proto::v1::StateSnapshot;
 
-const GOLDEN: [(u32, &[u8]); 28] = [
+const GOLDEN: [(u32, &[u8]); 29] = [
     (1, include_bytes!("golden/1.bin")),
     (2, include_bytes!("golden/2.bin")),
     (8, include_bytes!("golden/8.bin")),
@@ -34,6 +34,7 @@ const GOLDEN: [(u32, &[u8]); 28] = [
     (27, include_bytes!("golden/27-directories.bin")),
     (27, include_bytes!("golden/27-usage.bin")),
     (27, include_bytes!("golden/27-dedicated.bin")),
+    (27, include_bytes!("golden/27-advisories.bin")),
 ];
 
 #[test]

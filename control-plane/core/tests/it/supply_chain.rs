@@ -2,6 +2,8 @@
 //! operator `root` in `default`.
 #![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
+mod refresh;
+
 use towline_control_core::raft::snapshot;
 use towline_control_core::{
     Answer, Input, Refusal, RefusalKind, Request, Role, SupplyChainAnswer,
@@ -100,7 +102,8 @@ impl Tenants {
     ) -> Result<(), Refusal> {
         let database = digest(database);
         let error = error.into();
-        let report = v1::ReportScanRequest { digest: digest(image), database, findings, error };
+        let digest = digest(image);
+        let report = v1::ReportScanRequest { digest, database, findings, error, detailed: true };
         self.send("n", Ask::ReportScan(report)).map(drop)
     }
 

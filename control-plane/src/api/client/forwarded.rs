@@ -126,6 +126,12 @@ macro_rules! forwarded_calls {
             get_scan_database(GetScanDatabaseRequest) -> ScanDatabaseStatus:
                 call(|_| CoreRequest::SupplyChain(SupplyChainRequest::GetDatabase)),
                 Answer::SupplyChain(SupplyChainAnswer::Database(status)) => status;
+            set_database_refresh(SetDatabaseRefreshRequest) -> SetDatabaseRefreshResponse:
+                call(|set| CoreRequest::SupplyChain(SupplyChainRequest::SetRefresh(set))),
+                Answer::Done => v1::SetDatabaseRefreshResponse {};
+            report_database_refresh(ReportDatabaseRefreshRequest) -> ReportDatabaseRefreshResponse:
+                call(|report| CoreRequest::SupplyChain(SupplyChainRequest::ReportRefresh(report))),
+                Answer::Done => v1::ReportDatabaseRefreshResponse {};
             list_nodes(ListNodesRequest) -> ListNodesResponse:
                 read(|_| CoreRequest::ListNodes),
                 Answer::Nodes(nodes) => v1::ListNodesResponse { nodes };

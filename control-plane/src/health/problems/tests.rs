@@ -38,6 +38,7 @@ impl Cluster {
         };
         let facts = Facts {
             recovery: Vec::new(),
+            database_refresh: Some(v1::DatabaseRefresh::default()),
             now_ms: NOW_MS,
             started_ms: NOW_MS,
             for_operator: true,
@@ -72,7 +73,7 @@ impl Cluster {
 type Fault = (Alert, fn(&mut Cluster));
 
 /// Independent faults of a cluster with five members and five nodes, the most severe first.
-const FAULTS: [Fault; 13] = [
+const FAULTS: [Fault; 14] = [
     (Alert::NoLeader, |cluster| cluster.facts.members[0].leader = false),
     (Alert::MemberDiskLow, |cluster| {
         cluster.report(1).file_system.get_or_insert_default().pressure = true;
@@ -90,6 +91,9 @@ const FAULTS: [Fault; 13] = [
     }),
     (Alert::BackupFailed, Cluster::fail_backup),
     (Alert::BackupOverdue, |cluster| cluster.backup(1).last_success_ms -= 2 * HOUR_MS),
+    (Alert::DatabaseRefreshFailed, |cluster| {
+        cluster.facts.database_refresh.get_or_insert_default().error = "HTTP 404".into();
+    }),
     (Alert::GpuUnhealthy, |cluster| {
         cluster.nodes[2]
             .0

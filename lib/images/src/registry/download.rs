@@ -1,6 +1,9 @@
-//! Downloads a small file into memory: the first layer of an OCI artifact, or a URL. Both follow the
-//! address policy, and may be on this machine or its network.
+//! Downloads a file: the first layer of an OCI artifact, or a URL. Both follow the address policy, and
+//! may be on this machine or its network.
 
+use std::io::{self, Write as _};
+
+use bytes::Bytes;
 use reqwest::header::LOCATION;
 use reqwest::{Method, Request, Response, Url};
 use serde::Deserialize;
@@ -14,6 +17,7 @@ use super::retry::RetryPolicy;
 use super::session::{Get, Options, REDIRECTS_MAX, Session, resolve_location};
 use super::transport::{Transport, chunk, display_host, read};
 use crate::Digest;
+use crate::digest::Hashing;
 
 #[derive(Deserialize)]
 struct Artifact {
@@ -99,6 +103,46 @@ pub async fn download_pinned(
         return Err(PullError::WrongDigest { host, expected, found });
     }
     Ok(bytes)
+}
+
+/// The content of a URL that is too large for memory. The caller limits its size and duration.
+#[doc(hidden)] // internal
+pub struct Download {
+    response: Response,
+    received: Hashing<io::Sink>,
+}
+
+impl Download {
+    /// Requests a URL. Only one on this machine may use plain HTTP.
+    pub async fn start(url: &str) -> Result<Self, PullError> {
+        Ok(Self { response: get(url, false).await?, received: Hashing::new(io::sink()) })
+    }
+
+    /// Returns the size that the server has announced.
+    pub fn announced_bytes(&self) -> Option<u64> {
+        self.response.content_length()
+    }
+
+    /// Returns the next part of the content, or `None` at its end.
+    pub async fn next_part(&mut self) -> Result<Option<Bytes>, PullError> {
+        let part = chunk(&mut self.response).await?;
+        if let Some(bytes) = &part {
+            // A sink accepts everything.
+            let _ = self.received.write_all(bytes);
+        }
+        Ok(part)
+    }
+
+    /// Returns the digest of the parts so far.
+    pub fn digest(&self) -> Digest {
+        self.received.digest()
+    }
+}
+
+impl std::fmt::Debug for Download {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Download").field("bytes", &self.received.bytes()).finish_non_exhaustive()
+    }
 }
 
 /// Requests a URL and follows its redirects.

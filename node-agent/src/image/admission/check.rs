@@ -1,7 +1,9 @@
 //! The decision of admission, and its explanation. It does no IO.
 
 use towline_attest::{Bundle, PublicKey, TrustedKey, Verdict, predicate};
-use towline_policy::{ImageRules, PatchClock, Requirement, Signer, describe_finding};
+use towline_policy::{
+    ImageRules, PatchClock, Requirement, Signer, advise_on_finding, describe_finding, severity_name,
+};
 use towline_proto::v1;
 
 /// Maximum number of characters of an image's name or user in a message.
@@ -139,6 +141,11 @@ fn is_attested(
     Err(format!("{problem} ({step})"))
 }
 
+/// Returns whether a scan is recent and complete enough to show that nothing is overdue.
+pub(super) fn is_conclusive(clock: &PatchClock, scan: &v1::ScanRecord, now_ms: u64) -> bool {
+    !clock.is_stale(scan.database_built_ms, now_ms) && clock.can_judge(scan)
+}
+
 fn has_nothing_overdue(clock: &PatchClock, facts: &Facts) -> Result<(), String> {
     let v1::GetImageTrustResponse { image, database, now_ms, .. } = &facts.trust;
     let scan = image.as_ref().and_then(|image| image.scan.as_ref());
@@ -151,26 +158,26 @@ fn has_nothing_overdue(clock: &PatchClock, facts: &Facts) -> Result<(), String> 
             more => format!(", and {more} more"),
         };
         return Err(format!(
-            "it is {late} past the deadline for {}{others} (move it to a patched base with `tow \
-             image rebase`)",
-            describe_finding(worst)
+            "it is {late} past the deadline for {}{others} ({})",
+            describe_finding(worst),
+            advise_on_finding(worst)
         ));
     }
 
-    if let Some(severity) = scan.and_then(|scan| clock.severity_in_doubt(scan)) {
-        let severity = severity.as_str_name().rsplit('_').next().unwrap_or_default().to_lowercase();
+    if let Some(class) = scan.and_then(|scan| clock.class_in_doubt(scan, *now_ms)) {
         return Err(format!(
-            "it has more {severity} findings than the cluster records, and the recorded ones are \
-             ignored, so the others may be overdue (move it to a patched base with `tow image rebase`)"
+            "it has more {} findings than the cluster records, and the others may be overdue (`tow \
+             image scan` lists all that need a patch)",
+            severity_name(class.severity)
         ));
     }
 
-    if scan.is_some_and(|scan| !clock.is_stale(scan.database_built_ms, *now_ms)) {
+    if scan.is_some_and(|scan| is_conclusive(clock, scan, *now_ms)) {
         return Ok(());
     }
 
     // Without a recent scan, the absence of findings proves nothing. Explain why there is none.
-    let import = "an operator can run `tow image db import`";
+    let import = "an operator can run `tow image db refresh` or `tow image db import`";
     let failure = image.as_ref().and_then(|image| image.failure.as_ref());
     let error = facts.scan_error.as_ref().or(failure.map(|failure| &failure.reason));
     Err(match (database, error) {
@@ -182,6 +189,11 @@ fn has_nothing_overdue(clock: &PatchClock, facts: &Facts) -> Result<(), String> 
             age(database.built_ms, *now_ms)
         ),
         (Some(_), Some(error)) => format!("it could not be scanned: {error}"),
+        (Some(_), None) if scan.is_some_and(|scan| !clock.can_judge(scan)) => {
+            "its scan was recorded by an older release, and lacks facts that this rule needs (finish \
+             the cluster's upgrade)"
+                .to_owned()
+        }
         (Some(_), None) => "it has no recent scan (run `tow image scan`)".to_owned(),
     })
 }

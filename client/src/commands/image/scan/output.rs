@@ -1,9 +1,9 @@
 //! The table and the JSON object of a scan.
 
 use serde::Serialize;
-use towline_policy::severity_name;
+use towline_policy::{origin_name, severity_name};
 use towline_sdk::human;
-use towline_supply_chain::scan::{Finding, Scan};
+use towline_supply_chain::scan::{Finding, Scan, fix_date};
 
 use crate::commands::image::database::DatabaseView;
 
@@ -35,6 +35,9 @@ struct FindingView<'a> {
     purl: Option<&'a str>,
     path: Option<&'a str>,
     fixed_in: Option<&'a str>,
+    fixed_ms: Option<u64>,
+    known_exploited: bool,
+    origin: Option<&'static str>,
     first_seen_ms: Option<u64>,
     due_ms: Option<u64>,
     overdue: Option<bool>,
@@ -84,6 +87,9 @@ fn finding_view<'a>(finding: &Finding<'a>) -> FindingView<'a> {
         purl: non_empty(&vulnerability.purl),
         path: non_empty(&vulnerability.path),
         fixed_in: non_empty(&vulnerability.fixed_in),
+        fixed_ms: Some(vulnerability.fixed_ms).filter(|fixed_ms| *fixed_ms != 0),
+        known_exploited: vulnerability.known_exploited,
+        origin: origin_name(vulnerability.origin()),
         first_seen_ms: recorded.map(|it| it.first_seen_ms),
         due_ms: recorded.map(|it| it.due_ms).filter(|due_ms| *due_ms != 0),
         overdue: recorded.map(|it| it.overdue),
@@ -96,7 +102,17 @@ fn finding_view<'a>(finding: &Finding<'a>) -> FindingView<'a> {
 
 /// Returns the lines of the table, followed by a summary.
 pub(super) fn table(scan: &Scan<'_>) -> Vec<String> {
-    let heading = ["SEVERITY", "ID", "PACKAGE", "TYPE", "VERSION", "FIXED IN", "DUE"];
+    let heading = [
+        "SEVERITY",
+        "ID",
+        "PACKAGE",
+        "TYPE",
+        "VERSION",
+        "FIXED IN",
+        "DUE",
+        "FIX DATE",
+        "EXPLOITED",
+    ];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     rows.extend(scan.open().map(|finding| {
         let vulnerability = finding.found;
@@ -105,7 +121,8 @@ pub(super) fn table(scan: &Scan<'_>) -> Vec<String> {
             Some(recorded) if recorded.due_ms != 0 => human::until(recorded.due_ms),
             _ => "-".into(),
         };
-        let cells: [&str; 7] = [
+        let date = fix_date(vulnerability);
+        let cells: [&str; 9] = [
             severity_name(vulnerability.severity()),
             &vulnerability.id,
             &vulnerability.package,
@@ -113,6 +130,8 @@ pub(super) fn table(scan: &Scan<'_>) -> Vec<String> {
             &vulnerability.version,
             non_empty(&vulnerability.fixed_in).unwrap_or("-"),
             &due,
+            date.as_deref().unwrap_or("-"),
+            if vulnerability.known_exploited { "yes" } else { "-" },
         ];
         cells.iter().map(|cell| human::shortened(cell, 60)).collect()
     }));
@@ -135,6 +154,10 @@ fn summary(scan: &Scan<'_>) -> String {
         (count, true) => format!("{} ({})", findings(count), counts.join(", ")),
         (count, false) => format!("at least {} ({})", findings(count), counts.join(", ")),
     };
+    let exploited = match scan.open().filter(|finding| finding.found.known_exploited).count() {
+        0 => String::new(),
+        count => format!(", {count} known to be exploited"),
+    };
     let suppressed = match scan.findings.len() - severities.len() {
         0 => String::new(),
         count => format!(", {count} suppressed by VEX"),
@@ -144,7 +167,9 @@ fn summary(scan: &Scan<'_>) -> String {
     let packages = scan.scanned.packages;
     let plural = if packages == 1 { "" } else { "s" };
     let age = human::age(scan.database.built_ms);
-    format!("{name}: {result}{suppressed}; {packages} package{plural}, database built {age} ago")
+    format!(
+        "{name}: {result}{exploited}{suppressed}; {packages} package{plural}, database built {age} ago"
+    )
 }
 
 pub(super) fn findings(count: usize) -> String {

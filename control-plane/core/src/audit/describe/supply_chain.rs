@@ -6,6 +6,7 @@ use super::{Described, Events, Recorded, for_user, in_project};
 use crate::audit::system_event;
 use crate::input::supply_chain::SupplyChainRequest as Request;
 use crate::state::State;
+use crate::state::catalog::supply_chain::refresh::check_listing_url;
 
 /// Describes a request about the supply chain.
 pub(super) fn of_request(events: Events<'_>, request: &Request) -> Described {
@@ -29,6 +30,20 @@ pub(super) fn of_request(events: Events<'_>, request: &Request) -> Described {
         Request::SetDatabase(it) => {
             events.change("scan-database.put", it.database.as_ref().map_or("", |it| &it.digest))
         }
+        Request::SetRefresh(it) if it.url.is_empty() => {
+            events.change("scan-database.refresh", "off")
+        }
+        // A URL that is refused may contain a password.
+        Request::SetRefresh(it) if check_listing_url(&it.url).is_err() => {
+            events.change("scan-database.refresh", "")
+        }
+        Request::SetRefresh(it) => {
+            events.event("scan-database.refresh", &it.url, format!("interval_s={}", it.interval_s))
+        }
+        Request::ReportRefresh(it) => match &it.database {
+            Some(database) => events.change("scan-database.put", &database.digest),
+            None => return events.if_denied("scan-database.put"),
+        },
         Request::ListKeys(_) => return events.if_denied("key.read"),
         Request::GetImage(_) | Request::ListImages(_) => return events.if_denied("image.read"),
         Request::GetDatabase => return events.if_denied("scan-database.read"),

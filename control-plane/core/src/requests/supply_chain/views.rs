@@ -138,6 +138,11 @@ impl ControlPlane {
         let mut clocks = Clocks::new(&self.state);
         let clock = clocks.of(if caller.role == Role::Node { SHARED } else { own });
         let stale = database.as_ref().is_some_and(|it| clock.is_stale(it.built_ms, now_ms));
-        v1::ScanDatabaseStatus { database, stale, now_ms }
+        let refresh = if caller.role == Role::Node {
+            None
+        } else {
+            self.state.database_refresh_status(now_ms)
+        };
+        v1::ScanDatabaseStatus { database, stale, now_ms, refresh }
     }
 }

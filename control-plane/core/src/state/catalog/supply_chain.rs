@@ -3,6 +3,7 @@
 //! A record belongs to a project and a digest, so one project's attestations and patch clock never
 //! affect another's. The records of shared images apply wherever a project has none of its own.
 
+pub(crate) mod refresh;
 mod scans;
 pub(crate) mod usage;
 pub(crate) mod views;
@@ -31,6 +32,8 @@ pub struct SupplyChain {
     /// Records by project and digest.
     records: Table<Key, ImageTrustRecord>,
     pub(crate) database: Option<v1::ScanDatabase>,
+    /// Absent unless an operator has turned the refresh on.
+    refresh: Option<v1::DatabaseRefresh>,
 }
 
 /// Wraps a change of the supply chain as a command.
@@ -81,7 +84,7 @@ impl SupplyChain {
     }
 
     pub(crate) fn is_unused(&self) -> bool {
-        self.database.is_none() && self.records.is_empty()
+        self.database.is_none() && self.refresh.is_none() && self.records.is_empty()
     }
 
     /// Returns a copy of a record to change, or a new one.
@@ -113,12 +116,14 @@ impl SupplyChain {
             keys: self.keys.values().flatten().cloned().collect(),
             database: self.database.clone(),
             images: self.records().cloned().collect(),
+            refresh: self.refresh.clone(),
         };
         (snapshot != v1::SupplyChainSnapshot::default()).then_some(snapshot)
     }
 
     pub(crate) fn from_snapshot(snapshot: v1::SupplyChainSnapshot) -> Self {
-        let mut tables = Self { database: snapshot.database, ..Self::default() };
+        let mut tables =
+            Self { database: snapshot.database, refresh: snapshot.refresh, ..Self::default() };
         tables.set_keys(&snapshot.keys);
         snapshot.images.into_iter().for_each(|record| tables.insert(record));
         tables
@@ -135,6 +140,8 @@ impl State {
             Some(What::AddKey(add)) => self.add_signing_key(add)?,
             Some(What::SetAttestations(set)) => self.set_attestations(set)?,
             Some(What::SetDatabase(set)) => self.set_scan_database(set)?,
+            Some(What::SetRefresh(set)) => self.set_refresh(set),
+            Some(What::RecordRefresh(record)) => self.record_refresh(record)?,
             Some(What::RecordScan(scan)) => self.record_scan(scan, changes)?,
             Some(What::MarkOverdue(mark)) => self.mark_overdue(mark, changes),
             Some(What::RemoveUnused(_)) => {

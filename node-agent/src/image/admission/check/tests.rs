@@ -84,6 +84,7 @@ fn scanned(database_days: u64, finding_days: Option<u64>) -> Facts {
         package: "libexample".into(),
         version: "1.0".into(),
         fixed_in: "1.1".into(),
+        origin: v1::PackageOrigin::Base.into(),
         first_seen_ms: NOW_MS - days * DAY_MS,
         ..Default::default()
     });
@@ -117,14 +118,50 @@ fn policy_cannot_loosen_a_ceilings_clock() {
     assert_eq!(
         refused(require, "", &late),
         "the image `app:1` is not admitted: policy `prod` requires `no-overdue`, but it is 2d past \
-         the deadline for TEST-1 (critical) in libexample 1.0, fixed in 1.1 (move it to a patched \
-         base with `tow image rebase`)"
+         the deadline for TEST-1 (critical) in libexample 1.0, fixed in 1.1 (move the image to a \
+         patched base with `tow image rebase`, or rebuild it on one)"
     );
     for exception in ["ignore = ['TEST-1']", "deadlines.critical = '30d'"] {
         let loose = format!("{require}\n{exception}");
         assert_eq!(refused(&loose, "", &late), "");
         assert_eq!(refused(require, exception, &late), "");
         assert!(refused(&loose, require, &late).contains("the cluster ceiling requires"));
+    }
+}
+
+fn record(facts: &mut Facts) -> &mut v1::ScanRecord {
+    facts.trust.image.get_or_insert_default().scan.get_or_insert_default()
+}
+
+#[test]
+fn record_of_an_older_release_passes_only_rules_that_it_can_answer() {
+    let require = "require = ['no-overdue']";
+    let mut facts = scanned(0, Some(1));
+    for setting in ["deadlines.exploited = '0s'", "count_from_fix = true"] {
+        record(&mut facts).detailed = false;
+        assert!(refused(require, setting, &facts).contains("an older release"));
+        record(&mut facts).detailed = true;
+        assert_eq!(refused(require, setting, &facts), "");
+    }
+
+    // The record does not say what it has left out.
+    record(&mut facts).counts = Some(v1::FindingCounts { critical: 2, ..Default::default() });
+    assert!(refused(require, "", &facts).contains("an older release"));
+}
+
+#[test]
+fn only_a_fixed_package_of_the_base_gets_the_advice_to_rebase() {
+    use v1::PackageOrigin::{Application, Base, Compiler, Installed, Unspecified};
+
+    let mut facts = scanned(0, Some(9));
+    for origin in [Application, Base, Compiler, Installed, Unspecified] {
+        for fixed_in in ["1.1", ""] {
+            let finding = &mut record(&mut facts).findings[0];
+            finding.set_origin(origin);
+            finding.fixed_in = fixed_in.into();
+            let refusal = refused("require = ['no-overdue']", "", &facts);
+            assert_eq!(refusal.contains("rebase"), origin == Base && !fixed_in.is_empty());
+        }
     }
 }
 

@@ -132,6 +132,8 @@ impl State {
                     scanned_ms: self.now_ms,
                     findings,
                     counts: scan.counts,
+                    omitted: scan.omitted.clone(),
+                    detailed: scan.detailed,
                 });
             } else if record.scan.as_ref().is_none_or(|it| it.database != database.digest) {
                 // A failure on one node does not undo the same scan's success on another.
