@@ -310,6 +310,9 @@ impl Verb {
             Self::Offer(args) => args.json,
             Self::Events(args) => args.json,
             Self::Trace(args) => args.json,
+            Self::Mcp(commands::mcp::McpArgs { verb: commands::mcp::McpVerb::Login(args) }) => {
+                args.json
+            }
             Self::Mcp(commands::mcp::McpArgs { verb: commands::mcp::McpVerb::Catalog(args) }) => {
                 args.json
             }

@@ -27,15 +27,16 @@ use towline_sdk::feed;
 
 use claims::Claims;
 pub use connections::{Connections, connections};
-use error::GatewayError;
+use error::{Denial, GatewayError};
 use rights::{Plan, Rights};
 use server::Server;
 
 use crate::CancellationToken;
-use crate::catalog::{CatalogFile, Definitions, Entry, Index};
+use crate::catalog::{CatalogFile, Definition, Definitions, Entry, Index};
 use crate::handler::relay::Relay;
 use crate::handler::{self, Handler};
 use crate::host::{Host, HostError};
+use crate::oauth::SignIns;
 use crate::output::Outputs;
 
 /// The default time without calls after which a server is removed.
@@ -200,6 +201,20 @@ impl<H: GatewayHost> Gateway<'_, H> {
         Ok(rights)
     }
 
+    /// Decides on a server or one of its tools, with the user's sign-in to it if there is one.
+    fn decide(
+        &self,
+        rights: &Rights,
+        name: &str,
+        entry: &Definition,
+        tool: Option<&str>,
+    ) -> Result<(String, Plan), Denial> {
+        match SignIns::of(&self.settings.catalog).find(name, entry) {
+            Some(signed_in_ms) => rights.admit_signed_in(name, entry, tool, signed_in_ms),
+            None => rights.admit(name, entry, tool),
+        }
+    }
+
     /// Returns the server with this name if it is starting or running.
     fn live_server(&self, name: &str) -> Option<Rc<Server>> {
         self.servers.borrow().get(name).filter(|server| server.is_live()).cloned()
@@ -265,9 +280,9 @@ impl<H: GatewayHost> Gateway<'_, H> {
             let Some(catalog) = catalog else { continue };
             for (name, server) in self.servers.borrow().iter() {
                 let is_current = match (&rights, catalog.entries.get(name)) {
-                    (Some(rights), Some(entry)) => {
-                        rights.admit(name, entry, None).is_ok_and(|(_, plan)| plan == server.plan)
-                    }
+                    (Some(rights), Some(entry)) => self
+                        .decide(rights, name, entry, None)
+                        .is_ok_and(|(_, plan)| plan == server.plan),
                     _ => false,
                 };
                 if !is_current {

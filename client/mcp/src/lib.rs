@@ -2,7 +2,8 @@
 //!
 //! A [`transport`] passes requests to a [`handler`], which hands each tool call to the [`server`]
 //! or the gateway. Both reach sandboxes through a [`host`], which [`local`] implements, and cap their
-//! results with [`output`]. [`install`] registers them with MCP clients.
+//! results with [`output`]. [`install`] registers them with MCP clients, and `oauth` signs the user in
+//! to remote servers.
 
 pub mod catalog;
 pub mod gateway;
@@ -10,6 +11,8 @@ pub mod handler;
 pub mod host;
 pub mod install;
 pub mod local;
+#[doc(hidden)] // internal
+pub mod oauth;
 pub mod output;
 pub mod server;
 pub mod transport;

@@ -18,6 +18,8 @@ const UNSCOPED_COMMANDS: &[(&str, &[&str])] = &[
             "help",
             "init",
             "mcp catalog",
+            "mcp login",
+            "mcp logout",
             "policy lists",
             "ssh-config",
             "version",

@@ -3,6 +3,8 @@
 pub mod catalog;
 pub mod gateway;
 pub mod install;
+#[doc(hidden)] // internal
+pub mod login;
 mod reaper;
 pub mod serve;
 
@@ -31,6 +33,10 @@ pub enum McpVerb {
     Gateway(Box<gateway::GatewayArgs>),
     /// Manage the gateway's catalog of servers and services
     Catalog(catalog::CatalogArgs),
+    /// Sign in to a remote server of the catalog with a browser, or list your sign-ins
+    Login(login::LoginArgs),
+    /// Sign out of a remote server, and revoke its tokens
+    Logout(login::LogoutArgs),
     /// Dispose of the sandboxes on standard input once it ends; started by `tow mcp serve`
     #[command(hide = true)]
     Reap,
@@ -46,6 +52,8 @@ pub(super) async fn run(
         McpVerb::Serve(args) => serve::run(*args, branch, env).await,
         McpVerb::Gateway(args) => gateway::run(*args, env).await,
         McpVerb::Catalog(args) => catalog::run(args, env).await,
+        McpVerb::Login(args) => login::run(args, env).await,
+        McpVerb::Logout(args) => login::logout(args, env).await,
         McpVerb::Reap => reaper::run(env).await,
         McpVerb::Install(args) => install::run(&args, check, env),
     }

@@ -9,7 +9,7 @@ use towline_sdk::human;
 
 use super::SERVERS_MAX;
 use super::claims::QUALIFIED;
-use super::server::Ended;
+use super::server::{Ended, sign_in_failure};
 use crate::catalog::CatalogError;
 use crate::handler::{InvalidArguments, message};
 use crate::host::HostError;
@@ -101,7 +101,10 @@ impl From<ServiceError> for GatewayError {
     fn from(error: ServiceError) -> Self {
         match error {
             ServiceError::ResponseTooLarge { .. } => Self::TooLarge,
-            ServiceError::TransportSend(cause) => Self::Remote(cause.error.to_string()),
+            ServiceError::TransportSend(cause) => match sign_in_failure(&cause) {
+                Some(failure) => Self::Remote(failure.to_string()),
+                None => Self::Remote(cause.error.to_string()),
+            },
             error => Self::Server(Box::new(error)),
         }
     }

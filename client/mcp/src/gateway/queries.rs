@@ -90,7 +90,7 @@ impl<H: GatewayHost> Gateway<'_, H> {
         let catalog = self.catalog()?;
         let permitted = servers.iter().filter(|server| {
             let Some(entry) = catalog.entries.get(&server.name) else { return false };
-            let admitted = rights.admit(&server.name, entry, Some(T::FEATURE.method()));
+            let admitted = self.decide(rights, &server.name, entry, Some(T::FEATURE.method()));
             admitted.is_ok_and(|(_, plan)| plan == server.plan)
         });
         let lists = permitted.map(async |server| (&server.name, server.list::<T>().await));

@@ -33,6 +33,8 @@ pub(super) struct Plan {
     pub(super) memory_mib: u64,
     pub(super) policy: Policy,
     pub(super) allow: Vec<String>,
+    /// The time of the user's sign-in that authorises the requests to a remote server.
+    pub(super) signed_in_ms: Option<u64>,
 }
 
 /// A caller's rules at one time.
@@ -71,6 +73,39 @@ impl Rights {
         self.rules.decide_mcp(server, Some(tool)).allowed
     }
 
+    /// Like [`Self::admit`], for a remote server to which the user has signed in.
+    pub(super) fn admit_signed_in(
+        &self,
+        name: &str,
+        entry: &Definition,
+        tool: Option<&str>,
+        signed_in_ms: u64,
+    ) -> Result<(String, Plan), Denial> {
+        // No sandbox has the user's account, so reaching the server's host is not enough.
+        let decision = self.rules.decide_mcp(name, tool);
+        if decision.allowed && !(self.is_user || decision.is_granted) {
+            return Err(self.ungranted(name, "the user's sign-in"));
+        }
+
+        // The sign-in replaces the entry's credentials. The node could put a secret into a request
+        // only by ending TLS, which the gateway does not accept when it sends a token.
+        let mut entry = entry.filled(&entry.all_secrets().map(|it| (it.as_str(), None)).collect());
+        entry.secrets.clear();
+        entry.optional_secrets.clear();
+        entry.headers.retain(|header, _| !header.eq_ignore_ascii_case("authorization"));
+
+        let (rule, plan) = self.admit(name, &entry, tool)?;
+        Ok((rule, Plan { signed_in_ms: Some(signed_in_ms), ..plan }))
+    }
+
+    /// Returns the denial of a server that needs more than the caller has.
+    fn ungranted(&self, name: &str, lacked: &str) -> Denial {
+        Denial {
+            rule: format!("policy {}: the server needs {lacked}", self.policy()),
+            hint: format!("grant it with `allow = [\"{name}\"]` under `[mcp]` in the policy"),
+        }
+    }
+
     /// Decides on a server or one of its tools. Returns the rule that allows it, and its plan.
     pub(super) fn admit(
         &self,
@@ -87,10 +122,7 @@ impl Rights {
         let entry = &entry.resolved();
         let is_granted = self.is_user || decision.is_granted;
         if !is_granted && let Some(lacked) = self.lacks(entry) {
-            return Err(Denial {
-                rule: format!("policy {}: the server needs {lacked}", self.policy()),
-                hint: format!("grant it with `allow = [\"{name}\"]` under `[mcp]` in the policy"),
-            });
+            return Err(self.ungranted(name, &lacked));
         }
 
         // A granted server gets the network that its entry asks for. Any other is confined to what
@@ -134,7 +166,7 @@ impl Rights {
             headers: entry.headers,
             ..Definition::default()
         };
-        Ok((decision.rule, Plan { entry, unset, memory_mib, policy, allow }))
+        Ok((decision.rule, Plan { entry, unset, memory_mib, policy, allow, signed_in_ms: None }))
     }
 
     /// Describes a right that an entry needs and the caller does not have.
@@ -196,15 +228,17 @@ mod tests {
     }
 
     fn admit_entry(document: &str, entry: &Definition) -> Result<Plan, Denial> {
+        rights(document).admit("api", entry, Some("get")).map(|(_, plan)| plan)
+    }
+
+    fn rights(document: &str) -> Rights {
         let access = v1::SandboxAccess {
             policy: "web".into(),
             document: document.into(),
             secrets: vec![v1::NamedSecret { name: "OWN".into(), spec: None }],
             ..Default::default()
         };
-        let rights =
-            Rights { rules: Rules::new(&access).unwrap(), access, is_user: false, sandbox: None };
-        rights.admit("api", entry, Some("get")).map(|(_, plan)| plan)
+        Rights { rules: Rules::new(&access).unwrap(), access, is_user: false, sandbox: None }
     }
 
     const WEB: &str = "[egress]\nallow = ['a.example']\ndeny = ['192.0.2.0/24']\n";
@@ -242,6 +276,25 @@ mod tests {
         assert_eq!(confined.optional_secrets, ["OWN"]);
         assert_eq!(confined.command, ["{{OWN}}"]);
         assert_eq!(admit_entry(granting, &entry).unwrap().entry, entry);
+    }
+
+    #[test]
+    fn a_sign_in_needs_a_grant_and_replaces_the_secrets() {
+        let headers = [("Authorization", "Bearer a"), ("X-Key", "{{OWN}}"), ("X-Team", "web")];
+        let entry = Definition {
+            url: Some("https://a.example/mcp".into()),
+            secrets: owned(&["OWN"]),
+            headers: headers.map(|(name, value)| (name.into(), value.into())).into(),
+            ..Definition::default()
+        };
+        assert!(admit_entry(WEB, &entry).is_ok());
+        assert!(rights(WEB).admit_signed_in("api", &entry, None, 1).is_err());
+
+        let granting = rights("[mcp]\nallow = ['api/get']");
+        assert!(granting.admit_signed_in("api", &entry, Some("put"), 1).is_err());
+        let (_, plan) = granting.admit_signed_in("api", &entry, Some("get"), 1).unwrap();
+        assert_eq!((plan.signed_in_ms, plan.entry.secrets.len()), (Some(1), 0));
+        assert_eq!(plan.entry.headers.keys().collect::<Vec<_>>(), ["X-Team"]);
     }
 
     #[test]

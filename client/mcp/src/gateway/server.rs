@@ -3,11 +3,13 @@
 //! The sandbox has a short timeout at which the cluster removes it, and the gateway renews that
 //! timeout. A gateway that is killed or cut off therefore leaves nothing behind.
 
+mod bearer;
 mod disks;
 mod features;
 mod meter;
 mod remote;
 mod sandbox;
+mod tls;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -30,8 +32,10 @@ use super::error::GatewayError;
 use super::rights::Plan;
 use crate::catalog::Definition;
 use crate::host::{Host, HostError};
+use crate::oauth::{SignIns, Tokens};
 use crate::output::{Capture, Outputs};
 use crate::transport::MESSAGE_MAX;
+pub(super) use bearer::sign_in_failure;
 pub(super) use features::{Feature, ITEMS_MAX, Item};
 use meter::{Meter, OUTPUT_MAX};
 
@@ -52,7 +56,7 @@ const PIPE_SIZE: usize = 64 << 10;
 pub(super) enum Ended {
     #[error("was released")]
     Released,
-    #[error("was stopped because its policy or catalog entry changed; call it again")]
+    #[error("was stopped because its policy, catalog entry or sign-in changed; call it again")]
     RulesChanged,
     #[error("could not be started: {0}")]
     Start(HostError),
@@ -62,6 +66,8 @@ pub(super) enum Ended {
     Handshake(Box<ClientInitializeError>),
     #[error("could not be reached over Streamable HTTP: {0}. Check its URL and its secrets")]
     Unreachable(String),
+    #[error("cannot be used: {0}")]
+    SignIn(String),
     #[error("did not answer within {0} s and was stopped; the next call restarts it")]
     Unanswered(u64),
     #[error(
@@ -239,11 +245,13 @@ impl Server {
         // The name is chosen in advance, so that the sandbox can be removed even if its creation is
         // cut short.
         let name = sandbox::new_name(&self.name);
+        let tokens = self.tokens(settings);
         let serving = async {
             let starting = Box::pin(sandbox::start(host, &name, self, settings));
             match timeout(START_TIMEOUT, starting).await {
                 Ok(Ok((transport, entry))) if entry.url.is_some() => {
-                    let serving = Box::pin(self.serve_remote(&transport, &entry, outputs));
+                    let serving =
+                        Box::pin(self.serve_remote(&transport, &entry, tokens.clone(), outputs));
                     serving.await.unwrap_or_else(Ended::Start)
                 }
                 Ok(Ok((transport, entry))) => self.serve(&transport, &entry, outputs).await,
@@ -262,6 +270,17 @@ impl Server {
         if let Err(error) = sandbox::remove(host, &name).await {
             tracing::debug!(%error, name, "could not remove a server's sandbox before its timeout");
         }
+
+        // The gateway may exit now, and an unfinished refresh would cost the user their sign-in.
+        if let Some(tokens) = &tokens {
+            tokens.settle().await;
+        }
+    }
+
+    /// Returns the source of a remote server's tokens, if the user has signed in to it.
+    fn tokens(&self, settings: &Settings) -> Option<Tokens> {
+        let url = self.plan.entry.url.as_ref()?;
+        Some(Tokens::new(SignIns::of(&settings.catalog), &self.name, url, self.plan.signed_in_ms?))
     }
 
     /// Runs the server's process and an MCP client of it.

@@ -135,7 +135,7 @@ impl<H: GatewayHost> Gateway<'_, H> {
         let entries = names.into_iter().filter_map(|name| Some((name, catalog.entries.get(name)?)));
         let usable = entries.filter(|(name, entry)| {
             let tool = entry.service.as_ref().map(|_| SERVICE_TOOL);
-            rights.admit(name, entry, tool).is_ok()
+            self.decide(rights, name, entry, tool).is_ok()
         });
 
         let servers = usable.take(limit).map(|(name, entry)| {
@@ -301,7 +301,7 @@ impl<H: GatewayHost> Gateway<'_, H> {
         if let Some(long) = tool.filter(|tool| tool.len() > QUERY_MAX) {
             return Err(GatewayError::NoTool(name.into(), long.into()));
         }
-        let (rule, plan) = rights.admit(name, entry, tool).map_err(GatewayError::Denied)?;
+        let (rule, plan) = self.decide(rights, name, entry, tool).map_err(GatewayError::Denied)?;
         record.call.rule = rule;
         Ok((entry.clone(), plan))
     }

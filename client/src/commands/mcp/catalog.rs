@@ -165,6 +165,9 @@ pub(super) async fn run(args: CatalogArgs, env: &Env) -> Outcome {
             file.remove(&names)?;
             removed.retain(|name, _| names.contains(name));
             print_changed(&removed, env)?;
+            for name in &names {
+                super::login::sign_out(&file, name, env).await?;
+            }
         }
     }
     Ok(Exit::OK)
