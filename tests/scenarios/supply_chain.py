@@ -31,6 +31,7 @@ create table cpes (id integer primary key, part text not null, vendor text, prod
   language text, software_edition text, target_hardware text, target_software text, other text);
 create table affected_cpe_handles (id integer primary key, vulnerability_id integer not null, cpe_id integer,
   blob_id integer);
+create table known_exploited_vulnerability_handles (id integer primary key, cve text not null, blob_id integer);
 insert into providers (id, version) values ('invented', '1'), ('nvd', '1');
 insert into operating_systems values (1, 'debian', 'debian', '12', '', '', 'bookworm', '');
 """
@@ -41,7 +42,7 @@ class Advisory:
     """A flaw in all versions of a package below `fixed`, or in all if there is no fix.
 
     The ecosystem is `deb` for Debian 12, `python`, `npm` or `go-module`. With `cpe`, the package is
-    `VENDOR:PRODUCT`.
+    `VENDOR:PRODUCT`. `exploited` puts the first alias, which must be a CVE, into CISA's catalogue.
     """
     id: str
     package: str
@@ -50,6 +51,8 @@ class Advisory:
     ecosystem: str = "deb"
     description: str = "An invented flaw."
     aliases: tuple = ()
+    fix_date: str = ""
+    exploited: bool = False
 
 
 def tool(name):
@@ -82,8 +85,11 @@ def debian(packages):
     return {"/etc/os-release": release, "/var/lib/dpkg/status": status}
 
 
-def database(advisories, age_days=0.0, addition=4):
-    """Returns the archive of a database of schema 6.1.`addition` that was built `age_days` ago."""
+def database(advisories, age_days=0.0, addition=4, damage=""):
+    """Returns the archive of a database of schema 6.1.`addition` that was built `age_days` ago.
+
+    `damage` has SQL statements that run at the end.
+    """
     folder = Path(tempfile.mkdtemp(prefix="database-", dir=harness.root))
     built = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=age_days)
     packages = {}
@@ -104,6 +110,11 @@ def database(advisories, age_days=0.0, addition=4):
             versions = {"type": {"deb": "dpkg", "npm": "semver", "go-module": "go", "cpe": ""}.get(it.ecosystem, it.ecosystem),
                         "constraint": f"< {it.fixed}" if it.fixed else ""}
             fix = {"version": it.fixed, "state": "fixed" if it.fixed else "not-fixed"}
+            if it.fix_date:
+                fix["detail"] = {"available": {"date": it.fix_date, "kind": "advisory"}}
+            if it.exploited:
+                entry = json.dumps({"cve": it.aliases[0], "date_added": "2021-11-03T00:00:00Z"})
+                insert("known_exploited_vulnerability_handles", it.aliases[0], insert("blobs", entry))
             affected = json.dumps({"cves": list(it.aliases), "ranges": [{"version": versions, "fix": fix}]})
             if it.ecosystem == "cpe":
                 cpe = insert("cpes", "a", *it.package.split(":"), *[""] * 6)
@@ -111,6 +122,7 @@ def database(advisories, age_days=0.0, addition=4):
                 continue
             insert("affected_package_handles", flaw, 1 if it.ecosystem == "deb" else None,
                    packages[it.ecosystem, it.package], insert("blobs", affected))
+        db.executescript(damage)
     with tarfile.open(folder / "database.tar.gz", "w:gz") as archive:
         archive.add(folder / "vulnerability.db", "vulnerability.db")
     return folder / "database.tar.gz"

@@ -150,6 +150,55 @@ class PatchClock(Case):
 
 
 @long_only
+class AdvisoryDetails(Case):
+    """An image has an old Django, which the cluster sees for the first time."""
+
+    OLD_FIX = Advisory("TEST-2019-0001", "django", "2.2.4", "high", "python", fix_date="2019-08-01")
+    EXPLOITED = Advisory("TEST-2030-0200", "libexample", "1.1", "unknown", aliases=("CVE-2099-0200",), exploited=True)
+
+    @classmethod
+    def setUpClass(cls):
+        cls.client = Embedded("admission-details")
+        supply_chain.install(cls.client.root / "cache")
+        django = {"/usr/local/lib/python3.13/site-packages/Django-2.2.0.dist-info/METADATA": "Name: Django\nVersion: 2.2.0\n"}
+        image = images.build("admission-django", files=supply_chain.debian({"libexample": "1.0"}) | django)
+        cls.client.tow("image", "import", image, "app:1")
+
+    def use(self, advisories):
+        self.client.tow("image", "db", "import", database(advisories))
+        self.client.tow("image", "scan", "app:1")
+
+    def policy(self, settings):
+        return ["--policy", self.client.policy(requiring("no-overdue", more=settings))]
+
+    def test_a_policy_refuses_by_exploitation_and_by_the_date_of_a_fix(self):
+        self.use([self.OLD_FIX, self.EXPLOITED])
+        self.assert_admitted(self.client, "app:1", *self.policy(""))
+        self.assert_refused(self.client, "app:1", self.policy("count_from_fix = true"),
+                            self.OLD_FIX.id, "upgrade django in the application's dependencies")
+        self.assert_refused(self.client, "app:1", self.policy('deadlines.exploited = "0s"'),
+                            self.EXPLOITED.id, "known to be exploited", "tow image rebase")
+        self.assert_admitted(self.client, "app:1", *self.policy('deadlines.exploited = "0s"\nignore = ["CVE-2099-0200"]'))
+
+    def test_many_findings_hide_neither(self):
+        noise = [Advisory(f"NOISE-{severity}-{number:03}", "libexample", "1.1", severity)
+                 for severity in ["critical", "high", "unknown"] for number in range(260)]
+        self.use([*noise, self.OLD_FIX, self.EXPLOITED])
+        self.assert_admitted(self.client, "app:1", *self.policy(""))
+        for settings in ["count_from_fix = true", 'deadlines.exploited = "0s"']:
+            self.assert_refused(self.client, "app:1", self.policy(settings))
+
+    def test_a_package_that_was_installed_and_saved_gets_no_advice_to_rebase(self):
+        self.use([Advisory("TEST-2019-0002", "libadded", "1.1", fix_date="2019-08-01")])
+        box = self.client.create(image="app:1")
+        self.addCleanup(box.remove)
+        status = supply_chain.debian({"libadded": "1.0"})["/var/lib/dpkg/status"]
+        box.sh("cd /var/lib/dpkg; cat >>status; mkdir info; echo '0  usr/lib/libadded.so' >info/libadded.md5sums", input=status)
+        self.client.tow("save", box.name, "app:saved")
+        self.assert_refused(self.client, "app:saved", self.policy("count_from_fix = true"), "libadded was installed on top")
+
+
+@long_only
 class Tenants(Case):
     @classmethod
     def setUpClass(cls):

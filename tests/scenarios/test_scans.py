@@ -16,7 +16,7 @@ from network import NODE, unique
 from supply_chain import Advisory, database
 
 ADVISORIES = [
-    Advisory("TEST-2030-0001", "libexample", "1.1", aliases=("CVE-2099-0001",)),
+    Advisory("TEST-2030-0001", "libexample", "1.1", aliases=("CVE-2099-0001",), fix_date="2020-01-31", exploited=True),
     Advisory("TEST-2030-0002", "left", severity="high", ecosystem="npm", description="<b>[x](1)\x1b[2J"),
     Advisory("TEST-2030-0003", "flask", "2.0", severity="low", ecosystem="python"),
     Advisory("TEST-2030-0004", "libfixed", "2.0"),
@@ -70,8 +70,8 @@ class FirstScan(Case):
         client.tow("image", "db", "import", archive)
         done = client.tow("image", "scan", "app:1", "--fail-on", "high", check=False)
         self.assertEqual(done.returncode, 1, done.err)
-        self.assertRegex(done.out, r"critical +TEST-2030-0001 +libexample +deb +1\.0 +1\.1 +in 6 d")
-        self.assertIn("3 findings (1 critical, 1 high, 1 low)", done.out)
+        self.assertRegex(done.out, r"critical +TEST-2030-0001 +libexample +deb +1\.0 +1\.1 +in 6 d +2020-01-31 +yes")
+        self.assertIn("3 findings (1 critical, 1 high, 1 low), 1 known to be exploited", done.out)
 
     @long_only
     def test_a_flaw_in_gos_library_is_found_once_with_old_and_new_databases(self):
@@ -100,6 +100,8 @@ class Reports(Case):
         self.assertEqual((first["aliases"], first["fixed_in"], first["path"], first["overdue"]),
                          (["CVE-2099-0001"], "1.1", "/var/lib/dpkg/status", False))
         self.assertEqual(first["due_ms"] - first["first_seen_ms"], 7 * 86_400_000)
+        self.assertEqual([(it["known_exploited"], it["fixed_ms"], it["origin"]) for it in scan["findings"]],
+                         [(True, 1_580_428_800_000, "base"), (False, None, "application"), (False, None, "base")])
         self.assertEqual((scan["distribution"], scan["warnings"]), ("debian 12", []))
 
     def test_sarif_has_a_rule_for_each_result_and_keeps_suppressed_ones(self):
@@ -110,6 +112,8 @@ class Reports(Case):
         self.assertEqual(rules[1]["fullDescription"]["text"], r"<b>\[x\](1) \[2J")
         self.assertEqual([(it["ruleId"], it["level"], len(it["suppressions"])) for it in run["results"]],
                          list(zip(FOUND, ["error", "error", "note"], [1, 0, 0])))
+        self.assertEqual(run["results"][0]["properties"], {"knownExploited": True, "fixDate": "2020-01-31", "origin": "base"})
+        self.assertEqual(["known-exploited" in it["properties"]["tags"] for it in rules], [True, False, False])
 
     def test_vex_suppresses_only_its_product(self):
         def code(product, **options):

@@ -181,8 +181,8 @@ Examples:
   tow image verify app:v1
   tow image sbom app:v1 --format spdx
   tow image provenance app:v1
-  # Import a vulnerability database, then fail if an image has serious findings
-  tow image db import vulnerability-db.tar.zst
+  # Keep the vulnerability database current, then fail if an image has serious findings
+  tow image db refresh
   tow image scan app:v1 --fail-on high
   # Remove the packages that an image's test does not use
   tow image harden app:v1 app:v1-min --test /app/selftest
