@@ -52,6 +52,13 @@ pub enum OAuthError {
     #[error("it asks for no sign-in, and has no OAuth metadata")]
     NotOffered,
     #[error(
+        "it has no OAuth metadata, and registers no client; if it takes a token, add that with \
+         `tow mcp catalog add --header`"
+    )]
+    NoMetadata,
+    #[error("its metadata was not found within {}", human::duration(login::DISCOVERY_TIMEOUT))]
+    DiscoveryTimeout,
+    #[error(
         "its authorisation server does not register new clients; register one with its provider, \
          and set `oauth.client_id` in the server's catalog entry"
     )]

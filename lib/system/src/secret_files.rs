@@ -180,6 +180,7 @@ const ALL: &[(Category, Reach, &[Pattern])] = &[
             At("/.kaggle/kaggle.json"),
             At("/.claude/.credentials.json"),
             At("/.codex/auth.json"),
+            In("/towline/mcp-sign-ins/"),
         ],
     ),
     (

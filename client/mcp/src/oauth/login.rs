@@ -20,14 +20,14 @@ use url::Url;
 
 use super::OAuthError;
 use super::callback::{Callback, Port};
-use super::http::Http;
+use super::http::{Http, HttpError};
 use super::store::{Client, SignIn, SignIns, Status, Token};
 use crate::catalog::{self, CatalogFile, OAuth, parse_url};
 
 /// Timeout for the user to finish in the browser.
 pub(super) const BROWSER_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for all requests before that. A server's metadata can name any number of others.
-const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The name under which the authorisation server shows the client.
 const CLIENT_NAME: &str = "Towline";
 /// The scope for which some authorisation servers issue a refresh token.
@@ -113,7 +113,7 @@ impl Login {
 
         let settings = entry.oauth.unwrap_or_default();
         let preparing = Box::pin(Self::prepare(SignIns::of(catalog), server, url, settings));
-        timeout(DISCOVERY_TIMEOUT, preparing).await.map_err(OAuthError::protocol)?
+        timeout(DISCOVERY_TIMEOUT, preparing).await.map_err(|_| OAuthError::DiscoveryTimeout)?
     }
 
     async fn prepare(
@@ -219,8 +219,8 @@ async fn discover(
     // The browser opens the first address from this machine too. The second would be checked only
     // after the user had given their consent.
     for endpoint in [&found.metadata.authorization_endpoint, &found.metadata.token_endpoint] {
-        let endpoint = endpoint.parse().map_err(OAuthError::protocol)?;
-        http.check(&endpoint).await.map_err(OAuthError::protocol)?;
+        let parsed = endpoint.parse().map_err(|_| HttpError::NotHttps(endpoint.clone()));
+        http.check(&parsed.map_err(OAuthError::protocol)?).await.map_err(OAuthError::protocol)?;
     }
 
     manager.set_metadata(found.metadata.clone());
@@ -277,8 +277,12 @@ async fn register(
         manager.configure_client(config.clone()).map_err(OAuthError::protocol)?;
         config
     } else if metadata.registration_endpoint.is_some() {
-        let registered = manager.register_client(CLIENT_NAME, redirect_uri, scopes).await;
-        registered.map_err(OAuthError::protocol)?
+        match manager.register_client(CLIENT_NAME, redirect_uri, scopes).await {
+            Ok(config) => config,
+            // Without metadata, the SDK has only guessed the endpoint, as older servers expect.
+            Err(_) if metadata.issuer.is_none() => return Err(OAuthError::NoMetadata),
+            Err(error) => return Err(OAuthError::protocol(error)),
+        }
     } else {
         return Err(OAuthError::NoRegistration);
     };

@@ -19,6 +19,8 @@ use super::{OAuthError, with_causes};
 
 /// Maximum number of scopes that are remembered for the next sign-in.
 const MISSING_SCOPES_MAX: usize = 64;
+/// Maximum length in bytes of such a scope.
+const SCOPE_MAX: usize = 2048;
 
 /// The source of access tokens for one sign-in. It keeps none, so a sign-out applies at once.
 #[derive(Debug, Clone)]
@@ -109,7 +111,7 @@ impl Tokens {
         let mut sign_in = self.read()?;
 
         let missing = &mut sign_in.missing_scopes;
-        for scope in scopes.split_whitespace() {
+        for scope in scopes.split_whitespace().filter(|scope| scope.len() <= SCOPE_MAX) {
             if missing.len() < MISSING_SCOPES_MAX && !missing.iter().any(|known| known == scope) {
                 missing.push(scope.to_owned());
             }
