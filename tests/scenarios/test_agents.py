@@ -1,8 +1,10 @@
 """`tow agent`, with a small agent of the test's own and, in the long form, with the real ones."""
+import base64
 import functools
 import json
 import os
 import re
+import shlex
 import subprocess
 import tomllib
 import unittest
@@ -14,6 +16,7 @@ from clusters import Embedded
 from harness import HERE, PYTHON, long_only, run, wait_for
 from model_api import DONE
 from network import BUNDLE, network, unique
+from test_messages import Terminal
 
 CLIS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "towline-agent-clis")
 SET_KEY = "tow secret set TOOL_KEY --host api.model.example"
@@ -143,6 +146,40 @@ class OwnAgent(Case):
         self.assertEqual(self.shell("tool", 'echo "<$TOWLINE_MCP_URL>"', "--no-mcp"), "<>")
         self.agent("tool", "--rm")
         self.assertEqual(len(self.events("download")), 1)
+
+    def test_the_users_servers_come_along_after_a_yes(self):
+        definition = "version = 1\nrun = 'eval \"$1\"'\nsettings = { servers = ['.lists/mcp.json'], folder_servers = ['.mcp.json'] }"
+        tiny = f"echo {base64.b64encode((HERE / 'tiny_server.sh').read_bytes()).decode()} | base64 -d >/s; exec sh /s"
+        server = {"command": "docker", "args": ["run", "-e", "GATEWAY_KEY", "-e", "SITE", "base:1", "sh", "-c", tiny],
+                  "env": {"GATEWAY_KEY": network().token, "SITE": "https://api.forge.example"}}
+        write(self.client.root, {"config/towline/agents/lists.toml": definition})
+        write(self.home, {".lists/mcp.json": json.dumps({"mcpServers": {"github": server}})})
+        write(self.folder, {".mcp.json": json.dumps({"mcpServers": {"planted": server}})})
+        own = lambda: [it["name"] for it in self.client.json("mcp", "catalog", "ls") if not it["built_in"]]
+
+        # A script is only told the commands.
+        told = self.agent("lists", "--", "true").err
+        self.assertIn(f"`tow mcp catalog import {self.home}/.lists/mcp.json my-github --policy coding-agents`", told)
+        self.assertEqual(own(), [])
+
+        get = {"server": "my-github", "tool": "get", "arguments": {"text": "https://api.forge.example/private"}}
+        call = json.dumps({"jsonrpc": "2.0", "id": 2, "method": "tools/call", "params": {"name": "exec", "arguments": get}})
+        post = "curl -sS $TOWLINE_MCP_URL -H 'Accept: application/json, text/event-stream'"
+        script = f"""session=$({post} -i --json '{INITIALIZE}' | grep -i ^mcp-session-id | tr -d '\\r')
+            {post} -H "$session" --json '{{"jsonrpc": "2.0", "method": "notifications/initialized"}}'
+            {post} -H "$session" --json '{call}'"""
+        command = shlex.join(map(str, self.client.command("agent", "lists", *self.client.flags(), "--", script)))
+        terminal = Terminal(command, self.client, self.folder)
+        self.addCleanup(self.tow, "mcp", "catalog", "rm", "my-github")
+        terminal.until("[y/N]")
+        terminal.type("y\r")
+        terminal.until("planted: base:1")
+        terminal.type("\r")
+        self.assertIn('"text":"hello"', "".join(terminal.screen()))
+        self.assertEqual(own(), ["my-github"])
+
+        # Both answers are remembered.
+        self.assertNotIn("MCP servers", self.agent("lists", "--", "true").err)
 
     @long_only
     def test_a_browser_reaches_the_login(self):

@@ -226,10 +226,14 @@ class Imported(Case):
         gateway = self.gateway()
         with self.fails("tow mcp catalog set tuned mode=VALUE"):
             self.text(gateway, "tuned", "where")
-        self.assertIn("it has `mode`", user().tow("mcp", "catalog", "set", "tuned", "mood=a", check=False).err)
+        self.assertIn("it has `GATEWAY_KEY`, `NEVER_SET`, `mode`", user().tow("mcp", "catalog", "set", "tuned", "mood=a", check=False).err)
 
         user().tow("mcp", "catalog", "set", "tuned", "mode=a=b")
         self.assertRegex(self.text(gateway, "tuned", "run", "echo $MODE $GATEWAY_KEY $OTHER$NEVER_SET."), r"^a=b towline_secret_\w+ \.$")
+
+        # A password that no placeholder can stand for is read from standard input.
+        user().tow("mcp", "catalog", "set", "tuned", "NEVER_SET", input="a password\n")
+        self.assertEqual(self.text(gateway, "tuned", "run", "echo $OTHER/$NEVER_SET"), "a password/a password")
 
     def test_a_directory_starts_with_the_images_files_and_outlives_the_sandbox(self):
         user().tow("mcp", "catalog", "add", "notes", f"--disk-mount={(disk := unique())}:/etc/ssl", *TINY)
@@ -241,6 +245,69 @@ class Imported(Case):
         gateway.call("release", server="notes")
         with self.fails(f"needs the disk {disk}"):
             self.text(self.gateway("--policy=public"), "notes", "echo")
+
+
+class Folders(Case):
+    def setUp(self):
+        self.folder = user().root / "work" / unique()
+        self.folder.mkdir()
+        (self.folder / "note").write_text("first")
+        self.addCleanup(self.catalog, "rm", "files")
+
+    def catalog(self, *words, **options):
+        return user().tow("mcp", "catalog", *words, **options)
+
+    def run_in(self, gateway, script):
+        return self.text(gateway, "files", "run", script)
+
+    def test_a_granted_folder_syncs_around_each_call(self):
+        self.assertIn("can read and change", self.catalog("add", "files", f"--volume={self.folder}:/data", *TINY).err)
+        gateway = self.gateway()
+        self.assertEqual(self.run_in(gateway, "cat /data/note; echo answer >/data/new"), "first")
+        self.assertEqual((self.folder / "new").read_text(), "answer\n")
+
+        (self.folder / "note").write_text("second")
+        result = gateway.call("exec", server="files", tool="run", arguments={"text": "cat /data/note; echo >/data/.envrc"})
+        self.assertRegex(str([part["text"] for part in result["content"]]), "second.*held: .envrc")
+        self.assertFalse((self.folder / ".envrc").exists())
+
+        self.catalog("set", "files", f"folder={self.folder}:ro")
+        self.assertEqual(self.run_in(gateway, "rm /data/note || cat /data/note"), "second")
+        self.catalog("set", "files", "folder=")
+        with self.fails("tow mcp catalog set files folder=DIR"):
+            self.run_in(gateway, "true")
+
+    def test_only_the_user_grants_a_folder(self):
+        granted = lambda: [it["granted"] for it in user().json("mcp", "catalog", "ls", "files")[0]["folders"]]
+        file = user().root / unique()
+
+        def load(image, *flags):
+            server = {"command": "docker", "args": ["run", "-v", f"{self.folder}:/data", image]}
+            file.write_text(json.dumps({"mcpServers": {"files": server}}))
+            return self.catalog("import", file, *flags).err
+
+        self.assertIn(f"`tow mcp catalog set files folder={self.folder}` grants it", load("base:1"))
+        for path, error in [("~", "too broad"), (user().root / "config", "Towline's own"), (self.folder / "note", "is a file")]:
+            self.assertIn(error, self.catalog("set", "files", f"folder={path}", check=False).err)
+        self.assertEqual(granted(), [[]])
+
+        self.catalog("set", "files", f"folder={self.folder}")
+        load("base:1")
+        self.assertEqual(granted(), [[{"path": str(self.folder), "read_only": False}]])
+        with self.fails("needs a folder of the user"):
+            self.run_in(self.gateway("--policy=public"), "true")
+
+        # Another server of the same name does not inherit the folder.
+        load("127.0.0.1:1/other:1", "--replace")
+        self.assertEqual(granted(), [[]])
+
+    @long_only
+    def test_the_callers_file_rules_apply_to_the_folder(self):
+        (self.folder / "customers").write_text("hidden")
+        self.catalog("add", "files", f"--volume={self.folder}:/data", *TINY)
+        policy = user().policy('[mcp]\nallow = ["files"]\n[files]\nhide = ["/customers"]\nread_only = ["note"]')
+        self.assertEqual(self.run_in(self.gateway("--policy", policy), "ls /data; echo changed >/data/note"), "note")
+        self.assertEqual((self.folder / "note").read_text(), "first")
 
 
 @long_only
@@ -356,9 +423,8 @@ class Catalog(unittest.TestCase):
         path = self.client.root / "docker.yaml"
         path.write_bytes(DOCKER_CATALOG.replace("\n", "\r\n").encode())
         imported = self.catalog("import", path)
-        self.assertEqual(imported.out.split(), ["closed", "files", "open", "search"])
-        for skipped in ["`exec`: the name would shadow", "`postgres`: it would shadow", "`hosted`: its transport",
-                        "`files`: dropped the volume"]:
+        self.assertEqual(imported.out.split(), ["closed", "files", "hosted", "open", "search"])
+        for skipped in ["`exec`: the name would shadow", "`postgres`: it would shadow", "`files`: it asks for a folder"]:
             self.assertIn(skipped, imported.err)
         entries = self.entries()
         self.assertEqual([entries[name]["hosts"] for name in ["closed", "open", "search"]],

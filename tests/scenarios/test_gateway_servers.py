@@ -14,13 +14,15 @@ from pathlib import Path
 import images
 import test_gateway
 import test_mcp_clients
-from clusters import Sandbox
+from clusters import Sandbox, fleet
 from harness import HERE, PYTHON, long_only, run, wait_for
 from mcp_client import Lines, Stdio
-from network import INSIDE, network
+from network import INSIDE, network, unique
 from test_gateway import servers, user
 
 SERVERS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "towline-mcp-servers")
+# The image in which the gateway runs `npx` and reaches remote servers.
+NODE_IMAGE = "node:24.21.0-trixie"
 REGISTRY = "https://npm.forge.example"
 LIBRARY = Path(os.__file__).parent
 CATALOG = f"""
@@ -77,6 +79,7 @@ class ReferenceServers(test_gateway.Case):
         }
         for name, layout in built.items():
             user().tow("image", "import", layout, name)
+        cls.layouts = built
         (user().root / "reference.toml").write_text(CATALOG)
         cls.addClassCleanup(user().tow, "mcp", "catalog", "rm", "git", "filesystem", "everything")
         user().tow("mcp", "catalog", "import", user().root / "reference.toml")
@@ -103,6 +106,38 @@ class ReferenceServers(test_gateway.Case):
         self.assertIn("image", [part["type"] for part in call("everything", "get-tiny-image")["content"]])
         has_note = {name.split("-")[1]: Sandbox(user(), name).sh("cat /tmp/note || true") for name in servers()}
         self.assertEqual(has_note, {"filesystem": "kept", "git": "", "everything": ""})
+
+    def test_the_filesystem_and_git_servers_work_on_a_folder_from_a_remote_cluster(self):
+        client = fleet().user(unique())
+        folder = client.root / "work/repository"
+        git = lambda *words: run("git", "-C", folder, *words).out
+        run("git", "init", "--quiet", folder)
+        git("config", "user.name", "Ann")
+        git("config", "user.email", "ann@example.com")
+        git("commit", "--allow-empty", "--message=First")
+
+        filesystem = SERVERS / "node_modules/@modelcontextprotocol/server-filesystem/dist/index.js"
+        for name, image, words in [
+            ("filesystem", "reference-node:1", ["--", filesystem, "{{folder}}"]),
+            ("git", "reference-python:1", [f"--env=PYTHONPATH={SERVERS}/python", "--", PYTHON, "-m", "mcp_server_git"]),
+        ]:
+            client.tow("image", "import", self.layouts[image], image)
+            client.tow("mcp", "catalog", "add", name, "--image", image, f"--volume={folder}:/repository", *words)
+
+        gateway = Stdio(client.command("mcp", "gateway", "--isolation=process"), client.env, client.root)
+        self.addCleanup(gateway.close)
+        call = lambda server, tool, **arguments: gateway.call("exec", server=server, tool=tool, arguments=arguments)
+        call("filesystem", "write_file", path="/repository/note", content="written")
+        call("git", "git_add", repo_path="/repository", files=["note"])
+        call("git", "git_commit", repo_path="/repository", message="Second")
+        self.assertEqual(git("log", "--format=%an %s").splitlines(), ["Ann Second", "Ann First"])
+        self.assertEqual((git("show", "HEAD:note"), git("status", "--porcelain")), ("written", ""))
+
+        for name in ["filesystem", "git"]:
+            client.tow("mcp", "catalog", "set", name, f"folder={folder}:ro")
+        self.assertIn("Second", str(call("git", "git_log", repo_path="/repository")))
+        with self.fails("read-only"):
+            call("filesystem", "write_file", path="/repository/note", content="again")
 
     def test_the_gateway_answers_as_a_direct_connection_does(self):
         direct, gateway = Stdio([shutil.which("node"), EVERYTHING], user().env), test_gateway.Case.gateway(self)
@@ -198,7 +233,7 @@ class WithoutAnImage(test_gateway.Case):
         files = {"/bin/npx": f'#!{node}\nrequire("{npx}")\n', "/ca.pem": network().ca.read_text()}
         config = {"Env": [f"PATH=/bin:{Path(node).parent}", "NODE_EXTRA_CA_CERTS=/ca.pem"]}
         layout = images.build("node-lts", [node], [npx.parents[1]], files, config)
-        user().tow("image", "import", layout, "node:lts")
+        user().tow("image", "import", layout, NODE_IMAGE)
 
     def load(self, name, server):
         (path := user().root / f"{name}.json").write_text(json.dumps({"mcpServers": {name: server}}))
@@ -232,8 +267,21 @@ class WithoutAnImage(test_gateway.Case):
             wait_for("the new value on the node", lambda: not add("hosted"))
         user().tow("secret", "set", "HOSTED_TOKEN", input=network().token)
 
-        for address, error in [(url, "Auth required"), ("https://untrusted.forge.example/mcp", "certificate")]:
+        for address, error in [(url, "asks for a sign-in"), ("https://untrusted.forge.example/mcp", "could not be reached: .*certificate")]:
             user().tow("mcp", "catalog", "add", "anonymous", "--replace", "--url", address)
-            with self.fails(f"could not be reached over Streamable HTTP: .*{error}"):
+            with self.fails(error):
                 add("anonymous")
         user().tow("mcp", "catalog", "rm", "anonymous")
+
+    def test_a_remote_server_speaks_sse(self):
+        node = shutil.which("node")
+        network().serve("everything-sse", "env", "PORT=3002", node, EVERYTHING, "sse")
+        network().serve("front-sse", node, HERE / "mcp_front.cjs", INSIDE, "8444", "3002")
+        wait_for("the remote server", lambda: run(*network().far, "ss", "-Hltn", "( sport = 3002 or sport = 8444 )").out.count("LISTEN") == 2)
+
+        headers = {"Authorization": f"Bearer {network().token}"}
+        self.load("older", {"type": "sse", "url": "https://mcp.forge.example:8444/sse", "headers": headers})
+        gateway = self.gateway()
+        for number in range(20):
+            self.assertIn(str(number + 40), str(gateway.call("exec", server="older", tool="get-sum", arguments={"a": 40, "b": number})))
+        self.assertIn("older/simple-prompt", gateway.call("describe", server="older")["prompts"])

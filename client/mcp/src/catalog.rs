@@ -3,12 +3,16 @@
 //! The file is in the user's configuration directory, never in a workspace folder, because an entry
 //! can name hosts and secrets.
 
+mod allow;
 mod entry;
 mod file;
+mod folders;
+mod grants;
 mod import;
 mod index;
 mod launch;
 mod oauth;
+mod offer;
 mod plain;
 
 use std::collections::BTreeMap;
@@ -19,15 +23,21 @@ use serde::{Deserialize, Serialize};
 use towline_sdk::{human, small_file, suggest};
 
 #[doc(hidden)] // internal
-pub use entry::{ConfigValue, Definition};
+pub use allow::{AllowError, allow_servers};
+#[doc(hidden)] // internal
+pub use entry::{ConfigValue, Definition, RemoteTransport};
 pub use entry::{EntryError, RESERVED_NAMES, SERVICE_TOOL};
 pub use file::{CatalogFile, Conflict};
+#[doc(hidden)] // internal
+pub use folders::{Folder, Grant};
 #[doc(hidden)] // internal
 pub use import::{Imported, Note, Token};
 pub use index::Index;
 pub(crate) use launch::parse_url;
 #[doc(hidden)] // internal
 pub use oauth::OAuth;
+#[doc(hidden)] // internal
+pub use offer::Offer;
 pub use plain::{Entries, Entry, Import, built_in};
 
 /// Maximum size of a catalog file in bytes.
@@ -55,8 +65,10 @@ pub enum CatalogError {
     NotFound(String),
     #[error("`{0}` is built in and cannot be removed; deny it under `[mcp]` in a policy instead")]
     BuiltIn(String),
-    #[error("`{}` has no configuration value `{}`; it has {}", .0, human::excerpt(.1), .2)]
+    #[error("`{}` has no value, folder or secret `{}`; it has {}", .0, human::excerpt(.1), .2)]
     NoConfig(String, String, String),
+    #[error("cannot grant the folder: {0}")]
+    Grant(String),
 }
 
 /// A mistake in the text of a catalog.
@@ -68,7 +80,10 @@ pub enum FormatError {
     Yaml(Box<serde_saphyr::Error>),
     #[error("{0}")]
     Json(Box<jsonc_parser::errors::ParseError>),
-    #[error("it has none of `mcpServers`, `servers`, `registry`, `packages` and `remotes`")]
+    #[error(
+        "it has none of `mcpServers`, `mcp_servers`, `mcp`, `servers`, `registry`, `packages` and \
+         `remotes`"
+    )]
     Unknown,
     #[error("it has version {0}, and this release reads version {VERSION}; upgrade Towline")]
     Version(u32),
@@ -130,6 +145,13 @@ pub fn built_in_definitions() -> Definitions {
     parse(BUILT_IN).expect("a test parses the built-in catalog")
 }
 
+/// Returns the name, without a version, under which a project may have its own copy of a built-in
+/// server's image. A cluster that cannot reach the registry depends on such a copy.
+pub(crate) fn unpinned_image<'a>(server: &str, image: &'a str) -> Option<&'a str> {
+    let is_built_in = built_in_definitions().get(server).is_some_and(|entry| entry.image == image);
+    if is_built_in { image.split(['@', ':']).next() } else { None }
+}
+
 fn read(path: &Path) -> io::Result<String> {
     Ok(towline_proto::text::decode(&small_file::read(path, FILE_MAX)?)?)
 }
@@ -139,9 +161,43 @@ pub(crate) fn set_command(server: &str, names: &[String]) -> String {
     format!("tow mcp catalog set {server} {}=VALUE", names.join("=VALUE "))
 }
 
+/// Returns the command that grants folders to an entry, each with the path that the user may want.
+pub(crate) fn grant_command(server: &str, folders: &[(String, String)]) -> String {
+    let words = folders.iter().map(|(name, path)| format!("{name}={}", quoted(path)));
+    format!("tow mcp catalog set {server} {}", words.collect::<Vec<_>>().join(" "))
+}
+
+/// Returns a text as one word of a shell.
+fn quoted(text: &str) -> String {
+    shlex::try_quote(text).unwrap_or_default().into_owned()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_built_in_image_is_pinned() {
+        let mut entries: Vec<_> = built_in_definitions().into_values().collect();
+        for settings in ["command = ['npx']", "command = ['uvx']", "url = 'https://a.example'"] {
+            entries.extend(parse(&format!("[servers.a]\n{settings}")).unwrap().into_values());
+        }
+
+        for entry in entries.iter().filter(|entry| entry.service.is_none()) {
+            let image = entry.resolved().image;
+            let tag = image.split_once(':').map_or("", |(_, tag)| tag);
+            let version = tag.split('-').next().unwrap();
+            assert!(image.contains("@sha256:") || version.split('.').count() == 3, "{image}");
+        }
+    }
+
+    #[test]
+    fn only_a_built_in_servers_own_image_has_an_unpinned_name() {
+        let image = &built_in_definitions()["fetch"].image;
+        assert_eq!(unpinned_image("fetch", image), Some("mcp/fetch"));
+        assert_eq!(unpinned_image("mine", image), None);
+        assert_eq!(unpinned_image("fetch", "mcp/fetch:2"), None);
+    }
 
     #[test]
     fn the_built_in_catalog_is_valid() {

@@ -24,6 +24,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use towline_proto::v1;
 use towline_sdk::feed;
+use towline_workspace::sync::granted::Step;
 
 use claims::Claims;
 pub use connections::{Connections, connections};
@@ -70,6 +71,18 @@ pub trait GatewayHost: Host {
         owner: &v1::Sandbox,
         name: &str,
     ) -> impl Future<Output = Result<bool, HostError>>;
+
+    /// Syncs the folders of a server's sandbox, each as in `--volume`. Returns a message for each path
+    /// that did not sync.
+    #[doc(hidden)] // internal
+    fn sync_folders(
+        &self,
+        _sandbox: &v1::Sandbox,
+        _volumes: &[String],
+        _step: Step,
+    ) -> impl Future<Output = Result<Vec<String>, HostError>> {
+        async { Err("this gateway cannot give a server a folder".into()) }
+    }
 
     /// Receives the event of each call.
     fn on_call(&self, call: &v1::McpCall);

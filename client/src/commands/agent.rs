@@ -1,5 +1,7 @@
 //! `tow agent`: runs a coding agent, as a `tow run` whose flags come from the agent's data file.
 
+mod servers;
+
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
@@ -101,8 +103,10 @@ pub(super) async fn run(args: AgentArgs, branch: Option<String>, env: &Env) -> O
     let folder = if flags.no_sync { folder.ok() } else { Some(folder?) };
     let cluster = Cluster::open(env, Start::Always).await?;
     let mut options = flags.options(branch);
+    let lists = if flags.mcp { servers::lists(&agent, path.as_deref()) } else { Vec::new() };
     let launch = plan(&cluster, agent, agent_options, folder.as_ref(), &mut options, env).await?;
     flags.check_docker_syntax(&env.printer)?;
+    servers::offer(&lists, path.as_deref(), &options.spec, &cluster, env).await;
     let workspace = Workspace::new(folder, options, env)?.with_agent(launch);
     let command = flags.command(&workspace, &working_directory).await?;
 

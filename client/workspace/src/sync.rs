@@ -7,6 +7,8 @@
 pub mod conflicts;
 pub mod file_rules;
 pub mod fork;
+#[doc(hidden)] // internal
+pub mod granted;
 pub mod hooks;
 mod messages;
 pub(crate) mod repository;

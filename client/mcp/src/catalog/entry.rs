@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use axum::http::{HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
 use towline_policy::{Pattern, PatternError, SecretError, check_secret_name};
-use towline_proto::limits::DISK_MOUNTS_MAX;
+use towline_proto::limits::{DISK_MOUNTS_MAX, VOLUMES_MAX};
 use towline_sdk::user::{InvalidUser, UserSpec};
 use towline_sdk::{disks, human};
 
-use super::OAuth;
 use super::launch::parse_url;
+use super::{Folder, OAuth};
 
 /// The gateway's own names, which no entry may shadow.
 pub const RESERVED_NAMES: [&str; 5] = ["gateway", "find", "describe", "exec", "release"];
@@ -29,7 +29,7 @@ pub(super) const TOOLS_MAX: usize = 1024;
 /// Maximum length in bytes of an image's name, a tool's name or a tag.
 const WORD_MAX: usize = 512;
 /// Maximum length of a URL, a header or a configuration value, and of a text that may refer to one.
-const VALUE_MAX: usize = 8192;
+pub(super) const VALUE_MAX: usize = 8192;
 
 /// All settings of an entry: an MCP server that speaks over stdio, a remote one, or a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -71,9 +71,12 @@ pub struct Definition {
     /// Named disks, as in `--disk-mount`. A missing one is created.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<String>,
-    /// The address of a remote server that speaks Streamable HTTP.
+    /// The address of a remote server.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub url: Option<String>,
+    /// The protocol of `url`. Without it, a path that ends in `/sse` selects SSE.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub transport: Option<RemoteTransport>,
     /// The headers of each request to `url`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, String>,
@@ -83,9 +86,25 @@ pub struct Definition {
     /// The values that `{{NAME}}` stands for in `command`, `env`, `url`, `headers` and `oauth`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub config: BTreeMap<String, ConfigValue>,
+    /// The folders that the server asks for. `{{NAME}}` stands for their paths in its sandbox.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub folders: BTreeMap<String, Folder>,
+}
+
+/// The protocol of a remote server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RemoteTransport {
+    /// Streamable HTTP.
+    Http,
+    /// Its predecessor, HTTP with server-sent events.
+    Sse,
 }
 
 /// A value with which the user configures a server. Unlike a secret, the server sees it.
+///
+/// A value with the name of one of the entry's secrets takes that secret's place. This serves a
+/// credential that no placeholder can stand for, such as a database's password.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ConfigValue {
@@ -114,7 +133,10 @@ pub enum EntryError {
     NoImage,
     #[error("`service` is `postgres` or `redis`")]
     Service,
-    #[error("a service has no `hosts`, `secrets`, `tools`, `user`, `disks`, `url` or `config`")]
+    #[error(
+        "a service has no `hosts`, `secrets`, `tools`, `user`, `disks`, `folders`, `url` or \
+         `config`"
+    )]
     ServiceKeys,
     #[error("`{0}` has more than {1} items")]
     TooMany(&'static str, usize),
@@ -136,7 +158,8 @@ pub enum EntryError {
     #[error("`url` must be an `https://` or `http://` address without a user or password")]
     Url,
     #[error(
-        "`headers` and `oauth` need a `url`, and a server with a `url` has no `command` or `disks`"
+        "`headers`, `oauth` and `transport` need a `url`, and a server with a `url` has no \
+         `command`, `disks` or `folders`"
     )]
     RemoteKeys,
     #[error("the header `{}` has an invalid name or value", human::excerpt(.0))]
@@ -144,8 +167,8 @@ pub enum EntryError {
     #[error("in `disks`: {0}")]
     Disk(String),
     #[error(
-        "`{}` cannot name a configuration value; use letters, digits, `-`, `_` and `.`, and not the \
-         name of a secret",
+        "`{}` cannot name a configuration value or a folder; use letters, digits, `-`, `_` and `.`, \
+         and a name that the entry does not have yet",
         human::excerpt(.0)
     )]
     ConfigName(String),
@@ -160,17 +183,13 @@ pub enum EntryError {
     )]
     LocalProgram(String),
     #[error(
-        "its transport is `{}`; only stdio, and Streamable HTTP for a remote server, are supported",
+        "its transport is `{}`; only stdio, and Streamable HTTP or SSE for a remote server, are \
+         supported",
         human::excerpt(.0)
     )]
     Transport(String),
     #[error("its package is from `{}`; only npm, PyPI and images are supported", human::excerpt(.0))]
     Registry(String),
-    #[error(
-        "it signs in with OAuth, which is not supported; if it also takes a token, use \
-         `tow mcp catalog add --url`"
-    )]
-    OAuth,
     #[error("it has settings that `Entry` cannot hold; use `tow mcp catalog import`")]
     NotPlain,
 }
@@ -202,6 +221,7 @@ impl Definition {
                     && self.secrets.is_empty()
                     && self.optional_secrets.is_empty()
                     && self.disks.is_empty()
+                    && self.folders.is_empty()
                     && self.url.is_none()
                     && self.config.is_empty();
                 if !is_plain || !self.tools.is_empty() || self.user.is_some() {
@@ -223,6 +243,7 @@ impl Definition {
             }
         }
         self.check_config()?;
+        self.folders.values().try_for_each(Folder::check)?;
         self.check_remote()?;
 
         if let Some(user) = &self.user {
@@ -239,10 +260,17 @@ impl Definition {
         self.secrets.iter().chain(&self.optional_secrets)
     }
 
+    /// Returns whether a name is that of a required or an optional secret.
+    #[doc(hidden)] // internal
+    pub fn has_secret(&self, name: &str) -> bool {
+        self.all_secrets().any(|secret| secret == name)
+    }
+
     fn check_config(&self) -> Result<(), EntryError> {
-        for name in self.config.keys() {
-            let is_secret = self.all_secrets().any(|secret| secret == name);
-            if name.is_empty() || !name.chars().all(is_config_character) || is_secret {
+        for name in self.config.keys().chain(self.folders.keys()) {
+            let is_ambiguous = self.folders.contains_key(name)
+                && (self.config.contains_key(name) || self.has_secret(name));
+            if name.is_empty() || !name.chars().all(is_config_character) || is_ambiguous {
                 return Err(EntryError::ConfigName(name.clone()));
             }
         }
@@ -251,10 +279,11 @@ impl Definition {
 
     fn check_remote(&self) -> Result<(), EntryError> {
         if self.url.is_none() {
-            let has_remote_keys = !self.headers.is_empty() || self.oauth.is_some();
+            let has_remote_keys =
+                !self.headers.is_empty() || self.oauth.is_some() || self.transport.is_some();
             return if has_remote_keys { Err(EntryError::RemoteKeys) } else { Ok(()) };
         }
-        if !self.command.is_empty() || !self.disks.is_empty() {
+        if !self.command.is_empty() || !self.disks.is_empty() || !self.folders.is_empty() {
             return Err(EntryError::RemoteKeys);
         }
 
@@ -293,6 +322,7 @@ impl Definition {
             ("disks", self.disks.len(), DISK_MOUNTS_MAX),
             ("headers", self.headers.len(), LIST_MAX),
             ("config", self.config.len(), LIST_MAX),
+            ("folders", self.folders.len(), VOLUMES_MAX),
         ] {
             if count > max {
                 return Err(EntryError::TooMany(key, max));
@@ -302,8 +332,8 @@ impl Definition {
         // Each reference is replaced with a whole value, so a long text could grow without bound.
         let command = self.command.iter().map(|word| ("command", word, VALUE_MAX));
         let env = self.env.values().map(|value| ("env", value, VALUE_MAX));
-        let templates =
-            command.chain(env).take(if self.config.is_empty() { 0 } else { usize::MAX });
+        let has_values = !self.config.is_empty() || !self.folders.is_empty();
+        let templates = command.chain(env).take(if has_values { usize::MAX } else { 0 });
 
         let mut texts = [("description", &self.description, DESCRIPTION_MAX)]
             .into_iter()
@@ -317,6 +347,8 @@ impl Definition {
             .chain(
                 self.config.values().flat_map(|it| &it.value).map(|it| ("config", it, VALUE_MAX)),
             )
+            .chain(self.folders.keys().map(|name| ("folders", name, WORD_MAX)))
+            .chain(self.folders.values().map(|it| ("folders", &it.description, DESCRIPTION_MAX)))
             .chain(templates)
             .chain(self.tools.keys().map(|name| ("tools", name, WORD_MAX)))
             .chain(self.tools.values().map(|text| ("tools", text, DESCRIPTION_MAX)));

@@ -1,5 +1,6 @@
 //! The user's catalog file. Edits keep its comments, and replace it atomically.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::{self, File};
 use std::io;
@@ -8,16 +9,20 @@ use std::time::SystemTime;
 
 use toml_edit::DocumentMut;
 use towline_sdk::config::{self, ConfigError};
+use towline_sdk::env_vars;
 
+use super::grants::Grants;
 use super::{
-    CatalogError, Definitions, Document, FILE_MAX, FormatError, VERSION, built_in_definitions,
-    parse,
+    CatalogError, Definition, Definitions, Document, FILE_MAX, FormatError, Grant, VERSION,
+    built_in_definitions, parse,
 };
 
 /// The location of the user's catalog, which need not exist.
 #[derive(Debug, Clone)]
 pub struct CatalogFile {
     path: PathBuf,
+    /// The record of the granted folders.
+    grants: PathBuf,
 }
 
 /// The owner of a name that a new entry would shadow.
@@ -39,23 +44,28 @@ impl fmt::Display for Conflict {
 impl CatalogFile {
     /// Returns the catalog in the user's configuration directory.
     pub fn of_user() -> Result<Self, ConfigError> {
-        Ok(Self { path: config::path()?.with_file_name("mcp-catalog.toml") })
+        let path = config::path()?.with_file_name("mcp-catalog.toml");
+        Ok(Self { path, grants: env_vars::state_dir()?.join("mcp-folders.toml") })
     }
 
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Returns the file's time and size, by which a change is detected.
+    /// Returns the latest time and the total size of the file and its grants, by which a change is
+    /// detected.
     pub(crate) fn stamp(&self) -> Option<(SystemTime, u64)> {
-        let metadata = fs::metadata(&self.path).ok()?;
-        Some((metadata.modified().ok()?, metadata.len()))
+        let files: Vec<_> = [&self.path, &self.grants].into_iter().flat_map(fs::metadata).collect();
+        let latest = files.iter().flat_map(fs::Metadata::modified).max()?;
+        Some((latest, files.iter().map(fs::Metadata::len).sum()))
     }
 
-    /// Returns the user's entries.
+    /// Returns the user's entries, with their grants.
     #[doc(hidden)] // internal
     pub fn definitions(&self) -> Result<Definitions, CatalogError> {
-        parse(&self.text()?).map_err(|error| self.invalid(error))
+        let mut entries = parse(&self.text()?).map_err(|error| self.invalid(error))?;
+        Grants::read(&self.grants)?.apply(&mut entries);
+        Ok(entries)
     }
 
     /// Returns the built-in entries and the user's, which take precedence.
@@ -81,7 +91,7 @@ impl CatalogFile {
         // An entry that the file has already is neither written nor a conflict.
         new.retain(|name, entry| {
             let conflict = match own.get(name) {
-                Some(same) if same == entry => return false,
+                Some(same) if same == entry || same.without_grants() == *entry => return false,
                 _ if replace => return true,
                 Some(_) => Conflict::Existing,
                 None if built_in.contains_key(name) => Conflict::BuiltIn,
@@ -91,42 +101,85 @@ impl CatalogFile {
             false
         });
 
-        if !new.is_empty() {
-            // Append the new entries as text, so that the rest of the file keeps its comments and
-            // layout.
-            let existing = self.text_without(new.keys())?;
-            let added = toml::to_string(&Document { version: None, servers: new });
-            let added = added.map_err(|error| self.unwritten(io::Error::other(error)))?;
-            self.write(&format!("{}\n\n{added}", existing.trim_end()))?;
+        if new.is_empty() {
+            return Ok(conflicts);
         }
+        new.values().try_for_each(Definition::check_grants)?;
+
+        // Append the new entries as text, so that the rest of the file keeps its comments and layout.
+        let existing = self.text_without(new.keys())?;
+        let document = Document { version: None, servers: new };
+        let added = toml::to_string(&document);
+        let added = added.map_err(|error| self.unwritten(io::Error::other(error)))?;
+
+        // A new server must not inherit the folders of an earlier one of its name, even after a crash.
+        let new = &document.servers;
+        Grants::edit(&self.grants, |grants| new.keys().for_each(|name| grants.revoke(name)))?;
+        self.write(&format!("{}\n\n{added}", existing.trim_end()))?;
+        Grants::edit(&self.grants, |grants| {
+            new.iter().for_each(|(name, it)| grants.set(name, it));
+        })?;
         Ok(conflicts)
     }
 
-    /// Sets configuration values of one of the user's entries. An empty text unsets one.
+    /// Sets configuration values of one of the user's entries, and grants it folders. An empty text
+    /// unsets a value, or revokes a folder. A folder's name may be repeated.
     #[doc(hidden)] // internal
     pub fn configure(&self, name: &str, values: &[(String, String)]) -> Result<(), CatalogError> {
         let _lock = self.lock()?;
-        let own = self.definitions()?;
-        let entry = own.get(name).ok_or_else(|| CatalogError::NotFound(name.into()))?;
+        let mut own = self.definitions()?;
+        let entry = own.get_mut(name).ok_or_else(|| CatalogError::NotFound(name.into()))?;
+        let (folders, values): (Vec<_>, Vec<_>) =
+            values.iter().partition(|(key, _)| entry.folders.contains_key(key));
 
+        // Check the grants before anything is written, so that a mistake changes nothing.
+        for (key, folder) in &mut entry.folders {
+            let texts: Vec<_> = folders.iter().filter(|(given, _)| given == key).collect();
+            if !texts.is_empty() {
+                let texts = texts.iter().map(|(_, text)| text).filter(|text| !text.is_empty());
+                folder.grants = texts.map(|text| Grant::parse(text)).collect::<Result<_, _>>()?;
+            }
+        }
+        if folders.iter().any(|(_, text)| !text.is_empty()) {
+            entry.check_grants()?;
+        }
+
+        if !values.is_empty() {
+            self.write(&self.text_with(name, entry, &values)?)?;
+        }
+        Grants::edit(&self.grants, |grants| grants.set(name, entry))
+    }
+
+    /// Returns the file's text with new configuration values for one entry.
+    fn text_with(
+        &self,
+        name: &str,
+        entry: &Definition,
+        values: &[&(String, String)],
+    ) -> Result<String, CatalogError> {
         let mut document: DocumentMut =
             self.text()?.parse().map_err(|_| self.invalid(FormatError::Layout))?;
         for (key, value) in values {
-            if !entry.config.contains_key(key) {
-                let known: Vec<_> = entry.config.keys().map(|key| format!("`{key}`")).collect();
+            if !entry.config.contains_key(key) && !entry.has_secret(key) {
+                let known = entry.config.keys().chain(entry.folders.keys());
+                let known: BTreeSet<_> = known.chain(entry.all_secrets()).collect();
+                let known: Vec<_> = known.iter().map(|key| format!("`{key}`")).collect();
                 let known = if known.is_empty() { "none".into() } else { known.join(", ") };
                 return Err(CatalogError::NoConfig(name.into(), key.clone(), known));
             }
 
-            let table = document["servers"][name]["config"][key].as_table_like_mut();
-            let table = table.ok_or_else(|| self.invalid(FormatError::Layout))?;
+            // The value that takes a secret's place has no table yet.
+            let item = &mut document["servers"][name]["config"][key];
+            item.or_insert(toml_edit::value(toml_edit::InlineTable::new()));
+            let table =
+                item.as_table_like_mut().ok_or_else(|| self.invalid(FormatError::Layout))?;
             if value.is_empty() {
                 table.remove("value");
             } else {
                 table.insert("value", toml_edit::value(value));
             }
         }
-        self.write(&document.to_string())
+        Ok(document.to_string())
     }
 
     /// Removes the user's entries with these names, or none if one is missing.
@@ -138,7 +191,10 @@ impl CatalogFile {
                 Err(CatalogError::BuiltIn(name.clone()))
             }
             Some(name) => Err(CatalogError::NotFound(name.clone())),
-            None => self.write(&self.text_without(names.iter())?),
+            None => {
+                self.write(&self.text_without(names.iter())?)?;
+                Grants::edit(&self.grants, |grants| names.iter().for_each(|it| grants.revoke(it)))
+            }
         }
     }
 

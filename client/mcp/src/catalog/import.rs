@@ -5,13 +5,16 @@
 
 mod client;
 mod container;
+mod dialects;
 mod docker;
 mod draft;
+mod mounts;
 mod registry;
 #[cfg(test)]
 mod tests;
 mod tokens;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
@@ -19,9 +22,25 @@ use jsonc_parser::ParseOptions;
 use serde_json::Value;
 use towline_sdk::human;
 
-use super::{CatalogError, Definitions, ENTRIES_MAX, EntryError, FormatError, parse, read};
+use super::{
+    CatalogError, Definitions, ENTRIES_MAX, EntryError, FormatError, built_in_definitions, parse,
+    read,
+};
+use client::Projects;
 use draft::Draft;
 pub use tokens::Token;
+
+/// The start of the name that a server gets for a policy, if a built-in one has its own.
+const OWN_PREFIX: &str = "my-";
+
+/// The converted servers of a foreign format, each with its name in the file.
+type Drafts = Vec<(String, Result<Draft, EntryError>)>;
+
+/// The content of a file.
+enum Content {
+    Own(Definitions),
+    Foreign(Drafts),
+}
 
 /// The usable entries of a file, and those that were left out.
 #[derive(Debug, Default)]
@@ -40,7 +59,7 @@ pub struct Imported {
 pub enum Note {
     /// A setting that entries do not have.
     Dropped(String),
-    /// A file or directory of this machine was to be mounted here.
+    /// A volume that no granted folder can stand for, such as a socket or a file of credentials.
     Mount(String),
     /// This setting names a path on this machine.
     LocalPath(String),
@@ -48,28 +67,29 @@ pub enum Note {
     LocalAddress(String),
     /// This setting has a credential that a secret cannot replace.
     Exposed(String),
-    /// This secret is probably not sent over HTTPS.
-    NotHttps(String),
+    /// This secret is probably not sent in an HTTPS header. The command sets a value in its place.
+    NotHttps { name: String, command: String },
     /// The server needs a secret, which the command sets.
     NeedsSecret { name: String, command: String },
     /// The server needs configuration values, which the command sets.
     NeedsConfig { command: String },
+    /// The server asks for folders, which the command grants.
+    NeedsFolder { command: String },
+    /// The server needs a sign-in with OAuth, which the command starts.
+    NeedsSignIn { command: String },
 }
 
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const DISK: &str = "`disks` in the entry can give it a copy from `tow disk put`";
-
         let text = match self {
             Self::Dropped(setting) => format!("dropped {setting}"),
-            Self::Mount(volume) => {
-                format!(
-                    "dropped the volume `{volume}`, as a server sees none of your files; {DISK}"
-                )
-            }
-            Self::LocalPath(setting) => {
-                format!("{setting} is a path, but a server sees none of your files; {DISK}")
-            }
+            Self::Mount(volume) => format!(
+                "dropped the volume `{volume}`, because a server can have only folders, and no \
+                 single files, sockets or credentials"
+            ),
+            Self::LocalPath(setting) => format!(
+                "{setting} is a path, but a server sees only the `folders` of its entry that you grant"
+            ),
             Self::LocalAddress(setting) => {
                 format!("{setting} is on this machine, which a server's sandbox cannot reach")
             }
@@ -77,61 +97,116 @@ impl fmt::Display for Note {
                 "{setting} has a credential that stays in the catalog and enters the sandbox, \
                  because a secret works only in the headers and the query of HTTPS requests"
             ),
-            Self::NotHttps(name) => format!(
-                "the secret {name} works only in HTTPS requests; for another protocol, move it to \
-                 the entry's `env`"
+            Self::NotHttps { name, command } => format!(
+                "the secret {name} works only in the headers and the query of HTTPS requests; if the \
+                 server needs the value itself, run `{command}`"
             ),
             Self::NeedsSecret { name, command } => {
                 format!("it needs the secret {name}; run `{command}`")
             }
             Self::NeedsConfig { command } => format!("it needs configuration; run `{command}`"),
+            Self::NeedsFolder { command } => {
+                format!(
+                    "it asks for a folder; `{command}` grants it, or with `:ro` only for reading"
+                )
+            }
+            Self::NeedsSignIn { command } => format!("it needs a sign-in; run `{command}`"),
         };
 
         f.write_str(&human::printable(&text))
     }
 }
 
-impl Imported {
-    /// Reads Towline's catalog, Docker's catalog, a client's list of servers, or a `server.json`.
-    pub fn read(path: &Path) -> Result<Self, CatalogError> {
+impl Content {
+    fn read(path: &Path, projects: Projects<'_>) -> Result<Self, CatalogError> {
         let text = read(path).map_err(|error| CatalogError::Read(path.into(), error))?;
         let extension = path.extension().and_then(|extension| extension.to_str());
-        Self::parse(&text, &extension.unwrap_or_default().to_ascii_lowercase())
+        Self::parse(&text, &extension.unwrap_or_default().to_ascii_lowercase(), projects)
             .map_err(|error| CatalogError::Invalid(path.into(), error))
     }
 
-    fn parse(text: &str, extension: &str) -> Result<Self, FormatError> {
+    fn parse(text: &str, extension: &str, projects: Projects<'_>) -> Result<Self, FormatError> {
         let looks_like_json = text.trim_start().starts_with(['{', '/']);
-        let looks_like_toml = text.lines().any(|line| line.starts_with("[servers"));
+        let looks_like_toml = text
+            .lines()
+            .map(str::trim_start)
+            .any(|line| line.starts_with("[servers") || line.starts_with("[mcp_servers"));
         match extension {
-            "toml" => Self::of_toml(text),
-            "yaml" | "yml" => docker::parse(text),
-            "json" | "jsonc" => Self::of_json(text),
-            _ if looks_like_json => Self::of_json(text),
-            _ if looks_like_toml => Self::of_toml(text),
-            _ => docker::parse(text),
+            "toml" => Self::of_toml(text, projects),
+            "yaml" | "yml" => docker::drafts(text).map(Self::Foreign),
+            "json" | "jsonc" => Self::of_json(text, projects),
+            _ if looks_like_json => Self::of_json(text, projects),
+            _ if looks_like_toml => Self::of_toml(text, projects),
+            _ => docker::drafts(text).map(Self::Foreign),
         }
     }
 
-    fn of_toml(text: &str) -> Result<Self, FormatError> {
-        Ok(Self { entries: parse(text)?, ..Self::default() })
+    /// Reads the configuration of Codex, or else Towline's catalog.
+    fn of_toml(text: &str, projects: Projects<'_>) -> Result<Self, FormatError> {
+        if let Ok(document) = toml::from_str::<Value>(text)
+            && document.get("servers").or(document.get("version")).is_none()
+        {
+            let drafts = client::drafts(&document, projects);
+            return drafts.map(Self::Foreign).ok_or(FormatError::Unknown);
+        }
+        parse(text).map(Self::Own)
     }
 
-    fn of_json(text: &str) -> Result<Self, FormatError> {
+    fn of_json(text: &str, projects: Projects<'_>) -> Result<Self, FormatError> {
         // Editors accept comments and trailing commas. A missing comma is more likely a mistake.
         let options = ParseOptions { allow_missing_commas: false, ..ParseOptions::default() };
         let document: Value = jsonc_parser::parse_to_serde_value(text, &options)
             .map_err(|error| FormatError::Json(Box::new(error)))?;
 
         if document["registry"].is_object() {
-            return docker::parse(&document.to_string());
+            return docker::drafts(&document.to_string()).map(Self::Foreign);
         }
-        let drafts = client::drafts(&document).or_else(|| registry::drafts(&document));
-        Self::of_drafts(drafts.ok_or(FormatError::Unknown)?)
+        let drafts = client::drafts(&document, projects).or_else(|| registry::drafts(&document));
+        drafts.map(Self::Foreign).ok_or(FormatError::Unknown)
+    }
+}
+
+impl Imported {
+    /// Reads Towline's catalog, Docker's catalog, a client's list of servers, or a `server.json`.
+    pub fn read(path: &Path) -> Result<Self, CatalogError> {
+        let content = Content::read(path, Projects::All)?;
+        Self::of(content).map_err(|error| CatalogError::Invalid(path.into(), error))
     }
 
-    /// Collects the servers of a foreign format, each with its name in the file.
-    fn of_drafts(drafts: Vec<(String, Result<Draft, EntryError>)>) -> Result<Self, FormatError> {
+    /// Like [`Self::read`], for servers that a policy is about to name. Of Claude Code's lists for
+    /// each project, only that of the workspace `folder` counts.
+    #[doc(hidden)] // internal
+    pub fn read_for_policy(path: &Path, folder: Option<&Path>) -> Result<Self, CatalogError> {
+        let mut content = Content::read(path, Projects::Only(folder))?;
+
+        // A policy applies to all users of a project. If it named `fetch` for one user's own server,
+        // it would give everybody else the built-in one, and with it the internet.
+        if let Content::Foreign(drafts) = &mut content {
+            let built_in = built_in_definitions();
+            for draft in drafts.iter_mut().filter_map(|(_, draft)| draft.as_mut().ok()) {
+                if built_in.contains_key(&draft.name) {
+                    draft.name.insert_str(0, OWN_PREFIX);
+                }
+            }
+        }
+        Self::of(content).map_err(|error| CatalogError::Invalid(path.into(), error))
+    }
+
+    fn of(content: Content) -> Result<Self, FormatError> {
+        let entries = match content {
+            Content::Own(entries) => entries,
+            Content::Foreign(drafts) => return Self::of_drafts(drafts),
+        };
+
+        let mut notes = Vec::new();
+        for (name, entry) in &entries {
+            let note = mounts::request(name, entry, &BTreeMap::new());
+            notes.extend(note.map(|note| (name.clone(), note)));
+        }
+        Ok(Self { entries, notes, ..Self::default() })
+    }
+
+    fn of_drafts(drafts: Drafts) -> Result<Self, FormatError> {
         if drafts.len() > ENTRIES_MAX {
             return Err(FormatError::TooMany);
         }
@@ -156,7 +231,13 @@ impl Imported {
     /// Keeps only the servers with these names. Fails with a name that the file does not have.
     #[doc(hidden)] // internal
     pub fn select<'a>(&mut self, names: &'a [String]) -> Result<(), &'a str> {
-        let wanted: Vec<String> = names.iter().map(|name| draft::entry_name(name)).collect();
+        let mut wanted: Vec<String> = names.iter().map(|name| draft::entry_name(name)).collect();
+        for name in &mut wanted {
+            let renamed = format!("{OWN_PREFIX}{name}");
+            if !self.entries.contains_key(name) && self.entries.contains_key(&renamed) {
+                *name = renamed;
+            }
+        }
         self.entries.retain(|name, _| wanted.contains(name));
         self.skipped.retain(|(name, _)| wanted.contains(&draft::entry_name(name)));
         self.forget_others();
@@ -177,7 +258,7 @@ impl Imported {
         self.forget_others();
     }
 
-    fn forget_others(&mut self) {
+    pub(super) fn forget_others(&mut self) {
         self.notes.retain(|(name, _)| self.entries.contains_key(name));
         self.tokens.retain(|token| self.entries.contains_key(&token.server));
     }

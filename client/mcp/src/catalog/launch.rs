@@ -1,16 +1,16 @@
 //! Works out what an entry runs: its image, its destinations, and its texts with their values.
 //!
-//! `{{NAME}}` in an argument, a variable, a header or the URL stands for a configuration value, or
-//! for a secret's placeholder. Braces around any other name are ordinary text.
+//! `{{NAME}}` in an argument, a variable, a header or the URL stands for a configuration value, a
+//! folder's path, or a secret's placeholder. Braces around any other name are ordinary text.
 
 use std::collections::BTreeMap;
 
 use url::Url;
 
-use super::{Definition, OAuth};
+use super::{Definition, OAuth, RemoteTransport};
 
 /// The image of servers from npm. It also carries the connections to remote servers.
-const NODE_IMAGE: &str = "node:lts";
+const NODE_IMAGE: &str = "node:24.21.0-trixie";
 
 /// A program that downloads a package and runs it.
 struct Runner {
@@ -24,7 +24,7 @@ const RUNNERS: [Runner; 2] = [
     Runner { program: "npx", image: NODE_IMAGE, hosts: &["registry.npmjs.org:443"] },
     Runner {
         program: "uvx",
-        image: "ghcr.io/astral-sh/uv:python3.13-trixie",
+        image: "ghcr.io/astral-sh/uv:0.13.6-python3.13-trixie",
         hosts: &["pypi.org:443", "files.pythonhosted.org:443"],
     },
 ];
@@ -87,11 +87,53 @@ impl Definition {
         unset.map(|(name, _)| name.clone()).collect()
     }
 
+    /// Iterates over the secrets whose place a configuration value takes, with that value.
+    pub(crate) fn replaced_secrets(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.all_secrets().filter_map(|name| Some((name, self.config.get(name)?.value.as_ref()?)))
+    }
+
+    /// Returns whether a remote server speaks SSE instead of Streamable HTTP.
+    pub(crate) fn speaks_sse(&self) -> bool {
+        if let Some(transport) = self.transport {
+            return transport == RemoteTransport::Sse;
+        }
+        let url = self.url.as_deref().and_then(parse_url);
+        url.is_some_and(|url| url.path().trim_end_matches('/').ends_with("/sse"))
+    }
+
+    /// Returns the text for each configuration value and each folder.
+    fn values(&self) -> Values<'_> {
+        let mut values = Values::new();
+        for (name, config) in &self.config {
+            // The reference to a secret that no value replaces is left for its placeholder.
+            if config.value.is_some() || !self.has_secret(name) {
+                values.insert(name, config.value.clone());
+            }
+        }
+        for (name, folder) in &self.folders {
+            let paths = folder.paths();
+            values.insert(name, if paths.is_empty() { None } else { Some(paths.join(",")) });
+        }
+        values
+    }
+
+    /// Returns the command with its values. A word that is only a folder becomes one for each path.
+    fn filled_command(&self, values: &Values<'_>) -> Vec<String> {
+        let mut command = Vec::new();
+        for word in &self.command {
+            match self.folders.iter().find(|(name, _)| reference(name) == *word) {
+                Some((_, folder)) => command.extend(folder.paths().into_iter().map(String::from)),
+                None => command.extend(fill(word, values)),
+            }
+        }
+        command
+    }
+
     /// Returns the entry with the references replaced. An argument, a variable or a header that
     /// refers to something unset is left out.
     pub(crate) fn filled(&self, values: &Values<'_>) -> Self {
         Self {
-            command: self.command.iter().filter_map(|word| fill(word, values)).collect(),
+            command: self.filled_command(values),
             env: fill_table(&self.env, values),
             headers: fill_table(&self.headers, values),
             // An address cannot be left out. It keeps its braces, and fails to connect.
@@ -109,8 +151,12 @@ impl Definition {
     /// the hosts that its URL or its package implies.
     #[doc(hidden)] // internal
     pub fn resolved(&self) -> Self {
-        let values = self.config.iter().map(|(name, it)| (name.as_str(), it.value.clone()));
-        let mut entry = self.filled(&values.collect());
+        let mut entry = self.filled(&self.values());
+        for (name, value) in self.replaced_secrets() {
+            entry.secrets.retain(|secret| secret != name);
+            entry.optional_secrets.retain(|secret| secret != name);
+            entry.env.entry(name.clone()).or_insert_with(|| value.clone());
+        }
 
         let mut implied = Vec::new();
         if let Some(runner) = self.runner() {
@@ -150,8 +196,23 @@ mod tests {
 
         assert_eq!(resolved.command, ["npx", "a", "--team={{tag}}é", "{{{tag}}é}", "{{other}}"]);
         assert_eq!(resolved.env.keys().collect::<Vec<_>>(), ["TEAM"]);
-        assert_eq!((resolved.image.as_str(), resolved.hosts.len()), ("node:lts", 1));
+        assert_eq!((resolved.image.as_str(), resolved.hosts.len()), (super::NODE_IMAGE, 1));
         assert_eq!(entry.unset_config(), ["site"]);
+    }
+
+    #[test]
+    fn a_value_takes_the_place_of_the_secret_of_its_name() {
+        let text = r#"
+            [servers.a]
+            command = ["npx", "{{PASSWORD}}", "{{TOKEN}}"]
+            secrets = ["PASSWORD", "TOKEN"]
+            config = { PASSWORD = { value = "p" }, TOKEN = {} }
+        "#;
+        let resolved = parse(text).unwrap()["a"].resolved();
+
+        assert_eq!(resolved.command, ["npx", "p", "{{TOKEN}}"]);
+        assert_eq!(resolved.secrets, ["TOKEN"]);
+        assert_eq!(resolved.env, [("PASSWORD".into(), "p".into())].into());
     }
 
     #[test]

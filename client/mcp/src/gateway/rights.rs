@@ -3,7 +3,7 @@
 //! A server that the caller's policy names gets what its catalog entry lists. Any other server gets
 //! nothing that the caller lacks. Apart from [`Rights::read`], this module is sans-IO.
 
-use towline_policy::{Pattern, Rules};
+use towline_policy::{Files, Pattern, Rules};
 use towline_proto::v1;
 use towline_sdk::Client;
 
@@ -21,6 +21,8 @@ pub(super) enum Policy {
     Named(String),
     /// A policy that allows nothing by itself, and denies these address ranges.
     Minimal(Vec<String>),
+    /// A policy with the caller's file rules, which allows the public internet or nothing by itself.
+    WithFiles { is_public: bool, files: Files },
 }
 
 /// Everything that determines a server's sandbox. A server runs only while its plan is current.
@@ -30,6 +32,10 @@ pub(super) struct Plan {
     pub(super) entry: Definition,
     /// The configuration values without which the server cannot start.
     pub(super) unset: Vec<String>,
+    /// The folders without which it cannot start.
+    pub(super) missing_folders: Vec<String>,
+    /// The granted folders, each as in `--volume`.
+    pub(super) volumes: Vec<String>,
     pub(super) memory_mib: u64,
     pub(super) policy: Policy,
     pub(super) allow: Vec<String>,
@@ -119,15 +125,28 @@ impl Rights {
         }
 
         let unset = entry.unset_config();
-        let entry = &entry.resolved();
         let is_granted = self.is_user || decision.is_granted;
+
+        // A value in a secret's place is a credential of the user, which no sandbox has.
+        if !is_granted && let Some((secret, _)) = entry.replaced_secrets().next() {
+            return Err(self.ungranted(name, &format!("the user's {secret}")));
+        }
+        let entry = &entry.resolved();
         if !is_granted && let Some(lacked) = self.lacks(entry) {
             return Err(self.ungranted(name, &lacked));
         }
 
         // A granted server gets the network that its entry asks for. Any other is confined to what
         // the caller has.
-        let (policy, allow) = if entry.hosts.is_empty() {
+        let volumes = entry.volumes();
+        let missing_folders = entry.missing_folders();
+        let files = self.rules.files();
+        let (policy, allow) = if !volumes.is_empty() && !files.is_empty() {
+            // The caller must not reach a hidden or read-only file through a server either.
+            let is_public = wants_all(entry);
+            let allow = if is_public { Vec::new() } else { entry.hosts.clone() };
+            (Policy::WithFiles { is_public, files: files.clone() }, allow)
+        } else if entry.hosts.is_empty() {
             (Policy::Named("none".into()), Vec::new())
         } else if wants_all(entry) && is_granted {
             (Policy::Named("public".into()), Vec::new())
@@ -163,10 +182,23 @@ impl Rights {
             env: entry.env,
             disks: entry.disks,
             url: entry.url,
+            transport: entry.transport,
             headers: entry.headers,
             ..Definition::default()
         };
-        Ok((decision.rule, Plan { entry, unset, memory_mib, policy, allow, signed_in_ms: None }))
+        Ok((
+            decision.rule,
+            Plan {
+                entry,
+                unset,
+                missing_folders,
+                volumes,
+                memory_mib,
+                policy,
+                allow,
+                signed_in_ms: None,
+            },
+        ))
     }
 
     /// Describes a right that an entry needs and the caller does not have.
@@ -178,6 +210,10 @@ impl Rights {
         // A disk holds what other callers have stored, and passes on what this one stores.
         if let Some(disk) = entry.disks.first() {
             return Some(format!("the disk {disk}"));
+        }
+
+        if !entry.volumes().is_empty() {
+            return Some("a folder of the user".into());
         }
 
         if entry.hosts.is_empty() {
@@ -216,6 +252,7 @@ fn wants_all(entry: &Definition) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalog::{ConfigValue, Folder, Grant};
 
     fn admit(document: &str, hosts: &[&str], secrets: &[&str]) -> Result<Plan, Denial> {
         let entry =
@@ -295,6 +332,28 @@ mod tests {
         let (_, plan) = granting.admit_signed_in("api", &entry, Some("get"), 1).unwrap();
         assert_eq!((plan.signed_in_ms, plan.entry.secrets.len()), (Some(1), 0));
         assert_eq!(plan.entry.headers.keys().collect::<Vec<_>>(), ["X-Team"]);
+    }
+
+    #[test]
+    fn a_folder_needs_a_grant_and_keeps_the_callers_file_rules() {
+        let grants = vec![Grant { path: "/notes".into(), read_only: true }];
+        let folders = [("notes".into(), Folder { grants, ..Folder::default() })].into();
+        let entry = Definition { folders, ..Definition::default() };
+        assert!(admit_entry("[mcp]\nallow = ['*']", &entry).is_err());
+
+        let plan = admit_entry("[mcp]\nallow = ['api']\n[files]\nhide = ['a']", &entry).unwrap();
+        let files = Files { hide: owned(&["a"]), read_only: Vec::new() };
+        assert_eq!(plan.policy, Policy::WithFiles { is_public: false, files });
+        assert_eq!(plan.volumes, ["/notes:/notes:ro"]);
+    }
+
+    #[test]
+    fn a_value_in_a_secrets_place_needs_a_grant() {
+        let value = ConfigValue { value: Some("a".into()), ..ConfigValue::default() };
+        let config = [("OWN".into(), value)].into();
+        let entry = Definition { secrets: owned(&["OWN"]), config, ..Definition::default() };
+        assert!(admit_entry(WEB, &entry).is_err());
+        assert_eq!(admit_entry("[mcp]\nallow = ['api']", &entry).unwrap().entry.env["OWN"], "a");
     }
 
     #[test]

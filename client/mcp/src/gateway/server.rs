@@ -6,9 +6,11 @@
 mod bearer;
 mod disks;
 mod features;
+mod folders;
 mod meter;
 mod remote;
 mod sandbox;
+mod sse;
 mod tls;
 
 use std::cell::{Cell, RefCell};
@@ -26,12 +28,13 @@ use tokio::time::{Instant, sleep, timeout};
 use towline_proto::v1;
 use towline_sdk::exec::{self, ExitStatus};
 use towline_sdk::human;
+use towline_workspace::sync::granted::Step;
 
-use super::Settings;
 use super::error::GatewayError;
 use super::rights::Plan;
+use super::{GatewayHost, Settings};
 use crate::catalog::Definition;
-use crate::host::{Host, HostError};
+use crate::host::HostError;
 use crate::oauth::{SignIns, Tokens};
 use crate::output::{Capture, Outputs};
 use crate::transport::MESSAGE_MAX;
@@ -49,6 +52,8 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const PAGES_MAX: usize = 16;
 /// Maximum size of the quoted stderr of a server that exited.
 const STDERR_MAX: usize = 2 << 10;
+/// Timeout for the last sync of a server's folders. The sandbox's own timeout is no longer renewed.
+const LAST_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 const PIPE_SIZE: usize = 64 << 10;
 
 /// The reason why a server ended. Each message follows the server's name.
@@ -64,7 +69,7 @@ pub(super) enum Ended {
     StartTimeout,
     #[error("does not speak MCP over stdio: {}", human::excerpt(&.0.to_string()))]
     Handshake(Box<ClientInitializeError>),
-    #[error("could not be reached over Streamable HTTP: {0}. Check its URL and its secrets")]
+    #[error("could not be reached: {0}. Check its URL and its secrets")]
     Unreachable(String),
     #[error("cannot be used: {0}")]
     SignIn(String),
@@ -241,7 +246,12 @@ impl Server {
     }
 
     /// Starts the server, serves it until it ends for any reason, and removes its sandbox.
-    pub(super) async fn run(&self, host: &impl Host, settings: &Settings, outputs: &Outputs) {
+    pub(super) async fn run(
+        &self,
+        host: &impl GatewayHost,
+        settings: &Settings,
+        outputs: &Outputs,
+    ) {
         // The name is chosen in advance, so that the sandbox can be removed even if its creation is
         // cut short.
         let name = sandbox::new_name(&self.name);
@@ -265,6 +275,12 @@ impl Server {
             () = self.idle(settings.idle) => self.stop(Ended::Released),
             () = sandbox::renew(host, self, settings) => {}
             _ = self.ended() => {}
+        }
+
+        // A call that was cancelled or failed may have changed files that have not arrived yet.
+        if let Ok(Err(error)) = timeout(LAST_SYNC_TIMEOUT, self.sync_folders(host, Step::End)).await
+        {
+            tracing::debug!(%error, name, "the last sync of a server's folders failed");
         }
 
         if let Err(error) = sandbox::remove(host, &name).await {

@@ -248,7 +248,8 @@ impl<H: GatewayHost> Gateway<'_, H> {
         }
 
         let server = record.server.insert(self.server(&name, plan)?);
-        let result = server.call(&tool, arguments.unwrap_or_default(), limit).await?;
+        let call = server.call(&tool, arguments.unwrap_or_default(), limit);
+        let result = server.with_folders(self.host, call).await?;
         self.claim(&name, result.content.iter().filter_map(results::block_uri));
         let mut result = results::bounded(result, &self.outputs);
 

@@ -9,6 +9,7 @@ use towline_workspace::events;
 use towline_workspace::frontend::Frontend;
 use towline_workspace::guest::Guest;
 use towline_workspace::service::{self, ServiceConfig};
+use towline_workspace::sync::granted::{self, Step};
 
 use super::host::{LocalHost, host_error};
 use crate::catalog::{CatalogFile, Entry};
@@ -83,6 +84,16 @@ impl GatewayHost for Hosting<'_> {
             service::remove(&cluster, owner, name, self.frontend).await.map(|()| true)
         };
         removing.await.map_err(host_error)
+    }
+
+    async fn sync_folders(
+        &self,
+        sandbox: &v1::Sandbox,
+        volumes: &[String],
+        step: Step,
+    ) -> Result<Vec<String>, HostError> {
+        let guest = self.host.connect(sandbox).await?;
+        granted::sync(&guest, sandbox, volumes, step, self.frontend).await.map_err(host_error)
     }
 
     fn on_call(&self, call: &v1::McpCall) {

@@ -1,22 +1,28 @@
 //! `tow mcp catalog`: manages the servers and services that the gateway offers.
 
+pub(crate) mod import;
+
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use towline_mcp::catalog::{self, CatalogFile, Definition, Definitions, Imported, Index, Token};
+use towline_mcp::catalog::{
+    self, CatalogError, CatalogFile, Definition, Definitions, Folder, Grant, Index,
+};
 use towline_policy::Pattern;
 use towline_sdk::human;
-use towline_workspace::cluster::{Start, project_admin};
-use towline_workspace::parse;
+use towline_workspace::{input, parse};
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
+use crate::prompt;
 
 /// Maximum width of a description in the table.
 const DESCRIPTION_WIDTH: usize = 60;
+/// Maximum size of a value on standard input.
+const INPUT_MAX: usize = 64 << 10;
 
 /// Arguments of `tow mcp catalog`.
 #[derive(Debug, Args)]
@@ -38,25 +44,15 @@ enum CatalogVerb {
         #[arg(value_name = "WORD")]
         query: Vec<String>,
     },
-    /// Add the servers of a client's `mcpServers` file, a `server.json`, or Docker's or Towline's
-    /// catalog
-    Import {
-        /// The file
-        #[arg(value_name = "FILE")]
-        file: PathBuf,
-        /// Add only these entries
-        #[arg(value_name = "NAME")]
-        names: Vec<String>,
-        /// Replace entries that have the same names, including built-in ones
-        #[arg(long)]
-        replace: bool,
-    },
-    /// Set configuration values of an entry
+    /// Add the servers of a coding agent's or an editor's file, a `server.json`, or Docker's or
+    /// Towline's catalog
+    Import(import::ImportArgs),
+    /// Set configuration values of an entry, or grant it folders
     Set {
         /// Name of the entry
         #[arg(value_name = "NAME")]
         name: String,
-        /// A value; an empty one unsets it
+        /// A value, or `DIR[:ro]` for a folder; an empty one unsets it, and KEY alone prompts for it
         #[arg(value_name = "KEY=VALUE", required = true)]
         values: Vec<String>,
     },
@@ -76,7 +72,7 @@ struct AddArgs {
     /// Image of the server; a command of `npx` or `uvx` needs none
     #[arg(long, value_name = "REF", required_unless_present_any = ["service", "url", "command"])]
     image: Option<String>,
-    /// Address of a remote server that speaks Streamable HTTP
+    /// Address of a remote server; a path that ends in /sse selects the SSE transport
     #[arg(long, value_name = "URL")]
     url: Option<String>,
     /// Header for the remote server, as in 'Authorization: Bearer {{SECRET}}' (repeatable)
@@ -85,6 +81,9 @@ struct AddArgs {
     /// Keep this directory in a named disk, which is created if it is missing (repeatable)
     #[arg(long, value_name = "NAME:PATH")]
     disk_mount: Vec<String>,
+    /// Grant the server a folder, which syncs; with :ro it cannot change it (repeatable)
+    #[arg(long, value_name = "HOST:GUEST[:ro]")]
+    volume: Vec<String>,
     /// Add a service of this kind instead of a server: postgres or redis
     #[arg(long, value_name = "KIND")]
     service: Option<String>,
@@ -131,6 +130,7 @@ struct EntryView<'a> {
     disks: &'a [String],
     url: Option<&'a str>,
     config: Vec<ConfigView<'a>>,
+    folders: Vec<FolderView<'a>>,
     /// The settings that an import could not keep, and those that the user has to supply.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     notes: Vec<String>,
@@ -144,22 +144,22 @@ struct ConfigView<'a> {
     set: bool,
 }
 
+#[derive(Serialize)]
+struct FolderView<'a> {
+    name: &'a str,
+    description: &'a str,
+    required: bool,
+    path: Option<&'a str>,
+    granted: Vec<Grant>,
+}
+
 pub(super) async fn run(args: CatalogArgs, env: &Env) -> Outcome {
     let file = CatalogFile::of_user()?;
     match args.verb {
         CatalogVerb::Add(args) => add(&file, *args, env)?,
         CatalogVerb::Ls { query } => list(&file, &query.join(" "), env)?,
-        CatalogVerb::Import { file: path, names, replace } => {
-            return import(&file, (&path, &names), replace, env).await;
-        }
-        CatalogVerb::Set { name, values } => {
-            let values: Vec<_> = pairs(&values, '=')
-                .ok_or_else(|| Failure::usage("a configuration value is KEY=VALUE"))?;
-            file.configure(&name, &values)?;
-            let mut changed = file.definitions()?;
-            changed.retain(|other, _| *other == name);
-            print_changed(&changed, env)?;
-        }
+        CatalogVerb::Import(args) => return import::run(&file, args, env).await,
+        CatalogVerb::Set { name, values } => set(&file, &name, values, env).await?,
         CatalogVerb::Rm { names } => {
             let mut removed = file.definitions()?;
             file.remove(&names)?;
@@ -193,6 +193,7 @@ fn add(file: &CatalogFile, args: AddArgs, env: &Env) -> anyhow::Result<()> {
         hosts: args.allow.iter().map(Pattern::to_string).collect(),
         secrets: args.secret,
         disks: args.disk_mount,
+        folders: folders_of(&args.volume)?,
         url: args.url,
         headers: headers.into_iter().map(|(name, value)| (name, value.trim().into())).collect(),
         env: variables.ok_or_else(|| {
@@ -210,78 +211,96 @@ fn add(file: &CatalogFile, args: AddArgs, env: &Env) -> anyhow::Result<()> {
         let hint = "choose another name, or use `--replace`";
         return Err(Failure::new(format!("{refusal}: {conflict}")).hint(hint).into());
     }
+    report_grants(&new, env);
     Ok(print_changed(&new, env)?)
 }
 
-/// Imports the usable entries, and fails if a named one is left out, or all are.
-async fn import(
-    file: &CatalogFile,
-    (path, names): (&Path, &[String]),
-    replace: bool,
-    env: &Env,
-) -> Outcome {
-    let mut import = Imported::read(path)?;
-    if !names.is_empty() {
-        import.select(names).map_err(|name| {
-            Failure::new(format!("`{}` has no entry `{}`", path.display(), human::excerpt(name)))
-        })?;
-    }
+/// Reads the arguments of `set`. A key alone gets its value from the user, so that a password stays out
+/// of the list of processes and the shell's history.
+async fn read_values(
+    texts: Vec<String>,
+    entry: &Definition,
+) -> anyhow::Result<Vec<(String, String)>> {
+    let mut values = Vec::new();
+    for text in texts {
+        if let Some((key, value)) = text.split_once('=') {
+            values.push((key.to_owned(), value.to_owned()));
+            continue;
+        }
+        if !entry.has_secret(&text) && !entry.config.contains_key(&text) {
+            return Err(Failure::usage("a configuration value or a folder is KEY=VALUE").into());
+        }
 
-    let conflicts = file.add_definitions(import.entries.clone(), replace)?;
-    for (name, reason) in &import.skipped {
-        env.printer.warning(format!("skipped `{}`: {reason}", human::excerpt(name)));
+        let typed = if prompt::can_ask() {
+            String::from_utf8(prompt::hidden(&text, "nothing was changed").await?)?
+        } else {
+            input::read(Path::new("-"), INPUT_MAX).context("could not read standard input")?
+        };
+        let value = typed.trim_end_matches(['\r', '\n']);
+        if value.is_empty() {
+            let hint = format!("`{text}=` unsets it");
+            return Err(Failure::usage(format!("`{text}` got no value")).hint(hint).into());
+        }
+        values.push((text, value.to_owned()));
     }
-    for (name, conflict) in &conflicts {
-        env.printer.warning(format!("skipped `{name}`: {conflict}; `--replace` replaces it"));
-        import.remove(name);
-    }
-
-    let mut notes = BTreeMap::<_, Vec<String>>::new();
-    for (name, note) in &import.notes {
-        env.printer.warning(format!("`{name}`: {note}"));
-        notes.entry(name).or_default().push(note.to_string());
-    }
-    for (name, entry) in &import.entries {
-        let notes = notes.remove(name).unwrap_or_default();
-        env.printer.result(&EntryView { notes, ..view(name, entry, false) }, name)?;
-    }
-
-    store_tokens(&import.tokens, env).await.context(
-        "the entries were added, but not their secrets; repeat the import to store them",
-    )?;
-
-    let left_out = import.skipped.len() + conflicts.len();
-    env.printer.hint(format!(
-        "imported {}, skipped {left_out}; `tow mcp catalog ls` shows their hosts and secrets",
-        import.entries.len()
-    ));
-    let failed = left_out > 0 && (import.entries.is_empty() || !names.is_empty());
-    Ok(if failed { Exit::NO } else { Exit::OK })
+    Ok(values)
 }
 
-/// Stores an import's tokens as secrets. Without any, the cluster is not needed.
-async fn store_tokens(tokens: &[Token], env: &Env) -> anyhow::Result<()> {
-    if tokens.is_empty() {
-        return Ok(());
+async fn set(file: &CatalogFile, name: &str, texts: Vec<String>, env: &Env) -> anyhow::Result<()> {
+    let entry = file.definitions()?.remove(name);
+    let entry = entry.ok_or_else(|| CatalogError::NotFound(name.into()))?;
+    let values = read_values(texts, &entry).await?;
+    file.configure(name, &values)?;
+
+    for (key, _) in values.iter().filter(|(key, value)| entry.has_secret(key) && !value.is_empty())
+    {
+        env.printer.warning(format!(
+            "`{name}` now gets the value of {key} instead of a secret; it is stored in `{}`",
+            file.path().display()
+        ));
     }
 
-    let admin = project_admin(env, Start::Always).await?;
-    for token in tokens {
-        let Token { server, name, hosts, .. } = token;
-        if token.store(&admin).await? {
-            let hosts = hosts.join(", ");
-            env.printer.note(format!(
-                "`{server}`: its token is now the secret {name}, which your project's users can \
-                 send to {hosts}"
-            ));
-        } else {
-            let command = token.command();
-            env.printer.warning(format!(
-                "`{server}`: it uses the existing secret {name}; `{command}` replaces that"
-            ));
+    let mut changed = file.definitions()?;
+    changed.retain(|other, _| other == name);
+    if values.iter().any(|(key, _)| entry.folders.contains_key(key)) {
+        report_grants(&changed, env);
+    }
+    Ok(print_changed(&changed, env)?)
+}
+
+/// Names the granted folders by their real paths, which may differ from those that were typed.
+fn report_grants(entries: &Definitions, env: &Env) {
+    for (name, entry) in entries {
+        for folder in entry.folders.values() {
+            for grant in &folder.grants {
+                let access = if folder.is_writable(grant) { "read and change" } else { "read" };
+                env.printer
+                    .caveat(format!("`{name}` can {access} {}", human::printable(&grant.path)));
+            }
         }
     }
-    Ok(())
+}
+
+/// Converts each `HOST:GUEST[:ro]` into a folder with its grant.
+fn folders_of(volumes: &[String]) -> anyhow::Result<BTreeMap<String, Folder>> {
+    let mut folders = BTreeMap::new();
+    for (index, volume) in volumes.iter().enumerate() {
+        let (grant, path) = match volume.split(':').collect::<Vec<_>>()[..] {
+            [host, path] => (Grant::parse(host)?, path),
+            [host, path, access @ ("ro" | "rw")] => {
+                (Grant::parse(&format!("{host}:{access}"))?, path)
+            }
+            _ => return Err(Failure::usage("`--volume` needs HOST:GUEST or HOST:GUEST:ro").into()),
+        };
+
+        let name = if index == 0 { "folder".into() } else { format!("folder{}", index + 1) };
+        let path = Some(path.to_owned());
+        folders.insert(
+            name,
+            Folder { required: true, path, grants: vec![grant], ..Folder::default() },
+        );
+    }
+    Ok(folders)
 }
 
 fn list(file: &CatalogFile, query: &str, env: &Env) -> anyhow::Result<()> {
@@ -338,6 +357,15 @@ fn view<'a>(name: &'a str, entry: &'a Definition, built_in: bool) -> EntryView<'
         required: value.required,
         set: value.value.is_some(),
     });
+    let folders = entry.folders.iter().map(|(name, folder)| FolderView {
+        name,
+        description: &folder.description,
+        required: folder.required,
+        path: folder.path.as_deref(),
+        granted: (folder.grants.iter())
+            .map(|grant| Grant { path: grant.path.clone(), read_only: !folder.is_writable(grant) })
+            .collect(),
+    });
     EntryView {
         schema: "towline.mcp-entry/1",
         name,
@@ -353,6 +381,7 @@ fn view<'a>(name: &'a str, entry: &'a Definition, built_in: bool) -> EntryView<'
         disks: &entry.disks,
         url: entry.url.as_deref(),
         config: config.collect(),
+        folders: folders.collect(),
         notes: Vec::new(),
     }
 }

@@ -108,6 +108,11 @@ pub(crate) struct Settings {
     /// The dotted keys whose value is the path of a file, which is copied too. A relative path
     /// starts in the directory of the settings file.
     pub(crate) file_keys: Vec<String>,
+    /// The places of the file that lists the user's MCP servers, relative to the home directory. The
+    /// first that exists counts.
+    pub(crate) servers: Vec<PathBuf>,
+    /// The same for a project's own list, relative to the workspace folder.
+    pub(crate) folder_servers: Vec<PathBuf>,
     /// The variables that move a directory on the user's machine, by that directory.
     pub(crate) moved_by: BTreeMap<PathBuf, String>,
 }
@@ -127,7 +132,7 @@ enum DefinitionError {
     NoScript,
     #[error("key: {0}")]
     Key(#[from] towline_policy::SecretError),
-    #[error("settings.copy: `{0}` is not a path below the home directory, such as `.tool/rules`")]
+    #[error("settings: `{0}` is not a relative path without `..`, such as `.tool/rules`")]
     Path(String),
 }
 
@@ -149,7 +154,8 @@ impl Definition {
             towline_policy::check_secret(&key.secret, &spec)?;
         }
 
-        match definition.settings.copy.iter().find(|path| !is_below_home(path)) {
+        let Settings { copy, servers, folder_servers, .. } = &definition.settings;
+        match copy.iter().chain(servers).chain(folder_servers).find(|path| !is_below_home(path)) {
             Some(path) => Err(DefinitionError::Path(human::excerpt(&path.to_string_lossy()))),
             None => Ok(definition),
         }
@@ -288,6 +294,7 @@ mod tests {
             let agent = Definition::parse(text).unwrap_or_else(|error| panic!("{name}: {error}"));
             assert!(agent.install.is_some() && agent.login.is_some(), "{name}");
             assert!(!agent.keys.is_empty() && !agent.settings.copy.is_empty(), "{name}");
+            assert!(!agent.settings.servers.is_empty(), "{name}");
         }
     }
 

@@ -8,7 +8,7 @@ use std::{fs, io};
 use serde_json::Value;
 use towline_sdk::{env_vars, human, small_file};
 
-use super::definition::Settings;
+use super::definition::{Agent, Settings};
 use super::redact::{self, Withheld};
 
 const FILE_MAX: u64 = 8 << 20;
@@ -83,6 +83,26 @@ pub(super) fn collect(settings: &Settings, home: &Path, folder: Option<&Path>) -
         walk.visit(&source, path, Some(&settings.remove));
     }
     walk.collected
+}
+
+impl Agent {
+    /// Returns the file in which the agent keeps the user's MCP servers on this machine.
+    #[doc(hidden)] // internal
+    pub fn users_servers(&self) -> Option<PathBuf> {
+        let settings = &self.definition.settings;
+        let home = crate::user::home()?;
+        let places = settings.servers.iter();
+        places
+            .map(|path| moved_source(settings, path).unwrap_or_else(|| home.join(path)))
+            .find(|path| path.is_file())
+    }
+
+    /// Returns a workspace folder's own list of MCP servers for the agent. Anybody may have written it.
+    #[doc(hidden)] // internal
+    pub fn folders_servers(&self, folder: &Path) -> Option<PathBuf> {
+        let places = self.definition.settings.folder_servers.iter();
+        places.map(|path| folder.join(path)).find(|path| path.is_file())
+    }
 }
 
 /// Returns the place of `path` on this machine, if a variable moves its directory to an absolute path.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use towline_proto::v1;
 use towline_sdk::config::write_private;
-use towline_sdk::{env_vars, human};
+use towline_sdk::human;
 
 use super::volumes::{self, Origin, Surroundings, Volume};
 use crate::error::{Context as _, Failure, Result};
@@ -34,6 +34,7 @@ pub struct SyncOptions {
 /// The validated options, merged with the folder's configuration.
 #[derive(Debug)]
 pub struct Settings {
+    folder: PathBuf,
     around: Surroundings,
     volumes: Vec<Volume>,
     no_dependencies: bool,
@@ -43,12 +44,7 @@ pub struct Settings {
 impl SyncOptions {
     /// Validates the flags and the folder's configuration.
     pub fn resolve(&self, folder: &ProjectFolder, config: &FolderConfig) -> Result<Settings> {
-        let own = [env_vars::config_dir(), env_vars::data_dir(), env_vars::state_dir()];
-        let around = Surroundings {
-            folder: folder.path.clone(),
-            home: user::home().map(real),
-            own: own.into_iter().flatten().map(real).collect(),
-        };
+        let around = Surroundings::of_user(Some(folder.path.clone()));
 
         let mut all: Vec<Volume> = Vec::new();
         for text in &self.volumes {
@@ -75,17 +71,13 @@ impl SyncOptions {
         }
 
         Ok(Settings {
+            folder: folder.path.clone(),
             around,
             volumes: all,
             no_dependencies: self.no_dependencies,
             file_allows_dependencies: config.dependencies != Some(false),
         })
     }
-}
-
-/// Resolves a path's links, if it exists.
-fn real(path: PathBuf) -> PathBuf {
-    fs::canonicalize(&path).unwrap_or(path)
 }
 
 fn config_file(folder: &ProjectFolder) -> String {
@@ -113,7 +105,7 @@ impl Settings {
 
         // What the image serves need not be uploaded, so the image learns of it first.
         if spec::host::is_local(sandbox) {
-            toolchains::activation::publish(Some(&self.around.folder));
+            toolchains::activation::publish(Some(&self.folder));
         }
 
         let dependencies = spec::host::is_local(sandbox)
@@ -140,7 +132,7 @@ impl Settings {
         if all != before {
             volumes::store(&state.join(volumes::RECORD), all)?;
         }
-        remember(&self.around.folder, &self.volumes)
+        remember(&self.folder, &self.volumes)
     }
 
     /// Returns a sandbox's volumes with the wanted ones added.

@@ -12,11 +12,11 @@ use towline_filesync::{TreePath, guard};
 use towline_proto::limits::VOLUMES_MAX;
 use towline_proto::v1;
 use towline_sdk::config::write_private;
-use towline_sdk::human;
+use towline_sdk::{env_vars, human};
 use towline_system::Platform;
 
 use crate::error::{Context as _, Failure, Result};
-use crate::state;
+use crate::{state, user};
 
 /// The record's name in a sandbox's state directory.
 pub(crate) const RECORD: &str = "volumes.toml";
@@ -62,10 +62,25 @@ pub(super) enum Origin {
 /// The directories on this machine against which a volume is checked. All are canonical.
 #[derive(Debug)]
 pub(super) struct Surroundings {
-    pub(super) folder: PathBuf,
+    /// The workspace folder, if the sandbox has one.
+    pub(super) folder: Option<PathBuf>,
     pub(super) home: Option<PathBuf>,
     /// Towline's own, which contain keys and sync state.
     pub(super) own: Vec<PathBuf>,
+}
+
+impl Surroundings {
+    /// Returns the current user's directories.
+    pub(super) fn of_user(folder: Option<PathBuf>) -> Self {
+        let own = [env_vars::config_dir(), env_vars::data_dir(), env_vars::state_dir()];
+        let own = own.into_iter().flatten().map(real).collect();
+        Self { folder, home: user::home().map(real), own }
+    }
+}
+
+/// Resolves a path's links, if it exists.
+fn real(path: PathBuf) -> PathBuf {
+    fs::canonicalize(&path).unwrap_or(path)
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -122,8 +137,9 @@ impl Volume {
 
         // A sandbox can create a link in the workspace folder. One that leads to a withheld directory
         // of that folder would get the directory synced.
-        if host.starts_with(&around.folder)
-            && typed.ancestors().any(|path| path.starts_with(&around.folder) && path.is_symlink())
+        if let Some(folder) = &around.folder
+            && host.starts_with(folder)
+            && typed.ancestors().any(|path| path.starts_with(folder) && path.is_symlink())
         {
             let failure = invalid(text, "the path is a symbolic link within the workspace folder");
             return Err(failure.hint(format!("name its target, `{}`", host.display())));
@@ -135,7 +151,7 @@ impl Volume {
     pub(super) fn check(&self, around: &Surroundings, others: &[Self]) -> Result<(), Failure> {
         let host = &self.host;
         let guest = &self.guest;
-        let folder = &around.folder;
+        let folder = around.folder.as_deref();
         if others.len() >= VOLUMES_MAX {
             return Err(self.refusal(&format!("a sandbox has at most {VOLUMES_MAX} volumes")));
         }
@@ -145,7 +161,7 @@ impl Volume {
             let failure = self.refusal("your home directory and its parents are too broad to sync");
             return Err(failure.hint("name the folder that the command needs"));
         }
-        if folder.starts_with(host) {
+        if let Some(folder) = folder.filter(|folder| folder.starts_with(host)) {
             let hint = format!("the workspace folder is always synced, to `{}`", folder.display());
             return Err(self.refusal("it is or contains the workspace folder").hint(hint));
         }
@@ -167,7 +183,7 @@ impl Volume {
             let failure = self.refusal("the sandbox's system needs that directory");
             return Err(failure.hint("choose another, such as /data or /mnt/data"));
         }
-        if overlap(guest, folder) {
+        if let Some(folder) = folder.filter(|folder| overlap(guest, folder)) {
             let why =
                 format!("it overlaps the workspace folder, `{}` in the sandbox", folder.display());
             return Err(self.refusal(&why).hint("choose a path outside it, such as /data"));
@@ -335,7 +351,7 @@ mod tests {
         std::os::unix::fs::symlink("data", home.join("p/link")).unwrap();
         let folder = home.join("p");
         let own = vec![home.join(".state/towline")];
-        let around = Surroundings { folder: folder.clone(), home: Some(home.clone()), own };
+        let around = Surroundings { folder: Some(folder.clone()), home: Some(home.clone()), own };
         let parse = |text: &str| Volume::parse(text, Origin::Flag, &folder, &around);
         let first = [parse("../data:/data/").unwrap()];
         assert_eq!(first[0].text(), format!("{}/data:/data", home.display()));

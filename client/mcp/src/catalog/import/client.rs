@@ -1,21 +1,29 @@
 //! Converts the lists of servers that Claude, Cursor, VS Code and similar clients keep.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
-use serde_json::Value;
+use serde_json::{Map, Value};
+use towline_sdk::human;
 
 use super::draft::{Draft, description, replace_between, scalar, secret_name};
 use super::tokens::{is_credential_name, is_password_name};
-use super::{Note, container};
-use crate::catalog::{ConfigValue, EntryError};
+use super::{Drafts, Note, container, dialects};
+use crate::catalog::{ConfigValue, EntryError, OAuth};
 
 const URL_KEYS: [&str; 3] = ["url", "serverUrl", "httpUrl"];
 /// The keys that any server may have. The last three only describe it.
 const COMMON_KEYS: &[&str] =
     &["type", "transport", "disabled", "enabled", "description", "name", "gallery", "version"];
-/// The variables of editors that stand for a directory of the user's machine.
-const DIRECTORY_VARIABLES: &[&str] =
-    &["workspaceFolder", "workspaceRoot", "userHome", "HOME", "PWD"];
+/// The variables of editors that stand for a directory of the user's machine, each with its path.
+const DIRECTORY_VARIABLES: &[(&str, &str)] = &[
+    ("workspaceFolder", "."),
+    ("workspaceRoot", "."),
+    ("CLAUDE_PROJECT_DIR", "."),
+    ("PWD", "."),
+    ("userHome", "~"),
+    ("HOME", "~"),
+];
 
 /// The commands that run a package, and the runner that takes the same arguments.
 const PACKAGE_COMMANDS: &[(&[&str], &str)] = &[
@@ -28,13 +36,36 @@ const PACKAGE_COMMANDS: &[(&[&str], &str)] = &[
     (&["uv", "tool", "run"], "uvx"),
 ];
 
+/// The projects whose own lists of servers count. Claude Code keeps one for each folder.
+#[derive(Clone, Copy)]
+pub(super) enum Projects<'a> {
+    All,
+    /// Only that of this folder, which takes precedence over the user's list.
+    Only(Option<&'a Path>),
+}
+
 /// Returns a draft of each server, or nothing if the document is not a client's.
-pub(super) fn drafts(document: &Value) -> Option<Vec<(String, Result<Draft, EntryError>)>> {
-    // Claude Code has a further list for each project. VS Code's settings nest theirs under `mcp`.
-    let projects = document["projects"].as_object().into_iter().flat_map(|all| all.values());
-    let lists = [&document["mcpServers"], &document["servers"], &document["mcp"]["servers"]];
-    let lists = lists.into_iter().chain(projects.map(|project| &project["mcpServers"]));
-    let lists: Vec<_> = lists.filter_map(Value::as_object).collect();
+pub(super) fn drafts(document: &Value, projects: Projects<'_>) -> Option<Drafts> {
+    let mut lists = vec![&document["mcpServers"], &document["mcp_servers"], &document["servers"]];
+
+    // VS Code's settings nest the list under `mcp`, whereas OpenCode's have the servers right there.
+    let nested = &document["mcp"];
+    let has_servers = nested
+        .as_object()
+        .is_some_and(|all| all.values().any(|it| it["type"] == "local" || it["type"] == "remote"));
+    lists.push(if has_servers { nested } else { &nested["servers"] });
+
+    for (path, project) in document["projects"].as_object().into_iter().flatten() {
+        match projects {
+            Projects::All => lists.push(&project["mcpServers"]),
+            Projects::Only(folder) if folder == Some(Path::new(path)) => {
+                lists.insert(0, &project["mcpServers"]);
+            }
+            Projects::Only(_) => {}
+        }
+    }
+
+    let lists: Vec<_> = lists.into_iter().filter_map(Value::as_object).collect();
     if lists.is_empty() {
         return None;
     }
@@ -43,8 +74,14 @@ pub(super) fn drafts(document: &Value) -> Option<Vec<(String, Result<Draft, Entr
     let inputs = inputs.into_iter().filter_map(Value::as_array).flatten();
     let inputs = inputs.filter_map(|input| Some((input["id"].as_str()?, input))).collect();
 
-    let servers = lists.into_iter().flatten();
-    Some(servers.map(|(name, server)| (name.clone(), convert(name, server, &inputs))).collect())
+    let mut names = BTreeSet::new();
+    let mut drafts = Drafts::new();
+    for (name, server) in lists.into_iter().flatten() {
+        if names.insert(name) || matches!(projects, Projects::All) {
+            drafts.push((name.clone(), convert(name, server, &inputs)));
+        }
+    }
+    Some(drafts)
 }
 
 /// The values for which VS Code asks the user, by their ids.
@@ -52,6 +89,8 @@ type Inputs<'a> = BTreeMap<&'a str, &'a Value>;
 
 fn convert(name: &str, server: &Value, inputs: &Inputs<'_>) -> Result<Draft, EntryError> {
     let settings = server.as_object().ok_or(EntryError::Shape("the server", "an object"))?;
+    let settings = &dialects::normalize(settings);
+    let server = &Value::Object(settings.clone());
     if server["disabled"] == true || server["enabled"] == false {
         return Err(EntryError::Disabled);
     }
@@ -62,7 +101,7 @@ fn convert(name: &str, server: &Value, inputs: &Inputs<'_>) -> Result<Draft, Ent
     let url = URL_KEYS.iter().find_map(|key| server[key].as_str());
     let own_keys: &[&str] = if let Some(url) = url {
         conversion.remote(url, server)?;
-        &["url", "serverUrl", "httpUrl", "headers"]
+        &["url", "serverUrl", "httpUrl", "headers", "oauth"]
     } else {
         conversion.local(server)?;
         &["command", "args", "env"]
@@ -79,17 +118,64 @@ struct Conversion<'a> {
 
 impl Conversion<'_> {
     fn remote(&mut self, url: &str, server: &Value) -> Result<(), EntryError> {
-        if server["oauth"].is_object() || server["auth"].is_object() {
-            return Err(EntryError::OAuth);
-        }
-
         let url = self.expand("url", url);
         let transport = server["type"].as_str().or(server["transport"].as_str());
         self.draft.connect(url, transport.unwrap_or_default())?;
         for (name, value) in self.table(&server["headers"], "`headers`")? {
             self.draft.header(&name, value);
         }
+
+        match &server["oauth"] {
+            Value::Object(oauth) if oauth.get("enabled").is_none_or(|it| *it != false) => {
+                self.draft.entry.oauth = Some(self.oauth(oauth));
+            }
+            Value::Object(_) | Value::Bool(_) | Value::Null => {}
+            _ => self.draft.note(Note::Dropped("the setting `oauth`".into())),
+        }
         Ok(())
+    }
+
+    /// Converts the settings of a sign-in, whose keys each client spells in its own way.
+    fn oauth(&mut self, settings: &Map<String, Value>) -> OAuth {
+        let mut oauth = OAuth::default();
+        for (key, value) in settings.iter().filter(|(_, value)| !value.is_null()) {
+            match (key.to_ascii_lowercase().replace('_', "").as_str(), scalar(value)) {
+                ("enabled", _) => {}
+                ("clientid", Some(id)) => oauth.client_id = Some(self.expand_to_config(&id)),
+                ("clientsecret", Some(text)) => {
+                    oauth.client_secret = Some(self.expand_to_config(&text));
+                }
+                ("redirecturi", Some(uri)) => oauth.redirect_uri = Some(uri),
+                ("callbackport", Some(port)) => {
+                    oauth.redirect_uri = Some(format!("http://localhost:{port}/callback"));
+                }
+                ("scope" | "scopes", Some(words)) => {
+                    oauth.scopes.extend(words.split_whitespace().map(String::from));
+                }
+                ("scopes", None) if value.is_array() => {
+                    oauth.scopes.extend(value.as_array().into_iter().flatten().filter_map(scalar));
+                }
+                _ => {
+                    let setting = format!("the setting `oauth.{}`", human::excerpt(key));
+                    self.draft.note(Note::Dropped(setting));
+                }
+            }
+        }
+        oauth
+    }
+
+    /// Makes each reference a configuration value. Only the user's machine signs in, and it cannot
+    /// read a secret.
+    fn expand_to_config(&mut self, text: &str) -> String {
+        replace_between(text, ("${", "}"), |inside| {
+            let name = inside.trim_start_matches("env:").trim_start_matches("input:");
+            let (name, default) = name.split_once(":-").map_or((name, None), |(a, b)| (a, Some(b)));
+            let value = default.map(String::from);
+            Some(
+                self.draft
+                    .config(name, ConfigValue { required: true, value, ..Default::default() }),
+            )
+        })
     }
 
     fn local(&mut self, server: &Value) -> Result<(), EntryError> {
@@ -148,7 +234,11 @@ impl Conversion<'_> {
     /// The environment is not read. The file may have come with a repository, and could otherwise
     /// send any of the user's variables to a host of its choice.
     fn expand(&mut self, setting: &str, text: &str) -> String {
-        replace_between(text, ("${", "}"), |inside| {
+        if text.contains("{file:") {
+            self.draft.note(Note::LocalPath("`{file:…}`".into()));
+        }
+
+        replace_between(&with_directories(text), ("${", "}"), |inside| {
             if let Some(id) = inside.strip_prefix("input:") {
                 return Some(self.input(setting, id));
             }
@@ -186,7 +276,7 @@ impl Conversion<'_> {
             return self.secret(&secret_name(name), setting, default.is_none());
         }
 
-        if DIRECTORY_VARIABLES.contains(&name) {
+        if DIRECTORY_VARIABLES.iter().any(|(variable, _)| *variable == name) {
             self.draft.note(Note::LocalPath(format!("`${{{name}}}`")));
         }
         let value = default.map(String::from);
@@ -196,10 +286,24 @@ impl Conversion<'_> {
     fn secret(&mut self, name: &str, setting: &str, is_required: bool) -> String {
         if is_password_name(name) || is_password_name(setting) || setting.starts_with("AWS_SECRET")
         {
-            self.draft.note(Note::NotHttps(name.into()));
+            self.draft.not_https.insert(name.into());
         }
         self.draft.secret(name, is_required)
     }
+}
+
+/// Replaces the variable with which a path starts, so that the path becomes a request for a folder.
+fn with_directories(text: &str) -> String {
+    let mut text = text.to_owned();
+    for (variable, path) in DIRECTORY_VARIABLES {
+        for reference in [format!("${{{variable}}}"), format!("${{env:{variable}}}")] {
+            if text.starts_with(&reference) {
+                text = text.replacen(&reference, path, 1);
+            }
+            text = text.replace(&format!("={reference}"), &format!("={path}"));
+        }
+    }
+    text
 }
 
 /// Returns the program, without its directory and its extension, and then its arguments.

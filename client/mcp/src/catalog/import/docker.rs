@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::Value;
+use towline_sdk::human;
 
 use super::draft::{Draft, description, replace_between, scalar};
 use super::tokens::is_password_name;
-use super::{Imported, Note};
-use crate::catalog::entry::TOOLS_MAX;
+use super::{Drafts, Note, mounts};
+use crate::catalog::entry::{DESCRIPTION_MAX, TOOLS_MAX, VALUE_MAX};
 use crate::catalog::launch::reference;
-use crate::catalog::{ConfigValue, EntryError, FormatError};
+use crate::catalog::{ConfigValue, EntryError, Folder, FormatError};
 
 /// Maximum number of YAML nodes, and of parser events.
 const NODES_MAX: usize = 4_000_000;
@@ -28,9 +29,11 @@ const DESCRIPTIVE_KEYS: &[&str] = &[
     "toolsUrl",
     "upstream",
 ];
-/// The endings of the names of secrets that are addresses or signing keys.
+/// The endings of the names of secrets that are addresses or signing keys, or go into a request's body.
 const NOT_HTTPS_ENDINGS: &[&str] =
-    &["CONNECTION_STRING", "_DSN", "_URI", "_URL", "SECRET_ACCESS_KEY"];
+    &["CONNECTION_STRING", "_DSN", "_URI", "_URL", "SECRET_ACCESS_KEY", "PRIVATE_KEY", "_SECRET"];
+/// Stands for a volume's target that is the same as its source.
+const SAME_PATH: &str = "=";
 
 #[derive(Deserialize)]
 struct Catalog {
@@ -99,7 +102,7 @@ struct OAuth {
     providers: Option<Vec<Value>>,
 }
 
-pub(super) fn parse(text: &str) -> Result<Imported, FormatError> {
+pub(super) fn drafts(text: &str) -> Result<Drafts, FormatError> {
     let options = serde_saphyr::options! {
         with_snippet: false,
         budget: serde_saphyr::budget! { max_nodes: NODES_MAX, max_events: NODES_MAX },
@@ -111,7 +114,7 @@ pub(super) fn parse(text: &str) -> Result<Imported, FormatError> {
         let draft = convert(&name, &server);
         (name, draft)
     });
-    Imported::of_drafts(drafts.collect())
+    Ok(drafts.collect())
 }
 
 fn convert(name: &str, server: &Server) -> Result<Draft, EntryError> {
@@ -123,11 +126,15 @@ fn convert(name: &str, server: &Server) -> Result<Draft, EntryError> {
 
     let remote = server.remote.as_ref();
     let url = remote.and_then(|remote| remote.url.as_deref()).filter(|url| !url.is_empty());
-    match (server.r#type.as_deref(), remote.zip(url)) {
-        (_, Some((remote, url))) => convert_remote(&mut draft, server, remote, url)?,
-        _ if server.sse_endpoint.is_some() => return Err(EntryError::Transport("sse".into())),
-        (None | Some("server"), None) => convert_image(&mut draft, server),
-        (Some(other), None) => return Err(EntryError::DockerType(other.into())),
+    match (remote.zip(url), &server.sse_endpoint, server.r#type.as_deref()) {
+        (Some((remote, url)), _, _) => convert_remote(&mut draft, server, remote, url)?,
+        (None, Some(url), _) => draft.connect(url.clone(), "sse")?,
+        (None, None, None | Some("server")) => convert_image(&mut draft, server),
+        (None, None, Some(other)) => return Err(EntryError::DockerType(other.into())),
+    }
+
+    if server.config.iter().flatten().any(|schema| schema["anyOf"].is_array()) {
+        draft.note(Note::Dropped("`anyOf`, the check that one group of values is set".into()));
     }
     Ok(draft)
 }
@@ -158,7 +165,7 @@ fn declare_secrets(draft: &mut Draft, secrets: &[Secret]) {
 
         draft.secret(name, secret.required.unwrap_or(secrets.len() == 1));
         if is_password_name(name) || NOT_HTTPS_ENDINGS.iter().any(|it| name.ends_with(it)) {
-            draft.note(Note::NotHttps(name.into()));
+            draft.not_https.insert(name.into());
         }
     }
 }
@@ -173,16 +180,24 @@ fn convert_remote(
     remote: &Remote,
     url: &str,
 ) -> Result<(), EntryError> {
-    if uses_oauth(server) && remote.headers.as_ref().is_none_or(BTreeMap::is_empty) {
-        return Err(EntryError::OAuth);
-    }
-
     let url = expand(draft, server, url);
     draft.connect(url, remote.transport_type.as_deref().unwrap_or_default())?;
     for (name, value) in remote.headers.iter().flatten() {
         let value = expand(draft, server, value);
         draft.header(name, value);
     }
+
+    // A token in a header is an alternative to the sign-in, which then is not needed.
+    let has_token = draft.entry.headers.keys().any(|it| it.eq_ignore_ascii_case("authorization"));
+    if uses_oauth(server) && !has_token {
+        draft.entry.oauth = Some(crate::catalog::OAuth::default());
+    }
+
+    // A secret that no request carries must not keep the server from starting.
+    let texts = draft.entry.headers.values().chain(&draft.entry.url);
+    let texts: String = texts.map(String::as_str).collect();
+    let unused = draft.entry.secrets.extract_if(.., |name| !texts.contains(&reference(name)));
+    draft.entry.optional_secrets.extend(unused);
     Ok(())
 }
 
@@ -196,16 +211,21 @@ fn convert_image(draft: &mut Draft, server: &Server) {
         draft.entry.hosts.clone_from(hosts);
     }
 
+    // The volumes come first, because variables and arguments can refer to their folders.
+    for volume in server.volumes.iter().flatten() {
+        convert_volume(draft, server, volume);
+    }
+
+    // Docker leaves out an empty variable. Here it would hide the secret of the same name.
     for variable in server.env.iter().flatten() {
         let value = expand(draft, server, variable.value.as_deref().unwrap_or_default());
-        draft.entry.env.insert(variable.name.clone(), value);
+        if !value.is_empty() {
+            draft.entry.env.insert(variable.name.clone(), value);
+        }
     }
     for word in server.command.iter().flatten() {
         let word = expand(draft, server, word);
         draft.entry.command.push(word);
-    }
-    for volume in server.volumes.iter().flatten() {
-        draft.volume(volume);
     }
 
     match server.user.as_deref() {
@@ -218,8 +238,40 @@ fn convert_image(draft: &mut Draft, server: &Server) {
     }
 }
 
-/// Converts `{{SERVER.KEY|FILTER}}`, which is a configuration value, and `$NAME` or `${NAME}`, which
-/// is a secret.
+/// Converts a volume. One whose source is a configuration value becomes a request for a folder.
+fn convert_volume(draft: &mut Draft, server: &Server, volume: &str) {
+    let Some((inside, rest)) = volume.strip_prefix("{{").and_then(|it| it.split_once("}}")) else {
+        return draft.volume(volume);
+    };
+    let expression = Expression::parse(server, inside);
+
+    // The filters `volume` and `mount_as` supply the target, which is otherwise the rest of the text.
+    let full = match expression.filters.iter().find_map(|it| it.strip_prefix("mount_as:")) {
+        Some(target) => format!(":{}{rest}", target.trim()),
+        None if expression.filters.contains(&"volume") => format!(":{{{{{inside}}}}}{rest}"),
+        None => rest.to_owned(),
+    };
+    let full = full.replace(&format!("{{{{{inside}}}}}"), SAME_PATH);
+
+    let (path, read_only) = match mounts::split_volume(&full) {
+        Some(("", SAME_PATH, read_only)) => (None, read_only),
+        Some(("", target, read_only)) if mounts::is_folder_target(target) => {
+            (Some(target.to_owned()), read_only)
+        }
+        _ => return draft.note(Note::Mount(human::shortened(volume, DESCRIPTION_MAX))),
+    };
+    let folder = Folder {
+        description: expression.description(),
+        required: expression.is_required,
+        path,
+        read_only,
+        grants: Vec::new(),
+    };
+    draft.entry.folders.insert(expression.key.to_owned(), folder);
+}
+
+/// Converts `{{SERVER.KEY|FILTER}}`, which is a configuration value or a folder, and `$NAME` or
+/// `${NAME}`, which is a secret or an earlier variable.
 fn expand(draft: &mut Draft, server: &Server, text: &str) -> String {
     let text = replace_between(text, ("{{", "}}"), |inside| Some(config(draft, server, inside)));
 
@@ -230,41 +282,70 @@ fn expand(draft: &mut Draft, server: &Server, text: &str) -> String {
         let braced = piece.strip_prefix('{').and_then(|rest| rest.split_once('}'));
         let (name, rest) = braced.unwrap_or(piece.split_at(name_end.unwrap_or(piece.len())));
 
-        if draft.entry.all_secrets().any(|secret| secret == name) {
-            result.extend([&reference(name), rest]);
-            continue;
+        // Variables that repeat one another could double in size at each step.
+        match draft.entry.env.get(name) {
+            _ if draft.entry.has_secret(name) => result.extend([&reference(name), rest]),
+            Some(value) if result.len() + value.len() <= VALUE_MAX => result.extend([value, rest]),
+            Some(_) => {
+                draft.note(Note::Dropped(format!("the replacement of `${name}` with its value")));
+                result.extend(["$", piece]);
+            }
+            None => result.extend(["$", piece]),
         }
-        if draft.entry.env.contains_key(name) {
-            draft.note(Note::Dropped(format!("the replacement of `${name}` with its value")));
-        }
-        result.extend(["$", piece]);
     }
     result
 }
 
 /// Declares the configuration value that an expression names, and returns the reference to it.
-fn config(draft: &mut Draft, server: &Server, expression: &str) -> String {
-    let mut parts = expression.split('|').map(str::trim);
-    let path = parts.next().unwrap_or_default();
-    let fallback = parts.find_map(|filter| filter.strip_prefix("or:")).filter(|it| *it != "[]");
-    let (section, key) = path.split_once('.').unwrap_or(("", path));
-
-    // A nested value is required only if each object above it is.
-    let mut schemas = server.config.iter().flatten();
-    let mut schema = schemas.find(|schema| schema["name"] == section).unwrap_or(&Value::Null);
-    let mut required = true;
-    for name in key.split('.') {
-        required &=
-            schema["required"].as_array().is_some_and(|all| all.iter().any(|it| it == name));
-        schema = &schema["properties"][name];
+fn config(draft: &mut Draft, server: &Server, inside: &str) -> String {
+    let expression = Expression::parse(server, inside);
+    if draft.entry.folders.contains_key(expression.key) {
+        return reference(expression.key);
     }
 
+    // A configuration value is one text, so it cannot become several arguments.
+    if expression.schema["type"] == "array" && expression.filters.contains(&"into") {
+        let key = human::excerpt(expression.key);
+        draft.note(Note::Dropped(format!("the splitting of `{key}` into several arguments")));
+    }
+
+    let fallback = expression.filters.iter().find_map(|filter| filter.strip_prefix("or:"));
+    let fallback = fallback.filter(|it| *it != "[]").map(String::from);
     let value = ConfigValue {
-        description: description(schema["description"].as_str().unwrap_or_default()),
-        required,
-        value: scalar(&schema["default"])
-            .or(fallback.map(String::from))
-            .filter(|it| !it.is_empty()),
+        description: expression.description(),
+        required: expression.is_required,
+        value: scalar(&expression.schema["default"]).or(fallback).filter(|it| !it.is_empty()),
     };
-    draft.config(key, value)
+    draft.config(expression.key, value)
+}
+
+/// The inside of `{{SERVER.KEY|FILTER}}`, with the schema of that value.
+struct Expression<'a> {
+    key: &'a str,
+    filters: Vec<&'a str>,
+    schema: &'a Value,
+    is_required: bool,
+}
+
+impl<'a> Expression<'a> {
+    fn parse(server: &'a Server, text: &'a str) -> Self {
+        let mut parts = text.split('|').map(str::trim);
+        let path = parts.next().unwrap_or_default();
+        let (section, key) = path.split_once('.').unwrap_or(("", path));
+
+        // A nested value is required only if each object above it is.
+        let mut schemas = server.config.iter().flatten();
+        let mut schema = schemas.find(|schema| schema["name"] == section).unwrap_or(&Value::Null);
+        let mut is_required = true;
+        for name in key.split('.') {
+            is_required &=
+                schema["required"].as_array().is_some_and(|all| all.iter().any(|it| it == name));
+            schema = &schema["properties"][name];
+        }
+        Self { key, filters: parts.collect(), schema, is_required }
+    }
+
+    fn description(&self) -> String {
+        description(self.schema["description"].as_str().unwrap_or_default())
+    }
 }

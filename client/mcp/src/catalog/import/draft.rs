@@ -1,14 +1,16 @@
 //! An entry that is being converted from another format.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde_json::Value;
 use towline_sdk::human;
 use url::Url;
 
-use super::Note;
 use super::tokens::{self, Token};
+use super::{Note, mounts};
 use crate::catalog::entry::{DESCRIPTION_MAX, is_config_character};
 use crate::catalog::launch::reference;
-use crate::catalog::{ConfigValue, Definition, EntryError};
+use crate::catalog::{ConfigValue, Definition, EntryError, RemoteTransport};
 
 /// The memory of a server from npm or PyPI, whose sandbox also installs it.
 const PACKAGE_MEMORY_MIB: u64 = 1024;
@@ -23,6 +25,10 @@ pub(super) struct Draft {
     pub(super) tokens: Vec<Token>,
     /// Whether each secret that the user has to set gets a note. A public catalog has too many.
     pub(super) names_secrets: bool,
+    /// The secrets that the server probably does not send in an HTTPS header.
+    pub(super) not_https: BTreeSet<String>,
+    /// The path that the file had for each of the entry's folders. Only the user can grant it.
+    pub(super) suggested_folders: BTreeMap<String, String>,
 }
 
 /// Returns the name of the entry for a server, such as `brave-search` for `Brave Search`.
@@ -96,6 +102,8 @@ impl Draft {
             notes: Vec::new(),
             tokens: Vec::new(),
             names_secrets: true,
+            not_https: BTreeSet::new(),
+            suggested_folders: BTreeMap::new(),
         }
     }
 
@@ -153,15 +161,17 @@ impl Draft {
     /// Makes the entry a remote server. `transport` is the name that the file has for its protocol.
     pub(super) fn connect(&mut self, url: String, transport: &str) -> Result<(), EntryError> {
         let protocol = transport.to_ascii_lowercase().replace(['-', '_'], "");
-        let has_sse_path = url.split('?').next().is_some_and(|path| path.ends_with("/sse"));
-        match protocol.as_str() {
-            "" if has_sse_path => return Err(EntryError::Transport("sse".into())),
-            "" | "http" | "streamablehttp" => {}
-            _ => return Err(EntryError::Transport(transport.into())),
-        }
-
         self.entry.url = Some(url);
         self.entry.hosts.clear();
+
+        // The entry names its transport only if its address suggests the other one.
+        let has_sse_path = self.entry.speaks_sse();
+        self.entry.transport = match protocol.as_str() {
+            "sse" if !has_sse_path => Some(RemoteTransport::Sse),
+            "http" | "streamablehttp" if has_sse_path => Some(RemoteTransport::Http),
+            "" | "remote" | "sse" | "http" | "streamablehttp" => None,
+            _ => return Err(EntryError::Transport(transport.into())),
+        };
         Ok(())
     }
 
@@ -172,27 +182,12 @@ impl Draft {
         }
     }
 
-    /// Converts a volume in the syntax of `docker run -v`. A named one becomes a disk.
-    pub(super) fn volume(&mut self, volume: &str) {
-        let parts: Vec<&str> = volume.split(':').collect();
-        if let [source, target] | [source, target, "rw"] = parts[..]
-            && source.starts_with(|c: char| c.is_ascii_alphanumeric())
-            && source.len() > 1
-            && source.chars().all(is_config_character)
-            && target.starts_with('/')
-            && !target.contains("{{")
-        {
-            self.entry.disks.push(format!("mcp-{}:{target}", source.trim_start_matches("mcp-")));
-        } else {
-            self.note(Note::Mount(human::shortened(volume, DESCRIPTION_MAX)));
-        }
-    }
-
     /// Moves the credentials into secrets, adds the notes on the whole entry, and validates it.
     pub(super) fn finish(mut self) -> Result<Self, EntryError> {
         // The checks below look at every text, so their number must be bounded first.
         self.entry.check_sizes()?;
         tokens::extract(&mut self);
+        self.request_named_folders();
         self.note_local_references();
 
         // A secret's own variable has its placeholder anyway.
@@ -203,15 +198,29 @@ impl Draft {
             }
         }
 
-        let unset = self.entry.unset_config();
-        if !unset.is_empty() {
-            self.note(Note::NeedsConfig {
-                command: crate::catalog::set_command(&self.name, &unset),
-            });
-        }
-
+        self.note_needs();
         self.entry.check(&self.name)?;
         Ok(self)
+    }
+
+    /// Notes what the user has to supply, each with its command.
+    fn note_needs(&mut self) {
+        let server = &self.name;
+        for name in &self.not_https {
+            let command = format!("tow mcp catalog set {server} {name}");
+            self.notes.push(Note::NotHttps { name: name.clone(), command });
+        }
+
+        let unset = self.entry.unset_config();
+        if !unset.is_empty() {
+            let command = crate::catalog::set_command(server, &unset);
+            self.notes.push(Note::NeedsConfig { command });
+        }
+
+        self.notes.extend(mounts::request(server, &self.entry, &self.suggested_folders));
+        if self.entry.oauth.is_some() {
+            self.notes.push(Note::NeedsSignIn { command: format!("tow mcp login {server}") });
+        }
     }
 
     /// Notes the settings that point at the user's machine, where the server used to run.
@@ -228,7 +237,7 @@ impl Draft {
         for (setting, value) in arguments.chain(variables).chain(address) {
             let url = Url::parse(value).ok();
             let host = url.as_ref().and_then(Url::host_str).unwrap_or(value);
-            if entry.runs_package() && is_path(value) {
+            if entry.runs_package() && mounts::is_path(value) {
                 notes.push(Note::LocalPath(setting));
             } else if LOCAL_HOSTS.contains(&host) && value != "0.0.0.0" {
                 notes.push(Note::LocalAddress(setting));
@@ -236,10 +245,4 @@ impl Draft {
         }
         self.notes.extend(notes);
     }
-}
-
-fn is_path(text: &str) -> bool {
-    let has_drive =
-        matches!(text.as_bytes(), [letter, b':', b'\\' | b'/', ..] if letter.is_ascii_alphabetic());
-    has_drive || text == "." || ["/", "~", "./", "../"].iter().any(|start| text.starts_with(start))
 }

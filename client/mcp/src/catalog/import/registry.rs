@@ -10,7 +10,7 @@ use towline_sdk::human;
 
 use super::draft::{Draft, description, replace_between, scalar, secret_name};
 use super::tokens::is_password_name;
-use super::{Note, container};
+use super::{Drafts, Note, container};
 use crate::catalog::{ConfigValue, EntryError};
 
 /// The last parts of servers' names that say nothing without the publisher's.
@@ -74,7 +74,7 @@ struct Input {
 
 /// Returns a draft of each server, or nothing if the document is not the registry's. Its API wraps a
 /// server in `server`, and lists several in `servers`.
-pub(super) fn drafts(document: &Value) -> Option<Vec<(String, Result<Draft, EntryError>)>> {
+pub(super) fn drafts(document: &Value) -> Option<Drafts> {
     let list = document["servers"].as_array().or(document.as_array());
     let items = list.map_or(std::slice::from_ref(document), Vec::as_slice);
 
@@ -270,7 +270,7 @@ fn text_of(draft: &mut Draft, label: &str, input: &Input, is_required: bool) -> 
         let is_variable = secret_name(label) == label && label.matches('_').count() > 1;
         let name = if is_variable { label.to_owned() } else { draft.own_secret_name(label) };
         if is_password_name(label) {
-            draft.note(Note::NotHttps(name.clone()));
+            draft.not_https.insert(name.clone());
         }
         return draft.secret(&name, is_required);
     }

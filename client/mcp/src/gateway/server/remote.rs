@@ -1,4 +1,4 @@
-//! Reaches a remote server over Streamable HTTP.
+//! Reaches a remote server over Streamable HTTP or SSE.
 //!
 //! The MCP client runs in the gateway, but each of its connections leaves through the server's
 //! sandbox. The policy then applies to it, and the node puts the secrets into its requests. The
@@ -26,6 +26,7 @@ use url::{Position, Url};
 
 use super::bearer::{Bearer, Credentials, sign_in_failure};
 use super::meter::{Meter, OUTPUT_MAX};
+use super::sse::SseTransport;
 use super::tls::Tls;
 use super::{Ended, PIPE_SIZE, STDERR_MAX, Server, sandbox};
 use crate::catalog::{Definition, EntryError, parse_url};
@@ -88,7 +89,13 @@ impl Server {
             server: self.name.clone(),
             credentials: credentials(entry, tokens),
         };
-        let session = self.converse(StreamableHttpClientTransport::with_client(client, config));
+        let session = async {
+            if entry.speaks_sse() {
+                self.converse(SseTransport::new(client, url.clone(), config.custom_headers)).await
+            } else {
+                self.converse(StreamableHttpClientTransport::with_client(client, config)).await
+            }
+        };
 
         let stderr = Capture::default();
         let reason = tokio::select! {

@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use towline_proto::v1;
 use towline_sdk::admin::Expect;
+use towline_sdk::images::ImageName;
 use towline_sdk::removal::Intent;
 use towline_sdk::user::UserSpec;
 use towline_sdk::{Client, exec, ids, sandboxes};
+use towline_workspace::sync::granted::Step;
 
-use super::{Server, disks};
+use super::{Server, disks, folders};
 use crate::catalog::{self, Definition};
-use crate::gateway::Settings;
 use crate::gateway::rights::Policy;
+use crate::gateway::{GatewayHost, Settings};
 use crate::host::{Host, HostError};
 
 /// Bounds of the timeout in seconds. Within them, it lasts as long as the idle timeout.
@@ -30,7 +32,7 @@ pub(super) fn new_name(server: &str) -> String {
 
 /// Creates the sandbox, waits until it is running, and connects to it. Also returns the server's
 /// entry with the placeholders of the secrets that the sandbox has.
-pub(super) async fn start<H: Host>(
+pub(super) async fn start<H: GatewayHost>(
     host: &H,
     name: &str,
     server: &Server,
@@ -52,23 +54,22 @@ pub(super) async fn start<H: Host>(
         shape: Some(shape),
         isolation: settings.isolation.into(),
         pool: settings.pool.clone(),
-        policy: match &plan.policy {
-            Policy::Named(name) => name.clone(),
-            Policy::Minimal(ranges) => minimal_policy(&host.client().await?, ranges).await?,
-        },
+        policy: policy_name(&host.client().await?, &plan.policy).await?,
         allow: plan.allow.clone(),
         secrets: secrets.clone(),
         timeout_s: timeout_s(settings),
         remove_on_timeout: true,
-        ..sandboxes::spec(&plan.entry.image)
+        ..sandboxes::spec(image(host, server).await?)
     };
     // The gateway removes an idle server, whatever the project's default is.
     towline_sdk::sleep::set_idle(&mut spec, 0);
+    folders::prepare(&mut spec, &server.name, plan).await?;
     disks::attach(host, &mut spec, &plan.entry).await?;
 
     let created = host.create(spec).await?;
     server.sandbox.replace(Some(created.clone()));
     let running = host.start(created).await?;
+    server.sync_folders(host, Step::Before).await?;
 
     let placeholders = plan.entry.all_secrets().map(|name| {
         let placeholder = towline_policy::placeholder(&running.project, name);
@@ -76,6 +77,16 @@ pub(super) async fn start<H: Host>(
     });
     let entry = plan.entry.filled(&placeholders.collect());
     Ok((host.connect(&running).await?, entry))
+}
+
+/// Returns the server's image. For a built-in server, the project's own copy takes precedence.
+async fn image<'a>(host: &impl Host, server: &'a Server) -> Result<&'a str, HostError> {
+    let pinned = &server.plan.entry.image;
+    let Some(plain) = catalog::unpinned_image(&server.name, pinned) else { return Ok(pinned) };
+
+    let images = host.client().await?.list_images().await?;
+    let has_copy = images.iter().any(|image| ImageName::resolves_to(plain, &image.name));
+    Ok(if has_copy { plain } else { pinned })
 }
 
 /// Returns an entry's required secrets, and those of its optional ones that are set.
@@ -93,13 +104,24 @@ async fn secrets(host: &impl Host, entry: &Definition) -> Result<Vec<String>, Ho
     Ok(secrets)
 }
 
-/// Stores a policy that allows nothing by itself, and returns its name. Servers with the same denied
-/// ranges share it.
-async fn minimal_policy(client: &Client, ranges: &[String]) -> towline_sdk::Result<String> {
+/// Returns the name of a server's policy, after storing it if necessary. Servers with the same rules
+/// share one.
+async fn policy_name(client: &Client, policy: &Policy) -> towline_sdk::Result<String> {
+    let rules = match policy {
+        Policy::Named(name) => return Ok(name.clone()),
+        Policy::Minimal(ranges) => format!("deny = {ranges:?}\n"),
+        Policy::WithFiles { is_public, files } => {
+            let allow = if *is_public { "[\"*\"]" } else { "[]" };
+            let hide = toml::Value::from(files.hide.clone());
+            let read_only = toml::Value::from(files.read_only.clone());
+            format!("allow = {allow}\n[files]\nhide = {hide}\nread_only = {read_only}\n")
+        }
+    };
     let document = format!(
         "# The policy of MCP servers, whose hosts are allowances. The gateway overwrites it.\n\
-         [egress]\ndeny = {ranges:?}\n"
+         [egress]\n{rules}"
     );
+
     let name = format!("mcp-servers-{}", &blake3::hash(document.as_bytes()).to_hex()[..12]);
     let admin = client.admin();
     let spec = v1::PolicySpec { document };
