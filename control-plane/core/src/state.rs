@@ -188,7 +188,7 @@ impl State {
         self.tokens.expire(self.now_ms);
         self.scoped_tokens.expire(self.now_ms, &mut changes);
         self.images.expire_uploads(self.now_ms);
-        self.expire_adopted_rights();
+        self.expire_adopted_rights(&mut changes);
         self.stop_expired(&mut changes);
         self.expire_shares(&mut changes);
 

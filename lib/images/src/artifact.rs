@@ -189,13 +189,22 @@ pub fn export(
 pub fn import(store: &Store, digest: &Digest, archive: impl Read) -> Result<(), ImageError> {
     let mut writer = Writer::new(store)?;
     let mut reader = Reader::new(archive);
+    let mut received = BTreeSet::new();
     while let Some(header) = reader.next().map_err(crate::import::damaged)? {
         if writer.added >= limits::BLOBS_MAX as u64 {
             return Err(too_many_blobs());
         }
         // A blob is stored under the digest of the bytes that arrived. If it was altered in
         // transit, `finish` therefore fails, because the expected digest is missing.
-        writer.add_sized(&mut reader, header.size)?;
+        received.insert(writer.add_sized(&mut reader, header.size)?.digest);
+    }
+
+    // The sender may know the digest of a blob that the store keeps for somebody else. An artifact that
+    // referred to it would hand that blob out.
+    for blob in blobs(&writer.store, digest)? {
+        if !received.contains(&blob.digest) {
+            return Err(ImageError::MissingBlob { what: WHAT, digest: blob.digest });
+        }
     }
     writer.finish(*digest)
 }

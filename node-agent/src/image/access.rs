@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use tonic::{Code, Response, Status};
-use towline_images::Store;
+use towline_images::{Store, artifact, limits};
 use towline_proto::v1::{AuthorizeImageReadRequest, RecordImageUploadRequest, StreamErrorCode};
 use towline_rpc::grpc;
 use towline_rpc::identity::{Identity, Role};
@@ -66,13 +66,10 @@ impl ImageAccess {
     ) -> Result<(), Refused> {
         let user = self.actor.name.clone();
         let operator = self.user.is_none();
-        let request = RecordImageUploadRequest {
-            user,
-            digest: digest.to_owned(),
-            bytes,
-            operator,
-            ..Default::default()
-        };
+        // Without its manifest, the control plane refuses the report of a dedicated node.
+        let manifest = read_manifest(leased, digest).unwrap_or_default();
+        let digest = digest.to_owned();
+        let request = RecordImageUploadRequest { user, digest, bytes, operator, manifest };
         self.cluster.stored.send_replace(());
 
         let call = self.cluster.call_control_plane(|channel| {
@@ -102,6 +99,10 @@ impl ImageAccess {
         });
         Ok(())
     }
+}
+
+fn read_manifest(store: &Store, digest: &str) -> Option<Vec<u8>> {
+    artifact::read(store, &digest.parse().ok()?, limits::DOCUMENT_MAX).ok()
 }
 
 /// Treats `Unimplemented` as success: a cluster with a member that lacks these calls has only

@@ -322,7 +322,9 @@ async fn from_node(
 
     // A blocking thread imports the archive while this task receives it.
     let (pieces, archive) = archive_reader();
-    let into = store.clone();
+    // The sender may be a dedicated node, whose root knows the digest of another project's layer. Like
+    // a user, it may therefore refer only to blobs that it has sent.
+    let into = store.for_tenant(&format!("node/{}", ticket.node_name));
     let progress = watch::Sender::new(None);
     let mut steps = progress.subscribe();
     let importing = tokio::task::spawn_blocking(move || {

@@ -48,10 +48,10 @@ impl ControlPlane {
         let Some(id) = self.state.nodes.id_of(&caller.name) else {
             return Err(Refusal::unavailable("this node has not registered yet: try again"));
         };
-        let Some(node) = self.state.dedicated_node(id) else { return Ok(()) };
-        if self.state.awaits_rights(id) {
+        if self.state.awaits_rights(id) || self.state.is_unproven(id) {
             return Err(Refusal::unavailable("this node's project is not known yet: try again"));
         }
+        let Some(node) = self.state.dedicated_node(id) else { return Ok(()) };
 
         if self.is_allowed_for(node, request) {
             return Ok(());
@@ -83,7 +83,7 @@ impl ControlPlane {
             Request::AuthorizeImageRead(read) => serves(node, state.project_of(&read.user)),
             Request::RecordImageUpload(upload) => project_of(node).is_some_and(|project| {
                 (upload.operator || state.project_of(&upload.user) == project)
-                    && state.may_claim_image(project, &upload.digest)
+                    && has_manifest(upload)
             }),
             Request::SupplyChain(request) => self.may_use_supply_chain(node, request),
             _ => false,
@@ -186,6 +186,17 @@ impl ControlPlane {
             node.name
         )))
     }
+}
+
+/// Returns whether the report of an upload has the manifest that its digest names.
+///
+/// The project may run and export the image afterwards, from any node that has it. A digest appears in
+/// logs and must not be enough for that, but only somebody who could read the image has its manifest.
+fn has_manifest(upload: &v1::RecordImageUploadRequest) -> bool {
+    let hash = ring::digest::digest(&ring::digest::SHA256, &upload.manifest);
+    let mut digest = "sha256:".to_owned();
+    digest.extend(hash.as_ref().iter().map(|byte| format!("{byte:02x}")));
+    digest == upload.digest
 }
 
 /// Returns a node's place in the list from which clients choose where to pull and import images. Shared

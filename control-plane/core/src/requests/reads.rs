@@ -377,5 +377,11 @@ fn node(state: &State, id: NodeId) -> Result<v1::Node, Refusal> {
         ))
         .with_remedy(Remedy::CheckStatus));
     }
+    if state.is_unproven(id) {
+        return Err(Refusal::unavailable(format!(
+            "node `{}` has not reported since the recovery of the control plane: try again",
+            node.name
+        )));
+    }
     Ok(node)
 }

@@ -84,6 +84,10 @@ pub(super) fn access(state: &State, node: NodeId, id: SandboxId) -> Option<v1::S
     if state.is_withheld(sandbox) {
         return None;
     }
+    // The node may also be another machine than the one that had its name.
+    if state.is_unproven(node) {
+        return None;
+    }
 
     let own = v1::SandboxAccess {
         sandbox_id: sandbox.id.clone(),

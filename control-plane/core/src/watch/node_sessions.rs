@@ -283,7 +283,8 @@ fn assignment(
     id: SandboxId,
 ) -> impl Iterator<Item = v1::NodeDirective> {
     let access = access(state, node, id).map(Directive::Access).map(directive);
-    access.into_iter().chain(desired(state, id))
+    let desired = if state.is_unproven(node) { None } else { desired(state, id) };
+    access.into_iter().chain(desired)
 }
 
 fn desired(state: &State, id: SandboxId) -> Option<v1::NodeDirective> {

@@ -70,6 +70,7 @@ impl RightsFeed {
             // overwritten. Adopting its report changes the rights, and that queues the node again.
             if !state.node_has(node.as_bytes(), v1::NodeFeature::Rights)
                 || state.awaits_rights(node)
+                || state.is_unproven(node)
             {
                 continue;
             }

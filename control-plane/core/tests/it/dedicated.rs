@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
 mod cluster;
+mod identity;
 mod root_on_node;
 
 use towline_control_core::{Answer, Request, StorageRequest};

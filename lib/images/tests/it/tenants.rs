@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::sync::{Semaphore, watch};
 use towline_images::fixture::{Compression, Layer, Layout, archive_of};
 use towline_images::registry::{PrivateRegistries, PullError, PullRequest, Puller, RetryPolicy};
-use towline_images::{Digest, ImageError, Imported, Store, import};
+use towline_images::{Digest, ImageError, Imported, Store, artifact, import};
 
 use crate::fake_registry::{Fake, Image};
 
@@ -120,4 +120,33 @@ async fn a_wrong_diff_id_does_not_select_another_tenants_layer_disk() {
     let is_wrong = matches!(refused, Err(PullError::Image(ImageError::WrongDigest { .. })));
     assert!(is_wrong, "{refused:?}");
     assert_eq!(bob.list().unwrap().len(), 1);
+}
+
+#[test]
+fn an_artifact_from_another_node_cannot_refer_to_a_blob_that_it_has_not_sent() {
+    let Some((_cache, _alice, bob)) = stores() else { return };
+    let private = layer(b"private");
+    let descriptor = |blob: &[u8]| {
+        serde_json::json!({
+            "mediaType": "application/octet-stream",
+            "digest": Digest::of(blob).to_string(),
+            "size": blob.len(),
+        })
+    };
+    let manifest = serde_json::json!({
+        "schemaVersion": 2,
+        "mediaType": "application/vnd.oci.image.manifest.v1+json",
+        "config": descriptor(b"{}"),
+        "layers": [descriptor(&private)],
+    });
+    let manifest = manifest.to_string().into_bytes();
+    let root = Digest::of(&manifest);
+
+    let mut files: Files = vec![("manifest".into(), manifest), ("config".into(), b"{}".to_vec())];
+    let refusal = artifact::import(&bob, &root, &archive_of(&files)[..]);
+    assert!(matches!(refusal, Err(ImageError::MissingBlob { .. })), "{refusal:?}");
+    assert!(!artifact::has(&bob, &root));
+
+    files.push(("layer".into(), private));
+    artifact::import(&bob, &root, &archive_of(&files)[..]).unwrap();
 }

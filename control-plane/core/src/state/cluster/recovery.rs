@@ -10,6 +10,7 @@
 pub(crate) mod dedicated_nodes;
 mod grants;
 mod holders;
+mod identity;
 mod inventory;
 mod objects;
 mod offered_access;
@@ -273,12 +274,16 @@ impl State {
         let now_ms = self.now_ms;
         let name = self.node_name(node.as_bytes()).to_owned();
         let Some(recovery) = &mut self.recovery else { return };
-        recovery.enrolled_nodes.retain(|enrolled| *enrolled != name);
 
         if !keeps_rights {
             recovery.awaited_rights.retain(|id| id != node.as_bytes());
         } else if is_new && self.adopted_rights.is_some() {
             recovery.awaited_rights.push(node.to_vec());
+        }
+
+        // A new machine stays listed until it has reported, because it needs no record as a proof.
+        if !recovery.awaited_rights.iter().any(|id| id == node.as_bytes()) {
+            recovery.enrolled_nodes.retain(|enrolled| *enrolled != name);
         }
 
         if !can_report {

@@ -190,10 +190,10 @@ impl State {
             || dedication::project_of(node).is_some_and(|it| self.is_image_of(it, digest))
     }
 
-    /// Returns whether a dedicated node is believed when it says that its project has an image.
+    /// Returns whether a recovery believes a dedicated node that its project had an image.
     ///
-    /// The project could then run the image, so a mere digest must not be enough to get what another
-    /// has imported or saved. Several projects must be able to pull the same image, though.
+    /// An offer has only the digest, which must not be enough to get what another project has imported
+    /// or saved. Several projects may have pulled the same image since the backup, though.
     pub(crate) fn may_claim_image(&self, project: &str, digest: &str) -> bool {
         !self.needs_image(digest)
             || self.is_image_of(project, digest)

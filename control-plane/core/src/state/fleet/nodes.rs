@@ -219,6 +219,7 @@ impl State {
             None => node_id(&command.id)?,
         };
         let known = self.nodes.get(id).and_then(|record| record.node.clone());
+        self.check_can_prove(known.as_ref(), reported)?;
         let dedication = self.dedication_at_registration(known.as_ref(), reported)?;
         let known = known.unwrap_or_default();
 

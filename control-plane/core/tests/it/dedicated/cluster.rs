@@ -25,8 +25,12 @@ pub(super) struct Cluster {
     sessions: BTreeMap<String, SessionId>,
 }
 
+/// Returns the digest of the image whose manifest is this one byte.
 pub(super) fn digest(number: u8) -> String {
-    format!("sha256:{number:064x}")
+    let hash = ring::digest::digest(&ring::digest::SHA256, &[number]);
+    let mut digest = "sha256:".to_owned();
+    digest.extend(hash.as_ref().iter().map(|byte| format!("{byte:02x}")));
+    digest
 }
 
 pub(super) fn pool(isolation: Isolation) -> v1::PoolSpec {
@@ -216,10 +220,22 @@ impl Cluster {
     }
 
     /// Reports that a node has received an image from a user.
-    pub(super) fn upload(&mut self, node: &str, user: &str, digest: &str) -> Result<(), Refusal> {
+    pub(super) fn upload(&mut self, node: &str, user: &str, image: u8) -> Result<(), Refusal> {
+        self.claim(node, user, &digest(image), vec![image])
+    }
+
+    /// Reports an upload with any manifest.
+    pub(super) fn claim(
+        &mut self,
+        node: &str,
+        user: &str,
+        digest: &str,
+        manifest: Vec<u8>,
+    ) -> Result<(), Refusal> {
         let upload = v1::RecordImageUploadRequest {
             user: user.into(),
             digest: digest.into(),
+            manifest,
             ..Default::default()
         };
         self.as_node(node, Request::RecordImageUpload(upload)).map(drop)

@@ -14,7 +14,7 @@ fn two_projects() -> Cluster {
     let mut cluster = Cluster::new(&["a"]);
     cluster.register(machine("plain", "")).unwrap();
     cluster.create(WEB, spec()).unwrap();
-    cluster.upload("plain", ML, &digest(2)).unwrap();
+    cluster.upload("plain", ML, 2).unwrap();
     cluster.name_image(ML, "secret", &digest(2));
     cluster.pass(3);
     cluster
@@ -29,7 +29,7 @@ fn fetch(digest: String, node_id: Vec<u8>) -> Request {
 }
 
 /// Returns the record of rights that a node would have stored.
-fn stored_rights(cluster: &Cluster, node: &str) -> v1::RightsRecord {
+pub(super) fn stored_rights(cluster: &Cluster, node: &str) -> v1::RightsRecord {
     let newest = cluster.directives(node).into_iter().rev().find_map(|directive| match directive {
         Directive::Rights(rights) => Some(rights.record),
         _ => None,
@@ -66,7 +66,7 @@ fn without_shared_nodes_each_holds_only_the_images_of_its_project() {
     cluster.create(WEB, spec()).unwrap();
     cluster.register(machine("b", POOL)).unwrap();
     cluster.create(ML, spec()).unwrap();
-    cluster.upload("b", ML, &digest(2)).unwrap();
+    cluster.upload("b", ML, 2).unwrap();
     cluster.name_image(ML, "secret", &digest(2));
     cluster.pass(3);
 
@@ -88,11 +88,27 @@ fn it_fetches_only_the_images_of_its_project() {
     }
 
     // Nor can it make the image its project's, or learn that it exists.
-    cluster.upload("a", WEB, &digest(2)).unwrap_err();
+    cluster.claim("a", WEB, &digest(2), Vec::new()).unwrap_err();
     let review = v1::ReviewImagesRequest { digests: vec![digest(2)], lacks_room: false };
     let review = cluster.as_node("a", Request::ReviewImages(review));
     let Ok(Answer::ImageReview(review)) = review else { panic!("{review:?}") };
     assert_eq!(review.unused, [digest(2)]);
+}
+
+#[test]
+fn only_an_images_manifest_lets_it_claim_the_image() {
+    let mut cluster = two_projects();
+
+    // No project has the third image yet, but one may pull it later.
+    for image in [2, 3] {
+        for manifest in [Vec::new(), vec![9], digest(image).into_bytes()] {
+            cluster.claim("a", WEB, &digest(image), manifest).unwrap_err();
+        }
+        cluster.as_node("a", fetch(digest(image), Vec::new())).unwrap_err();
+
+        cluster.upload("a", WEB, image).unwrap();
+        cluster.as_node("a", fetch(digest(image), Vec::new())).unwrap();
+    }
 }
 
 #[test]
@@ -125,8 +141,8 @@ fn it_acts_for_no_other_project() {
     let scan = v1::ReportScanRequest { digest: digest(1), ..Default::default() };
     let refusal = cluster.as_node("a", Request::SupplyChain(SupplyChainRequest::ReportScan(scan)));
     assert!(refusal.unwrap_err().message.contains("only for its own project"));
-    cluster.upload("a", ML, &digest(3)).unwrap_err();
-    cluster.upload("a", WEB, &digest(3)).unwrap();
+    cluster.upload("a", ML, 3).unwrap_err();
+    cluster.upload("a", WEB, 3).unwrap();
 }
 
 #[test]

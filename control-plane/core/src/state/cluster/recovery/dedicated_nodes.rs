@@ -38,9 +38,10 @@ fn proven_by(entry: &DedicatedNode) -> Dedication {
 }
 
 impl State {
-    /// Notes that a node has enrolled after a recovery, and so is a new machine.
+    /// Notes that a node has enrolled after a recovery, so that an operator has vouched for its machine.
     pub(in crate::state) fn note_enrolled_node(&mut self, name: &str) {
-        if !self.pools.has_process_pool() || self.nodes.id_of(name).is_some() {
+        let is_settled = self.nodes.id_of(name).is_some_and(|id| !self.awaits_rights(id));
+        if !self.pools.has_process_pool() || is_settled {
             return;
         }
         let Some(recovery) = &mut self.recovery else { return };

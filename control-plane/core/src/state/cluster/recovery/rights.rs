@@ -91,13 +91,17 @@ impl State {
     }
 
     /// Stops waiting for rights at the end of a recovery's life.
-    pub(in crate::state) fn expire_adopted_rights(&mut self) {
-        if let Some(recovery) = &mut self.recovery
-            && self.now_ms >= recovery.since_ms + RECOVERY_LIFE_MS
-        {
-            recovery.awaited_rights.clear();
-            self.adopted_rights = None;
+    pub(in crate::state) fn expire_adopted_rights(&mut self, changes: &mut Changes) {
+        let Some(recovery) = &self.recovery else { return };
+        if self.now_ms < recovery.since_ms + RECOVERY_LIFE_MS {
+            return;
         }
+
+        self.revoke_unproven_nodes(changes);
+        if let Some(recovery) = &mut self.recovery {
+            recovery.awaited_rights.clear();
+        }
+        self.adopted_rights = None;
     }
 
     pub(in crate::state) fn adopt_rights(
@@ -127,16 +131,15 @@ impl State {
             let name = self.node_name(&command.node_id).to_owned();
             let entries = command.rights.iter().flat_map(|rights| &rights.dedicated_nodes);
             self.adopt_dedications(entries.filter(|entry| entry.name == name));
-            return Ok(ApplyResult::Nothing);
-        }
-
-        if let (Some(base), Some(newer)) = (self.adopted_rights.clone(), &command.rights)
+        } else if let (Some(base), Some(newer)) = (self.adopted_rights.clone(), &command.rights)
             && newer.revision > base.revision
             && !is_planted(Planted::StoredRightsIgnored)
         {
             self.follow_rights(&base, newer, changes);
             self.adopted_rights = Some(Arc::new(without_sealed_values(newer.clone())));
         }
+
+        self.judge_proof(node, command.rights.as_ref(), changes);
         Ok(ApplyResult::Nothing)
     }
 
