@@ -241,12 +241,10 @@ impl Cgroup {
         Ok(hierarchy.path(self.name.as_str()))
     }
 
-    /// Returns the pids in the cgroup.
+    /// Returns the pids in the cgroup, and in those that a sandbox has created below it.
     pub fn processes(&self) -> Vec<i32> {
         let unified = self.tree.iter().find(|hierarchy| hierarchy.freezes());
-        let path = unified.map(|h| h.path(self.name.as_str()).join("cgroup.procs"));
-        let text = path.and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
-        text.lines().filter_map(|line| line.parse().ok()).collect()
+        unified.map(|it| processes_below(it.path(self.name.as_str()))).unwrap_or_default()
     }
 
     /// Sends SIGKILL to all processes in the cgroup.
@@ -422,5 +420,43 @@ fn remove_tree(path: &Path) -> io::Result<()> {
     match fs::remove_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
+    }
+}
+
+/// Returns the pids in a tree of cgroups. A cgroup that disappears meanwhile has none.
+fn processes_below(root: PathBuf) -> Vec<i32> {
+    let mut pids = Vec::new();
+    let mut unvisited = vec![root];
+    while let Some(cgroup) = unvisited.pop() {
+        let text = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
+        pids.extend(text.lines().filter_map(|line| line.parse::<i32>().ok()));
+
+        for entry in fs::read_dir(&cgroup).into_iter().flatten().flatten() {
+            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                unvisited.push(entry.path());
+            }
+        }
+    }
+    pids
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_processes_of_nested_cgroups_are_found() {
+        let root = tempfile::tempdir().unwrap();
+        for (cgroup, pids) in
+            [("", ""), ("agent", "7\n"), ("commands", ""), ("commands/1", "8\n9\n")]
+        {
+            let cgroup = root.path().join(cgroup);
+            fs::create_dir_all(&cgroup).unwrap();
+            fs::write(cgroup.join("cgroup.procs"), pids).unwrap();
+        }
+
+        let mut pids = processes_below(root.path().to_owned());
+        pids.sort_unstable();
+        assert_eq!(pids, [7, 8, 9]);
     }
 }
