@@ -49,6 +49,11 @@ class Isolation(unittest.TestCase):
         self.assertIn("isolation", self.refusal("run", "--name=box", "--", "true"))
         self.assertEqual(self.tow("ls", "--names").out, "box")
 
+    def test_a_job_announces_its_isolation_at_the_submission(self):
+        submitted = self.tow("run", "--job", "--no-sync", "--name=queued", POOL, *SMALL, "--", "true")
+        self.tow("wait", "queued")
+        self.assertIn("queued has process isolation", submitted.err)
+
     def test_a_folder_can_require_a_microvm_but_not_lower_the_isolation(self):
         for text, flags, expected in [
             ('isolation = "vm"', [POOL], "process"),

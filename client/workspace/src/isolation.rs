@@ -3,7 +3,7 @@
 
 use towline_proto::v1::{self, Isolation};
 use towline_sdk::config::EMBEDDED;
-use towline_sdk::sandboxes;
+use towline_sdk::{jobs, sandboxes};
 
 use crate::cluster::Cluster;
 use crate::error::{Failure, Result};
@@ -23,12 +23,24 @@ pub fn is_process(sandbox: &v1::Sandbox) -> bool {
 /// Warns if a new sandbox has got `process` isolation without asking for it.
 pub(crate) fn report(requested: &v1::SandboxSpec, created: &v1::Sandbox, reporter: &dyn Reporter) {
     if is_process(created) && requested.isolation() != Isolation::Process {
-        reporter.warning(format!(
-            "{} has process isolation: it shares its node's kernel, so run only what you trust; \
-             `--isolation vm` requires a microVM",
-            sandboxes::name(created)
-        ));
+        warn(&sandboxes::name(created), reporter);
     }
+}
+
+/// Warns if a job, whose sandbox does not exist yet, will get `process` isolation without asking for it.
+pub(crate) fn report_job(requested: Isolation, job: &v1::RunSet, reporter: &dyn Reporter) {
+    let sandbox = job.spec.as_ref().and_then(|spec| spec.sandbox.as_ref());
+    let is_process = sandbox.is_some_and(|spec| spec.isolation() == Isolation::Process);
+    if is_process && requested != Isolation::Process {
+        warn(&jobs::name(job), reporter);
+    }
+}
+
+fn warn(name: &str, reporter: &dyn Reporter) {
+    reporter.warning(format!(
+        "{name} has process isolation: it shares its node's kernel, so run only what you trust; \
+         `--isolation vm` requires a microVM"
+    ));
 }
 
 /// Fails if a sandbox's isolation rules out a change.

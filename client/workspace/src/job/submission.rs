@@ -16,7 +16,7 @@ use crate::guest::Guest;
 use crate::images::{pull, second_copy};
 use crate::session::Command;
 use crate::workspace::Workspace;
-use crate::{packages, state, sync};
+use crate::{isolation, packages, state, sync};
 
 /// The key of a job's metadata that has the name of the image to which its folder was added.
 pub const IMAGE_KEY: &str = "towline.image";
@@ -47,15 +47,19 @@ pub async fn submit(
         packages::update_first(&mut start, &provided.spec, folder)?;
     }
 
+    let requested_isolation = provided.spec.isolation();
     let mut spec = job_spec(v1::SandboxSpec { name, ..provided.spec }, start)?;
     spec.wait_s = workspace.options.wait.timeout().as_secs();
-    match folder {
-        Some(folder) => submit_with_folder(workspace, cluster, spec, folder).await,
+    let job = match folder {
+        Some(folder) => submit_with_folder(workspace, cluster, spec, folder).await?,
         None => {
             spec.sandbox.iter_mut().for_each(|sandbox| sandbox.folder = None);
-            Ok(cluster.submit_job(spec).await?)
+            cluster.submit_job(spec).await?
         }
-    }
+    };
+
+    isolation::report_job(requested_isolation, &job, workspace.frontend.reporter());
+    Ok(job)
 }
 
 /// Refuses whatever needs a client while the command runs, or a sandbox before the job has one.
