@@ -6,6 +6,7 @@
 mod complete;
 mod conventions;
 mod examples;
+mod frequent;
 mod groups;
 mod habits;
 mod projects;
@@ -16,7 +17,7 @@ mod rules;
 
 use std::ffi::OsString;
 
-use clap::{Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{ArgMatches, Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::CompleteEnv;
 
 use crate::args::{BranchFlags, COMPLETE_VARIABLE};
@@ -399,13 +400,12 @@ pub(crate) fn parse_all(
     let args: Vec<OsString> = args.into_iter().collect();
     let line = CommandLine::new(&args);
 
-    // A first parse shows whether the line uses one of the alternative forms in `conventions.rs`.
-    let mut matches = command().try_get_matches_from(&args);
-    if let Some(rewritten) = line.rewrite(matches.as_ref()) {
-        matches = command().try_get_matches_from(rewritten);
-    }
-    let mut matches =
-        matches.map_err(|error| habits::explain(&command(), &line, &error).unwrap_or(error))?;
+    let small_tree = frequent::tree(line.command(0));
+    let mut matches = match small_tree.map(|mut tree| match_words(&mut tree, &args)) {
+        Some(Ok(matches)) => matches,
+        _ => match_words(&mut command(), &args)
+            .map_err(|error| habits::explain(&command(), &line, &error).unwrap_or(error))?,
+    };
 
     let project = projects::selected(&matches);
     let flags = BranchFlags::of(&matches);
@@ -427,6 +427,16 @@ pub(crate) fn parse_all(
     }
 
     Ok((cli, flags))
+}
+
+/// Matches a command line against a tree of commands.
+fn match_words(tree: &mut Command, args: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    // A first parse shows whether the line uses one of the alternative forms in `conventions.rs`.
+    let matches = tree.try_get_matches_from_mut(args);
+    match CommandLine::new(args).rewrite(matches.as_ref()) {
+        Some(rewritten) => tree.try_get_matches_from_mut(rewritten),
+        None => matches,
+    }
 }
 
 /// Parses the words after `tow`, and returns only the error.
