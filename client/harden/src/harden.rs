@@ -2,7 +2,10 @@
 //!
 //! A `selection` starts with the paths that a test used. `whole` extends it to whole packages and to
 //! the application's own files, and `removed` explains the difference from the original.
+//! [`collect`] makes the opposite choice for a migration: what to take from a build stage.
 
+#[doc(hidden)] // internal
+pub mod collect;
 mod programs;
 mod removed;
 mod selection;

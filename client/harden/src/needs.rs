@@ -158,6 +158,12 @@ impl<'a> System<'a> {
         self.accounts.resolve(spec).is_some_and(|(uid, _)| uid == 0)
     }
 
+    /// Returns the numeric user and group of `user[:group]`.
+    #[doc(hidden)] // internal
+    pub fn ids(&self, spec: &str) -> Option<(u32, u32)> {
+        self.accounts.resolve(spec)
+    }
+
     fn content(&self, path: &Path) -> Option<&'a Content> {
         self.files.find(path).and_then(|(_, entry)| Entry::content(entry))
     }

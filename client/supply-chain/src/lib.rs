@@ -4,6 +4,8 @@
 //! [SARIF](sarif), and decides whether an image is [verified](verify). It also [downloads](unpacked)
 //! an image and [tests](trial) a changed one. It prints nothing.
 
+#[doc(hidden)] // internal
+pub mod migration;
 mod purl;
 pub mod sarif;
 pub mod scan;

@@ -2,6 +2,8 @@
 //!
 //! A sandbox needs a named image, so an untested one has a random name while its test runs.
 
+#[doc(hidden)] // internal
+pub mod behaviour;
 pub mod commands;
 
 use std::path::PathBuf;
@@ -22,6 +24,7 @@ use towline_workspace::sandbox;
 use towline_workspace::signal::Termination;
 use towline_workspace::spec::SpecOptions;
 
+use self::behaviour::{Behaviour, Examination};
 use self::commands::Commands;
 use crate::unpacked::Unpacked;
 
@@ -82,7 +85,7 @@ pub struct Trial<'a> {
     test: &'a Test,
     frontend: &'a dyn Frontend,
     sandbox: Option<v1::Sandbox>,
-    candidate: Option<v1::Image>,
+    candidates: Vec<v1::Image>,
 }
 
 impl<'a> Trial<'a> {
@@ -92,7 +95,7 @@ impl<'a> Trial<'a> {
             let shown = towline_workspace::recipe::shown(path);
             return Err(Failure::usage(format!("--test-files `{shown}` is not a directory")));
         }
-        Ok(Self { cluster, test, frontend, sandbox: None, candidate: None })
+        Ok(Self { cluster, test, frontend, sandbox: None, candidates: Vec::new() })
     }
 
     /// Returns whether the test starts the image's own command.
@@ -109,11 +112,11 @@ impl<'a> Trial<'a> {
         self.nominate(&imported).await
     }
 
-    /// Makes an uploaded image the candidate.
+    /// Makes an uploaded image a candidate.
     pub async fn nominate(&mut self, imported: &v1::ImageImported) -> Result<v1::Image> {
         let name = format!("{CANDIDATE}:{:016x}", u64::from_le_bytes(ids::random()));
         let candidate = self.cluster.tag_image(&name, imported).await?;
-        self.candidate = Some(candidate.clone());
+        self.candidates.push(candidate.clone());
 
         let access = self.cluster.policy_access("", self.test.policy()).await?;
         let documents = Rules::new(&access).map_err(Failure::other)?.image_rules();
@@ -136,27 +139,22 @@ impl<'a> Trial<'a> {
         settings: &ImageConfig,
         is_traced: bool,
     ) -> Result<Run> {
-        let Self { cluster, test, frontend, .. } = *self;
-        let mut spec = test.spec(&image.digest)?;
-        spec.policy = test.policy().to_owned();
+        self.run(self.test, image, settings, is_traced).await
+    }
 
-        // If `tow` is killed, the cluster removes the sandbox some time after the test's own timeout.
-        if test.timeout_s > 0 {
-            spec.timeout_s = test.timeout_s.saturating_add(SANDBOX_GRACE_S);
-            spec.remove_on_timeout = true;
-        }
-
-        let rules = cluster.file_rules("", &spec.policy).await?;
-        let created =
-            self.sandbox.insert(sandbox::create(cluster, spec, frontend.reporter()).await?);
-        let running = sandbox::wait_running(cluster, created, frontend.reporter()).await;
-        let guest = Guest::of(
-            frontend,
-            cluster.clone(),
-            &running.context("the test's sandbox did not start")?,
-        )?;
+    /// Like [`Self::test`], with a variation of the trial's test.
+    pub(crate) async fn run(
+        &mut self,
+        test: &Test,
+        image: &v1::Image,
+        settings: &ImageConfig,
+        is_traced: bool,
+    ) -> Result<Run> {
+        let frontend = self.frontend;
+        let guest = self.start(image).await?;
 
         if let Some(from) = &test.files {
+            let rules = self.cluster.file_rules("", test.policy()).await?;
             let from = from.join(".");
             let progress = frontend.reporter().progress("copying the test's files");
             let copy = files::upload_restricted(
@@ -172,11 +170,48 @@ impl<'a> Trial<'a> {
 
         let commands = Commands { guest: &guest, test, settings, is_traced, frontend };
         let run = commands.run(&image.digest).await?;
+        self.remove_sandbox().await?;
+        Ok(run)
+    }
+
+    /// Starts an image's own command in a new sandbox, and records what it does.
+    pub(crate) async fn examine(
+        &mut self,
+        image: &v1::Image,
+        examination: &Examination<'_>,
+    ) -> Result<Behaviour> {
+        let guest = self.start(image).await?;
+        let behaviour = examination.run(&guest, self.frontend.reporter()).await?;
+        self.remove_sandbox().await?;
+        Ok(behaviour)
+    }
+
+    async fn start(&mut self, image: &v1::Image) -> Result<Guest<'a>> {
+        // An earlier run that ended with an error has left its sandbox.
+        self.remove_sandbox().await?;
+
+        let Self { cluster, test, frontend, .. } = *self;
+        let mut spec = test.spec(&image.digest)?;
+        spec.policy = test.policy().to_owned();
+
+        // If `tow` is killed, the cluster removes the sandbox some time after the test's own timeout.
+        if test.timeout_s > 0 {
+            spec.timeout_s = test.timeout_s.saturating_add(SANDBOX_GRACE_S);
+            spec.remove_on_timeout = true;
+        }
+
+        let created =
+            self.sandbox.insert(sandbox::create(cluster, spec, frontend.reporter()).await?);
+        let running = sandbox::wait_running(cluster, created, frontend.reporter()).await;
+        Guest::of(frontend, cluster.clone(), &running.context("the test's sandbox did not start")?)
+    }
+
+    async fn remove_sandbox(&mut self) -> Result<()> {
         if let Some(done) = &self.sandbox {
-            cluster.remove_sandbox(done, &()).await?;
+            self.cluster.remove_sandbox(done, &()).await?;
         }
         self.sandbox = None;
-        Ok(run)
+        Ok(())
     }
 
     /// Attests to the candidate's result, and gives the candidate its name.
@@ -210,13 +245,13 @@ impl<'a> Trial<'a> {
         ))
     }
 
-    /// Removes the sandbox and the candidate's name.
+    /// Removes the sandbox and the candidates' names.
     pub async fn finish(self) {
         let cleanup = async {
-            if let Some(image) = &self.candidate
-                && let Err(error) = self.cluster.delete_image(image).await
-            {
-                self.warn_of_leftover(&format!("tow image rm {}", image.name), &error);
+            for image in &self.candidates {
+                if let Err(error) = self.cluster.delete_image(image).await {
+                    self.warn_of_leftover(&format!("tow image rm {}", image.name), &error);
+                }
             }
             if let Some(sandbox) = &self.sandbox
                 && let Err(error) = self.cluster.remove_sandbox(sandbox, &()).await

@@ -28,6 +28,12 @@ use crate::recipe::{Inputs, Recipe, shown};
 /// Maximum number of omitted paths that are named.
 const LISTED_MAX: usize = 5;
 
+/// A step of a build has failed, and the builder has printed why.
+#[derive(Debug, thiserror::Error)]
+#[error("the build failed; no image was changed")]
+#[doc(hidden)] // internal
+pub struct Failed;
+
 /// A build whose inputs have been read.
 #[derive(Debug)]
 #[non_exhaustive]
@@ -112,6 +118,18 @@ impl<'a> Build<'a> {
         }
 
         builder::build(cluster, self, name, wait, frontend).await
+    }
+
+    /// Removes the builder of this build with its layer cache, if it exists.
+    #[doc(hidden)] // internal
+    pub async fn remove_builder(&self, cluster: &Cluster) -> Result<()> {
+        let name = builder::spec(cluster, self)?.name;
+        if let Some(sandbox) = cluster.find_sandbox(&name).await?
+            && sandbox.owner == cluster.user()
+        {
+            cluster.remove_sandbox(&sandbox, &()).await?;
+        }
+        Ok(())
     }
 }
 

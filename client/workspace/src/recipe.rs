@@ -7,6 +7,8 @@ mod dockerfile;
 pub(crate) mod generated;
 pub mod migration;
 mod patterns;
+#[doc(hidden)] // internal
+pub mod proposal;
 mod variables;
 
 use std::collections::BTreeMap;

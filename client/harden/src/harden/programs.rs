@@ -74,7 +74,7 @@ pub(super) fn add_named(
 }
 
 /// Returns whether a path within an application belongs to a dependency or to a tool such as git.
-fn is_foreign(relative: &Path) -> bool {
+pub(super) fn is_foreign(relative: &Path) -> bool {
     let mut names = relative.iter().filter_map(|name| name.to_str());
     names.any(|name| name.starts_with('.') || DEPENDENCY_DIRECTORIES.contains(&name))
 }
@@ -119,7 +119,7 @@ fn words_of_script(path: &Path, entry: &Entry) -> Result<Vec<String>> {
 }
 
 /// Returns the first word of each quoted text in the lines of a source file that start programs.
-fn programs_in_source(path: &Path, entry: &Entry) -> Result<Vec<String>> {
+pub(super) fn programs_in_source(path: &Path, entry: &Entry) -> Result<Vec<String>> {
     let extension = path.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
     let Some(content) = entry.content() else { return Ok(Vec::new()) };
     if !SOURCE_EXTENSIONS.contains(&extension) {

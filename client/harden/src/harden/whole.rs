@@ -121,12 +121,12 @@ pub(super) fn has_shell(package: &Package) -> bool {
 }
 
 /// Returns whether a distribution's package has only libraries or data for running programs.
-fn is_passive(key: &Key, package: &Package) -> bool {
+pub(super) fn is_passive(key: &Key, package: &Package) -> bool {
     key.manager.is_system() && !key.name.ends_with("-dev") && programs_of(package).next().is_none()
 }
 
 /// Returns the names by which other packages can refer to one.
-fn names_of<'a>(key: &'a Key, package: &'a Package) -> impl Iterator<Item = &'a str> {
+pub(super) fn names_of<'a>(key: &'a Key, package: &'a Package) -> impl Iterator<Item = &'a str> {
     package.relations.provides.iter().chain([&key.name]).map(String::as_str)
 }
 

@@ -1,5 +1,7 @@
-//! `tow image migrate`: prints a patch that moves a Dockerfile to another base, and names the
-//! requirements that the base lacks. It changes no file and names no image.
+//! `tow image migrate`: prints a patch that moves a Dockerfile to another base, and shows that the
+//! result works. It changes no file and names no image.
+
+mod agent;
 
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
@@ -9,19 +11,21 @@ use clap::Args;
 use serde_json::json;
 use towline_harden::needs::{Missing, System};
 use towline_proto::v1;
-use towline_sdk::{human, small_file};
-use towline_supply_chain::trial::{self, Run, Trial};
+use towline_sdk::human;
+use towline_supply_chain::migration::{self, Comparison, Judge, Source, Transcript, Verdict};
+use towline_supply_chain::trial;
 use towline_supply_chain::unpacked::{self, Unpacked};
 use towline_workspace::build::{self, Build};
 use towline_workspace::cluster::Cluster;
 use towline_workspace::folder::ProjectFolder;
 use towline_workspace::images::check_name;
 use towline_workspace::images::names::connect_and_list;
-use towline_workspace::queue::Wait;
 use towline_workspace::recipe::migration::Migration;
-use towline_workspace::recipe::{Recipe, TEXT_MAX, shown};
+use towline_workspace::recipe::migration::plan::{Base, Draft, Plan, variant_names};
+use towline_workspace::recipe::shown;
 use towline_workspace::user;
 
+use self::agent::Helper;
 use super::testing::TestArgs;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
@@ -46,6 +50,12 @@ pub struct MigrateArgs {
     /// Build and test even if the new base seems to lack something
     #[arg(long, requires = "test")]
     pub allow_missing: bool,
+    /// Build and compare even if only the base and the commands change
+    #[arg(long)]
+    build: bool,
+    /// If the rules fail, let this coding agent finish in a private sandbox
+    #[arg(long, value_name = "AGENT")]
+    agent: Option<String>,
     /// The test, which is optional.
     #[command(flatten)]
     pub testing: TestArgs,
@@ -54,169 +64,264 @@ pub struct MigrateArgs {
     pub json: bool,
 }
 
-/// Reads a Dockerfile as it is stored, with any byte order mark, so that the patch applies.
-fn read(path: &Path) -> Result<String, Failure> {
-    let failure = Failure::usage(format!("could not read `{}`", shown(path)));
-    match small_file::read(path, TEXT_MAX as u64) {
-        Ok(bytes) => String::from_utf8(bytes)
-            .map_err(|_| failure.hint("save it as UTF-8, which a patch needs")),
-        Err(error) => Err(failure.because(error)),
-    }
+/// Everything that the steps of a migration share.
+struct Job<'a> {
+    args: &'a MigrateArgs,
+    cluster: &'a Cluster,
+    images: &'a [v1::Image],
+    source: &'a Source,
+    /// The original Dockerfile.
+    text: &'a str,
+    /// That Dockerfile with only a new base.
+    simple: &'a Migration,
+    transcript: &'a Transcript<'a>,
+    env: &'a Env,
+}
+
+/// The outcome of the rules.
+#[derive(Default)]
+struct Attempt {
+    draft: Draft,
+    missing: Vec<Missing>,
+    /// The name of the base's build variant, if the project has one.
+    variant: Option<String>,
+    /// Whether the rules have changed where steps run, which only a build can confirm.
+    changes_build: bool,
+    verdict: Verdict,
+    /// The error of a build.
+    error: Option<Failure>,
 }
 
 pub(super) async fn run(args: MigrateArgs, env: &Env) -> Outcome {
     check_name(&args.onto)?;
-    let text = read(&args.dockerfile)?;
+    let text = migration::read(&args.dockerfile)?;
     let values = build::build_args(&args.build_arg)?;
-    let mut migration = Migration::new(&text, &values, args.target.as_deref(), &args.onto)
-        .map_err(|why| {
-            Failure::usage(format!("`{}`: {}", shown(&args.dockerfile), human::excerpt(&why)))
-        })?;
+    let simple = Migration::new(&text, &values, args.target.as_deref(), &args.onto)
+        .map_err(|why| invalid(&args, &why))?;
+
+    let dockerfile = std::path::absolute(&args.dockerfile)?;
+    let context = args.build_context.as_deref().or(dockerfile.parent());
+    let context = std::path::absolute(context.unwrap_or(&dockerfile))?;
+    let folder = ProjectFolder::find(&context, user::home().as_deref())
+        .map_err(|error| Failure::usage(error.to_string()).hint("name a project's Dockerfile"))?;
+    let target = args.target.clone();
+    let source = Source { folder, dockerfile, context, target, args: values, is_copy: false };
+    let helper = args.agent.as_deref().map(|name| Helper::new(name, &source)).transpose()?;
 
     let (cluster, images) = connect_and_list(env).await?;
+    let transcript = Transcript::new(env);
+    let job = Job {
+        args: &args,
+        cluster: &cluster,
+        images: &images,
+        source: &source,
+        text: &text,
+        simple: &simple,
+        transcript: &transcript,
+        env,
+    };
+
     let test = args.testing.to_test();
-    let mut trial = Trial::new(&cluster, &test, env)?;
-    let work = work(&args, (&text, &mut migration), &images, &cluster, &mut trial, env);
-    let outcome = trial::interruptible(Box::pin(work)).await;
-    trial.finish().await;
+    let base = unpacked::find(&images, &args.onto)?;
+    let mut judge = Judge::new(&cluster, &test, &source, &text, base, &transcript)?;
+    let outcome = trial::interruptible(Box::pin(job.work(base, helper, &mut judge))).await;
+    judge.finish().await;
     outcome
 }
 
-async fn work(
-    args: &MigrateArgs,
-    (text, migration): (&str, &mut Migration),
-    images: &[v1::Image],
-    cluster: &Cluster,
-    trial: &mut Trial<'_>,
-    env: &Env,
-) -> Outcome {
-    let base = unpacked::find(images, &args.onto)?;
-    let new = Unpacked::read(cluster, base, env).await?;
-    let system = System::new(&new.files, &new.image.settings).map_err(unpacked::printable)?;
-    let mut notes = migration.rewrite_commands(&system, &build_context(args)?);
+fn invalid(args: &MigrateArgs, why: &str) -> Failure {
+    Failure::usage(format!("`{}`: {}", shown(&args.dockerfile), human::excerpt(why)))
+}
 
-    let temporary = tempfile::tempdir()?;
-    let recipe = patched_recipe(args, migration, temporary.path())?;
-    let folder = ProjectFolder::find(&recipe.context, user::home().as_deref())
-        .map_err(|error| Failure::usage(error.to_string()).hint("name a project's Dockerfile"))?;
-    let template = args.testing.to_test().spec(&base.digest)?;
-    let build = Build::read(cluster, &folder, &recipe, &template, env).await?;
+fn base_of<'a>(name: &'a str, image: &'a Unpacked) -> Result<Base<'a>, Failure> {
+    Base::new(name, &image.files, &image.image.settings).map_err(unpacked::printable)
+}
 
-    // Find what the new base lacks. The old base takes part only if the project has that image.
-    let old = match unpacked::find(images, &migration.from) {
-        Ok(old) => Some(Unpacked::read(cluster, old, env).await?),
-        Err(_) => None,
-    };
-    let missing = find_missing(migration, &build, &new, old.as_ref())?;
-
-    let patch = patch(&args.dockerfile, text, &migration.patched);
-    let user = &new.image.settings.user;
-    if !system.is_root(user)
-        && let Some(line) = migration.first_run_as_base_user()
-    {
-        notes.push(format!(
-            "line {line} now runs as the base's user {user}: precede it with `USER 0` if it needs \
-             root"
-        ));
-    }
-    if !env.printer.json() {
-        notes.iter().for_each(|note| env.printer.note(human::excerpt(note)));
-        unpacked::show_missing(&missing, env);
-        print_patch(&patch, env)?;
-    }
-
-    let is_complete = missing.is_empty() || args.allow_missing;
-    let run = if is_complete && !args.testing.to_test().commands.is_empty() {
-        Some(build_and_test(&build, cluster, trial, env).await)
-    } else {
-        None
-    };
-    let failure = match &run {
-        Some(Ok(run)) => {
-            run.failure.as_ref().map(|why| format!("the test fails on the new base: {why}"))
+impl Job<'_> {
+    async fn work(
+        &self,
+        base: &v1::Image,
+        helper: Option<Helper>,
+        judge: &mut Judge<'_>,
+    ) -> Outcome {
+        let Self { args, env, .. } = *self;
+        let mut attempt = self.apply_rules(base, judge).await?;
+        let patch = patch(&args.dockerfile, self.text, &attempt.draft.text);
+        if !env.printer.json() {
+            attempt.draft.notes.iter().for_each(|note| env.printer.note(human::printable(note)));
+            unpacked::show_missing(&attempt.missing, env);
         }
-        Some(Err(error)) => Some(format!("{error:#}")),
-        None if is_complete => None,
-        None => Some(format!("{} lacks what the Dockerfile needs", args.onto)),
-    };
 
-    if env.printer.json() {
-        env.printer.object(&json!({
-            "schema": "towline.migration/1",
-            "line": migration.line,
-            "from": migration.from,
-            "base": {"name": base.name, "digest": base.digest},
-            "patch": patch,
-            "missing": missing,
-            "notes": notes,
-            "tests": Vec::from_iter(run.iter().flatten()),
-            "failure": failure,
-        }))?;
+        // Without an agent, the patch is the answer whatever follows.
+        let prints_patch = !env.printer.json();
+        if prints_patch && helper.is_none() {
+            print_patch(&patch, env)?;
+        }
+        self.verify(&mut attempt, judge).await;
+
+        // An agent can mend a Dockerfile, but not the cluster.
+        let is_mendable = attempt.error.as_ref().is_none_or(migration::is_failed_build);
+        let mut handover = None;
+        if let Some(helper) = helper {
+            if attempt.verdict.failure.is_some() && is_mendable {
+                handover = Some(helper.finish(self, &mut attempt, judge).await?);
+            } else if prints_patch {
+                print_patch(&patch, env)?;
+            }
+        }
+
+        let Attempt { draft, missing, verdict, error, .. } = attempt;
+        if env.printer.json() {
+            env.printer.object(&json!({
+                "schema": "towline.migration/1",
+                "line": self.simple.line,
+                "from": self.simple.from,
+                "base": {"name": base.name, "digest": base.digest},
+                "patch": patch,
+                "missing": missing,
+                "notes": draft.notes,
+                "tests": verdict.run.as_slice(),
+                "comparison": verdict.comparison,
+                "agent": handover,
+                "failure": verdict.failure,
+            }))?;
+        } else {
+            verdict.comparison.iter().for_each(|comparison| print_comparison(comparison, env));
+            handover.iter().for_each(|handover| env.printer.note(handover.advice(&verdict)));
+        }
+
+        // An error of the build is returned only now, so that the JSON result is printed in any case.
+        let Some(mut failure) = error.or(verdict.failure.map(Failure::new)) else {
+            return Ok(Exit::OK);
+        };
+        if args.agent.is_none() && is_mendable && towline_workspace::error::hint(&failure).is_none()
+        {
+            failure = failure.hint("`--agent NAME` lets your coding agent finish the migration");
+        }
+        Err(failure.into())
     }
 
-    // An error of the build is returned only now, so that the JSON result is printed in any case.
-    run.transpose()?;
-    failure.map_or(Ok(Exit::OK), |text| Err(Failure::new(text).into()))
-}
+    /// Rewrites the Dockerfile, and finds what the result still lacks.
+    async fn apply_rules(
+        &self,
+        base: &v1::Image,
+        judge: &mut Judge<'_>,
+    ) -> Result<Attempt, Failure> {
+        let Self { args, cluster, source, env, .. } = *self;
+        let image = Unpacked::read(cluster, base, env).await?;
+        let base = base_of(&args.onto, &image)?;
 
-/// Returns the requirements of the Dockerfile that the new base does not meet.
-fn find_missing(
-    migration: &Migration,
-    build: &Build<'_>,
-    new: &Unpacked,
-    old: Option<&Unpacked>,
-) -> Result<Vec<Missing>, Failure> {
-    let old = old
-        .map(|old| System::new(&old.files, &old.image.settings))
-        .transpose()
-        .map_err(unpacked::printable)?;
-    let mut new = System::new(&new.files, &new.image.settings).map_err(unpacked::printable)?;
-    migration.missing(&build.inputs, &mut new, old.as_ref()).map_err(unpacked::printable)
-}
+        let names = variant_names(&args.onto);
+        let variant = names.iter().find_map(|it| Some((it, unpacked::find(self.images, it).ok()?)));
+        let mut attempt = Attempt { variant: variant.map(|it| it.0.clone()), ..Attempt::default() };
+        let plan = {
+            let files = match variant {
+                Some((name, record)) => Some((name, Unpacked::read(cluster, record, env).await?)),
+                None => None,
+            };
+            let variant = files.as_ref().map(|(name, image)| base_of(name, image)).transpose()?;
+            Plan::new(self.text, &source.args, args.target.as_deref(), &base, variant.as_ref())
+        };
+        let mut plan = plan.map_err(|why| invalid(args, &why))?;
+        attempt.changes_build = plan.changes_build();
 
-/// Returns the directory of the build context, which is the Dockerfile's by default.
-fn build_context(args: &MigrateArgs) -> std::io::Result<PathBuf> {
-    let dockerfile = std::path::absolute(&args.dockerfile)?;
-    let context = args.build_context.as_deref().or(dockerfile.parent());
-    std::path::absolute(context.unwrap_or(&dockerfile))
-}
+        // If the build stage fails, the user still gets a patch to start from.
+        let mut stage = None;
+        match judge.build_stage(&mut plan).await {
+            Ok(built) => stage = built,
+            Err(error) => attempt.error = Some(error),
+        }
+        let draft = plan.finish(stage.as_ref().map(|stage| stage.built()), &source.manifest());
+        attempt.draft = draft.map_err(|why| Failure::new(human::excerpt(&why)))?;
 
-/// Writes the patched Dockerfile into `folder`, and returns its build.
-fn patched_recipe(
-    args: &MigrateArgs,
-    migration: &Migration,
-    folder: &Path,
-) -> anyhow::Result<Recipe> {
-    let dockerfile = folder.join("Dockerfile");
-    std::fs::write(&dockerfile, &migration.patched)?;
-
-    // A Dockerfile may have an ignore file of its own, which has to be next to the patched copy too.
-    let mut ignore = std::path::absolute(&args.dockerfile)?.into_os_string();
-    ignore.push(".dockerignore");
-    if Path::new(&ignore).is_file() {
-        std::os::unix::fs::symlink(ignore, folder.join("Dockerfile.dockerignore"))?;
+        if attempt.error.is_some() {
+            let note =
+                "the build stage did not build, so the patch copies only its working directory";
+            attempt.draft.notes.push(note.to_owned());
+        } else if let Some(missing) = attempt.draft.missing.take() {
+            attempt.missing = missing;
+        } else {
+            attempt.missing = self.check_statically(&mut attempt.draft, &image, judge).await?;
+        }
+        if plan.lacks_variant() && !attempt.missing.is_empty() {
+            let note =
+                format!("its steps can move to a build stage if the project has {}", names[0]);
+            attempt.draft.notes.push(note);
+        }
+        Ok(attempt)
     }
 
-    let mut recipe = Recipe::new(build_context(args)?, Some(dockerfile));
-    recipe.target.clone_from(&args.target);
-    recipe.args = build::build_args(&args.build_arg)?;
-    Ok(recipe)
+    /// Returns the requirements of a draft without a build stage that the new base does not meet.
+    async fn check_statically(
+        &self,
+        draft: &mut Draft,
+        new: &Unpacked,
+        judge: &Judge<'_>,
+    ) -> Result<Vec<Missing>, Failure> {
+        let Self { args, cluster, source, env, .. } = *self;
+        let migration =
+            Migration::new(&draft.text, &source.args, args.target.as_deref(), &args.onto)
+                .map_err(|why| invalid(args, &why))?;
+        let (recipe, _directory) = source.recipe(&draft.text)?;
+        let build = Build::read(cluster, &source.folder, &recipe, judge.template(), env).await?;
+
+        // The old base takes part only if the project has that image.
+        let old = match unpacked::find(self.images, &self.simple.from) {
+            Ok(old) => Some(Unpacked::read(cluster, old, env).await?),
+            Err(_) => None,
+        };
+        let old = old.as_ref().map(|old| System::new(&old.files, &old.image.settings));
+        let old = old.transpose().map_err(unpacked::printable)?;
+        let mut system =
+            System::new(&new.files, &new.image.settings).map_err(unpacked::printable)?;
+
+        let user = &new.image.settings.user;
+        if !system.is_root(user)
+            && let Some(line) = self.simple.first_run_as_base_user()
+        {
+            draft.notes.push(format!(
+                "line {line} now runs as the base's user {user}: precede it with `USER 0` if it needs \
+                 root"
+            ));
+        }
+        migration.missing(&build.inputs, &mut system, old.as_ref()).map_err(unpacked::printable)
+    }
+
+    /// Builds and judges the draft, if that is wanted and can succeed.
+    async fn verify(&self, attempt: &mut Attempt, judge: &mut Judge<'_>) {
+        let args = self.args;
+        let is_wanted = attempt.changes_build
+            || args.build
+            || args.agent.is_some()
+            || !args.testing.to_test().commands.is_empty();
+
+        if !attempt.missing.is_empty() && !args.allow_missing {
+            attempt.verdict.failure =
+                Some(format!("{} lacks what the Dockerfile needs", args.onto));
+        } else if attempt.error.is_none() && is_wanted {
+            match judge.judge(self.source, &attempt.draft.text).await {
+                Ok(verdict) => attempt.verdict = verdict,
+                Err(error) => attempt.error = Some(error),
+            }
+        } else if !is_wanted {
+            self.env.printer.hint("`--build` builds the result, and compares it with the original");
+        }
+
+        if let Some(error) = &attempt.error {
+            attempt.verdict.failure = Some(format!("{error:#}"));
+        }
+    }
 }
 
-async fn build_and_test(
-    build: &Build<'_>,
-    cluster: &Cluster,
-    trial: &mut Trial<'_>,
-    env: &Env,
-) -> anyhow::Result<Run> {
-    let image = build.run(cluster, "migration", Wait::default(), env).await?;
-    let candidate = trial.nominate(&image).await?;
-    let settings = if trial.needs_settings() {
-        Unpacked::read(cluster, &candidate, env).await?.image.settings
-    } else {
-        towline_images::ImageConfig::default()
-    };
-    Ok(trial.test(&candidate, &settings, false).await?)
+fn print_comparison(comparison: &Comparison, env: &Env) {
+    comparison.doubts.iter().for_each(|doubt| env.printer.warning(doubt));
+    if comparison.differences.is_empty() {
+        env.printer.caveat(format!("the migrated image {}", comparison.agreement()));
+    }
+
+    let size = human::bytes(comparison.migrated.bytes);
+    let original = human::bytes(comparison.original.bytes);
+    env.printer.caveat(format!("its size is {size}, and the original's {original}"));
 }
 
 /// Returns a unified diff for `patch -p1` in the working directory, or nothing if the texts are equal.

@@ -47,6 +47,19 @@ pub struct TestArgs {
 }
 
 impl TestArgs {
+    /// Returns the flags that give another command's sandbox the same size and place.
+    pub(super) fn placement_flags(&self) -> Vec<String> {
+        let mut flags = Vec::new();
+        flags.extend(self.cpus.map(|cpus| format!("--cpus={cpus}")));
+        flags.extend(self.memory.map(|mib| format!("--memory={mib}m")));
+        flags.extend(self.disk.map(|mib| format!("--disk={mib}m")));
+        flags.extend(self.pool.as_ref().map(|pool| format!("--pool={pool}")));
+        if self.isolation == Some(v1::Isolation::Process) {
+            flags.push("--isolation=process".to_owned());
+        }
+        flags
+    }
+
     pub(super) fn to_test(&self) -> Test {
         let mut test = Test::default();
         test.commands.clone_from(&self.test);

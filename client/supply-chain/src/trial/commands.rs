@@ -90,7 +90,7 @@ pub(super) struct Commands<'a> {
     pub(super) frontend: &'a dyn Frontend,
 }
 
-fn builtin(name: &str, arguments: impl IntoIterator<Item = Vec<u8>>) -> v1::ExecStart {
+pub(super) fn builtin(name: &str, arguments: impl IntoIterator<Item = Vec<u8>>) -> v1::ExecStart {
     let argv = [program_name(name).into_bytes()].into_iter().chain(arguments);
     v1::ExecStart { builtin: name.to_owned(), ..exec::command(argv) }
 }

@@ -60,6 +60,12 @@ impl Version {
         Self { mode, id: ContentId::of(&bytes), git_id: git_id(&bytes), bytes: Some(bytes) }
     }
 
+    /// Returns the content if it is known. A new version always has it.
+    #[doc(hidden)] // internal
+    pub fn content(&self) -> Option<&[u8]> {
+        self.bytes.as_deref()
+    }
+
     /// Returns the content if it is known and is text.
     pub(super) fn text(&self) -> Option<&[u8]> {
         self.bytes.as_deref().filter(|bytes| text::is_text(bytes))

@@ -107,7 +107,7 @@ pub(super) async fn build(
 }
 
 /// Returns the builder's spec. Its name identifies every setting that cannot be changed later.
-fn spec(cluster: &Cluster, build: &Build<'_>) -> Result<v1::SandboxSpec, Failure> {
+pub(super) fn spec(cluster: &Cluster, build: &Build<'_>) -> Result<v1::SandboxSpec, Failure> {
     let template = build.template;
     let is_vm = template.isolation() != Isolation::Process;
     let image = match find(&build.images, OWN_IMAGE) {
@@ -319,7 +319,7 @@ impl Builder<'_> {
         if running.await?.success() {
             return Ok(());
         }
-        let failure = Failure::new("the build failed; no image was changed");
+        let failure = Failure::other(super::Failed);
         let hint = format!(
             "the builder's disk is full: `tow rm {}` removes its cache, and `--disk` sets the size",
             self.guest.name()

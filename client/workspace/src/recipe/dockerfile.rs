@@ -25,6 +25,8 @@ pub(super) struct Instruction {
     /// The numbers of its first and last line, from 1.
     pub(super) line: usize,
     pub(super) last_line: usize,
+    /// The number of the last line of its here-documents, or else `last_line`.
+    pub(super) end_line: usize,
     /// The keyword in upper case.
     pub(super) verb: String,
     pub(super) rest: String,
@@ -113,11 +115,15 @@ fn mount_option<'a>(mount: &'a str, key: &str) -> Option<&'a str> {
     mount.split(',').find_map(|option| option.strip_prefix(key))
 }
 
+/// Returns whether a directive makes the backtick continue lines, instead of the backslash.
+pub(super) fn escapes_with_backtick(text: &str) -> bool {
+    let mut directives = text.lines().take_while(|line| line.starts_with('#'));
+    directives.any(|line| line.replace(' ', "").eq_ignore_ascii_case("#escape=`"))
+}
+
 /// Joins continued lines, and drops comments and the bodies of here-documents.
 pub(super) fn instructions(text: &str) -> Vec<Instruction> {
-    let mut directives = text.lines().take_while(|line| line.starts_with('#'));
-    let has_backtick =
-        directives.any(|line| line.replace(' ', "").eq_ignore_ascii_case("#escape=`"));
+    let has_backtick = escapes_with_backtick(text);
 
     let mut all = Vec::new();
     let mut joined = String::new();
@@ -158,6 +164,7 @@ pub(super) fn instructions(text: &str) -> Vec<Instruction> {
         all.push(Instruction {
             line,
             last_line,
+            end_line: position,
             verb: verb.to_ascii_uppercase(),
             rest: rest.into(),
         });
@@ -197,6 +204,7 @@ pub fn fuzz(bytes: &[u8]) {
     for image in references(&text, &args).images {
         assert!(image.len() <= WORD_MAX);
     }
+    super::migration::plan::fuzz(&text);
     for instruction in instructions(&text) {
         assert!((1..=instruction.last_line).contains(&instruction.line));
         // A continuation in the last line ends after it.

@@ -1,8 +1,20 @@
 //! Changes the base of a Dockerfile's stage, and finds the requirements that the new base lacks.
 //!
 //! Nothing is run, so a program that an earlier instruction may have installed counts as present.
+//! [`plan`] goes further, and rewrites the Dockerfile so that it needs less of the base.
 
 mod commands;
+mod distribution;
+mod document;
+mod environment;
+mod health;
+#[doc(hidden)] // internal
+pub mod plan;
+mod ports;
+mod runtime;
+mod shell;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -304,39 +316,4 @@ fn programs(command: &str) -> Vec<String> {
         is_first = matches!(&*word, "&&" | "||" | "|") || word.ends_with(';');
     }
     programs
-}
-
-#[cfg(test)]
-mod tests {
-    use towline_images::ImageConfig;
-    use towline_images::rootfs::Files;
-
-    use super::*;
-
-    fn migrate(text: &str) -> Migration {
-        Migration::new(text, &BTreeMap::new(), None, "new:1").unwrap()
-    }
-
-    #[test]
-    fn only_the_root_of_the_last_stage_changes() {
-        let text = "\u{feff}ARG V=1\r\nFROM old:$V AS tools\r\nFROM --platform=x \\\r\n  old:$V as Run\r\n\
-                    RUN <<EOF\r\nfrom os import path\r\nEOF\r\nFROM run\r\n";
-        let migration = migrate(text);
-        assert_eq!((migration.line, &*migration.from), (4, "old:1"));
-        assert_eq!(migration.patched, text.replace("  old:$V", "  new:1"));
-        assert!(Migration::new("RUN true", &BTreeMap::new(), None, "new:1").is_err());
-    }
-
-    #[test]
-    fn an_empty_base_lacks_the_shell_the_package_manager_and_the_user() {
-        let text = "FROM old\nRUN set -e; A=1 apt-get install -y curl && echo 'a && b'\nRUN curl x\n\
-                    USER web\nENTRYPOINT [\"curl\"]\nCMD [\"bash\"]\n";
-        let files = Files::default();
-        let mut missing = MissingSet::default();
-        let system = System::new(&files, &ImageConfig::default()).unwrap();
-        migrate(text).check_instructions(&system, None, &mut missing);
-        let named: Vec<_> =
-            missing.into_list().into_iter().map(|need| (need.name, need.count)).collect();
-        assert_eq!(named, [("/bin/sh".into(), 2), ("apt-get".into(), 1), ("web".into(), 1)]);
-    }
 }
