@@ -1,4 +1,5 @@
 # The benchmarks, which measure the binaries that `make dist` ships. The Makefile includes this file.
+# They print their results, and change no tracked file without ARGS=--write.
 BENCHES := $(OPTIMIZED)/towline-benches --bin-dir $(OPTIMIZED)
 
 .PHONY: optimized-benches bench bench-attest bench-console bench-containers bench-control bench-events
@@ -8,8 +9,9 @@ BENCHES := $(OPTIMIZED)/towline-benches --bin-dir $(OPTIMIZED)
 optimized-benches: setup guest
 	cargo build --profile optimized $(BINARIES) -p towline-benches
 
-bench: optimized-benches ## Benchmark against comparable tools and update docs/reference/performance.md
+bench: optimized-benches ## Benchmark against comparable tools; ARGS=--write updates the manual
 	@tests/setup/packages.sh bench
+	$(OPTIMIZED)/towline-node-agent prepare
 	$(BENCHES) $(ARGS)
 
 # Benchmark signing and provenance against cosign (needs root).
@@ -28,12 +30,10 @@ bench-checkpoints: optimized
 	@tests/setup/packages.sh test
 	/usr/bin/python3 benches/checkpoints/durable.py $(OPTIMIZED) $(ARGS)
 
-# Benchmark edits and commands against the binaries of another release in OLD (needs root).
+# Alternate `make bench` with the binaries of another build in OLD (subset: ARGS='--only exec,edit').
 .PHONY: bench-compare
-bench-compare: release
-	@tests/setup/packages.sh test
-	$(TARGET)/release/towline-node-agent prepare
-	/usr/bin/python3 benches/compare/edits.py $(TARGET)/release $(OLD) $(ARGS)
+bench-compare:
+	@$(MAKE) bench ARGS="--old $(or $(OLD),$(error set OLD to a folder of binaries)) $(ARGS)"
 
 # Benchmark the console's first paint and search with 10,000 hollow nodes (needs root).
 bench-console: optimized-benches
@@ -88,6 +88,13 @@ bench-mcp: optimized
 	/usr/bin/python3 benches/mcp/serve.py $(OPTIMIZED) $(ARGS)
 	/usr/bin/python3 benches/mcp/gateway.py $(OPTIMIZED) $(ARGS)
 
+# Benchmark cold boots, pulls, egress and idle sandboxes (needs root; subset: ARGS='--only pull').
+.PHONY: bench-node
+bench-node: optimized-benches
+	@tests/setup/packages.sh bench
+	$(OPTIMIZED)/towline-node-agent prepare
+	$(BENCHES) --node $(ARGS)
+
 # Benchmark with a real Cloud Hypervisor, nested.
 bench-nested: $(if $(TOWLINE_CLOUD_HYPERVISOR),optimized-benches)
 	@$(if $(TOWLINE_CLOUD_HYPERVISOR),tests/setup/packages.sh bench)
@@ -121,12 +128,10 @@ bench-queue: setup
 	cargo build --profile optimized -p towline-bench-queue
 	$(OPTIMIZED)/towline-bench-queue $(ARGS)
 
-# Benchmark the disk and memory that a microVM returns to its host (needs root).
+# Benchmark the disk and memory that a microVM returns to its host.
 .PHONY: bench-reclaim
-bench-reclaim: optimized
-	@tests/setup/packages.sh test
-	$(OPTIMIZED)/towline-node-agent prepare
-	/usr/bin/python3 benches/reclaim/host.py $(OPTIMIZED) $(ARGS)
+bench-reclaim:
+	@$(MAKE) bench ARGS="--only disk,memory $(ARGS)"
 
 # Benchmark tow save against tar, zstd, umoci and buildah.
 bench-save: optimized-benches

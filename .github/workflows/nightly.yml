@@ -57,7 +57,7 @@ jobs:
             target/test-reports
             tests/fuzz/artifacts
 
-  start-benchmarks:
+  benchmarks:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
@@ -67,11 +67,8 @@ jobs:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/setup
       - uses: ./.github/actions/cloud-hypervisor
-      - run: make bench ARGS=--start
+      - run: make bench ARGS=--write
       - uses: actions/upload-artifact@v4
         with:
           name: performance
-          path: |
-            docs/reference/performance.md
-            docs/internals/benchmarks.md
-            docs/images/*.svg
+          path: docs/reference/performance.md

@@ -11,7 +11,7 @@ use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::oci::{File, layer, layout};
 
 use crate::stats::{median, ms, ratio};
-use crate::{Goals, Row, bare_boot};
+use crate::{Row, bare_boot};
 
 /// CPUs and MiB of memory for both VMs. The CPU count is capped at the machine's.
 const SHAPE: (u32, u64) = (2, 2048);
@@ -21,8 +21,12 @@ pub(crate) fn shape() -> (u32, u64) {
     (SHAPE.0.min(u32::try_from(available).unwrap_or(u32::MAX)), SHAPE.1)
 }
 
-/// Measures cold starts and bare boots alternately.
-pub(crate) fn measure(cluster: &Cluster, runs: usize, goals: &Goals) -> anyhow::Result<Vec<Row>> {
+/// Measures cold starts and bare boots alternately. `goal` is the highest ratio and its text.
+pub(crate) fn measure(
+    cluster: &Cluster,
+    runs: usize,
+    goal: (f64, &'static str),
+) -> anyhow::Result<Vec<Row>> {
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     import(cluster)?;
     let guest_agent = cluster.bin().join("towline-guest-agent-static");
@@ -37,16 +41,16 @@ pub(crate) fn measure(cluster: &Cluster, runs: usize, goals: &Goals) -> anyhow::
     let share = ratio(tow, bare);
     Ok(vec![Row {
         label: "cold: `tow run` to the first byte of output, image imported before",
-        goal: goals.cold.1,
+        goal: goal.1,
         measured: format!("{share:.2} × ({} against {}, {runs} runs)", ms(tow), ms(bare)),
-        met: share <= goals.cold.0,
+        met: share <= goal.0,
     }])
 }
 
 pub(crate) fn import(cluster: &Cluster) -> anyhow::Result<()> {
     let busybox = std::fs::read("/bin/busybox").context("busybox-static is required")?;
     let file = |path| File { path, mode: 0o755, content: &busybox[..] };
-    let base = layer(&[file("bin/echo"), file("bin/sh"), file("bin/wc"), file("bin/true")]);
+    let base = layer(&["bin/busybox", "bin/cat", "bin/echo", "bin/sh", "bin/true"].map(file));
     let folder = cluster.root().join("bench-image");
     layout(&folder, &[base], &json!({"Env": ["PATH=/bin"]}));
     let path = folder.to_str().context("path is not UTF-8")?;

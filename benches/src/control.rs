@@ -9,7 +9,7 @@ mod gpus;
 mod growth;
 mod hollow;
 mod load;
-mod puts;
+pub(crate) mod puts;
 mod scale;
 mod stalls;
 mod storage;
@@ -41,7 +41,7 @@ const SLOW_TIMEOUT: Duration = Duration::from_secs(120);
 /// Options of the control plane benchmarks.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ControlArgs {
-    /// Run only these control plane benchmarks, without writing the table
+    /// Run only these control plane benchmarks
     #[arg(long, value_name = "PARTS", value_delimiter = ',', requires = "control")]
     pub(crate) parts: Vec<Part>,
     /// Number of hollow nodes in the scale benchmark
@@ -88,7 +88,7 @@ pub(crate) fn measure(bin_dir: &Path, args: &ControlArgs) -> anyhow::Result<Vec<
         rows.extend(report(match part {
             Part::Decisions => decisions::measure(),
             Part::Gpus => gpus::measure(),
-            Part::Puts => puts::measure(bin_dir, &runtime),
+            Part::Puts => puts::measure(bin_dir),
             Part::Losses => failover::measure(bin_dir, &runtime),
             Part::Scale => scale::measure(bin_dir, &runtime, nodes, sandboxes),
             Part::Growth => growth::measure(bin_dir, &runtime, nodes, args.control_growth),

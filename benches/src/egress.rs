@@ -23,21 +23,20 @@ const ISOLATIONS: [&str; 2] = ["process", "vm"];
 const NEAR: &str = "11.77.0.2";
 const FAR: &str = "11.77.0.1";
 const PORT: &str = "7777";
+pub(crate) const PYTHON: &str = "/usr/bin/python3";
 const SERVE: &str = include_str!("egress/serve.py");
 const CLIENT: &str = include_str!("egress/client.py");
 
 /// Timings of one run.
-struct Sample {
-    down: Duration,
+pub(crate) struct Sample {
+    pub(crate) down: Duration,
     up: Duration,
     connect: Duration,
 }
 
 /// Measures both paths alternately.
 pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
-    let mut wire = Wire::new(&[NEAR], &[FAR]).map_err(anyhow::Error::msg)?;
-    let mut server = wire.command(Side::Far, "/usr/bin/python3");
-    wire.serve(server.args(["-c", SERVE, FAR, PORT]).stdout(Stdio::null()));
+    let wire = start_server()?;
 
     // A node that builds a template meanwhile would take one of the cores.
     let cluster = crate::booting(bin_dir)?;
@@ -52,9 +51,9 @@ pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
     let mut ours = ISOLATIONS.map(|_| Vec::new());
     let mut direct = Vec::new();
     for _ in 0..runs {
-        direct.push(run_client(&mut wire.command(Side::Node, "/usr/bin/python3"))?);
+        direct.push(run_client(&mut wire.command(Side::Node, PYTHON))?);
         for (name, samples) in ISOLATIONS.into_iter().zip(&mut ours) {
-            let exec = ["exec", "--no-sync", name, "--", "/usr/bin/python3"];
+            let exec = ["exec", "--no-sync", name, "--", PYTHON];
             samples.push(run_client(&mut cluster.tow_command(&folder, exec))?);
         }
     }
@@ -65,7 +64,16 @@ pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
     Ok(vec![throughput(&process, &direct), in_vm, connect(&process, &direct)])
 }
 
-fn run_client(command: &mut Command) -> anyhow::Result<Sample> {
+/// Creates a network for the node and one for the server, and starts the server.
+pub(crate) fn start_server() -> anyhow::Result<Wire> {
+    let mut wire = Wire::new(&[NEAR], &[FAR]).map_err(anyhow::Error::msg)?;
+    let mut server = wire.command(Side::Far, PYTHON);
+    wire.serve(server.args(["-c", SERVE, FAR, PORT]).stdout(Stdio::null()));
+    Ok(wire)
+}
+
+/// Runs the client with the Python that `command` starts.
+pub(crate) fn run_client(command: &mut Command) -> anyhow::Result<Sample> {
     command.args(["-c", CLIENT, FAR, PORT, &BYTES.to_string(), &CONNECTS.to_string()]);
     let output = command.stdin(Stdio::null()).output().context("starting the client")?;
     let text = String::from_utf8_lossy(&output.stderr);

@@ -13,24 +13,24 @@ use crate::{Goals, Row, idle};
 
 const COPIES: usize = 4;
 /// Shape of each sandbox. Four and the original fit on a small machine.
-const SHAPE: [&str; 6] = ["--cpus", "1", "--memory", "512MiB", "--disk", "2GiB"];
+pub(crate) const SHAPE: [&str; 6] = ["--cpus", "1", "--memory", "512MiB", "--disk", "2GiB"];
 /// Substrings that identify a VMM's command line.
 const VMMS: [&str; 2] = ["qemu-system", "cloud-hypervisor --api-socket"];
 
 /// The cost of starting four sandboxes.
-struct Cost {
-    time: Duration,
-    memory_kib: u64,
+pub(crate) struct Cost {
+    pub(crate) time: Duration,
+    pub(crate) memory_kib: u64,
 }
 
 /// Measures forks and boots alternately, on a cluster with warm starts disabled.
 pub(crate) fn measure(cluster: &Cluster, runs: usize, goals: &Goals) -> anyhow::Result<Vec<Row>> {
     let mut copied = Vec::new();
     let mut booted = Vec::new();
-    start(cluster, "original")?;
+    start_original(cluster)?;
     for _ in 0..runs {
-        booted.push(measure_four(cluster, "booted", boot)?);
-        copied.push(measure_four(cluster, "copy", fork)?);
+        booted.push(four_new(cluster)?);
+        copied.push(four_forks(cluster)?);
     }
     cluster.tow(["rm", "original"]).finish(SHORT).ok();
 
@@ -77,11 +77,21 @@ fn run<'a>(name: &'a str, rest: &[&'a str]) -> Vec<&'a str> {
     [&run[..], &SHAPE, rest].concat()
 }
 
-fn start(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
-    let command = run(name, &["--", "true"]);
+/// Starts the sandbox that [`four_forks`] copies.
+pub(crate) fn start_original(cluster: &Cluster) -> anyhow::Result<()> {
+    let command = run("original", &["--", "true"]);
     let done = cluster.tow(command).finish(BOOT);
     anyhow::ensure!(done.code == 0, "`tow run` failed: {}", done.err());
     Ok(())
+}
+
+pub(crate) fn four_forks(cluster: &Cluster) -> anyhow::Result<Cost> {
+    measure_four(cluster, "copy", fork)
+}
+
+/// Starts four new sandboxes at the same time, from their template if the cluster has one.
+pub(crate) fn four_new(cluster: &Cluster) -> anyhow::Result<Cost> {
+    measure_four(cluster, "new", create)
 }
 
 /// Creates four sandboxes with `make`, measures them and removes them.
@@ -104,7 +114,7 @@ fn measure_four(
     Ok(Cost { time, memory_kib })
 }
 
-fn boot(cluster: &Cluster, names: &[String]) -> anyhow::Result<()> {
+fn create(cluster: &Cluster, names: &[String]) -> anyhow::Result<()> {
     run_all(cluster, names.iter().map(|name| run(name, &["--", "true"])))
 }
 
@@ -133,7 +143,8 @@ fn run_all<'a>(
     Ok(())
 }
 
-fn vmms(cluster: &Cluster) -> Vec<i32> {
+/// Returns the process ids of a cluster's VMMs.
+pub(crate) fn vmms(cluster: &Cluster) -> Vec<i32> {
     let processes = cluster.processes().into_iter();
     let vmms =
         processes.filter(|process| VMMS.iter().any(|vmm| process.command_line.contains(vmm)));

@@ -1,35 +1,34 @@
 //! `make bench-link`: file sync, port forwarding and keystroke latency over an emulated 100 Mbit/s
-//! link, compared with rsync, tar, unison and ssh over TCP Cubic on the same link.
+//! link, compared with rsync, tar and ssh on the same link.
 //!
 //! Most sandboxes use the `process` driver, so that CPU emulation does not affect the results.
 
-mod attached;
-mod baselines;
+pub(crate) mod attached;
+pub(crate) mod baselines;
 mod build;
 mod data;
-mod edits;
+pub(crate) mod edits;
 mod files;
-mod first;
-pub(crate) mod folders;
 mod install;
 mod keystrokes;
 mod large;
 mod outage;
 mod ports;
 
+use std::path::Path;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use towline_end_to_end::Fleet;
 use towline_end_to_end::busybox::Busybox;
 use towline_end_to_end::lan::{Lan, Link, Sent};
+use towline_end_to_end::{Cluster, Fleet};
 
-use crate::Row;
 use crate::ssh::Ssh;
+use crate::{Row, folders, machine};
 
-const LAPTOP: &str = "laptop";
+pub(crate) const LAPTOP: &str = "laptop";
 const MEMBER: &str = "m1";
-const NODE: &str = "n1";
+pub(crate) const NODE: &str = "n1";
 const MBIT: u64 = 100;
 /// Minimum queue length of the emulated router.
 const QUEUE_MIN: Duration = Duration::from_millis(50);
@@ -46,10 +45,6 @@ pub(crate) struct LinkArgs {
     /// Number of runs of each link benchmark
     #[arg(long, default_value_t = 5)]
     link_runs: usize,
-    /// Run only these link benchmarks, and write only the results of `first`, `build`, `data` and
-    /// `install`
-    #[arg(long, value_name = "PARTS", value_delimiter = ',', requires = "link")]
-    pub(crate) only: Vec<Part>,
     /// Length of the link outage in minutes
     #[arg(long, value_name = "MINUTES", default_value_t = 1)]
     away: u64,
@@ -58,8 +53,6 @@ pub(crate) struct LinkArgs {
 /// A benchmark that can run on its own. The variants are in table order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Part {
-    /// First sync of new and running sandboxes
-    First,
     /// A build in a new microVM of the local image
     Build,
     /// A data set of 3 GiB as a shared disk, and a second fetch of a result
@@ -70,7 +63,7 @@ pub(crate) enum Part {
     Share,
     /// Keystroke latency during an upload
     Keys,
-    /// First sync of a running sandbox with a longer delay, and with packet loss
+    /// First sync of a running sandbox, also with packet loss
     Files,
     /// Edit latency with 10,000 files
     Edits,
@@ -87,7 +80,6 @@ pub(crate) enum Part {
 impl Part {
     fn measure(self, bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
         match self {
-            Self::First => first::measure(bench),
             Self::Build => build::measure(bench),
             Self::Data => data::measure(bench),
             Self::Ports => ports::measure(bench),
@@ -106,7 +98,7 @@ impl Part {
 /// State shared by all link benchmarks.
 struct Bench<'a> {
     fleet: &'a Fleet,
-    ssh: &'a Ssh<'a>,
+    ssh: &'a Ssh,
     /// Number of runs of Towline. Baselines run once.
     runs: usize,
     away: Duration,
@@ -140,34 +132,56 @@ impl Bench<'_> {
     }
 
     fn shape_link(&self, round_trip_ms: u64, lost_permille: u64) {
-        let round_trip = Duration::from_millis(round_trip_ms);
-        let queue = round_trip.max(QUEUE_MIN);
-        self.lan().become_like(Link { delay: round_trip / 2, lost_permille, mbit: MBIT, queue });
+        shape(self.lan(), round_trip_ms, lost_permille);
     }
 }
 
-/// Runs the selected benchmarks, or all of them if none is selected. Returns the rows of
-/// [`Part::First`], [`Part::Build`], [`Part::Data`] and [`Part::Install`], and the others.
-pub(crate) fn measure(args: &LinkArgs) -> anyhow::Result<(Vec<Row>, Vec<Row>)> {
-    let fleet = Fleet::on_lan(&[MEMBER], &[NODE]).map_err(anyhow::Error::msg)?;
-    fleet.lan().use_congestion_control("cubic").map_err(anyhow::Error::msg)?;
+/// Gives all links of a LAN this round trip and this packet loss, at [`MBIT`].
+pub(crate) fn shape(lan: &Lan, round_trip_ms: u64, lost_permille: u64) {
+    let round_trip = Duration::from_millis(round_trip_ms);
+    let queue = round_trip.max(QUEUE_MIN);
+    lan.become_like(Link { delay: round_trip / 2, lost_permille, mbit: MBIT, queue });
+}
+
+/// Starts a member and a node on a LAN, whose TCP is tuned for the peers.
+pub(crate) fn start_fleet(bin_dir: &Path) -> anyhow::Result<Fleet> {
+    let lan = Lan::new(&[LAPTOP, MEMBER, NODE]).map_err(anyhow::Error::msg)?;
+    use_congestion_control(&lan, machine::best_congestion_control())?;
+
+    // By default, TCP forgets its rate whenever a connection is idle. Towline's connection keeps it.
+    for host in [LAPTOP, NODE] {
+        lan.on(host, || std::fs::write("/proc/sys/net/ipv4/tcp_slow_start_after_idle", "0"))?;
+    }
+
+    let laptop = Cluster::prepare_in(bin_dir).map_err(anyhow::Error::msg)?;
+    Ok(Fleet::on_given_lan(lan, laptop, &[MEMBER], &[NODE]))
+}
+
+fn use_congestion_control(lan: &Lan, name: &str) -> anyhow::Result<()> {
+    lan.use_congestion_control(name).map_err(anyhow::Error::msg)
+}
+
+/// Runs the benchmarks in `only`, or all of them.
+pub(crate) fn measure(
+    bin_dir: &Path,
+    args: &LinkArgs,
+    only: &[String],
+) -> anyhow::Result<Vec<Row>> {
+    let parts = crate::select::<Part>(only)?;
+    let fleet = start_fleet(bin_dir)?;
     Busybox::find().map_err(anyhow::Error::msg)?.import(&fleet.laptop);
     let ssh = Ssh::between(fleet.laptop.root(), fleet.lan(), LAPTOP, NODE)?;
     let away = Duration::from_secs(60 * args.away);
     let bench = Bench { fleet: &fleet, ssh: &ssh, runs: args.link_runs, away };
-    let mut first = Vec::new();
-    let mut others = Vec::new();
-    for part in Part::value_variants() {
-        if args.only.is_empty() || args.only.contains(part) {
-            let rows = if matches!(part, Part::First | Part::Build | Part::Data | Part::Install) {
-                &mut first
-            } else {
-                &mut others
-            };
-            rows.extend(crate::report(part.measure(&bench)?));
-        }
+
+    let mut rows = Vec::new();
+    for part in parts {
+        // The test of fairness is about the flows that most networks carry.
+        let tcp = if part == Part::Share { "cubic" } else { machine::best_congestion_control() };
+        use_congestion_control(fleet.lan(), tcp)?;
+        rows.extend(crate::report(part.measure(&bench)?));
     }
-    Ok((first, others))
+    Ok(rows)
 }
 
 /// Formats the results for both round-trip times as `A / B`.

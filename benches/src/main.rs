@@ -1,24 +1,24 @@
-//! `make bench`: the benchmarks of the manual, each measured against a baseline in the same run.
+//! The benchmarks that `benches.mk` runs. Without a flag that selects others, they are those of
+//! docs/reference/performance.md, in `figures.rs`.
 //!
-//! It writes the results into docs/reference/performance.md and docs/internals/benchmarks.md, and
-//! ends with a report of the machine and the results. A missed goal does not fail the run.
+//! Results are printed. Only `--write` puts them into the manual.
 
 mod bare_boot;
-mod chart;
 mod cold;
 mod control;
 mod density;
 mod egress;
-mod exec;
+mod figures;
+mod folders;
 mod fork;
 mod idle;
 mod link;
 mod machine;
+mod node;
 mod page;
 mod pull;
 mod save;
 mod ssh;
-mod start;
 mod stats;
 mod terraform;
 mod throughput;
@@ -28,10 +28,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clap::Parser;
+use clap::{Parser, ValueEnum};
 use towline_end_to_end::Cluster;
-
-use towline_end_to_end::cluster::BOOT;
 
 /// Benchmark Towline against baseline tools
 #[derive(Debug, Parser)]
@@ -39,9 +37,15 @@ struct Args {
     /// Directory of the release binaries
     #[arg(long)]
     bin_dir: PathBuf,
-    /// Number of runs of `tow exec` and of ssh
-    #[arg(long, default_value_t = 200)]
-    exec_runs: usize,
+    /// Run only the benchmarks with these names
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    only: Vec<String>,
+    /// Write the results into the manual
+    #[arg(long)]
+    write: bool,
+    /// Options of the default benchmarks.
+    #[command(flatten)]
+    figure_args: figures::FigureArgs,
     /// Number of cold starts
     #[arg(long, default_value_t = 9)]
     cold_runs: usize,
@@ -57,18 +61,12 @@ struct Args {
     /// Number of runs of `tow save` and of its baselines
     #[arg(long, default_value_t = 5)]
     save_runs: usize,
-    /// Run only the `tow save` benchmarks, without writing the table
+    /// Run only the `tow save` benchmarks, against umoci and buildah
     #[arg(long)]
     save: bool,
-    /// Run only the benchmark of a pull, and write its result
+    /// Run only the benchmarks of a node (cold boots, pulls, egress, idle cost)
     #[arg(long)]
-    pull: bool,
-    /// Run only the benchmarks of outbound traffic, and write their results
-    #[arg(long)]
-    egress: bool,
-    /// Run only the benchmarks of start, first sync and forks, and write their table
-    #[arg(long)]
-    start: bool,
+    node: bool,
     /// Run only the control plane benchmarks, against etcd
     #[arg(long)]
     control: bool,
@@ -84,7 +82,7 @@ struct Args {
     /// Options for `--link`.
     #[command(flatten)]
     link_args: link::LinkArgs,
-    /// Run only the Terraform provider's benchmarks, without writing the table
+    /// Run only the Terraform provider's benchmarks
     #[arg(long)]
     terraform: bool,
     /// Number of egress transfers, through the node and direct
@@ -96,9 +94,6 @@ struct Args {
     /// Run only the benchmarks that depend on the VMM, with the goals for nested KVM
     #[arg(long)]
     nested: bool,
-    /// Write the results into the manual
-    #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
-    write: bool,
 }
 
 /// One row of the table.
@@ -134,10 +129,12 @@ fn main() -> anyhow::Result<()> {
 
     if args.nested {
         let cluster = booting(&bin_dir)?;
-        let mut rows = starts(&cluster, &bin_dir, &args, &Goals::NESTED)?;
-        rows.extend(report(fork::measure(&cluster, args.fork_runs, &Goals::NESTED)?));
+        let goals = &Goals::NESTED;
+        let mut rows = report(cold::measure(&cluster, args.cold_runs, goals.cold)?);
+        rows.extend(report(warm::measure(&cluster, &bin_dir, args.warm_runs, goals)?));
+        rows.extend(report(fork::measure(&cluster, args.fork_runs, goals)?));
         println!("{}", table(&rows, Some("Cloud Hypervisor under an emulated KVM")));
-        println!("Warm, ready and their cold starts: {}", Goals::NESTED.shape.join(" "));
+        println!("Warm, ready and their cold starts: {}", goals.shape.join(" "));
         return Ok(());
     }
 
@@ -151,11 +148,15 @@ fn main() -> anyhow::Result<()> {
         return publish(&rows, None, writes.then_some("make bench-control"));
     }
 
+    let writes = args.write && args.only.is_empty();
     if args.link {
-        let (first, others) = link::measure(&args.link_args)?;
-        publish(&first, Some(&describe_vmm(&bin_dir)?), args.write.then_some(page::FIRST_SYNC))?;
-        let writes = args.write && args.link_args.only.is_empty();
-        return publish(&others, None, writes.then_some("make bench-link"));
+        let rows = link::measure(&bin_dir, &args.link_args, &args.only)?;
+        return publish(&rows, Some(&describe_vmm(&bin_dir)?), writes.then_some("make bench-link"));
+    }
+
+    if args.node {
+        let rows = node::measure(&bin_dir, &args)?;
+        return publish(&rows, Some(&describe_vmm(&bin_dir)?), writes.then_some("make bench-node"));
     }
 
     if args.terraform {
@@ -169,81 +170,45 @@ fn main() -> anyhow::Result<()> {
         return Ok(());
     }
 
-    let vmm = describe_vmm(&bin_dir)?;
-    let mut all = Vec::new();
-    let measured = measure_local(&bin_dir, &args, &mut |name, rows| {
-        all.extend_from_slice(&rows);
-        if args.write { page::write(name, &machine::describe(Some(&vmm)), &rows) } else { Ok(()) }
-    });
-
-    // The results so far are worth posting even if a later benchmark has failed.
-    println!(
-        "\nBenchmarks of Towline {}. This report names no user, host or path.",
-        env!("CARGO_PKG_VERSION")
-    );
-    println!("{}", table(&all, Some(&vmm)));
-    measured
+    figures::run(&bin_dir, &args.figure_args, &args.only, args.write)
 }
 
-/// Runs the selected benchmarks of `make bench`, and passes each group's name and rows to `record`.
-#[expect(clippy::print_stderr, reason = "a skip prints its reason")]
-fn measure_local(
-    bin_dir: &Path,
-    args: &Args,
-    record: &mut dyn FnMut(&str, Vec<Row>) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    let root = rustix::process::geteuid().is_root();
-    let runs_all = !(args.start || args.pull || args.egress);
-
-    if args.egress || runs_all && root {
-        record(page::TRANSFERS, report(egress::measure(bin_dir, args.egress_runs)?))?;
-    }
-    if args.pull || runs_all {
-        record(page::TRANSFERS, report(pull::measure(bin_dir, args.pull_runs)?))?;
-    }
-    if args.start || runs_all {
-        let mut rows = report(start::measure(bin_dir, args.warm_runs)?);
-        rows.extend(report(forks(bin_dir, args.fork_runs)?));
-        record(page::START, rows)?;
+/// Returns the parts of a group of benchmarks that `only` names, or all if it is empty.
+fn select<Part: ValueEnum>(only: &[String]) -> anyhow::Result<Vec<Part>> {
+    if only.is_empty() {
+        return Ok(Part::value_variants().to_vec());
     }
 
-    if args.start || !runs_all {
-        return Ok(());
+    let known = Part::value_variants().iter().filter_map(Part::to_possible_value);
+    let known: Vec<String> = known.map(|part| part.get_name().to_owned()).collect();
+    let mut parts = Vec::new();
+    for name in only {
+        let Ok(part) = Part::from_str(name, false) else {
+            anyhow::bail!("there is no benchmark `{name}`: choose from {}", known.join(", "));
+        };
+        parts.push(part);
     }
-
-    let density_rows = if root {
-        report(density::measure(bin_dir, args.idle_sandboxes)?)
-    } else {
-        eprintln!("SKIPPED: outbound traffic and the `process` driver's figures need root");
-        Default::default()
-    };
-
-    let cluster = booting(bin_dir)?;
-    let rows = [
-        starts(&cluster, bin_dir, args, &Goals::EMULATED)?,
-        report(exec::measure(&cluster, args.exec_runs)?),
-        report(throughput::measure(&cluster)?),
-        report(idle::measure(&cluster)?),
-        density_rows,
-    ];
-    record("make bench", rows.concat())
+    Ok(parts)
 }
 
 fn describe_vmm(bin_dir: &Path) -> anyhow::Result<String> {
     bare_boot::describe_vmm(&booting(bin_dir)?.cache(), &bin_dir.join("towline-guest-agent-static"))
 }
 
-/// Prints the table of any rows, and writes them into the manual if the benchmark has a `name`.
+/// Prints the table of the rows. With a `command`, it also writes them into the internals, and the
+/// machine into the row of that command.
 #[expect(clippy::print_stdout, reason = "the program's output is the table")]
-fn publish(rows: &[Row], vmm: Option<&str>, name: Option<&str>) -> anyhow::Result<()> {
-    if rows.is_empty() {
-        return Ok(());
-    }
+fn publish(rows: &[Row], vmm: Option<&str>, command: Option<&str>) -> anyhow::Result<()> {
     println!("{}", table(rows, vmm));
-    name.map_or(Ok(()), |name| page::write(name, &machine::describe(vmm), rows))
+    let Some(command) = command else { return Ok(()) };
+
+    let machine = machine::describe(vmm);
+    let mut results = vec![(command, machine.as_str())];
+    results.extend(rows.iter().map(|row| (row.label, row.measured.as_str())));
+    page::write(page::INTERNALS, results)
 }
 
-/// Goals that differ between emulated guests and nested KVM.
+/// The goals of starts and forks under nested KVM.
 struct Goals {
     cold: (f64, &'static str),
     warm: (f64, Option<Duration>, &'static str),
@@ -254,13 +219,6 @@ struct Goals {
 }
 
 impl Goals {
-    const EMULATED: Self = Self {
-        cold: (1.3, "≤ 1.3 × a bare boot, spawn to hello"),
-        warm: (0.35, Some(Duration::from_millis(600)), "≤ 0.35 × cold, and ≤ 600 ms"),
-        ready: (0.25, Some(Duration::from_millis(600)), "≤ 0.25 × cold, and ≤ 600 ms"),
-        fork: (0.35, "≤ 0.35 × four cold boots"),
-        shape: &[],
-    };
     const NESTED: Self = Self {
         cold: (1.25, "≤ 1.25 × a bare boot, spawn to hello"),
         warm: (0.6, None, "≤ 0.6 × cold"),
@@ -275,24 +233,6 @@ impl Goals {
 fn booting(bin_dir: &Path) -> anyhow::Result<Cluster> {
     let cluster = Cluster::prepare_in(bin_dir).map_err(anyhow::Error::msg)?;
     Ok(cluster.with("TOWLINE_WARM", "off"))
-}
-
-fn forks(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
-    let cluster = booting(bin_dir)?;
-    cluster.tow(["up", "--detach"]).finish(BOOT).ok();
-    cold::import(&cluster)?;
-    fork::measure(&cluster, runs, &Goals::EMULATED)
-}
-
-/// Measures cold, warm and ready starts.
-fn starts(
-    cluster: &Cluster,
-    bin_dir: &Path,
-    args: &Args,
-    goals: &Goals,
-) -> anyhow::Result<Vec<Row>> {
-    let cold = report(cold::measure(cluster, args.cold_runs, goals)?);
-    Ok([cold, report(warm::measure(cluster, bin_dir, args.warm_runs, goals)?)].concat())
 }
 
 /// Prints rows as soon as they are measured, because later benchmarks may be slow or fail.

@@ -18,6 +18,7 @@ use towline_end_to_end::oci::{File, Layer, layout_of_file};
 
 use crate::stats::{median, ms, ratio};
 use crate::{Row, idle, pull};
+pub(crate) use baselines::pack;
 use baselines::{Buildah, Umoci};
 
 /// Sizes of the base image (excluding busybox), of the change, and of each file.
@@ -63,7 +64,7 @@ fn large_change(cluster: &Cluster, runs: usize) -> anyhow::Result<Vec<Row>> {
             let start = Instant::now();
             cluster.tow(["save", "changed", &format!("saved:{run}")]).finish(BOOT).ok();
             ours.push(start.elapsed());
-            packed.push(baselines::pack(&changed, cluster.root())?);
+            packed.push(pack(&changed, cluster.root())?);
             if let Some(umoci) = &umoci {
                 repacked.push(umoci.repack(run)?);
             }
@@ -84,7 +85,7 @@ fn large_change(cluster: &Cluster, runs: usize) -> anyhow::Result<Vec<Row>> {
     let mut rows = vec![
         Row {
             label: "`tow save` of 200 MB of changed files, `process` driver",
-            goal: "≤ 1.2 × one thread of `tar \\| zstd -3` of the same files",
+            goal: "≤ 1.2 × `tar \\| zstd -3 -T0` of the same files",
             measured: format!("{share:.2} × ({} against {}, {runs} runs)", ms(ours), ms(packed)),
             met: share <= GOAL,
         },
@@ -123,6 +124,12 @@ fn make(base: &Path, changed: &Path) -> anyhow::Result<()> {
         (format!("data/{number}"), content)
     });
     image(base, contents)?;
+    write_change(changed)
+}
+
+/// Creates a directory with the changed files.
+pub(crate) fn write_change(changed: &Path) -> anyhow::Result<()> {
+    let mut noise = pull::Noise::new(8);
     std::fs::create_dir(changed)?;
     for number in 0..CHANGED_BYTES / FILE_BYTES {
         std::fs::write(changed.join(number.to_string()), noise.bytes(FILE_BYTES))?;

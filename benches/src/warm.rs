@@ -23,7 +23,7 @@ const IMAGES: [(&str, &str, &str); 2] = [
     ("local", "warm: the same with `--image local`", "ready: the same with `--image local`"),
 ];
 /// Time in which the next guest becomes ready. Its restore begins 2 s after the previous start.
-pub(crate) const REFILL_TIME: Duration = Duration::from_secs(6);
+const REFILL_TIME: Duration = Duration::from_secs(6);
 
 /// Measures cold, warm and ready starts alternately.
 pub(crate) fn measure(

@@ -33,7 +33,7 @@ case "${1:-}" in
   console) needed="$needed npm:npm chromium:chromium" ;;
   monitoring) needed="$needed promtool:prometheus" ;;
   podman) needed="$needed podman:podman crun:crun" ;;
-  bench) needed="$needed ssh:openssh-client sshd:openssh-server rsync:rsync unison:unison busybox:busybox-static ip:iproute2 skopeo:skopeo umoci:umoci zstd:zstd docker-registry:docker-registry buildah:buildah etcd:etcd-server" ;;
+  bench) needed="$needed ssh:openssh-client sshd:openssh-server rsync:rsync unison:unison ocamlopt:ocaml make:make busybox:busybox-static ip:iproute2 skopeo:skopeo umoci:umoci zstd:zstd docker-registry:docker-registry buildah:buildah etcd:etcd-server" ;;
 esac
 
 missing=""

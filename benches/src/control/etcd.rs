@@ -1,4 +1,4 @@
-//! Baseline: a three-member etcd cluster on loopback, and a client for its `Put` call.
+//! Baseline: a three-member etcd cluster on loopback, and a client for its leader.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -20,9 +20,35 @@ pub(crate) struct Put {
     pub(crate) value: Vec<u8>,
 }
 
-/// `etcdserverpb.PutResponse`, whose fields are ignored.
+/// The used fields of `etcdserverpb.TxnRequest`. Without a comparison, it applies `success`.
 #[derive(Clone, PartialEq, prost::Message)]
-struct PutResponse {}
+struct Transaction {
+    #[prost(message, repeated, tag = "2")]
+    success: Vec<Operation>,
+}
+
+/// The used fields of `etcdserverpb.RequestOp`.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Operation {
+    #[prost(message, optional, tag = "2")]
+    put: Option<Put>,
+}
+
+/// The used fields of `etcdserverpb.StatusResponse`.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Status {
+    #[prost(message, optional, tag = "1")]
+    header: Option<Header>,
+    #[prost(uint64, tag = "4")]
+    leader: u64,
+}
+
+/// The used fields of `etcdserverpb.ResponseHeader`.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Header {
+    #[prost(uint64, tag = "2")]
+    member_id: u64,
+}
 
 /// A running etcd cluster.
 pub(crate) struct Etcd {
@@ -48,6 +74,7 @@ impl Etcd {
             command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
             command.args(["--listen-client-urls", client, "--advertise-client-urls", client]);
             command.arg("--initial-cluster").arg(group.join(","));
+            command.arg(format!("--max-txn-ops={}", super::BATCH));
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
             command.spawn().context("starting etcd")
         };
@@ -59,20 +86,19 @@ impl Etcd {
         self.members.iter().map(Child::id).collect()
     }
 
-    /// Connects to one member, waiting until the cluster accepts writes.
-    pub(crate) async fn connect(&self, number: usize) -> anyhow::Result<Channel> {
-        let endpoint = self.endpoints[number % self.endpoints.len()].clone();
+    /// Connects to the leader, once there is one. A follower would forward each write to it.
+    pub(crate) async fn connect_to_leader(&self) -> anyhow::Result<Channel> {
         let began = Instant::now();
-        loop {
-            if let Ok(channel) = Endpoint::from_shared(endpoint.clone())?.connect().await {
-                let first = Put { key: b"first".to_vec(), value: Vec::new() };
-                if put(channel.clone(), first).await.is_ok() {
-                    return Ok(channel);
-                }
+        for endpoint in self.endpoints.iter().cycle() {
+            if let Ok(channel) = Endpoint::from_shared(endpoint.clone())?.connect().await
+                && is_leader(channel.clone()).await
+            {
+                return Ok(channel);
             }
             anyhow::ensure!(began.elapsed() < START_TIMEOUT, "etcd did not become ready");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
+        anyhow::bail!("etcd has no members")
     }
 }
 
@@ -85,12 +111,33 @@ impl Drop for Etcd {
     }
 }
 
-/// Calls `KV.Put`.
+async fn is_leader(channel: Channel) -> bool {
+    let status = call::<(), Status>(channel, "/etcdserverpb.Maintenance/Status", ()).await;
+    status.is_ok_and(|status| status.header.is_some_and(|own| own.member_id == status.leader))
+}
+
 pub(crate) async fn put(channel: Channel, put: Put) -> anyhow::Result<()> {
+    call(channel, "/etcdserverpb.KV/Put", put).await
+}
+
+/// Writes all keys in one transaction.
+pub(crate) async fn put_all(channel: Channel, puts: Vec<Put>) -> anyhow::Result<()> {
+    let success = puts.into_iter().map(|put| Operation { put: Some(put) }).collect();
+    call(channel, "/etcdserverpb.KV/Txn", Transaction { success }).await
+}
+
+async fn call<Request, Response>(
+    channel: Channel,
+    path: &'static str,
+    request: Request,
+) -> anyhow::Result<Response>
+where
+    Request: prost::Message + 'static,
+    Response: prost::Message + Default + 'static,
+{
     let mut client = tonic::client::Grpc::new(channel);
     client.ready().await?;
-    let path = http::uri::PathAndQuery::from_static("/etcdserverpb.KV/Put");
-    let codec: ProstCodec<Put, PutResponse> = ProstCodec::default();
-    client.unary(tonic::Request::new(put), path, codec).await?;
-    Ok(())
+    let path = http::uri::PathAndQuery::from_static(path);
+    let codec: ProstCodec<Request, Response> = ProstCodec::default();
+    Ok(client.unary(tonic::Request::new(request), path, codec).await?.into_inner())
 }

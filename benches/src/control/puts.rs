@@ -7,111 +7,135 @@ use std::time::Duration;
 use rustix::fs::fdatasync;
 use tokio::runtime::Runtime;
 use tonic::transport::Channel;
+use towline_end_to_end::Fleet;
 use towline_rpc::grpc;
 
 use super::etcd::{self, Etcd, Put};
+use super::hollow::Hollow;
 use super::load::{cpu, drive};
 use super::{BATCH, MEMBERS, add_nodes, create, create_many, leader, members};
 use crate::Row;
-use crate::stats::{median, ms, percentile};
+use crate::stats::{median, ms, percentile, ratio};
 
 /// Number of rounds. Each measures Towline and then etcd.
 const ROUNDS: usize = 3;
 const ROUND: Duration = Duration::from_secs(5);
-const CALLERS: usize = 64;
 const CONNECTIONS: usize = 4;
-/// Number of concurrent batch calls.
-const BATCHES: usize = 4;
 const NODES: usize = 200;
 /// Size of an etcd value. A sandbox's record is larger.
 const VALUE: usize = 256;
 
-/// Samples from all rounds.
+/// The cluster that gets the writes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Store {
+    Towline,
+    Etcd,
+}
+
+/// Callers that never pause.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Load {
+    callers: usize,
+    pub(crate) writes_per_call: usize,
+}
+
+impl Load {
+    const ALONE: Self = Self { callers: 1, writes_per_call: 1 };
+    pub(crate) const SINGLE: Self = Self { callers: 64, writes_per_call: 1 };
+    pub(crate) const BATCHED: Self = Self { callers: 4, writes_per_call: BATCH };
+}
+
+/// Three members of Towline and of etcd on the same disk, with connections to each leader.
+pub(crate) struct Stores {
+    to_towline: Vec<Channel>,
+    to_etcd: Vec<Channel>,
+    _hollow: Hollow,
+    runtime: Runtime,
+    etcd: Etcd,
+    fleet: Fleet,
+}
+
+impl Stores {
+    pub(crate) fn start(bin_dir: &Path) -> anyhow::Result<Self> {
+        let runtime = super::runtime()?;
+        let fleet = members(bin_dir)?;
+        let etcd = Etcd::start(&fleet.laptop.root().join("state"))?;
+        let hollow = runtime.block_on(add_nodes(&fleet, NODES))?;
+
+        let (name, _) = runtime.block_on(leader(&fleet))?;
+        let mut to_towline = Vec::new();
+        let mut to_etcd = Vec::new();
+        for _ in 0..CONNECTIONS {
+            to_towline.push(runtime.block_on(grpc::connect_unix(&fleet.admin_socket(name)))?);
+            to_etcd.push(runtime.block_on(etcd.connect_to_leader())?);
+        }
+        Ok(Self { to_towline, to_etcd, _hollow: hollow, runtime, etcd, fleet })
+    }
+
+    /// Applies a load for some time, and returns the latency of each call.
+    pub(crate) fn drive(
+        &self,
+        store: Store,
+        load: Load,
+        lasts: Duration,
+    ) -> anyhow::Result<Vec<Duration>> {
+        let channels = match store {
+            Store::Towline => &self.to_towline,
+            Store::Etcd => &self.to_etcd,
+        };
+        self.runtime.block_on(drive(load.callers, lasts, |caller| {
+            let channel = channels[caller % channels.len()].clone();
+            move || write(store, channel.clone(), load.writes_per_call)
+        }))
+    }
+
+    /// Returns the CPU time of all three members for each single write, under full load.
+    fn cpu_per_write(&self, store: Store) -> anyhow::Result<Duration> {
+        let pids = match store {
+            Store::Towline => MEMBERS.map(|member| self.fleet.pid(member)).to_vec(),
+            Store::Etcd => self.etcd.pids(),
+        };
+        let before = cpu(&pids);
+        let calls = self.drive(store, Load::SINGLE, ROUND)?.len();
+        Ok((cpu(&pids) - before) / u32::try_from(calls)?)
+    }
+}
+
+/// Makes one call with `count` writes.
+async fn write(store: Store, channel: Channel, count: usize) -> anyhow::Result<()> {
+    match (store, count) {
+        (Store::Towline, 1) => {
+            Ok(grpc::control_plane(channel).create_sandbox(create()).await.map(drop)?)
+        }
+        (Store::Towline, _) => {
+            create_many(&mut grpc::control_plane(channel), count).await.map(drop)
+        }
+        (Store::Etcd, 1) => etcd::put(channel, new_key()).await,
+        (Store::Etcd, _) => etcd::put_all(channel, (0..count).map(|_| new_key()).collect()).await,
+    }
+}
+
+/// Samples of one store from all rounds.
 #[derive(Default)]
 struct Results {
-    batched: Vec<f64>,
-    cpu_us: Vec<f64>,
-    alone: Vec<Duration>,
-    etcd: Vec<f64>,
-    etcd_cpu_us: Vec<f64>,
-    etcd_alone: Vec<Duration>,
+    cpu: Vec<Duration>,
+    latencies: Vec<Duration>,
 }
 
-pub(crate) fn measure(bin_dir: &Path, runtime: &Runtime) -> anyhow::Result<Vec<Row>> {
-    let fleet = members(bin_dir)?;
-    let pids = MEMBERS.map(|member| fleet.pid(member));
-    let etcd = Etcd::start(&fleet.laptop.root().join("state"))?;
-    let sync = sync_time(&fleet.laptop.root().join("state"))?;
-    let results = runtime.block_on(async {
-        let _hollow = add_nodes(&fleet, NODES).await?;
-        let (name, _) = leader(&fleet).await?;
-        let mut ours = Vec::new();
-        let mut theirs = Vec::new();
-        for number in 0..CONNECTIONS {
-            ours.push(grpc::connect_unix(&fleet.admin_socket(name)).await?);
-            theirs.push(etcd.connect(number).await?);
+/// Measures the CPU time and the latency of a write. `make bench` measures the rates.
+pub(crate) fn measure(bin_dir: &Path) -> anyhow::Result<Vec<Row>> {
+    let stores = Stores::start(bin_dir)?;
+    let sync = sync_time(&stores.fleet.laptop.root().join("state"))?;
+
+    let mut ours = Results::default();
+    let mut etcd = Results::default();
+    for _ in 0..ROUNDS {
+        for (store, results) in [(Store::Towline, &mut ours), (Store::Etcd, &mut etcd)] {
+            results.cpu.push(stores.cpu_per_write(store)?);
+            results.latencies.extend(stores.drive(store, Load::ALONE, ROUND)?);
         }
-        let mut results = Results::default();
-        for _ in 0..ROUNDS {
-            round(&mut results, &ours, &pids, &theirs, &etcd.pids()).await?;
-        }
-        anyhow::Ok(results)
-    })?;
-    Ok(rows(&results, sync))
-}
-
-async fn round(
-    results: &mut Results,
-    ours: &[Channel],
-    pids: &[u32],
-    theirs: &[Channel],
-    etcds: &[u32],
-) -> anyhow::Result<()> {
-    let calls = drive(BATCHES, ROUND, |caller| {
-        let client = grpc::control_plane(channel_of(ours, caller));
-        move || {
-            let mut client = client.clone();
-            async move { create_many(&mut client, BATCH).await.map(drop) }
-        }
-    });
-    results.batched.push(rate(calls.await?.len() * BATCH));
-
-    let create_one = |caller: usize| {
-        let client = grpc::control_plane(channel_of(ours, caller));
-        move || {
-            let mut client = client.clone();
-            async move { Ok(client.create_sandbox(create()).await.map(drop)?) }
-        }
-    };
-    let before = cpu(pids);
-    let calls = drive(CALLERS, ROUND, create_one).await?;
-    results.cpu_us.push(micros_per_call(calls.len(), cpu(pids) - before));
-    results.alone.extend(drive(1, ROUND, create_one).await?);
-
-    let put_one = |caller: usize| {
-        let channel = channel_of(theirs, caller);
-        move || etcd::put(channel.clone(), new_key())
-    };
-    let before = cpu(etcds);
-    let calls = drive(CALLERS, ROUND, put_one).await?;
-    results.etcd_cpu_us.push(micros_per_call(calls.len(), cpu(etcds) - before));
-    results.etcd.push(rate(calls.len()));
-    results.etcd_alone.extend(drive(1, ROUND, put_one).await?);
-    Ok(())
-}
-
-/// Spreads the callers evenly over the members.
-fn channel_of(channels: &[Channel], caller: usize) -> Channel {
-    channels[caller % channels.len()].clone()
-}
-
-fn micros_per_call(calls: usize, spent: Duration) -> f64 {
-    spent.as_secs_f64() * 1e6 / calls.max(1) as f64
-}
-
-/// Returns the calls per second of a round.
-fn rate(calls: usize) -> f64 {
-    calls as f64 / ROUND.as_secs_f64()
+    }
+    Ok(rows(&ours, &etcd, sync))
 }
 
 fn new_key() -> Put {
@@ -135,29 +159,23 @@ fn sync_time(folder: &Path) -> anyhow::Result<Duration> {
     Ok(median(&took))
 }
 
-fn rows(results: &Results, sync: Duration) -> Vec<Row> {
-    let batched = median_f64(&results.batched);
-    let etcd = median_f64(&results.etcd);
-    let ours_us = median_f64(&results.cpu_us);
-    let etcd_us = median_f64(&results.etcd_cpu_us);
-    let p50 = median(&results.alone);
-    let p99 = percentile(&results.alone, 0.99);
+fn rows(ours: &Results, etcd: &Results, sync: Duration) -> Vec<Row> {
+    let our_cpu = median(&ours.cpu);
+    let etcd_cpu = median(&etcd.cpu);
+    let p50 = median(&ours.latencies);
+    let p99 = percentile(&ours.latencies, 0.99);
 
     vec![
-        Row {
-            label: "durable placements through 3 members, 500 a call",
-            goal: "≥ 20,000 a second, and ≥ 4 × etcd's puts in the same run",
-            measured: format!("{:.1} × ({batched:.0} against {etcd:.0} a second)", batched / etcd),
-            met: batched >= 20_000.0 && batched >= 4.0 * etcd,
-        },
         Row {
             label: "CPU of all 3 members per sandbox, one sandbox a call",
             goal: "≤ 1/3 of etcd's for each put",
             measured: format!(
-                "{:.2} × ({ours_us:.0} µs against {etcd_us:.0} µs)",
-                ours_us / etcd_us
+                "{:.2} × ({} µs against {} µs)",
+                ratio(our_cpu, etcd_cpu),
+                our_cpu.as_micros(),
+                etcd_cpu.as_micros()
             ),
-            met: ours_us * 3.0 <= etcd_us,
+            met: our_cpu * 3 <= etcd_cpu,
         },
         Row {
             label: "single caller: latency of creating a sandbox through 3 members",
@@ -167,16 +185,10 @@ fn rows(results: &Results, sync: Duration) -> Vec<Row> {
                 ms(p50),
                 ms(p99),
                 ms(sync),
-                ms(median(&results.etcd_alone)),
-                ms(percentile(&results.etcd_alone, 0.99))
+                ms(median(&etcd.latencies)),
+                ms(percentile(&etcd.latencies, 0.99))
             ),
             met: p50 <= sync + Duration::from_millis(1) && p99 <= Duration::from_millis(5),
         },
     ]
-}
-
-fn median_f64(of: &[f64]) -> f64 {
-    let mut sorted = of.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    sorted.get(sorted.len() / 2).copied().unwrap_or_default()
 }

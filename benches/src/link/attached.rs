@@ -7,9 +7,9 @@ use anyhow::Context as _;
 use towline_end_to_end::cluster::SHORT;
 use towline_end_to_end::lan::Link;
 use towline_end_to_end::run::wait_for;
-use towline_end_to_end::{Cluster, Running};
+use towline_end_to_end::{Fleet, Running};
 
-use super::{Bench, folders};
+use crate::folders;
 
 /// The sandbox's command, unique enough to find in the process list.
 const COMMAND: &str = "sleep 98765";
@@ -17,26 +17,25 @@ const COMMAND: &str = "sleep 98765";
 const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
 /// A synced folder and its sandbox.
-pub(super) struct Attached<'a> {
-    laptop: &'a Cluster,
+pub(crate) struct Attached {
     name: &'static str,
     running: Running,
     /// The local folder.
-    pub(super) local: PathBuf,
+    pub(crate) local: PathBuf,
     /// The sandbox's copy, as a path on this machine.
-    pub(super) remote: PathBuf,
+    pub(crate) remote: PathBuf,
 }
 
-impl<'a> Attached<'a> {
+impl Attached {
     /// Syncs a folder into a new sandbox of the given size, over an unshaped link.
-    pub(super) fn new(
-        bench: &Bench<'a>,
+    pub(crate) fn new(
+        fleet: &Fleet,
         folder: &Path,
         name: &'static str,
         size: [&str; 3],
     ) -> anyhow::Result<Self> {
-        let laptop = &bench.fleet.laptop;
-        bench.lan().become_like(Link::default());
+        let laptop = &fleet.laptop;
+        fleet.lan().become_like(Link::default());
         folders::sandbox(laptop, folder, name, size);
 
         let run = ["run", "--"].into_iter().chain(COMMAND.split(' '));
@@ -54,12 +53,12 @@ impl<'a> Attached<'a> {
         let root = format!("/proc/{}/root", process.pid);
         let remote = Path::new(&root)
             .join(folder.strip_prefix("/").context("the folder's path is not absolute")?);
-        Ok(Self { laptop, name, running, local: folder.to_owned(), remote })
+        Ok(Self { name, running, local: folder.to_owned(), remote })
     }
 
     /// Removes the sandbox, which ends the command.
-    pub(super) fn end(self) {
-        self.laptop.tow(["rm", "--force", self.name]).finish(SHORT).ok();
+    pub(crate) fn end(self, fleet: &Fleet) {
+        fleet.laptop.tow(["rm", "--force", self.name]).finish(SHORT).ok();
         drop(self.running.finish(SHORT));
     }
 }

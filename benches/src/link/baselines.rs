@@ -1,5 +1,5 @@
-//! Baseline tools that copy the same folder over ssh. Each runs once on the laptop, until it
-//! finishes or times out.
+//! Baseline tools that copy the same folder over an open SSH connection. Each runs once on the
+//! laptop, until it finishes or times out.
 
 use std::fmt;
 use std::fs;
@@ -10,34 +10,26 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process_group};
-use towline_end_to_end::cluster::{SHORT, in_path};
+use towline_end_to_end::cluster::SHORT;
 use towline_end_to_end::run::wait_for;
 
-use super::folders::Folder;
-use super::{Bench, LAPTOP};
+use super::Bench;
+use crate::folders::Folder;
 
 /// Timeout of a baseline. Its full time is then extrapolated from the bytes copied.
 const COPY_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(super) const RSYNC: Baseline = Baseline {
+/// Both ends are new enough to choose zstd for `-z`.
+pub(crate) const RSYNC: Baseline = Baseline {
     name: "`rsync -az`",
     program: "rsync",
     script: r#"rsync -az -e "$ssh" "$from/" "$at:$to/""#,
 };
 
-pub(super) const TAR: Baseline = Baseline {
+pub(crate) const TAR: Baseline = Baseline {
     name: "`tar \\| zstd \\| ssh`",
-    program: "zstd",
-    script: r#"tar -c -C "$from" . | zstd -3 | $ssh "$at" "zstd -d | tar -x -C $to""#,
-};
-
-/// Clears unison's state on both ends first, or it would treat the removed copy as a deletion.
-pub(super) const UNISON: Baseline = Baseline {
-    name: "`unison`",
-    program: "unison",
-    script: r#"rm -rf "$to.unison" && mkdir "$to.unison" && export UNISON="$to.unison/here" &&
-        unison "$from" "ssh://$at/$to" -batch -silent -times -sshargs "${ssh#ssh }" \
-            -servercmd "UNISON=$to.unison/there unison""#,
+    program: "tar",
+    script: r#"tar -c -C "$from" . | zstd -3 -T0 | $ssh "$at" "zstd -d | tar -x -C $to""#,
 };
 
 /// Updates an existing copy, then runs a command over ssh.
@@ -49,12 +41,12 @@ pub(super) const UPDATE: Baseline = Baseline {
 
 /// A baseline tool.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Baseline {
+pub(crate) struct Baseline {
     /// Name in the table.
     pub(super) name: &'static str,
-    program: &'static str,
+    pub(crate) program: &'static str,
     /// Shell script that copies `$from` to `$to` on the host `$at`, using the command `$ssh`.
-    script: &'static str,
+    pub(crate) script: &'static str,
 }
 
 /// Time taken by a baseline.
@@ -71,19 +63,15 @@ impl fmt::Display for Timing {
 }
 
 impl Baseline {
-    /// Returns whether the tool is installed.
-    pub(super) fn is_installed(&self) -> bool {
-        in_path(self.program)
-    }
-
     /// Times a copy of the folder, then removes the copy.
     pub(super) fn copy(&self, bench: &Bench<'_>, folder: &Folder) -> anyhow::Result<Timing> {
         let to = destination(bench);
         fs::create_dir_all(&to)?;
-        let mut command = bench.lan().command(LAPTOP, "sh");
-        command.args(["-c", self.script]).env("from", &folder.path).env("to", &to);
-        command.env("at", bench.ssh.address()).env("ssh", format!("ssh {}", bench.ssh.options()));
-        command.stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
+
+        // The link may have changed, and an earlier baseline that timed out may have left data queued.
+        bench.ssh.reconnect()?;
+        let mut command = bench.ssh.script(self.script, &folder.path, &to);
+        command.stdout(Stdio::null()).process_group(0);
 
         let start = Instant::now();
         let mut child = command.spawn()?;

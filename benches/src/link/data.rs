@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -11,7 +11,7 @@ use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::lan::Link;
 
 use super::folders::{self, Folder};
-use super::{Bench, LAPTOP, NODE, QUEUE_MIN, baselines};
+use super::{Bench, NODE, QUEUE_MIN, baselines};
 use crate::Row;
 use crate::stats::{median, ratio};
 
@@ -88,29 +88,17 @@ fn first_upload(bench: &Bench<'_>, project: &Path, data: &Folder) -> anyhow::Res
 /// Runs rsync over an SSH connection that is open already, and without compression, which cannot help.
 fn upload_with_rsync(bench: &Bench<'_>, data: &Folder) -> anyhow::Result<Duration> {
     let to = baselines::destination(bench);
-    let socket = bench.fleet.laptop.root().join("ssh-control");
-    let ssh = format!("ssh {} -o ControlPath={}", bench.ssh.options(), socket.display());
-    let at = bench.ssh.address();
-    on_laptop(bench, &format!("{ssh} -o ControlMaster=yes -o ControlPersist=60 {at} true"))?;
+    let script = r#"rsync -a -e "$ssh" "$from/" "$at:$to/" && $ssh $at sync"#;
+    bench.ssh.reconnect()?;
 
     rustix::fs::sync();
-    let from = data.path.display();
     let began = Instant::now();
-    on_laptop(bench, &format!("rsync -a -e '{ssh}' {from}/ {at}:{}/", to.display()))?;
-    on_laptop(bench, &format!("{ssh} {at} sync"))?;
+    let status = bench.ssh.script(script, &data.path, &to).status()?;
     let took = began.elapsed();
+    anyhow::ensure!(status.success(), "rsync: {status}");
 
-    on_laptop(bench, &format!("{ssh} -q -O exit {at}"))?;
     fs::remove_dir_all(to)?;
     Ok(took)
-}
-
-fn on_laptop(bench: &Bench<'_>, script: &str) -> anyhow::Result<()> {
-    let mut command = bench.lan().command(LAPTOP, "sh");
-    let status =
-        command.args(["-c", script]).stdin(Stdio::null()).stdout(Stdio::null()).status()?;
-    anyhow::ensure!(status.success(), "{script}: {status}");
-    Ok(())
 }
 
 /// Times the first command in a new sandbox of a folder.

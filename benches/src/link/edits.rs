@@ -24,17 +24,17 @@ const SLACK_MS: [u64; 2] = [4, 10];
 pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let folder = bench.fleet.laptop.root().join("work/edits");
     folders::small(&folder, FILES)?;
-    let attached = Attached::new(bench, &folder, "edits", SIZE)?;
+    let attached = Attached::new(bench.fleet, &folder, "edits", SIZE)?;
     let rows =
         among(bench, &attached, "an edit among 10,000 files reaches the sandbox, 20 / 80 ms")?;
-    attached.end();
+    attached.end(bench.fleet);
     Ok(rows)
 }
 
 /// Measures edits in both directions. `label` labels the row for local edits.
 pub(super) fn among(
     bench: &Bench<'_>,
-    attached: &Attached<'_>,
+    attached: &Attached,
     label: &'static str,
 ) -> anyhow::Result<Vec<Row>> {
     let Attached { local, remote, .. } = attached;
@@ -68,19 +68,23 @@ fn edits(from: &Path, to: &Path, text: &str) -> anyhow::Result<Vec<Duration>> {
     let mut took = Vec::new();
     // The first edit is a warm-up.
     for number in 0..=EDITS {
-        let text = format!("{text} {number}");
         std::thread::sleep(EDIT_INTERVAL);
-        fs::write(from.join("edited"), &text).context("editing")?;
-        let start = Instant::now();
-        while fs::read_to_string(to.join("edited")).ok().as_ref() != Some(&text) {
-            anyhow::ensure!(
-                start.elapsed() < SHORT,
-                "the edit `{text}` did not arrive within {SHORT:?}"
-            );
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        took.push(start.elapsed());
+        took.push(time_arrival(from, to, &format!("{text} {number}"))?);
     }
     took.remove(0);
     Ok(took)
+}
+
+/// Edits a file in one folder, and returns the time until the other has the new text.
+pub(crate) fn time_arrival(from: &Path, to: &Path, text: &str) -> anyhow::Result<Duration> {
+    fs::write(from.join("edited"), text).context("editing")?;
+    let start = Instant::now();
+    while fs::read_to_string(to.join("edited")).ok().as_deref() != Some(text) {
+        anyhow::ensure!(
+            start.elapsed() < SHORT,
+            "the edit `{text}` did not arrive within {SHORT:?}"
+        );
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(start.elapsed())
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use towline_end_to_end::cluster::{BOOT, SHORT};
 
-use super::baselines::{self, Baseline, RSYNC, TAR, Timing, UNISON, UPDATE};
+use super::baselines::{self, Baseline, RSYNC, TAR, Timing, UPDATE};
 use super::folders::{self, Folder};
 use super::{Bench, LOSSY, NODE, ROUND_TRIPS, pair};
 use crate::Row;
@@ -39,12 +39,11 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let sources = folders::sources(&work.join("sources"))?;
     let big = folders::big(&work.join("big"))?;
 
-    let all = [RSYNC, TAR, UNISON].into_iter().filter(Baseline::is_installed).collect::<Vec<_>>();
-    let clear = bench.on_each(0, |bench| sample_link(bench, &sources, &all, bench.runs))?;
+    let peers = [RSYNC, TAR];
+    let clear = bench.on_each(0, |bench| sample_link(bench, &sources, &peers, bench.runs))?;
     let again = again(bench, &sources)?;
-    let fast = [RSYNC, TAR];
-    let lossy = bench.on_each(LOSSY, |bench| sample_link(bench, &sources, &fast, bench.runs))?;
-    let big = bench.on_each(LOSSY, |bench| sample_link(bench, &big, &fast, bench.few_runs()))?;
+    let lossy = bench.on_each(LOSSY, |bench| sample_link(bench, &sources, &peers, bench.runs))?;
+    let big = bench.on_each(LOSSY, |bench| sample_link(bench, &big, &peers, bench.few_runs()))?;
     let edits = bench.on_each(0, |bench| edit_by_rsync(bench, &sources))?;
 
     let mut first_copy = first(
@@ -56,9 +55,6 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let mb = sources.bytes as f64 / 1e6;
     let sent = clear[0].sent_mb;
     first_copy.measured += &format!("; {mb:.1} MB, {sent:.1} on the link");
-    if !UNISON.is_installed() {
-        first_copy.measured += "; unison is not installed";
-    }
 
     Ok(vec![
         first_copy,

@@ -41,7 +41,8 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let ours = echo_during_upload(&mut upload, &mut cat)?;
     // The floor: the emulated link shares this machine's scheduling delays.
     let idle = typed(&mut bench.ssh.command("cat"))?;
-    let ssh = echo_during_upload(&mut bench.ssh.command(SINK), &mut bench.ssh.command("cat"))?;
+    // On a shared connection, the keys would wait behind the upload.
+    let ssh = echo_during_upload(&mut bench.ssh.unshared(SINK), &mut bench.ssh.command("cat"))?;
     laptop.tow(["rm", "--force", NAME]).finish(SHORT).ok();
 
     let p99 = percentile(&ours, 0.99);

@@ -30,20 +30,20 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     laptop.find(&["tow", "daemon"]).iter().for_each(Process::kill);
     let folder = laptop.root().join("work").join(NAME);
     folders::small(&folder, FILES)?;
-    let attached = Attached::new(bench, &folder, NAME, SIZES[0])?;
+    let attached = Attached::new(bench.fleet, &folder, NAME, SIZES[0])?;
     let label = "an edit among 100,000 files reaches the sandbox";
     let mut rows = edits::among(bench, &attached, label)?;
     rows.extend(at_rest(bench)?);
-    attached.end();
+    attached.end(bench.fleet);
     Ok(rows)
 }
 
 pub(super) fn million(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let folder = bench.fleet.laptop.root().join("work/million");
     folders::small(&folder, 10 * FILES)?;
-    let attached = Attached::new(bench, &folder, "million", SIZES[1])?;
+    let attached = Attached::new(bench.fleet, &folder, "million", SIZES[1])?;
     let rows = edits::among(bench, &attached, "an edit among 1,000,000 files reaches the sandbox")?;
-    attached.end();
+    attached.end(bench.fleet);
     Ok(rows)
 }
 

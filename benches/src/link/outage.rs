@@ -60,18 +60,18 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     laptop.tow(serve).finish(SHORT).ok();
     let folder = laptop.root().join("work").join(NAME);
     folders::small(&folder, 100)?;
-    let attached = Attached::new(bench, &folder, "away-files", ["1", "128m", "1g"])?;
+    let attached = Attached::new(bench.fleet, &folder, "away-files", ["1", "128m", "1g"])?;
     bench.shape_link(ROUND_TRIPS[0], 0);
     let same = run_outage(bench, &attached, false)?;
     let other = run_outage(bench, &attached, true)?;
-    attached.end();
+    attached.end(bench.fleet);
     laptop.tow(["rm", "--force", NAME]).finish(SHORT).ok();
     let label = "recovery from total packet loss: command / terminal / forwarded connection / sync";
     let moved = "the same when the laptop loses its address and gets a new one";
     Ok(vec![row(bench, label, GOAL, &same), row(bench, moved, GOAL_NEW_ADDRESS, &other)])
 }
 
-fn run_outage(bench: &Bench<'_>, attached: &Attached<'_>, moves: bool) -> anyhow::Result<Results> {
+fn run_outage(bench: &Bench<'_>, attached: &Attached, moves: bool) -> anyhow::Result<Results> {
     let (first, command) = exec(bench, &[NAME, "--", "sh", "-c", "echo -n . && exec cat"])?;
     let (second, terminal) = exec(bench, &["-t", NAME, "--", "sh", "-c", RAW])?;
     let connection = wait_for("the server", SHORT, || connect(bench).ok());

@@ -10,8 +10,8 @@ use towline_end_to_end::cluster::in_path;
 
 use crate::pull;
 
-/// Times single-threaded `tar | zstd` at Towline's compression level.
-pub(super) fn pack(changed: &Path, root: &Path) -> anyhow::Result<Duration> {
+/// Times `tar | zstd` at Towline's compression level, and like Towline on all cores.
+pub(crate) fn pack(changed: &Path, root: &Path) -> anyhow::Result<Duration> {
     let out = std::fs::File::create(root.join("packed.tar.zst"))?;
     let start = Instant::now();
     let mut tar = Command::new("tar");
@@ -19,7 +19,7 @@ pub(super) fn pack(changed: &Path, root: &Path) -> anyhow::Result<Duration> {
     let mut tar = tar.spawn().context("tar")?;
     let pipe = tar.stdout.take().context("missing pipe")?;
     let zstd =
-        Command::new("zstd").args(["-3", "-T1", "-q", "-c"]).stdin(pipe).stdout(out).status();
+        Command::new("zstd").args(["-3", "-T0", "-q", "-c"]).stdin(pipe).stdout(out).status();
     anyhow::ensure!(zstd.context("zstd is required")?.success(), "zstd failed");
     anyhow::ensure!(tar.wait()?.success(), "tar failed");
     Ok(start.elapsed())

@@ -57,7 +57,7 @@ benchmark() {
   # No helper, because the memory of other users' processes cannot be read.
   unset TOWLINE_HELPER
   chown $user /dev/kvm
-  (cd /opt/nested && as_user ./towline-benches --bin-dir . --nested --write false \
+  (cd /opt/nested && as_user ./towline-benches --bin-dir . --nested \
     --cold-runs "$1" --warm-runs "$1" --fork-runs "$2")
 }
 

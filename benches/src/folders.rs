@@ -1,7 +1,9 @@
 //! Test folders, and empty sandboxes to sync them into.
 
 use std::fs;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use towline_end_to_end::Cluster;
@@ -17,22 +19,35 @@ const BIG: usize = 200_000_000;
 const FILES_PER_DIR: usize = 25;
 
 /// A folder to sync.
-pub(super) struct Folder {
-    pub(super) path: PathBuf,
-    pub(super) bytes: u64,
+pub(crate) struct Folder {
+    pub(crate) path: PathBuf,
+    pub(crate) bytes: u64,
 }
 
 /// Builds a folder of real source files from the Cargo registry. The installed crates vary, so
-/// files are skipped if they would make the folder larger than the one that the goals assume.
-pub(super) fn sources(to: &Path) -> anyhow::Result<Folder> {
-    let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
-    let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cargo")));
-    let registry = home.context("neither CARGO_HOME nor HOME is set")?.join("registry/src");
+/// files are skipped if they would make the folder larger than its fixed size.
+pub(crate) fn sources(to: &Path) -> anyhow::Result<Folder> {
+    let registry = unpacked_crates()?;
     let mut folder = Folder { path: to.to_owned(), bytes: 0 };
     let mut left = SOURCES;
     copy(&registry, to, &mut folder, &mut left)?;
     anyhow::ensure!(left == 0, "`{}` has too few files", registry.display());
     Ok(folder)
+}
+
+/// Returns the directory in which cargo unpacks the crates of each registry.
+pub(crate) fn unpacked_crates() -> anyhow::Result<PathBuf> {
+    let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
+    let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cargo")));
+    Ok(home.context("neither CARGO_HOME nor HOME is set")?.join("registry/src"))
+}
+
+/// Writes a file that is a day old. Most files of a real folder are old, and sync treats a file that
+/// has just changed differently.
+fn write_old(path: &Path, content: &[u8]) -> std::io::Result<()> {
+    let mut file = fs::File::create(path)?;
+    file.write_all(content)?;
+    file.set_modified(SystemTime::now() - Duration::from_secs(24 * 60 * 60))
 }
 
 fn copy(from: &Path, to: &Path, folder: &mut Folder, left: &mut usize) -> anyhow::Result<()> {
@@ -53,7 +68,9 @@ fn copy(from: &Path, to: &Path, folder: &mut Folder, left: &mut usize) -> anyhow
         if entry.file_type()?.is_dir() {
             copy(&from, &to, folder, left)?;
         } else if entry.file_type()?.is_file() && folder.bytes + entry.metadata()?.len() <= share {
-            folder.bytes += fs::copy(&from, &to)?;
+            let content = fs::read(&from)?;
+            write_old(&to, &content)?;
+            folder.bytes += content.len() as u64;
             *left -= 1;
         }
     }
@@ -61,14 +78,14 @@ fn copy(from: &Path, to: &Path, folder: &mut Folder, left: &mut usize) -> anyhow
 }
 
 /// Builds a folder with one incompressible file.
-pub(super) fn big(path: &Path) -> anyhow::Result<Folder> {
+pub(crate) fn big(path: &Path) -> anyhow::Result<Folder> {
     fs::create_dir_all(path)?;
     fs::write(path.join("big"), random_bytes(BIG)?)?;
     Ok(Folder { path: path.to_owned(), bytes: BIG as u64 })
 }
 
 /// Builds a folder of `count` incompressible files, which have this size together.
-pub(super) fn data_set(path: &Path, count: usize, total_bytes: usize) -> anyhow::Result<Folder> {
+pub(crate) fn data_set(path: &Path, count: usize, total_bytes: usize) -> anyhow::Result<Folder> {
     let size = total_bytes / count;
     for number in 0..count {
         let directory = path.join((number % 100).to_string());
@@ -95,25 +112,14 @@ pub(crate) fn small(path: &Path, count: usize) -> anyhow::Result<()> {
         if number % FILES_PER_DIR == 0 {
             fs::create_dir_all(&directory)?;
         }
-        fs::write(directory.join(number.to_string()), format!("file {number}\n"))?;
+        write_old(&directory.join(number.to_string()), format!("file {number}\n").as_bytes())?;
     }
     Ok(())
 }
 
 /// Creates an empty `process` sandbox for a folder. `size` is CPUs, memory and disk.
-pub(super) fn sandbox(laptop: &Cluster, folder: &Path, name: &str, size: [&str; 3]) {
-    isolated_by("process", laptop, folder, name, size);
-}
-
-/// Like [`sandbox`], with the given isolation.
-pub(super) fn isolated_by(
-    isolation: &str,
-    laptop: &Cluster,
-    folder: &Path,
-    name: &str,
-    size: [&str; 3],
-) {
-    let create = ["create", "--quiet", "--isolation", isolation, "--image", "base:1"];
+pub(crate) fn sandbox(laptop: &Cluster, folder: &Path, name: &str, size: [&str; 3]) {
+    let create = ["create", "--quiet", "--isolation", "process", "--image", "base:1"];
     let [cpus, memory, disk] = size;
     let size = ["--cpus", cpus, "--memory", memory, "--disk", disk, "--name", name];
     // With `--no-wait`, the folder is left to the first command.
