@@ -2,6 +2,7 @@
 
 It answers every name over HTTPS at `MODELS`. A model calls the agent's shell tool once, with the
 content of the file `command`, and then answers `DONE`. A request needs the key in the file `token`.
+While the file `calls` exists, OpenAI's model instead calls the MCP gateway with the arguments in it.
 Runs in the directory of these files. argv: the directory of the packages.
 """
 import functools
@@ -13,6 +14,7 @@ import ssl
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -69,9 +71,24 @@ def anthropic(request):
     ]
 
 
+def gateway_call(conversation):
+    """Returns the next of the calls in the file `calls`. After the last, waits until the file is removed."""
+    calls = json.loads(Path("calls").read_text())
+    made = sum(item.get("type") == "function_call_output" for item in conversation)
+    if made < len(calls):
+        return {"type": "function_call", "call_id": f"call_{made}", "namespace": "mcp__towline", "name": "exec",
+                "arguments": json.dumps(calls[made])}
+
+    while Path("calls").exists():
+        time.sleep(0.1)
+    return None
+
+
 def responses(request):
     item = {"type": "message", "id": "msg_1", "role": "assistant", "content": [{"type": "output_text", "text": DONE}]}
-    if call := shell_call(request.get("tools", []), json.dumps(request["input"]), "function_call_output"):
+    if Path("calls").exists():
+        item = gateway_call(request["input"]) or item
+    elif call := shell_call(request.get("tools", []), json.dumps(request["input"]), "function_call_output"):
         item = {"type": "function_call", "call_id": "call_1", "name": call[0], "arguments": json.dumps({"cmd": call[1]["command"]})}
     elif session := re.search(r"running with session ID (\d+)", json.dumps(request["input"][-1])):
         # Codex waits only some seconds for a command, and would kill it when the model is done.
