@@ -186,6 +186,10 @@ impl Draft {
     pub(super) fn finish(mut self) -> Result<Self, EntryError> {
         // The checks below look at every text, so their number must be bounded first.
         self.entry.check_sizes()?;
+        if self.entry.command.iter().chain(self.entry.env.values()).any(|it| it.contains('\0')) {
+            return Err(EntryError::Shape("each argument and variable", "free of NUL characters"));
+        }
+
         tokens::extract(&mut self);
         self.request_named_folders();
         self.note_local_references();

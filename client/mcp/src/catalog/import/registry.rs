@@ -170,7 +170,7 @@ fn of_package(name: &str, package: &Value) -> Result<Draft, EntryError> {
         variables.insert(variable.name.clone(), value);
     }
 
-    match package.registry_type.as_str() {
+    match package.registry_type.trim().to_ascii_lowercase().as_str() {
         "npm" => {
             words.extend(package.other_registry().map(|url| format!("--registry={url}")));
             words.retain(|word| word != "-y");

@@ -157,6 +157,7 @@ fn a_server_that_cannot_work_is_skipped_with_its_reason() {
         (json!({"command": "npx", "args": ["a"], "disabled": true}), "disabled"),
         (json!({"command": "npx", "args": "a"}), "`args` must be a list"),
         (json!({"type": "ws", "url": "https://a.example"}), "transport is `ws`"),
+        (json!({"command": "npx", "args": ["a\0"]}), "NUL"),
         (json!([]), "must be an object"),
     ] {
         let error = client(&server).skipped[0].1.to_string();

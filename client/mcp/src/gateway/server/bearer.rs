@@ -60,7 +60,9 @@ fn is_unauthorized<T>(result: &Result<T, Error>) -> bool {
         Err(Error::AuthRequired(_)) => true,
         // For a response without a challenge, the SDK keeps the status only as text.
         Err(Error::UnexpectedServerResponse(text)) => {
-            text.starts_with(&format!("HTTP {}", StatusCode::UNAUTHORIZED))
+            let status = StatusCode::UNAUTHORIZED;
+            text.starts_with(&format!("HTTP {status}"))
+                || *text == format!("get_stream returned {status}")
         }
         _ => false,
     }
