@@ -51,7 +51,7 @@ impl ControlPlane {
                 (Some(key), What::SetDatabase(v1::SetScanDatabaseCommand { database, allow_older }))
             }
             SupplyChainRequest::ReportScan(report) => {
-                (None, What::RecordScan(findings::bounded(report, &self.state.supply_chain)?))
+                (None, What::RecordScan(findings::bounded(report, &self.state)?))
             }
             SupplyChainRequest::SetRefresh(set) => {
                 let key = idempotency_for(&caller, &set.idempotency_key, &set)?;

@@ -271,6 +271,24 @@ fn report_is_counted_in_full_and_its_most_severe_findings_are_kept() {
 }
 
 #[test]
+fn findings_that_another_project_knows_do_not_crowd_out_an_overdue_one() {
+    let mut tenants = Tenants::new();
+    tenants.set_database(90, 1_000_000).unwrap();
+    let many: Vec<_> =
+        (0..256).map(|number| finding(&format!("MANY-{number}"), Severity::Critical)).collect();
+    tenants.import("bob", "app", 1).unwrap();
+    tenants.report((1, 90), many.clone(), "").unwrap();
+    tenants.skip(HOUR_MS);
+    tenants.import("ada", "old", 2).unwrap();
+    tenants.report((2, 90), critical(), "").unwrap();
+
+    tenants.skip(7 * DAY_MS);
+    tenants.import("ada", "new", 3).unwrap();
+    tenants.report((3, 90), [many, critical()].concat(), "").unwrap();
+    assert_eq!(tenants.trust("ada", "new").unwrap().overdue, 1);
+}
+
+#[test]
 fn sandbox_under_image_rules_is_not_placed_on_an_older_node() {
     let mut world = World::new();
     let policy = Kind::Policy(v1::PolicySpec { document: "[images]\nrequire = ['sbom']".into() });

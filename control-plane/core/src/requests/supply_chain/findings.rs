@@ -9,7 +9,8 @@ use towline_proto::v1::{self, ImageFinding, VulnerabilitySeverity as Severity};
 
 use crate::refusal::Refusal;
 use crate::requests::images::check_digest;
-use crate::state::catalog::supply_chain::{FINDINGS_MAX, SupplyChain};
+use crate::state::State;
+use crate::state::catalog::supply_chain::FINDINGS_MAX;
 
 /// Maximum number of findings in a report.
 const REPORTED_MAX: usize = 20_000;
@@ -75,7 +76,7 @@ fn distinct(reported: &[ImageFinding]) -> Vec<ImageFinding> {
 /// Counts the distinct findings of a report, and keeps as many as a record holds.
 pub(super) fn bounded(
     report: v1::ReportScanRequest,
-    known: &SupplyChain,
+    state: &State,
 ) -> Result<v1::RecordScanCommand, Refusal> {
     let v1::ReportScanRequest { digest, database, findings, error, detailed } = report;
     check_digest(&digest)?;
@@ -98,7 +99,11 @@ pub(super) fn bounded(
         };
         *count += 1;
     }
-    let (findings, omitted) = select(findings, known);
+    let (findings, omitted) = if findings.len() > FINDINGS_MAX {
+        select(findings, &state.findings_known_for(&digest))
+    } else {
+        (findings, Vec::new())
+    };
 
     let counts = Some(counts);
     let error = plain(&error, ERROR_MAX);
@@ -109,18 +114,14 @@ pub(super) fn bounded(
 ///
 /// One record serves every policy, and a policy may ignore whatever has no fix, or give a low severity
 /// a short deadline. Each class therefore keeps those of its findings that will be due first, which
-/// are the ones that the cluster has known longest. The most urgent others fill the rest.
+/// are the ones that the image's projects have known longest. The most urgent others fill the rest.
 fn select(
     findings: Vec<ImageFinding>,
-    known: &SupplyChain,
+    known: &[&ImageFinding],
 ) -> (Vec<ImageFinding>, Vec<v1::OmittedFindings>) {
-    if findings.len() <= FINDINGS_MAX {
-        return (findings, Vec::new());
-    }
-
     let mut first_seen: BTreeMap<(&str, &str), u64> =
         findings.iter().map(|it| ((it.id.as_str(), it.package.as_str()), u64::MAX)).collect();
-    for earlier in known.records().flat_map(|record| &record.scan).flat_map(|scan| &scan.findings) {
+    for earlier in known {
         if let Some(time_ms) = first_seen.get_mut(&(earlier.id.as_str(), earlier.package.as_str()))
         {
             *time_ms = earlier.first_seen_ms.min(*time_ms);
@@ -185,20 +186,6 @@ mod tests {
         prop::collection::vec((size, ignored, 0..2000usize, 0..2000usize), 24)
     }
 
-    fn record(findings: &[ImageFinding], known: &SupplyChain) -> v1::ScanRecord {
-        let digest = format!("sha256:{}", "0".repeat(64));
-        let report = v1::ReportScanRequest {
-            database: digest.clone(),
-            digest,
-            findings: findings.to_vec(),
-            detailed: true,
-            ..Default::default()
-        };
-        let v1::RecordScanCommand { findings, counts, omitted, detailed, .. } =
-            bounded(report, known).unwrap();
-        v1::ScanRecord { findings, counts, omitted, detailed, ..Default::default() }
-    }
-
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(256))]
 
@@ -237,17 +224,11 @@ mod tests {
             );
             let clock = Document::parse(&text).unwrap().images.clock;
 
-            // Another image's record says since when the cluster has known each finding.
-            let scan = Some(v1::ScanRecord { findings: findings.clone(), ..Default::default() });
-            let images = vec![v1::ImageTrustRecord { scan, ..Default::default() }];
-            let known = SupplyChain::from_snapshot(v1::SupplyChainSnapshot { images, ..Default::default() });
-            let mut scan = record(&findings, &known);
-            prop_assert!(scan.findings.len() <= FINDINGS_MAX && clock.can_judge(&scan));
+            let (kept, omitted) = select(findings.clone(), &findings.iter().collect::<Vec<_>>());
+            let omitted_count: usize = omitted.iter().map(|it| it.count as usize).sum();
+            prop_assert!(kept.len() <= FINDINGS_MAX && kept.len() + omitted_count == findings.len());
 
-            let times: BTreeMap<_, _> = findings.iter().map(|it| (&it.id, it.first_seen_ms)).collect();
-            for finding in &mut scan.findings {
-                finding.first_seen_ms = times[&finding.id];
-            }
+            let scan = v1::ScanRecord { findings: kept, omitted, ..Default::default() };
             let has_overdue = |all: &[ImageFinding]| all.iter().any(|it| clock.is_overdue(it, NOW_MS));
             let is_refused = has_overdue(&scan.findings) || clock.class_in_doubt(&scan, NOW_MS).is_some();
             if has_overdue(&findings) {

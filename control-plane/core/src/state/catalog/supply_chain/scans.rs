@@ -100,6 +100,22 @@ impl State {
         Ok(())
     }
 
+    fn projects_with_image<'a>(&'a self, usage: &Usage<'a>, digest: &'a str) -> BTreeSet<&'a str> {
+        let mut projects: BTreeSet<&str> = usage.keys().map(|(project, _)| *project).collect();
+        projects.extend(self.images.uploads_of(digest).map(|upload| upload.project.as_str()));
+        projects
+    }
+
+    /// Returns the recorded findings from which those of an image inherit their times.
+    pub(crate) fn findings_known_for<'a>(&'a self, digest: &'a str) -> Vec<&'a ImageFinding> {
+        let mut projects = self.projects_with_image(&self.image_usage(Some(digest)), digest);
+        projects.insert(SHARED);
+
+        let records =
+            projects.into_iter().flat_map(|project| self.supply_chain.records_of(project));
+        records.flat_map(|record| &record.scan).flat_map(|scan| &scan.findings).collect()
+    }
+
     /// Records a scan for every project that has the image.
     pub(super) fn record_scan(
         &mut self,
@@ -116,8 +132,7 @@ impl State {
 
         let digest = scan.digest.as_str();
         let usage = self.image_usage(Some(digest));
-        let mut projects: BTreeSet<&str> = usage.keys().map(|(project, _)| *project).collect();
-        projects.extend(self.images.uploads_of(digest).map(|upload| upload.project.as_str()));
+        let projects = self.projects_with_image(&usage, digest);
 
         let mut records = Vec::new();
         for project in projects.into_iter().filter(|project| tables.has_room(project, digest)) {
