@@ -10,21 +10,17 @@ pub mod settings;
 mod sources;
 #[cfg(test)]
 mod tests;
+mod verdicts;
 mod warnings;
 pub(crate) mod watch;
 mod xml;
 
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 
 use towline_sdk::{env_vars, small_file};
 use towline_system::toolchains::{ALL, Toolchain};
 
 use selection::Selection;
-
-/// The variables with settings, for each toolchain in the order of the table.
-static VARIABLES: LazyLock<Vec<Selection>> =
-    LazyLock::new(|| ALL.iter().map(|toolchain| Selection::new(toolchain.variables)).collect());
 
 /// Returns the names of the variables that locate a toolchain or an activated installation.
 pub(crate) fn locations() -> Vec<&'static str> {
@@ -70,8 +66,8 @@ fn set_variables() -> Vec<(&'static Toolchain, String, String)> {
     let mut variables = Vec::new();
     for (name, value) in std::env::vars_os() {
         let (Ok(name), Ok(value)) = (name.into_string(), value.into_string()) else { continue };
-        if let Some(position) = VARIABLES.iter().position(|selection| selection.has(&name)) {
-            variables.push((&ALL[position], name, value));
+        if let Some(toolchain) = ALL.iter().find(|it| Selection::new(it.variables).has(&name)) {
+            variables.push((toolchain, name, value));
         }
     }
     variables

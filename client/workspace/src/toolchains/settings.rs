@@ -8,6 +8,7 @@ use towline_proto::v1;
 use towline_sdk::small_file;
 
 use super::sources::{self, Located};
+use super::verdicts::Verdicts;
 use super::{copies, formats, warnings};
 use crate::error::Result;
 use crate::folder::ProjectFolder;
@@ -78,12 +79,14 @@ async fn copy(
         Some(folder) => sources::ignored_in(folder).await,
         None => Vec::new(),
     };
+    let mut verdicts = Verdicts::load(&state);
     let mut warnings = warnings::of_variables(running, home);
-    warnings.extend(warnings::of_other_files(home, folder, &ignored));
+    warnings.extend(warnings::of_other_files(home, folder, &ignored, &mut verdicts));
 
     let record = small_file::read_config(&state.join(COPIED)).unwrap_or_default();
     let mut copied: BTreeMap<PathBuf, String> = serde_json::from_str(&record).unwrap_or_default();
-    let changes = changes(running, home, &ignored, &copied, &mut warnings);
+    let changes = changes(running, home, &ignored, &copied, &mut verdicts, &mut warnings);
+    verdicts.store();
     if changes.is_empty() {
         return Ok(warnings);
     }
@@ -106,6 +109,7 @@ fn changes(
     home: &Path,
     ignored: &[PathBuf],
     copied: &BTreeMap<PathBuf, String>,
+    verdicts: &mut Verdicts,
     warnings: &mut Vec<String>,
 ) -> Vec<Change> {
     // A restored disk may lack a file, so the digests cover the time of the last restore.
@@ -117,7 +121,7 @@ fn changes(
         let destination = located.destination();
         let previous = copied.get(&destination);
         let is_in_image =
-            located.source == destination && sources::is_served_whole(&destination, home);
+            located.source == destination && sources::is_served_whole(&destination, home, verdicts);
         if previous.is_none() && is_in_image {
             continue;
         }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -14,6 +13,7 @@ use towline_sdk::{env_vars, small_file};
 use towline_system::toolchains::{ALL, Place, SettingsFile, Toolchain, below};
 
 use super::activation;
+use super::verdicts::Verdicts;
 use crate::spec::host;
 
 /// Time for git to say which files it ignores.
@@ -156,7 +156,13 @@ pub(super) async fn ignored_in(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns whether the local image has a file itself, by the rules that build the image.
-pub(super) fn is_served_whole(path: &Path, home: &Path) -> bool {
+pub(super) fn is_served_whole(path: &Path, home: &Path, verdicts: &mut Verdicts) -> bool {
+    // Most settings files do not exist, which one call finds out. Resolving a path takes one for each
+    // of its components.
+    if !path.exists() {
+        return false;
+    }
+
     let (Ok(real), Ok(real_home)) = (fs::canonicalize(path), fs::canonicalize(home)) else {
         return false;
     };
@@ -168,5 +174,5 @@ pub(super) fn is_served_whole(path: &Path, home: &Path) -> bool {
     }
 
     let Ok(content) = small_file::read(&real, rules::CONTENT_CHECKED_MAX) else { return false };
-    rules::admits_file(real.as_os_str().as_bytes(), real_home.as_os_str().as_bytes(), &content)
+    verdicts.admits(&real, &real_home, &content)
 }

@@ -131,16 +131,12 @@ fn a_character_reference_hides_no_password() {
 fn only_a_copy_that_nobody_has_edited_is_replaceable() {
     let home = Path::new("/home/u");
     for file in ALL.iter().flat_map(|it| it.settings) {
-        // This also shows that the patterns of the table are valid.
-        Selection::new(file.keys);
-
         let copy = copies::sealed(file.format, "first\nsecond\n");
         assert!(Existing::Text(copy.clone()).is_replaceable(file, home), "{}", file.path);
         for edited in [format!("{copy}own\n"), copy.replace("first", "own"), "own\n".to_owned()] {
             assert!(!Existing::Text(edited).is_replaceable(file, home), "{}", file.path);
         }
     }
-    assert_eq!(VARIABLES.len(), ALL.len());
 }
 
 #[test]

@@ -8,6 +8,7 @@ use towline_sdk::{human, small_file};
 use towline_system::toolchains::{ALL, Place, Toolchain};
 
 use super::clean::Cleaner;
+use super::verdicts::Verdicts;
 use super::{formats, sources};
 use crate::spec::host;
 
@@ -71,6 +72,7 @@ pub(super) fn of_other_files(
     home: &Path,
     folder: Option<&Path>,
     ignored: &[PathBuf],
+    verdicts: &mut Verdicts,
 ) -> Vec<String> {
     let mut warnings = Vec::new();
     let mut seen = BTreeSet::new();
@@ -90,7 +92,7 @@ pub(super) fn of_other_files(
                     && !matches!(place, Place::Project(_));
                 if !is_synced
                     && may_choose_registry(&real)
-                    && !sources::is_served_whole(&real, home)
+                    && !sources::is_served_whole(&real, home, verdicts)
                     && seen.insert(real)
                 {
                     warnings.push(withheld(&file, reason));
@@ -112,8 +114,8 @@ fn may_choose_registry(file: &Path) -> bool {
 pub(super) fn of_another_image(home: &Path, folder: &Path) -> Vec<String> {
     let mut cleaned = Vec::new();
     for located in sources::locate(home, &[]) {
-        if is_used_in(located.toolchain, folder)
-            && located.source.is_file()
+        if located.source.is_file()
+            && is_used_in(located.toolchain, folder)
             && let Ok(text) = small_file::read_config(&located.source)
         {
             let mut cleaner = Cleaner::default();
