@@ -31,6 +31,7 @@ pub(super) const SCOPED_COMMANDS: &[&str] = &[
     "fan rm",
     "fan show",
     "image attest",
+    "image build-base",
     "image check",
     "image export",
     "image harden",

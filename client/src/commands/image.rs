@@ -5,6 +5,7 @@
 //! `push` do the reverse.
 
 mod attest;
+mod build_base;
 mod check;
 mod database;
 mod export;
@@ -75,6 +76,8 @@ pub enum ImageVerb {
     Rebase(Box<rebase::RebaseArgs>),
     /// Print a patch that moves a Dockerfile to another base
     Migrate(Box<migrate::MigrateArgs>),
+    /// Build a hardened base image, and its variant for build stages
+    BuildBase(Box<build_base::BuildBaseArgs>),
 }
 
 /// Arguments of `tow image import`.
@@ -182,6 +185,7 @@ impl ImageVerb {
             Self::Harden(args) => args.json,
             Self::Rebase(args) => args.json,
             Self::Migrate(args) => args.json,
+            Self::BuildBase(args) => args.json,
             Self::Ls(args) => args.json,
             Self::Inspect(args) | Self::Rm(args) => args.json,
         }
@@ -205,6 +209,7 @@ pub(super) async fn run(verb: ImageVerb, env: &Env) -> Outcome {
         ImageVerb::Harden(args) => harden::run(*args, env).await,
         ImageVerb::Rebase(args) => rebase::run(*args, env).await,
         ImageVerb::Migrate(args) => migrate::run(*args, env).await,
+        ImageVerb::BuildBase(args) => build_base::run(*args, env).await,
         ImageVerb::Ls(args) => ls(args, env).await,
         ImageVerb::Inspect(args) => inspect(args, env).await,
         ImageVerb::Rm(args) => rm(args, env).await,

@@ -5,6 +5,8 @@
 //! an image and [tests](trial) a changed one. It prints nothing.
 
 #[doc(hidden)] // internal
+pub mod bases;
+#[doc(hidden)] // internal
 pub mod migration;
 mod purl;
 pub mod sarif;

@@ -122,6 +122,15 @@ pub struct Settings {
     pub labels: Vec<(String, String)>,
     /// Comment for the history entry. May be empty.
     pub message: String,
+    /// Further exposed ports, each as `PORT/PROTOCOL`.
+    #[doc(hidden)] // internal
+    pub exposed_ports: Vec<String>,
+    /// The absolute paths of further volumes.
+    #[doc(hidden)] // internal
+    pub volumes: Vec<String>,
+    /// The signal that stops the command, such as `SIGINT`.
+    #[doc(hidden)] // internal
+    pub stop_signal: Option<String>,
 }
 
 /// Result of a save.

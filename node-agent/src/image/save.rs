@@ -383,7 +383,18 @@ fn request(open: SaveOpen, base: Digest, base_name: String) -> Result<SaveReques
 }
 
 fn settings(sent: ImageSettings) -> Result<Settings, Refused> {
-    let ImageSettings { cmd, entrypoint, env, workdir, user, labels, message, .. } = sent;
+    let ImageSettings {
+        cmd,
+        entrypoint,
+        env,
+        workdir,
+        user,
+        labels,
+        message,
+        exposed_ports,
+        volumes,
+        stop_signal,
+    } = sent;
     let lists = [cmd.as_ref(), entrypoint.as_ref()];
     let arguments = lists.iter().flatten().flat_map(|list| &list.arguments);
     let texts: Vec<&String> = arguments
@@ -391,6 +402,7 @@ fn settings(sent: ImageSettings) -> Result<Settings, Refused> {
         .chain(&labels)
         .chain(workdir.iter().chain(&user))
         .chain([&message])
+        .chain(exposed_ports.iter().chain(&volumes).chain(&stop_signal))
         .collect();
 
     if texts.len() > TEXTS_MAX || texts.iter().any(|text| text.len() > TEXT_MAX) {
@@ -407,6 +419,9 @@ fn settings(sent: ImageSettings) -> Result<Settings, Refused> {
     if workdir.as_ref().is_some_and(|workdir| !workdir.is_empty() && !workdir.starts_with('/')) {
         return Err(invalid("an image's working directory must be absolute"));
     }
+    if volumes.iter().any(|volume| !volume.starts_with('/')) {
+        return Err(invalid("the path of an image's volume must be absolute"));
+    }
 
     Ok(Settings {
         cmd: cmd.map(|list| list.arguments),
@@ -416,6 +431,9 @@ fn settings(sent: ImageSettings) -> Result<Settings, Refused> {
         user,
         labels: parse_pairs(labels)?,
         message,
+        exposed_ports,
+        volumes,
+        stop_signal,
     })
 }
 

@@ -46,7 +46,9 @@ enum Kind {
 impl Kind {
     fn of(word: &str) -> Option<Self> {
         match word {
-            "postgres" | "postgresql" | "pgvector" | "postgis" => Some(Self::Postgres),
+            "postgres" | "postgresql" | "hardened-postgres" | "pgvector" | "postgis" => {
+                Some(Self::Postgres)
+            }
             "redis" | "valkey" => Some(Self::Redis),
             _ => None,
         }

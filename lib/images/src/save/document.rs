@@ -91,6 +91,18 @@ impl Documents {
             labels.extend(settings.labels.iter().map(|(name, value)| (name.clone(), json!(value))));
         }
 
+        if let Some(signal) = &settings.stop_signal {
+            config.insert("StopSignal".into(), json!(signal));
+        }
+        // These sets are objects whose values are empty.
+        for (key, members) in
+            [("ExposedPorts", &settings.exposed_ports), ("Volumes", &settings.volumes)]
+        {
+            for member in members {
+                object_field(config, key)?.insert(member.clone(), json!({}));
+            }
+        }
+
         Ok(*config != before)
     }
 
