@@ -52,7 +52,7 @@ keep_glibc() {
   # Programs name their loader by a path through the link /lib64 or /lib, so these must stay too.
   # shellcheck disable=SC2046
   keep $(files_of libc6 libgcc-s1 libstdc++6 | sed -n '/gconv/d; s|^/usr/lib|/lib|p')
-  keep /usr/lib/locale/C.utf8 /etc/ssl/certs
+  keep /usr/lib/locale/C.utf8
   # Scripts start with lines such as `#!/usr/bin/env node`.
   keep /usr/bin/env
 }
@@ -120,7 +120,7 @@ describe() {
   printf '%s\n' "config {\"Env\":[$list],$settings}" "user $user" "test $test" >&3
   for program in $borrowed; do echo "borrow $program" >&3; done
 
-  keep /etc/ssl/certs/ca-certificates.crt /usr/share/zoneinfo /etc/localtime /etc/protocols /etc/services /var/tmp
+  keep /etc/ssl/certs /usr/share/zoneinfo /etc/localtime /etc/protocols /etc/services /var/tmp
   select_runtime
 }
 

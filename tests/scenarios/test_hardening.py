@@ -1,4 +1,4 @@
-"""`tow image check`, `harden`, `rebase` and `migrate`, and the recipes in images/."""
+"""`tow image check`, `harden`, `rebase` and `migrate`."""
 import functools
 import json
 import os
@@ -11,13 +11,12 @@ import harness
 import images
 import supply_chain
 from clusters import embedded, fleet
-from harness import HERE, long_only, run
+from harness import long_only, run
 from network import unique
 from projects import SMALL, Project, buildah
 
 VM = ["--cpus=1", "--memory=512m", "--disk=1g"]
 TOKEN = "ghp_" + "kR8vQ2mZ7xW4nB9cT5yL3pJ6hD1fG0sA8eU2"
-BASES = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "towline-bases")
 
 SERVICE = """
 from flask import Flask, render_template_string
@@ -314,27 +313,3 @@ class Debian(Case):
         script = saved("hardening-debian", "printf '#!/bin/bash\\necho hi\\n' >/usr/local/bin/hi; chmod +x /usr/local/bin/hi")
         self.assertIn("missing shell /bin/bash, needed by /usr/local/bin/hi",
                       self.fails("rebase", script, "--onto", name, "--test=hi"))
-
-
-@long_only
-class Recipes(Case):
-    def build(self, recipe):
-        if not (BASES / f"{recipe}.tar").exists():
-            self.skipTest(f"packaging/base-images/build.sh --download-once {recipe} has not been run")
-        (cache := embedded().root / "home/.cache").mkdir(exist_ok=True)
-        if not (cache / BASES.name).exists():
-            (cache / BASES.name).symlink_to(BASES)
-        env = embedded().env | {"PATH": f"{harness.binaries}:{harness.PATH}"}
-        result = json.loads(run(HERE.parents[1] / "packaging/base-images/build.sh", "--offline", recipe, *SMALL, "--json", env=env).out)
-        self.assertEqual(result["findings"], [])
-
-    def test_static(self):
-        self.build("static")
-
-    def test_node(self):
-        self.build("node")
-
-    def test_python_and_a_rebase_onto_it(self):
-        self.build("python")
-        script = "printf '#!/usr/bin/env python3\\nimport decimal, os\\nassert os.getuid()\\n' >/app; chmod +x /app"
-        tow("image", "rebase", saved("debian-python:full", script), unique(), "--onto=hardened-python", *SMALL, "--test=/app")

@@ -24,7 +24,7 @@ read_setting() {
 
 # Runs psql on the temporary server. Scripts in /docker-entrypoint-initdb.d call it by this name.
 docker_process_sql() {
-  PGHOST='' PGHOSTADDR='' psql --no-psqlrc --no-password --set=ON_ERROR_STOP=1 \
+  PGHOST='' PGHOSTADDR='' psql -X -w --set=ON_ERROR_STOP=1 \
     --username="$POSTGRES_USER" --dbname="$POSTGRES_DB" "$@"
 }
 
