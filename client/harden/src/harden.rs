@@ -146,6 +146,7 @@ pub fn harden_by(
     add_user(&mut result, owner)?;
     if unit == Unit::Package {
         keep_writable(&mut result, files, settings, owner);
+        open_workdir(&mut result, settings);
     }
     for path in &options.chown {
         chown(&mut result, path, owner);
@@ -217,6 +218,21 @@ fn keep_writable(result: &mut Files, original: &Files, settings: &ImageConfig, o
 
     for volume in &settings.volumes {
         chown(result, &path_of(volume), owner);
+    }
+}
+
+/// Lets the user enter the working directory. Many images work in `/root`, which is closed to others.
+fn open_workdir(files: &mut Files, settings: &ImageConfig) {
+    let mut passed = Vec::new();
+    files.walk(&path_of(&settings.workdir), |path| passed.push(path.to_owned()));
+
+    for path in passed {
+        if let Some(entry) = files.get(&path).cloned()
+            && entry.is_directory()
+            && entry.uid == 0
+        {
+            files.insert(&path, Entry { mode: entry.mode | 0o005, ..entry });
+        }
     }
 }
 
@@ -395,6 +411,17 @@ mod tests {
         let owners = ["/var/uploads", "/data", "/app"].map(|path| result.find(path).unwrap().1.uid);
         assert_eq!(owners, [65532, 65532, 0]);
         assert_eq!(result.find("/var/uploads").unwrap().1.mode, 0o775);
+    }
+
+    #[test]
+    fn the_user_can_enter_a_working_directory_in_roots_home() {
+        let mut files = tree(&Files::default(), &[("/root/site/server", "x")]);
+        files.insert(Path::new("/root"), Entry::new(Kind::Directory, 0o700));
+        let settings = ImageConfig { workdir: "/root/site".into(), ..ImageConfig::default() };
+
+        let (hardened, _) =
+            harden_by(Unit::Package, &files, &settings, &[], &Options::default()).unwrap();
+        assert_eq!(hardened.files.get(Path::new("/root")).unwrap().mode, 0o705);
     }
 
     #[test]
