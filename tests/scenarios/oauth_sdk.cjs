@@ -47,17 +47,26 @@ app.use(sdk("server/auth/router").mcpAuthRouter({ provider, issuerUrl: new URL(o
 
 const { requireBearerAuth } = sdk("server/auth/middleware/bearerAuth");
 app.use(requireBearerAuth({ verifier: provider, resourceMetadataUrl: `${origin}/metadata` }));
-app.all("/mcp", express.json(), async (request, response) => {
+
+async function serve(transport) {
   const server = new (sdk("server/mcp").McpServer)({ name: "sdk", version: "1" });
-  server.registerTool("expire", {}, async () => {
-    provider.tokens.delete(request.auth.token);
+  server.registerTool("expire", {}, async ({ authInfo }) => {
+    provider.tokens.delete(authInfo.token);
     return { content: [{ type: "text", text: "expired" }] };
   });
-
-  const transport = new (sdk("server/streamableHttp").StreamableHTTPServerTransport)({});
   await server.connect(transport);
+  return transport;
+}
+
+app.all("/mcp", express.json(), async (request, response) => {
+  const transport = await serve(new (sdk("server/streamableHttp").StreamableHTTPServerTransport)({}));
   await transport.handleRequest(request, response, request.body);
 });
+
+// The older transport, for one session at a time.
+let session;
+app.get("/sse", (request, response) => serve((session = new (sdk("server/sse").SSEServerTransport)("/messages", response))));
+app.post("/messages", (request, response) => session.handlePostMessage(request, response));
 
 const identity = { key: fs.readFileSync("key.pem"), cert: fs.readFileSync("server.pem") };
 https.createServer(identity, app).listen(Number(new URL(origin).port), address, () => fs.writeFileSync("sdk-ready", ""));
