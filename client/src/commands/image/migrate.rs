@@ -23,7 +23,7 @@ use towline_workspace::images::names::connect_and_list;
 use towline_workspace::recipe::migration::Migration;
 use towline_workspace::recipe::migration::plan::{Base, Draft, Plan, variant_names};
 use towline_workspace::recipe::shown;
-use towline_workspace::user;
+use towline_workspace::{error, user};
 
 use self::agent::Helper;
 use super::testing::TestArgs;
@@ -50,7 +50,7 @@ pub struct MigrateArgs {
     /// Build and test even if the new base seems to lack something
     #[arg(long, requires = "test")]
     pub allow_missing: bool,
-    /// Build and compare even if only the base and the commands change
+    /// Build and compare even if the Dockerfile has no RUN
     #[arg(long)]
     build: bool,
     /// If the rules fail, let this coding agent finish in a private sandbox
@@ -87,6 +87,8 @@ struct Attempt {
     variant: Option<String>,
     /// Whether the rules have changed where steps run, which only a build can confirm.
     changes_build: bool,
+    /// Whether the Dockerfile makes files that the rules cannot see without a build.
+    has_run: bool,
     verdict: Verdict,
     /// The error of a build.
     error: Option<Failure>,
@@ -194,8 +196,7 @@ impl Job<'_> {
         let Some(mut failure) = error.or(verdict.failure.map(Failure::new)) else {
             return Ok(Exit::OK);
         };
-        if args.agent.is_none() && is_mendable && towline_workspace::error::hint(&failure).is_none()
-        {
+        if args.agent.is_none() && is_mendable && error::hint(&failure).is_none() {
             failure = failure.hint("`--agent NAME` lets your coding agent finish the migration");
         }
         Err(failure.into())
@@ -224,6 +225,7 @@ impl Job<'_> {
         };
         let mut plan = plan.map_err(|why| invalid(args, &why))?;
         attempt.changes_build = plan.changes_build();
+        attempt.has_run = plan.has_run();
 
         // If the build stage fails, the user still gets a patch to start from.
         let mut stage = None;
@@ -302,6 +304,14 @@ impl Job<'_> {
             match judge.judge(self.source, &attempt.draft.text).await {
                 Ok(verdict) => attempt.verdict = verdict,
                 Err(error) => attempt.error = Some(error),
+            }
+        } else if !is_wanted && attempt.has_run {
+            // A program from another stage may not start on the new base. The patch does not change
+            // how that program is built, so a failed build is no reason to refuse the patch.
+            match judge.judge(self.source, &attempt.draft.text).await {
+                Ok(verdict) => attempt.verdict = verdict,
+                Err(error) if error::wanted_code(&error).is_some() => attempt.error = Some(error),
+                Err(error) => self.env.printer.warning(format!("the patch is untested: {error:#}")),
             }
         } else if !is_wanted {
             self.env.printer.hint("`--build` builds the result, and compares it with the original");

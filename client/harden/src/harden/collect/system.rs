@@ -114,7 +114,11 @@ fn requested<'a>(
 }
 
 fn is_tool(key: &Key, package: &Package) -> bool {
-    key.name.ends_with("-dev")
+    // An interpreter that the application starts is in the base, or is copied for its program.
+    let is_interpreter =
+        key.name == "nodejs" || ["default-j", "openjdk-"].iter().any(|it| key.name.starts_with(it));
+    is_interpreter
+        || key.name.ends_with("-dev")
         || TOOLS.split_whitespace().any(|tool| tool == key.name)
         || is_installer(key, package)
         || has_shell(package)
@@ -223,7 +227,7 @@ impl<'a> Search<'a> {
                     let content = self.stage.after.find(path).and_then(|(_, it)| it.content());
                     let Some(content) = content else { continue };
                     for interpreter in self.in_stage.interpreters(content)? {
-                        needs.push((interpreter, shown(path)));
+                        needs.push((interpreter, shown(&PathBuf::from_iter(path.components()))));
                     }
                 }
                 _ => self.missing.add(need.kind, &need.name, dependent),

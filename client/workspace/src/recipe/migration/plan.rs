@@ -205,6 +205,11 @@ impl<'a> Plan<'a> {
         self.has_build_stage || !self.moved.is_empty()
     }
 
+    /// Returns whether any stage runs a step, whose results only a build can show.
+    pub fn has_run(&self) -> bool {
+        self.document.stages.iter().flat_map(|stage| &stage.steps).any(|step| step.is("RUN"))
+    }
+
     /// Installs compilers in the moved stages whose old image had them, and returns whether there are
     /// any. Most applications need none, so this is for a probe that has failed.
     pub fn add_compilers(&mut self) -> bool {

@@ -1,0 +1,1 @@
+module.exports = () => new Date(0).toLocaleString("de", { timeZone: "Asia/Tokyo" });
