@@ -22,7 +22,8 @@ from test_scans import ADVISORIES, FOUND, flawed, ids
 LISTING = "/databases/v6/latest.json"
 # A published archive has colons in its name.
 ARCHIVE = "vulnerability-db_v6.1.4_2030-01-31T01:31:56Z_1896053516.tar.zst"
-DJANGO = Advisory("TEST-2030-0300", "django", "2.0", ecosystem="python")
+# A new database is tried with this package. Its exploitation has no due date, which crashes `grype db search`.
+DJANGO = Advisory("TEST-2030-0300", "django", "2.0", ecosystem="python", aliases=("CVE-2099-0300",), exploited=True)
 
 
 def serve(handler, context=None):

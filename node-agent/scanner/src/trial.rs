@@ -15,7 +15,7 @@ use crate::{Program, ScanError, database};
 /// fails on a record that it cannot decode.
 const SEARCH: &[&str] =
     &["db", "search", "--pkg=django", "--pkg=lodash", "--pkg=zlib", "--limit=0", "--output=json"];
-/// Matches one of these packages. Unlike a search, a scan fails on a record that is missing.
+/// Matches one of those packages. Unlike a search, a scan fails on a record that is missing.
 const SCAN: &[&str] = &["pkg:pypi/django@1.0", "--output=json"];
 
 /// An entry in the output of `grype db providers`.
@@ -31,11 +31,17 @@ pub(crate) fn run(
 ) -> Result<(), ScanError> {
     let grype = job.find(Program::Grype)?;
     let dir = database::unpacked(job, &grype, store, stored)?;
-    let run_grype =
-        |args: &[&str]| job.run(&grype, &Run { args, database: Some(&dir), ..Run::default() });
+    let variables = &[("GRYPE_LOG_LEVEL", "error")];
+    let run_grype = |args: &[&str]| {
+        job.run(&grype, &Run { args, database: Some(&dir), results: &[], variables })
+    };
 
-    for sample in [SEARCH, SCAN] {
-        run_grype(sample).map_err(unreadable)?;
+    run_grype(SCAN).map_err(unreadable)?;
+    match run_grype(SEARCH) {
+        // A search crashes on some records that scans handle, such as known exploitation without a
+        // due date. Only an error that Grype reports itself counts against the database.
+        Err(ScanError::Failed { status, .. }) if status.code() != Some(1) => {}
+        searched => drop(searched.map_err(unreadable)?),
     }
 
     let providers = run_grype(&["db", "providers", "--output=json"]).map_err(unreadable)?;
@@ -46,7 +52,7 @@ pub(crate) fn run(
         return Err(empty());
     }
 
-    // Grype exits with 1 when a search reaches its limit, so this one succeeds only without a result.
+    // A search fails when it reaches its limit, so this one succeeds only if it finds nothing.
     let mut search = vec!["db", "search", "--limit=1", "--output=json"];
     search.extend(filters.iter().map(String::as_str));
     match run_grype(&search) {
@@ -54,7 +60,7 @@ pub(crate) fn run(
             let advisories: Vec<IgnoredAny> = parse(Program::Grype, &output)?;
             if advisories.is_empty() { Err(empty()) } else { Ok(()) }
         }
-        Err(ScanError::Failed { status, .. }) if status.code() == Some(1) => Ok(()),
+        Err(ScanError::Failed { .. }) => Ok(()),
         Err(error) => Err(error),
     }
 }
