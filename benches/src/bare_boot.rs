@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use towline_end_to_end::cluster::ACCEL;
 use towline_node_agent::vm::cloud_hypervisor::{self, CloudHypervisor, CloudHypervisorConfig};
 use towline_node_agent::vm::guest_link::GuestLink;
 use towline_node_agent::vm::qemu::{AccelChoice, Qemu, QemuConfig};
@@ -76,13 +77,22 @@ async fn start(
     link.map(|_| took).context("waiting for the guest agent's hello")
 }
 
-/// Returns the name, the version and the accelerator of the VMM that this machine's microVMs use.
-pub(crate) fn describe_vmm(cache: &Path, guest_agent: &Path) -> anyhow::Result<String> {
+/// The VMM that this machine's microVMs use.
+pub(crate) struct Vmm {
+    /// Its name, version and accelerator.
+    pub(crate) description: String,
+    pub(crate) has_kvm: bool,
+}
+
+pub(crate) fn find_vmm(cache: &Path, guest_agent: &Path) -> anyhow::Result<Vmm> {
     let runtime = tokio::runtime::Runtime::new().context("starting the runtime")?;
     let driver = runtime.block_on(driver(cache.to_owned(), guest_agent))?;
     let capabilities = driver.capabilities();
-    let accelerator = if capabilities.accel == Accel::Kvm { "KVM" } else { "emulation" };
-    Ok(format!("{} {} with {accelerator}", capabilities.driver, capabilities.version))
+    let has_kvm = capabilities.accel == Accel::Kvm;
+    let accelerator = if has_kvm { "KVM" } else { "emulation" };
+    let description =
+        format!("{} {} with {accelerator}", capabilities.driver, capabilities.version);
+    Ok(Vmm { description, has_kvm })
 }
 
 async fn driver(cache_dir: PathBuf, guest_agent: &Path) -> anyhow::Result<Box<dyn Hypervisor>> {
@@ -103,7 +113,8 @@ async fn driver(cache_dir: PathBuf, guest_agent: &Path) -> anyhow::Result<Box<dy
             Box::new(CloudHypervisor::new(config).await?)
         }
         None => {
-            let accel = AccelChoice::Auto;
+            let must_emulate = std::env::var_os(ACCEL).is_some_and(|accel| accel == "tcg");
+            let accel = if must_emulate { AccelChoice::Tcg } else { AccelChoice::Auto };
             let config = QemuConfig { cache_dir, kernel, initramfs, accel, starter, disk_limits };
             Box::new(Qemu::new(config).await?)
         }

@@ -125,14 +125,15 @@ pub(crate) fn run(
 
     // The page names one machine, so a run elsewhere must replace all of its rows.
     let text = page::read(page::PERFORMANCE)?;
-    let machine = machine::describe(Some(&crate::describe_vmm(bin_dir)?));
+    let vmm = crate::find_vmm(bin_dir)?;
+    let machine = machine::describe(Some(&vmm.description));
     let is_same_machine = page::result(&text, page::MACHINE) == Some(&machine);
     anyhow::ensure!(
         !write || only.is_empty() || is_same_machine,
         "the page's other rows come from another machine or version: leave out --only"
     );
 
-    let (figures, failed) = measure(&selected, &builds, args.rounds)?;
+    let (figures, failed) = measure(&selected, &builds, args.rounds, vmm.has_kvm)?;
 
     let peers = machine::describe_peers();
     println!("\n{machine}\n{peers}\n\n{}", report(&text, &figures, args.old.is_some()));
@@ -171,6 +172,7 @@ fn measure(
     benchmarks: &[&'static Benchmark],
     builds: &[PathBuf],
     rounds: Option<u16>,
+    has_kvm: bool,
 ) -> anyhow::Result<(Vec<Figure>, Vec<&'static str>)> {
     worker::handle_interrupts()?;
     let began = Instant::now();
@@ -182,7 +184,7 @@ fn measure(
         }
 
         eprintln!("[{:>4} s] {}", began.elapsed().as_secs(), benchmark.name);
-        let mut worker = Worker::start(benchmark.name, builds, rounds)?;
+        let mut worker = Worker::start(benchmark.name, builds, rounds, has_kvm)?;
         worker.wait_until_idle()?;
         workers.push((benchmark.name, worker));
     }

@@ -151,12 +151,20 @@ fn main() -> anyhow::Result<()> {
     let writes = args.write && args.only.is_empty();
     if args.link {
         let rows = link::measure(&bin_dir, &args.link_args, &args.only)?;
-        return publish(&rows, Some(&describe_vmm(&bin_dir)?), writes.then_some("make bench-link"));
+        return publish(
+            &rows,
+            Some(&find_vmm(&bin_dir)?.description),
+            writes.then_some("make bench-link"),
+        );
     }
 
     if args.node {
         let rows = node::measure(&bin_dir, &args)?;
-        return publish(&rows, Some(&describe_vmm(&bin_dir)?), writes.then_some("make bench-node"));
+        return publish(
+            &rows,
+            Some(&find_vmm(&bin_dir)?.description),
+            writes.then_some("make bench-node"),
+        );
     }
 
     if args.terraform {
@@ -191,8 +199,8 @@ fn select<Part: ValueEnum>(only: &[String]) -> anyhow::Result<Vec<Part>> {
     Ok(parts)
 }
 
-fn describe_vmm(bin_dir: &Path) -> anyhow::Result<String> {
-    bare_boot::describe_vmm(&booting(bin_dir)?.cache(), &bin_dir.join("towline-guest-agent-static"))
+fn find_vmm(bin_dir: &Path) -> anyhow::Result<bare_boot::Vmm> {
+    bare_boot::find_vmm(&booting(bin_dir)?.cache(), &bin_dir.join("towline-guest-agent-static"))
 }
 
 /// Prints the table of the rows. With a `command`, it also writes them into the internals, and the

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use tempfile::TempDir;
+use towline_end_to_end::cluster::ACCEL;
 use towline_end_to_end::process::{self, Process};
 
 use super::Benchmark;
@@ -44,6 +45,7 @@ impl Worker {
         name: &str,
         builds: &[PathBuf],
         rounds: Option<u16>,
+        has_kvm: bool,
     ) -> anyhow::Result<Self> {
         // Keep the path short, because it is a prefix of Unix socket addresses.
         let folder = tempfile::Builder::new().prefix("b").tempdir()?;
@@ -54,6 +56,11 @@ impl Worker {
             command.arg(flag).arg(build);
         }
         command.args(rounds.map(|rounds| format!("--rounds={rounds}")));
+
+        // A failed trial of KVM is not cached, so each of the many nodes would repeat it.
+        if !has_kvm {
+            command.env(ACCEL, "tcg");
+        }
 
         let child = command.spawn().context("starting a benchmark")?;
         Ok(Self { child, folder, deadline: Instant::now() + BENCHMARK_TIMEOUT })

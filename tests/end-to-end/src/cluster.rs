@@ -25,6 +25,9 @@ pub(crate) const DISK_CAPACITY: &str = "disk_mib = 1048576\n";
 const HELPER: &str = "TOWLINE_HELPER";
 /// The variable that selects the portable system calls. Commands inherit it from the test.
 pub const CALLS: &str = "TOWLINE_SYSTEM_CALLS";
+/// The variable that selects the accelerator. Nodes inherit it from the test. Where `/dev/kvm` exists
+/// but does not work, `tcg` saves each node a trial of 30 seconds.
+pub const ACCEL: &str = "TOWLINE_ACCEL";
 
 /// An embedded cluster. Dropping it kills all of its processes.
 #[derive(Debug)]
@@ -259,6 +262,7 @@ impl Cluster {
         // A user who cannot start VMMs directly needs the helper.
         command.envs(std::env::var_os(HELPER).map(|helper| (HELPER, helper)));
         command.envs(std::env::var_os(CALLS).map(|calls| (CALLS, calls)));
+        command.envs(std::env::var_os(ACCEL).map(|accel| (ACCEL, accel)));
         command.envs(self.variables.iter().cloned());
         command
     }

@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 
 use crate::Cluster;
-use crate::cluster::{BOOT, DISK_CAPACITY, SHORT, share_all_but_images};
+use crate::cluster::{ACCEL, BOOT, DISK_CAPACITY, SHORT, share_all_but_images};
 use crate::lan::Lan;
 use crate::run::{Finished, Running, wait_for};
 
@@ -336,8 +336,9 @@ impl Fleet {
         let members: Vec<String> =
             self.members().iter().map(|member| self.endpoint(member)).collect();
 
+        let accel = std::env::var(ACCEL).map(|it| format!("accel = {it:?}\n")).unwrap_or_default();
         let text = format!(
-            "name = {name:?}\ndata_dir = {dir:?}\ncache_dir = {cache:?}\ncontrol_plane = {members:?}\n\
+            "{accel}name = {name:?}\ndata_dir = {dir:?}\ncache_dir = {cache:?}\ncontrol_plane = {members:?}\n\
              token_file = {token:?}\nlink_listen = {:?}\nembedded = {embedded}\n\
              isolation_process = {}\nwarm = {}\nready_guests = 0\n{DISK_CAPACITY}",
             self.listen_address(name, 7430),
