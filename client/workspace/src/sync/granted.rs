@@ -12,6 +12,7 @@ use super::volumes::{Origin, Surroundings, Volume};
 use crate::error::{Failure, Result};
 use crate::frontend::Frontend;
 use crate::guest::Guest;
+use crate::reported::Reported;
 use crate::state;
 
 /// A point in a sandbox's life at which its folders sync. In between, the daemon syncs continuously.
@@ -93,8 +94,17 @@ async fn barrier(
         }
 
         let synced = synced.map_err(|error| failed(&volume, error))?;
-        let host = volume.host.display();
-        messages.extend(synced.lines.iter().map(|line| format!("{line}, in {host}")));
+        let host = volume.host.display().to_string();
+
+        // Every barrier repeats a lasting condition, such as a withheld `.env`. It is named only once.
+        let mut repeated: Vec<_> = synced.lasting_lines.iter().collect();
+        if step == Step::After {
+            let new =
+                Reported::of(sandbox, frontend.reporter()).conditions(&host, repeated.clone());
+            repeated.retain(|line| !new.contains(line));
+        }
+        let lines = synced.lines.iter().filter(|line| !repeated.contains(line));
+        messages.extend(lines.map(|line| format!("{line}, in {host}")));
     }
     Ok(messages)
 }

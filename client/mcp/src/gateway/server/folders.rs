@@ -7,6 +7,7 @@ use rmcp::model::{CallToolResult, ContentBlock};
 use towline_proto::v1;
 use towline_sdk::human;
 use towline_sdk::user::UserSpec;
+use towline_workspace::error::describe;
 use towline_workspace::sync::granted::{self, Step};
 
 use super::{InUse, Server};
@@ -32,7 +33,7 @@ pub(super) async fn prepare(
         return Err(format!("it needs a folder. A person can grant one with `{command}`").into());
     }
     let Some(first) = plan.volumes.first() else { return Ok(()) };
-    granted::check(&plan.volumes)?;
+    granted::check(&plan.volumes).map_err(|error| describe(&error))?;
 
     // A folder needs the disk of an ordinary sandbox, and its files belong to the sandbox's user.
     if let Some(shape) = &mut spec.shape {
@@ -77,17 +78,19 @@ impl Server {
         // An empty request waits until the server has started.
         let _in_use = InUse::new(self);
         self.request(Duration::MAX, async |_| Ok(())).await?;
-        self.sync_folders(host, Step::Before).await?;
+        let mut problems = self.sync_folders(host, Step::Before).await?;
         let mut result = call.await?;
 
         // The tool has reported a success, so its caller must learn of a change that did not arrive.
-        let problems = match self.sync_folders(host, Step::After).await {
-            Ok(messages) => messages.join("\n"),
-            Err(error) => error.to_string(),
-        };
+        let later = self.sync_folders(host, Step::After).await;
+        let later =
+            later.unwrap_or_else(|error| error.to_string().lines().map(Into::into).collect());
+        problems.retain(|problem| !later.contains(problem));
+        problems.extend(later);
+
         if !problems.is_empty() {
-            let lines = problems.lines().map(human::printable).collect::<Vec<_>>().join("\n");
-            let lines: String = lines.chars().take(REPORT_MAX).collect();
+            let lines = problems.iter().map(|line| human::printable(line)).collect::<Vec<_>>();
+            let lines: String = lines.join("\n").chars().take(REPORT_MAX).collect();
             let report = format!("Not everything has synced with the user's folder:\n{lines}");
             result.content.push(ContentBlock::text(report));
         }
