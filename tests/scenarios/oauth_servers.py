@@ -10,6 +10,7 @@ import dataclasses
 import hashlib
 import http.server
 import json
+import queue
 import secrets
 import ssl
 import threading
@@ -41,6 +42,8 @@ class Grant:
 REDIRECTS = {CLIENT: [REDIRECT]}
 # The grants, by their codes and by all of their tokens.
 GRANTS: dict[str, Grant] = {}
+# The messages for the open stream of each site that speaks the older SSE transport.
+STREAMS: dict[str, queue.SimpleQueue[object]] = {}
 
 
 def base64url(data: bytes) -> str:
@@ -165,7 +168,7 @@ class Site(http.server.BaseHTTPRequestHandler):
         self.reply(200)
 
     def mcp(self, body: str) -> None:
-        if self.command != "POST":
+        if self.command != "POST" and not self.setting("speaks_sse"):
             return self.reply(405)
 
         token = self.headers.get("Authorization", "").removeprefix("Bearer ")
@@ -177,6 +180,8 @@ class Site(http.server.BaseHTTPRequestHandler):
             return self.reply(401, headers=challenge if self.setting("challenges", True) else {})
 
         self.record("authorised")
+        if self.command == "GET":
+            return self.stream()
         request = json.loads(body)
         if "id" not in request:
             return self.reply(202)
@@ -186,7 +191,23 @@ class Site(http.server.BaseHTTPRequestHandler):
             "initialize": {"protocolVersion": "2025-06-18", "capabilities": {"tools": {}}, "serverInfo": {"name": "mock", "version": "1"}},
             "tools/list": {"tools": [{"name": name, "inputSchema": {"type": "object"}} for name in TOOLS]},
         }
-        self.reply(200, {"jsonrpc": "2.0", "id": request["id"], "result": results[request["method"]]})
+        self.answer({"jsonrpc": "2.0", "id": request["id"], "result": results[request["method"]]})
+
+    def stream(self) -> None:
+        messages = STREAMS[self.site] = queue.SimpleQueue()
+        self.send_response(200)
+        self.send_header("Content-Type", "text/event-stream")
+        self.end_headers()
+
+        self.wfile.write(f"event: endpoint\ndata: {self.path}\n\n".encode())
+        while True:
+            self.wfile.write(f"data: {json.dumps(messages.get())}\n\n".encode())
+
+    def answer(self, message: object) -> None:
+        if self.site not in STREAMS:
+            return self.reply(200, message)
+        STREAMS[self.site].put(message)
+        self.reply(202)
 
     def call(self, request: dict[str, Any], grant: Grant) -> None:
         tool = request["params"]["name"]
@@ -200,7 +221,7 @@ class Site(http.server.BaseHTTPRequestHandler):
         answer = {"jsonrpc": "2.0", "id": request["id"], "result": {"content": [{"type": "text", "text": text}]}}
         if tool == "stream_token":
             return self.reply(200, f"data: {json.dumps(answer)}\n\n".encode(), {"Content-Type": "text/event-stream"})
-        self.reply(200, answer)
+        self.answer(answer)
 
 
 class Server(http.server.ThreadingHTTPServer):

@@ -14,7 +14,7 @@ import test_gateway_servers
 from clusters import Sandbox, fleet
 from harness import HERE, PYTHON, long_only, run, wait_for
 from mcp_client import Stdio
-from network import INSIDE, PRIVATE, network, unique
+from network import INSIDE, MEMBERS, PRIVATE, network, unique
 from oauth_servers import ACCOUNT, CLIENT, PASSWORD, PORT, REDIRECT
 from search import files_with
 from test_gateway import user
@@ -45,8 +45,9 @@ def relay_image():
     return images.build("relay", [shutil.which("node")], files={"/ca.pem": network().ca.read_text()}, config=config)
 
 
-def log_in(client, name, **options):
-    return run(*client.command("mcp", "login", name), env=client.env | {"BROWSER": str(browser())}, **options)
+def log_in(client, name, variables=(), **options):
+    env = client.env | {"BROWSER": str(browser())} | dict(variables)
+    return run(*client.command("mcp", "login", name), env=env, **options)
 
 
 class Site:
@@ -163,6 +164,16 @@ class Logins(Case):
         self.assertEqual(self.status(site)["scopes"], ["read", "write"])
         self.assertEqual(self.text(gateway, site.name, "write"), site.page)
 
+    def test_a_sign_in_goes_through_the_users_proxy(self):
+        (network().folder / "tinyproxy.conf").write_text(f"Port 3129\nListen {MEMBERS}\nLogLevel Connect\n")
+        network().serve("tinyproxy", "tinyproxy", "-d", "-c", "tinyproxy.conf")
+        wait_for("the proxy", lambda: run(*network().far, "ss", "-Hltn", "sport = 3129").out)
+
+        site = self.site()
+        log_in(user(), site.name, {"HTTPS_PROXY": f"http://{MEMBERS}:3129"})
+        wait_for("a tunnel", lambda: f"CONNECT mcp.forge.example:{PORT}" in (network().folder / "tinyproxy.log").read_text())
+        self.assert_reads(self.gateway(), site)
+
     def test_a_server_need_not_send_a_challenge(self):
         site, gateway = self.site(challenges=False), self.gateway()
         with self.fails("tow mcp login"):
@@ -225,6 +236,12 @@ class Refreshes(Case):
 
         self.assert_reads(self.gateway(), site)
         self.assertEqual((site.count("rejected"), site.count("refresh_token")), (0, 1))
+
+    def test_a_stream_of_the_older_transport_masks_a_later_token(self):
+        site, gateway = self.signed_in('transport = "sse"', speaks_sse=True), self.gateway()
+        self.text(gateway, site.name, "expire")
+        self.assertEqual(self.text(gateway, site.name, "echo_token"), "got ********")
+        self.assertEqual(site.count("refresh_token"), 1)
 
     def test_two_gateways_share_one_refresh(self):
         site = self.signed_in()

@@ -3,6 +3,7 @@
 //! The SDK can refresh only after it has discovered the server again, or else it misspells the
 //! resource. A refresh therefore uses the SDK's OAuth library directly, with what the sign-in stored.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use oauth2::basic::{BasicClient, BasicErrorResponseType, BasicTokenResponse};
@@ -21,9 +22,13 @@ use super::{OAuthError, with_causes};
 const MISSING_SCOPES_MAX: usize = 64;
 /// Maximum length in bytes of such a scope.
 const SCOPE_MAX: usize = 2048;
+/// Number of the latest access tokens that are masked. A stream of events outlasts its own token.
+const MASKED_MAX: usize = 4;
+/// The text that replaces a token in a server's answer.
+const MASK: &str = "********";
 
-/// The source of access tokens for one sign-in. It keeps none, so a sign-out applies at once.
-#[derive(Debug, Clone)]
+/// The source of access tokens for one sign-in. It reads each anew, so a sign-out applies at once.
+#[derive(Clone)]
 pub(crate) struct Tokens {
     store: SignIns,
     server: String,
@@ -31,12 +36,39 @@ pub(crate) struct Tokens {
     signed_in_ms: u64,
     /// Held while this process refreshes.
     refreshing: Arc<Mutex<()>>,
+    /// The access tokens that were handed out, the latest first.
+    masked: Arc<parking_lot::Mutex<VecDeque<String>>>,
 }
 
 impl Tokens {
     pub(crate) fn new(store: SignIns, server: &str, url: &str, signed_in_ms: u64) -> Self {
-        let server = server.to_owned();
-        Self { store, server, url: url.to_owned(), signed_in_ms, refreshing: Arc::default() }
+        Self {
+            store,
+            server: server.to_owned(),
+            url: url.to_owned(),
+            signed_in_ms,
+            refreshing: Arc::default(),
+            masked: Arc::default(),
+        }
+    }
+
+    /// Hides the tokens that a server repeats by accident, also where its JSON escapes the slashes.
+    pub(crate) fn mask(&self, text: &str) -> String {
+        let mut text = text.to_owned();
+        for token in self.masked.lock().iter() {
+            text = text.replace(token, MASK).replace(&token.replace('/', "\\/"), MASK);
+        }
+        text
+    }
+
+    /// Returns an access token, and masks it from now on.
+    fn hand_out(&self, token: String) -> String {
+        let mut masked = self.masked.lock();
+        if !token.is_empty() && !masked.contains(&token) {
+            masked.push_front(token.clone());
+            masked.truncate(MASKED_MAX);
+        }
+        token
     }
 
     fn read(&self) -> Result<SignIn, OAuthError> {
@@ -54,12 +86,13 @@ impl Tokens {
     /// Returns the access token, after refreshing it if it is about to expire.
     pub(crate) async fn current(&self) -> Result<String, OAuthError> {
         let token = self.read()?.token;
+        let access = self.hand_out(token.access.clone());
         if !token.is_due(human::now_ms()) {
-            return Ok(token.access);
+            return Ok(access);
         }
 
-        match self.replace(&token.access).await {
-            Err(OAuthError::Refresh(_)) if !token.has_expired(human::now_ms()) => Ok(token.access),
+        match self.replace(&access).await {
+            Err(OAuthError::Refresh(_)) if !token.has_expired(human::now_ms()) => Ok(access),
             replaced => replaced,
         }
     }
@@ -75,7 +108,8 @@ impl Tokens {
             let _refreshing = refreshing;
             tokens.refresh(&outdated).await
         });
-        task.await.map_err(OAuthError::protocol)?
+        let successor = task.await.map_err(OAuthError::protocol)??;
+        Ok(self.hand_out(successor))
     }
 
     /// Waits until a refresh that this process has begun is stored.

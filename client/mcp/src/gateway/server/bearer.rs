@@ -18,9 +18,6 @@ use rmcp::transport::{DynamicTransportError, UnixSocketHttpClient};
 use crate::oauth::{OAuthError, Tokens};
 use crate::transport::MESSAGE_MAX;
 
-/// The text that replaces a token in a server's answer.
-const MASK: &str = "********";
-
 type Error = StreamableHttpError<UnixSocketError>;
 type Headers = HashMap<HeaderName, HeaderValue>;
 
@@ -83,29 +80,29 @@ impl Bearer {
         };
 
         // A server has not acted on a request that it rejects, so repeating it is safe.
-        let mut token = tokens.current().await.map_err(wrap)?;
+        let token = tokens.current().await.map_err(wrap)?;
         let mut result = send(Some(token.clone())).await;
         if is_unauthorized(&result) {
-            token = tokens.replace(&token).await.map_err(wrap)?;
-            result = send(Some(token.clone())).await;
+            let successor = tokens.replace(&token).await.map_err(wrap)?;
+            result = send(Some(successor)).await;
         }
         if is_unauthorized(&result) {
             return Err(wrap(OAuthError::Expired(self.server.clone())));
         }
 
         match result {
-            Ok(answer) => answer.masked(token),
+            Ok(answer) => answer.masked(tokens),
             Err(Error::InsufficientScope(refusal)) => {
                 // The SDK reports every 403 with a challenge in this way.
                 let Some(scopes) = &refusal.required_scope else {
                     return Err(Error::InsufficientScope(refusal));
                 };
-                let scopes = mask(scopes, &token);
+                let scopes = tokens.mask(scopes);
                 tokens.note_missing(&scopes).await.map_err(wrap)?;
                 Err(wrap(OAuthError::Scope { server: self.server.clone(), scopes }))
             }
             Err(Error::UnexpectedServerResponse(text)) => {
-                Err(Error::UnexpectedServerResponse(mask(&text, &token).into()))
+                Err(Error::UnexpectedServerResponse(tokens.mask(&text).into()))
             }
             Err(error) => Err(error),
         }
@@ -188,13 +185,14 @@ impl StreamableHttpClient for Bearer {
 
 /// An answer that goes on to the caller's sandbox, and so must not repeat the token.
 trait Masked: Sized {
-    fn masked(self, token: String) -> Result<Self, Error>;
+    fn masked(self, tokens: &Tokens) -> Result<Self, Error>;
 }
 
 impl Masked for BoxedSseResponse {
-    fn masked(self, token: String) -> Result<Self, Error> {
+    fn masked(self, tokens: &Tokens) -> Result<Self, Error> {
+        let tokens = tokens.clone();
         let events = self.map_ok(move |mut event| {
-            event.data = event.data.map(|data| mask(&data, &token));
+            event.data = event.data.map(|data| tokens.mask(&data));
             event
         });
         Ok(events.boxed())
@@ -202,29 +200,19 @@ impl Masked for BoxedSseResponse {
 }
 
 impl Masked for ServerJsonRpcMessage {
-    fn masked(self, token: String) -> Result<Self, Error> {
+    fn masked(self, tokens: &Tokens) -> Result<Self, Error> {
         let text = serde_json::to_string(&self)?;
-        if !text.contains(&token) {
-            return Ok(self);
-        }
-        Ok(serde_json::from_str(&mask(&text, &token))?)
+        let masked = tokens.mask(&text);
+        if masked == text { Ok(self) } else { Ok(serde_json::from_str(&masked)?) }
     }
 }
 
 impl Masked for StreamableHttpPostResponse {
-    fn masked(self, token: String) -> Result<Self, Error> {
+    fn masked(self, tokens: &Tokens) -> Result<Self, Error> {
         Ok(match self {
-            Self::Json(message, session) => Self::Json(message.masked(token)?, session),
-            Self::Sse(events, session) => Self::Sse(events.masked(token)?, session),
+            Self::Json(message, session) => Self::Json(message.masked(tokens)?, session),
+            Self::Sse(events, session) => Self::Sse(events.masked(tokens)?, session),
             other => other,
         })
     }
-}
-
-/// Hides a token that a server repeats by accident, also where its JSON escapes the slashes.
-fn mask(text: &str, token: &str) -> String {
-    if token.is_empty() {
-        return text.to_owned();
-    }
-    text.replace(token, MASK).replace(&token.replace('/', "\\/"), MASK)
 }
