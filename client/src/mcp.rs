@@ -1,4 +1,7 @@
 //! The transport of the MCP server and the gateway: standard input and output, or HTTP.
+//! `import` has the steps that add servers to the catalog.
+
+pub(crate) mod import;
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -9,8 +9,8 @@ use towline_workspace::agent::definition::Agent;
 use towline_workspace::cluster::Cluster;
 use towline_workspace::spec::SpecOptions;
 
-use crate::commands::mcp::catalog::import;
 use crate::env::Env;
+use crate::mcp::import;
 use crate::prompt;
 
 /// A file in which an agent finds MCP servers.

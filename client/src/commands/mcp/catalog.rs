@@ -1,6 +1,6 @@
 //! `tow mcp catalog`: manages the servers and services that the gateway offers.
 
-pub(crate) mod import;
+mod import;
 
 use std::collections::BTreeMap;
 use std::path::Path;
