@@ -2943,7 +2943,10 @@ pub struct ReportCheckpointRequest {
     /// request, because the node may have deleted that copy since. 0 is not checked. Never logged.
     #[prost(uint64, tag = "10")]
     pub fetch_id: u64,
-    #[prost(oneof = "report_checkpoint_request::Outcome", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(
+        oneof = "report_checkpoint_request::Outcome",
+        tags = "2, 3, 4, 5, 6, 7, 8, 9"
+    )]
     pub outcome: ::core::option::Option<report_checkpoint_request::Outcome>,
 }
 /// Nested message and enum types in `ReportCheckpointRequest`.
@@ -9333,7 +9336,10 @@ pub struct FeedEntry {
     pub unix_ms: u64,
     #[prost(enumeration = "FeedSource", tag = "15")]
     pub source: i32,
-    #[prost(oneof = "feed_entry::What", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14")]
+    #[prost(
+        oneof = "feed_entry::What",
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14"
+    )]
     pub what: ::core::option::Option<feed_entry::What>,
 }
 /// Nested message and enum types in `FeedEntry`.
@@ -10409,7 +10415,10 @@ pub struct DaemonRequest {
     /// The daemon uses them for new connections. Empty: it keeps its settings.
     #[prost(string, repeated, tag = "16")]
     pub proxy_variables: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(oneof = "daemon_request::Request", tags = "3, 4, 5, 7, 8, 9, 10, 11, 12, 13, 14")]
+    #[prost(
+        oneof = "daemon_request::Request",
+        tags = "3, 4, 5, 7, 8, 9, 10, 11, 12, 13, 14"
+    )]
     pub request: ::core::option::Option<daemon_request::Request>,
 }
 /// Nested message and enum types in `DaemonRequest`.
@@ -11607,7 +11616,10 @@ pub struct DedupRecord {
 /// The result of a command, stored to answer a repeated request.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Outcome {
-    #[prost(oneof = "outcome::What", tags = "1, 2, 3, 4, 5, 6, 7, 8, 20, 70, 110, 111, 120")]
+    #[prost(
+        oneof = "outcome::What",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 20, 70, 110, 111, 120"
+    )]
     pub what: ::core::option::Option<outcome::What>,
 }
 /// Nested message and enum types in `Outcome`.

@@ -275,6 +275,7 @@ pub fn envd_requests(bytes: &[u8]) {
 /// Fuzzes the scan of a Dockerfile for the images and files that it refers to.
 pub fn dockerfiles(bytes: &[u8]) {
     towline_workspace::recipe::fuzz_dockerfile(bytes);
+    towline_workspace::recipe::migration::plan::fuzz(&String::from_utf8_lossy(bytes));
 }
 
 /// Fuzzes the programs and libraries of an image that is hardened or rebased.

@@ -204,7 +204,6 @@ pub fn fuzz(bytes: &[u8]) {
     for image in references(&text, &args).images {
         assert!(image.len() <= WORD_MAX);
     }
-    super::migration::plan::fuzz(&text);
     for instruction in instructions(&text) {
         assert!((1..=instruction.last_line).contains(&instruction.line));
         // A continuation in the last line ends after it.

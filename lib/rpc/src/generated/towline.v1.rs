@@ -6,10 +6,10 @@ pub mod bootstrap_client {
         dead_code,
         missing_docs,
         clippy::wildcard_imports,
-        clippy::let_unit_value
+        clippy::let_unit_value,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     #[derive(Debug, Clone)]
     pub struct BootstrapClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -48,13 +48,14 @@ pub mod bootstrap_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             BootstrapClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -98,13 +99,21 @@ pub mod bootstrap_client {
             tonic::Response<::towline_proto::v1::IdentifyResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.Bootstrap/Identify");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.Bootstrap/Identify",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.Bootstrap", "Identify"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.Bootstrap", "Identify"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -116,7 +125,7 @@ pub mod bootstrap_server {
         dead_code,
         missing_docs,
         clippy::wildcard_imports,
-        clippy::let_unit_value
+        clippy::let_unit_value,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with BootstrapServer.
@@ -153,7 +162,10 @@ pub mod bootstrap_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -208,19 +220,23 @@ pub mod bootstrap_server {
                 "/towline.v1.Bootstrap/Identify" => {
                     #[allow(non_camel_case_types)]
                     struct IdentifySvc<T: Bootstrap>(pub Arc<T>);
-                    impl<T: Bootstrap>
-                        tonic::server::UnaryService<::towline_proto::v1::IdentifyRequest>
-                        for IdentifySvc<T>
-                    {
+                    impl<
+                        T: Bootstrap,
+                    > tonic::server::UnaryService<::towline_proto::v1::IdentifyRequest>
+                    for IdentifySvc<T> {
                         type Response = ::towline_proto::v1::IdentifyResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<::towline_proto::v1::IdentifyRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as Bootstrap>::identify(&inner, request).await };
+                            let fut = async move {
+                                <T as Bootstrap>::identify(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -246,16 +262,25 @@ pub mod bootstrap_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(http::header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -284,10 +309,10 @@ pub mod control_plane_client {
         dead_code,
         missing_docs,
         clippy::wildcard_imports,
-        clippy::let_unit_value
+        clippy::let_unit_value,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     #[derive(Debug, Clone)]
     pub struct ControlPlaneClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -326,13 +351,14 @@ pub mod control_plane_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             ControlPlaneClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -372,29 +398,49 @@ pub mod control_plane_client {
         pub async fn enroll(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::EnrollRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::EnrollResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::EnrollResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/Enroll");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/Enroll",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "Enroll"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "Enroll"));
             self.inner.unary(req, path, codec).await
         }
         /// Renews the caller's own certificate.
         pub async fn renew_certificate(
             &mut self,
-            request: impl tonic::IntoRequest<::towline_proto::v1::RenewCertificateRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::EnrollResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::RenewCertificateRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::EnrollResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/RenewCertificate");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/RenewCertificate",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "RenewCertificate"));
@@ -407,13 +453,21 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::CreateTokenResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/CreateToken");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/CreateToken",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateToken"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateToken"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn revoke_token(
@@ -423,13 +477,21 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::RevokeTokenResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/RevokeToken");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/RevokeToken",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "RevokeToken"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "RevokeToken"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the join tokens that are still usable, without their secrets.
@@ -440,30 +502,46 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ListTokensResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListTokens");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListTokens",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "ListTokens"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListTokens"));
             self.inner.unary(req, path, codec).await
         }
         /// Creates a token whose holder acts for a user, within a scope. The holder presents it to `Enroll`,
         /// with the token's id as its name. A holder can create only narrower tokens.
         pub async fn create_scoped_token(
             &mut self,
-            request: impl tonic::IntoRequest<::towline_proto::v1::CreateScopedTokenRequest>,
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::CreateScopedTokenRequest,
+            >,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::CreateScopedTokenResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/CreateScopedToken");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/CreateScopedToken",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateScopedToken"));
@@ -477,12 +555,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::RevokeTokenResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/RevokeScopedToken");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/RevokeScopedToken",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "RevokeScopedToken"));
@@ -491,17 +575,25 @@ pub mod control_plane_client {
         /// Lists a user's scoped tokens, all of them for an operator, or a holder's own and derived ones.
         pub async fn list_scoped_tokens(
             &mut self,
-            request: impl tonic::IntoRequest<::towline_proto::v1::ListScopedTokensRequest>,
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::ListScopedTokensRequest,
+            >,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::ListScopedTokensResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListScopedTokens");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListScopedTokens",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListScopedTokens"));
@@ -515,13 +607,21 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::GetHttpUrlResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/GetHttpUrl");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetHttpUrl",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "GetHttpUrl"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetHttpUrl"));
             self.inner.unary(req, path, codec).await
         }
         /// Creates a bearer token or a one-time link for the HTTP API, with the caller's rights.
@@ -532,12 +632,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::CreateSessionResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/CreateSession");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/CreateSession",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateSession"));
@@ -551,12 +657,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::DeleteSessionResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/DeleteSession");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/DeleteSession",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "DeleteSession"));
@@ -570,13 +682,21 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ListAccessResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListAccess");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListAccess",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "ListAccess"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListAccess"));
             self.inner.unary(req, path, codec).await
         }
         /// Revokes a user or node, rejecting all certificates issued to it so far.
@@ -587,31 +707,46 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::RevokeAccessResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/RevokeAccess");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/RevokeAccess",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "RevokeAccess"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "RevokeAccess"));
             self.inner.unary(req, path, codec).await
         }
         /// Operators only: gives a sandbox with its services, or a run set with its sandboxes, to another
         /// member of its project.
         pub async fn transfer_ownership(
             &mut self,
-            request: impl tonic::IntoRequest<::towline_proto::v1::TransferOwnershipRequest>,
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::TransferOwnershipRequest,
+            >,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::TransferOwnershipResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/TransferOwnership");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/TransferOwnership",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "TransferOwnership"));
@@ -621,46 +756,75 @@ pub mod control_plane_client {
         pub async fn get_key_status(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::GetKeyStatusRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::KeyStatus>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::KeyStatus>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/GetKeyStatus");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetKeyStatus",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "GetKeyStatus"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetKeyStatus"));
             self.inner.unary(req, path, codec).await
         }
         /// Moves the key rotation to its next phase, if nobody is pending. Repeat it to go on.
         pub async fn rotate_keys(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::RotateKeysRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::KeyStatus>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::KeyStatus>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/RotateKeys");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/RotateKeys",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "RotateKeys"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "RotateKeys"));
             self.inner.unary(req, path, codec).await
         }
         /// Members only: admits a user whom an identity provider has authenticated.
         pub async fn sign_on(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::SignOnRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::SignOnResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::SignOnResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/SignOn");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/SignOn",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "SignOn"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "SignOn"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the audit log. A user gets only their own actions, and those on their sandboxes.
@@ -671,13 +835,21 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ListAuditResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListAudit");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListAudit",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "ListAudit"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListAudit"));
             self.inner.unary(req, path, codec).await
         }
         /// Enables the audit log, or changes its limits.
@@ -688,12 +860,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ConfigureAuditResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ConfigureAudit");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ConfigureAudit",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ConfigureAudit"));
@@ -707,26 +885,42 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::RecordAuditResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/RecordAudit");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/RecordAudit",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "RecordAudit"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "RecordAudit"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn create_sandbox(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::CreateSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/CreateSandbox");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/CreateSandbox",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateSandbox"));
@@ -741,12 +935,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::CreateSandboxesResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/CreateSandboxes");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/CreateSandboxes",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateSandboxes"));
@@ -760,28 +960,46 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::CreateGangResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/CreateGang");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/CreateGang",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateGang"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateGang"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns a sandbox by id or name.
         pub async fn get_sandbox(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::GetSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/GetSandbox");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetSandbox",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "GetSandbox"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetSandbox"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn list_sandboxes(
@@ -791,12 +1009,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ListSandboxesResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListSandboxes");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListSandboxes",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListSandboxes"));
@@ -810,14 +1034,21 @@ pub mod control_plane_client {
             tonic::Response<tonic::codec::Streaming<::towline_proto::v1::Sandbox>>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/WatchSandbox");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/WatchSandbox",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "WatchSandbox"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "WatchSandbox"));
             self.inner.server_streaming(req, path, codec).await
         }
         /// Streams all sandboxes visible to the caller, then every change. A disconnected caller can
@@ -829,27 +1060,45 @@ pub mod control_plane_client {
             tonic::Response<tonic::codec::Streaming<::towline_proto::v1::WatchEvent>>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/Watch");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/Watch",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "Watch"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "Watch"));
             self.inner.server_streaming(req, path, codec).await
         }
         pub async fn set_desired(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::SetDesiredRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/SetDesired");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/SetDesired",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "SetDesired"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "SetDesired"));
             self.inner.unary(req, path, codec).await
         }
         /// Clones the memory and disk of a running sandbox on its node. Creates all clones or none.
@@ -860,42 +1109,68 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ForkSandboxResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ForkSandbox");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ForkSandbox",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "ForkSandbox"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ForkSandbox"));
             self.inner.unary(req, path, codec).await
         }
         /// Sets the time after which a sandbox is stopped automatically.
         pub async fn set_expiry(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::SetExpiryRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/SetExpiry");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/SetExpiry",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "SetExpiry"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "SetExpiry"));
             self.inner.unary(req, path, codec).await
         }
         /// Changes the CPUs, memory and GPUs of a sandbox that is not running, effective at its next start.
         pub async fn resize_sandbox(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::ResizeSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ResizeSandbox");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ResizeSandbox",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ResizeSandbox"));
@@ -906,14 +1181,22 @@ pub mod control_plane_client {
         pub async fn plan_sandbox_change(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::ChangeSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::ChangePlan>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ChangePlan>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/PlanSandboxChange");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/PlanSandboxChange",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "PlanSandboxChange"));
@@ -924,14 +1207,22 @@ pub mod control_plane_client {
         pub async fn change_sandbox(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::ChangeSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ChangeSandbox");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ChangeSandbox",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ChangeSandbox"));
@@ -941,16 +1232,25 @@ pub mod control_plane_client {
         pub async fn set_allowance(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::SetAllowanceRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/SetAllowance");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/SetAllowance",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "SetAllowance"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "SetAllowance"));
             self.inner.unary(req, path, codec).await
         }
         /// Issues a short-lived signed ticket for one sandbox, or the image store, on one node.
@@ -961,29 +1261,46 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::IssueTicketResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/IssueTicket");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/IssueTicket",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "IssueTicket"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "IssueTicket"));
             self.inner.unary(req, path, codec).await
         }
         /// Puts a running sandbox to sleep now.
         pub async fn sleep_sandbox(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::SleepSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/SleepSandbox");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/SleepSandbox",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "SleepSandbox"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "SleepSandbox"));
             self.inner.unary(req, path, codec).await
         }
         /// Starts a sleeping sandbox, for any caller that may open streams to it. It changes nothing if the
@@ -991,29 +1308,47 @@ pub mod control_plane_client {
         pub async fn wake_sandbox(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::WakeSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/WakeSandbox");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/WakeSandbox",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "WakeSandbox"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "WakeSandbox"));
             self.inner.unary(req, path, codec).await
         }
         /// Stops a sandbox, unless it could not start again right now with the given size.
         pub async fn stop_for_restart(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::RestartStepRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/StopForRestart");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/StopForRestart",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "StopForRestart"));
@@ -1024,28 +1359,46 @@ pub mod control_plane_client {
         pub async fn boot_sandbox(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::RestartStepRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/BootSandbox");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/BootSandbox",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "BootSandbox"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "BootSandbox"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn set_idle_timeout(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::SetIdleTimeoutRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/SetIdleTimeout");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/SetIdleTimeout",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "SetIdleTimeout"));
@@ -1060,29 +1413,46 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::RenameFolderResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/RenameFolder");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/RenameFolder",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "RenameFolder"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "RenameFolder"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the address of the ingress, which serves previews and the E2B API.
         pub async fn get_ingress(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::GetIngressRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Ingress>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Ingress>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/GetIngress");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetIngress",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "GetIngress"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetIngress"));
             self.inner.unary(req, path, codec).await
         }
         /// Opens a port of a sandbox to the holders of a token. `Sandbox.shares` lists the shares.
@@ -1093,13 +1463,21 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::CreateShareResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/CreateShare");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/CreateShare",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateShare"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateShare"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn delete_share(
@@ -1109,26 +1487,44 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::DeleteShareResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/DeleteShare");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/DeleteShare",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "DeleteShare"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "DeleteShare"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn create_checkpoint(
             &mut self,
-            request: impl tonic::IntoRequest<::towline_proto::v1::CreateCheckpointRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Checkpoint>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::CreateCheckpointRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Checkpoint>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/CreateCheckpoint");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/CreateCheckpoint",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateCheckpoint"));
@@ -1137,14 +1533,22 @@ pub mod control_plane_client {
         pub async fn get_checkpoint(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::GetCheckpointRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Checkpoint>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Checkpoint>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/GetCheckpoint");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetCheckpoint",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetCheckpoint"));
@@ -1157,12 +1561,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ListCheckpointsResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListCheckpoints");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListCheckpoints",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListCheckpoints"));
@@ -1170,17 +1580,25 @@ pub mod control_plane_client {
         }
         pub async fn delete_checkpoint(
             &mut self,
-            request: impl tonic::IntoRequest<::towline_proto::v1::DeleteCheckpointRequest>,
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::DeleteCheckpointRequest,
+            >,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::DeleteCheckpointResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/DeleteCheckpoint");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/DeleteCheckpoint",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "DeleteCheckpoint"));
@@ -1190,14 +1608,22 @@ pub mod control_plane_client {
         pub async fn restore_sandbox(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::RestoreSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/RestoreSandbox");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/RestoreSandbox",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "RestoreSandbox"));
@@ -1207,44 +1633,74 @@ pub mod control_plane_client {
         pub async fn move_sandbox(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::MoveSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/MoveSandbox");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/MoveSandbox",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "MoveSandbox"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "MoveSandbox"));
             self.inner.unary(req, path, codec).await
         }
         /// Records one step of a move between clusters.
         pub async fn set_transit(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::SetTransitRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/SetTransit");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/SetTransit",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "SetTransit"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "SetTransit"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn create_disk(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::CreateDiskRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Disk>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Disk>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/CreateDisk");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/CreateDisk",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateDisk"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateDisk"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn list_disks(
@@ -1254,13 +1710,21 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ListDisksResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListDisks");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListDisks",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "ListDisks"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListDisks"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn delete_disk(
@@ -1270,29 +1734,45 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::DeleteDiskResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/DeleteDisk");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/DeleteDisk",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "DeleteDisk"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "DeleteDisk"));
             self.inner.unary(req, path, codec).await
         }
         /// Nodes only.
         pub async fn report_checkpoint(
             &mut self,
-            request: impl tonic::IntoRequest<::towline_proto::v1::ReportCheckpointRequest>,
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::ReportCheckpointRequest,
+            >,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::ReportCheckpointResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ReportCheckpoint");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ReportCheckpoint",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ReportCheckpoint"));
@@ -1306,12 +1786,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::OpenCheckpointResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/OpenCheckpoint");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/OpenCheckpoint",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "OpenCheckpoint"));
@@ -1325,12 +1811,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ListBucketRootsResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListBucketRoots");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListBucketRoots",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListBucketRoots"));
@@ -1340,30 +1832,49 @@ pub mod control_plane_client {
         pub async fn create_run_set(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::CreateRunSetRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::RunSet>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RunSet>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/CreateRunSet");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/CreateRunSet",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateRunSet"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateRunSet"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn get_run_set(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::GetRunSetRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::RunSet>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RunSet>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/GetRunSet");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetRunSet",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "GetRunSet"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetRunSet"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn list_run_sets(
@@ -1373,59 +1884,95 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ListRunSetsResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListRunSets");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListRunSets",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "ListRunSets"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListRunSets"));
             self.inner.unary(req, path, codec).await
         }
         /// Cancels the unfinished attempts and removes their sandboxes. Finished attempts keep theirs.
         pub async fn cancel_run_set(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::CancelRunSetRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::RunSet>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RunSet>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/CancelRunSet");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/CancelRunSet",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "CancelRunSet"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "CancelRunSet"));
             self.inner.unary(req, path, codec).await
         }
         /// Deletes a run set and all of its sandboxes, and returns its last state.
         pub async fn delete_run_set(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::DeleteRunSetRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::RunSet>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RunSet>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/DeleteRunSet");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/DeleteRunSet",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "DeleteRunSet"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "DeleteRunSet"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn put_image(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::PutImageRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Image>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Image>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/PutImage");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/PutImage",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "PutImage"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "PutImage"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn list_images(
@@ -1435,13 +1982,21 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ListImagesResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListImages");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListImages",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "ListImages"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListImages"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn delete_image(
@@ -1451,29 +2006,45 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::DeleteImageResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/DeleteImage");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/DeleteImage",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "DeleteImage"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "DeleteImage"));
             self.inner.unary(req, path, codec).await
         }
         /// Nodes only: a user has imported, pulled or saved an image, so the user's project may name it.
         pub async fn record_image_upload(
             &mut self,
-            request: impl tonic::IntoRequest<::towline_proto::v1::RecordImageUploadRequest>,
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::RecordImageUploadRequest,
+            >,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::RecordImageUploadResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/RecordImageUpload");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/RecordImageUpload",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "RecordImageUpload"));
@@ -1482,20 +2053,30 @@ pub mod control_plane_client {
         /// Nodes only: NOT_FOUND unless the user may export or push the image.
         pub async fn authorize_image_read(
             &mut self,
-            request: impl tonic::IntoRequest<::towline_proto::v1::AuthorizeImageReadRequest>,
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::AuthorizeImageReadRequest,
+            >,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::AuthorizeImageReadResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/AuthorizeImageRead");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/AuthorizeImageRead",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("towline.v1.ControlPlane", "AuthorizeImageRead"));
+                .insert(
+                    GrpcMethod::new("towline.v1.ControlPlane", "AuthorizeImageRead"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Nodes only: returns those of the caller's images that garbage collection may delete.
@@ -1506,28 +2087,43 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ReviewImagesResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ReviewImages");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ReviewImages",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "ReviewImages"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ReviewImages"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the public signing keys of a project.
         pub async fn list_signing_keys(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::ListSigningKeysRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::SigningKeys>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::SigningKeys>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListSigningKeys");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListSigningKeys",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListSigningKeys"));
@@ -1536,15 +2132,25 @@ pub mod control_plane_client {
         /// Replaces a project's signing key. Signatures of the previous one are no longer trusted.
         pub async fn rotate_signing_key(
             &mut self,
-            request: impl tonic::IntoRequest<::towline_proto::v1::RotateSigningKeyRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::SigningKeys>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::RotateSigningKeyRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::SigningKeys>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/RotateSigningKey");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/RotateSigningKey",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "RotateSigningKey"));
@@ -1560,12 +2166,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::SignStatementResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/SignStatement");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/SignStatement",
+            );
             let mut req = request.into_streaming_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "SignStatement"));
@@ -1579,12 +2191,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::SetAttestationsResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/SetAttestations");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/SetAttestations",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "SetAttestations"));
@@ -1598,12 +2216,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::GetImageTrustResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/GetImageTrust");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetImageTrust",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetImageTrust"));
@@ -1616,12 +2240,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ListImageTrustResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListImageTrust");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListImageTrust",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListImageTrust"));
@@ -1634,12 +2264,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ScanDatabaseStatus>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/GetScanDatabase");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetScanDatabase",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetScanDatabase"));
@@ -1653,12 +2289,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ScanDatabaseStatus>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/SetScanDatabase");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/SetScanDatabase",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "SetScanDatabase"));
@@ -1672,52 +2314,79 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ReportScanResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ReportScan");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ReportScan",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "ReportScan"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ReportScan"));
             self.inner.unary(req, path, codec).await
         }
         /// Operators only: turns the automatic refresh of the vulnerability database on or off.
         pub async fn set_database_refresh(
             &mut self,
-            request: impl tonic::IntoRequest<::towline_proto::v1::SetDatabaseRefreshRequest>,
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::SetDatabaseRefreshRequest,
+            >,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::SetDatabaseRefreshResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/SetDatabaseRefresh");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/SetDatabaseRefresh",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("towline.v1.ControlPlane", "SetDatabaseRefresh"));
+                .insert(
+                    GrpcMethod::new("towline.v1.ControlPlane", "SetDatabaseRefresh"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Shared nodes only: reports the result of `ImageDuties.refresh`.
         pub async fn report_database_refresh(
             &mut self,
-            request: impl tonic::IntoRequest<::towline_proto::v1::ReportDatabaseRefreshRequest>,
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::ReportDatabaseRefreshRequest,
+            >,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::ReportDatabaseRefreshResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/towline.v1.ControlPlane/ReportDatabaseRefresh",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ReportDatabaseRefresh"));
+                .insert(
+                    GrpcMethod::new("towline.v1.ControlPlane", "ReportDatabaseRefresh"),
+                );
             self.inner.unary(req, path, codec).await
         }
         pub async fn list_nodes(
@@ -1727,57 +2396,93 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ListNodesResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListNodes");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListNodes",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "ListNodes"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListNodes"));
             self.inner.unary(req, path, codec).await
         }
         /// Marks a node as unschedulable or schedulable.
         pub async fn cordon_node(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::CordonNodeRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Node>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Node>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/CordonNode");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/CordonNode",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "CordonNode"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "CordonNode"));
             self.inner.unary(req, path, codec).await
         }
         /// Sets or removes a node's operator labels.
         pub async fn label_node(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::LabelNodeRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Node>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Node>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/LabelNode");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/LabelNode",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "LabelNode"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "LabelNode"));
             self.inner.unary(req, path, codec).await
         }
         /// Declares an unresponsive node permanently lost. Its sandboxes become lost or are rescheduled.
         pub async fn declare_node_lost(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::DeclareNodeLostRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Node>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Node>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/DeclareNodeLost");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/DeclareNodeLost",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "DeclareNodeLost"));
@@ -1791,13 +2496,21 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::RemoveNodeResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/RemoveNode");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/RemoveNode",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "RemoveNode"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "RemoveNode"));
             self.inner.unary(req, path, codec).await
         }
         /// Drains nodes, a limited number of sandboxes at a time. They stay cordoned until uncordoned.
@@ -1808,44 +2521,70 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::DrainNodesResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/DrainNodes");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/DrainNodes",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "DrainNodes"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "DrainNodes"));
             self.inner.unary(req, path, codec).await
         }
         /// Nodes only: starts or cancels a drain of the caller, and returns its record.
         pub async fn drain_self(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::DrainSelfRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Node>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Node>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/DrainSelf");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/DrainSelf",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "DrainSelf"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "DrainSelf"));
             self.inner.unary(req, path, codec).await
         }
         /// Reports for each node whether a sandbox would fit now, and if not, why.
         pub async fn explain_placement(
             &mut self,
-            request: impl tonic::IntoRequest<::towline_proto::v1::ExplainPlacementRequest>,
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::ExplainPlacementRequest,
+            >,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::ExplainPlacementResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ExplainPlacement");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ExplainPlacement",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ExplainPlacement"));
@@ -1859,26 +2598,44 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ListOffersResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListOffers");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListOffers",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "ListOffers"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListOffers"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn get_cluster_status(
             &mut self,
-            request: impl tonic::IntoRequest<::towline_proto::v1::GetClusterStatusRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::ClusterStatus>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::GetClusterStatusRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ClusterStatus>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/GetClusterStatus");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetClusterStatus",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetClusterStatus"));
@@ -1892,28 +2649,43 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ListProjectsResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListProjects");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListProjects",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "ListProjects"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListProjects"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the project in which the caller creates sandboxes.
         pub async fn get_own_project(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::GetOwnProjectRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Project>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Project>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/GetOwnProject");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetOwnProject",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetOwnProject"));
@@ -1923,15 +2695,25 @@ pub mod control_plane_client {
         pub async fn set_quota(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::SetQuotaRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Project>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Project>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/SetQuota");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/SetQuota",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "SetQuota"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "SetQuota"));
             self.inner.unary(req, path, codec).await
         }
         /// Checks that the caller may act in a project, and that every member honours the `project` fields
@@ -1943,12 +2725,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::SelectProjectResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/SelectProject");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/SelectProject",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "SelectProject"));
@@ -1962,13 +2750,21 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ListUsageResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListUsage");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListUsage",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "ListUsage"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListUsage"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns what has been reserved and what it has cost, by day, project, user and pool.
@@ -1979,12 +2775,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::GetUsageHistoryResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/GetUsageHistory");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetUsageHistory",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetUsageHistory"));
@@ -1993,15 +2795,25 @@ pub mod control_plane_client {
         /// Returns the cluster's problems, its members and its versions.
         pub async fn get_cluster_health(
             &mut self,
-            request: impl tonic::IntoRequest<::towline_proto::v1::GetClusterHealthRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::ClusterHealth>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::GetClusterHealthRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ClusterHealth>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/GetClusterHealth");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetClusterHealth",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetClusterHealth"));
@@ -2011,14 +2823,22 @@ pub mod control_plane_client {
         pub async fn get_member_health(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::GetMemberHealthRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::MemberHealth>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::MemberHealth>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/GetMemberHealth");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetMemberHealth",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetMemberHealth"));
@@ -2032,12 +2852,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ListNodeHealthResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListNodeHealth");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListNodeHealth",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListNodeHealth"));
@@ -2047,15 +2873,25 @@ pub mod control_plane_client {
         pub async fn get_resource(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::ResourceId>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Resource>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Resource>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/GetResource");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetResource",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "GetResource"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetResource"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the projects, quotas, users or pools that are visible to the caller.
@@ -2066,12 +2902,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ListResourcesResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListResources");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListResources",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListResources"));
@@ -2081,15 +2923,25 @@ pub mod control_plane_client {
         pub async fn put_resource(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::PutResourceRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Resource>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Resource>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/PutResource");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/PutResource",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "PutResource"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "PutResource"));
             self.inner.unary(req, path, codec).await
         }
         /// Deletes a resource, unless it is in use.
@@ -2100,12 +2952,18 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::DeleteResourceResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/DeleteResource");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/DeleteResource",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "DeleteResource"));
@@ -2118,13 +2976,21 @@ pub mod control_plane_client {
             tonic::Response<::towline_proto::v1::ListMembersResponse>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ListMembers");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListMembers",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "ListMembers"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListMembers"));
             self.inner.unary(req, path, codec).await
         }
         /// Promotes or removes a member, or transfers leadership to it. Returns once the intent is
@@ -2132,16 +2998,25 @@ pub mod control_plane_client {
         pub async fn change_member(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::ChangeMemberRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::MemberRecord>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::MemberRecord>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.ControlPlane/ChangeMember");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ChangeMember",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.ControlPlane", "ChangeMember"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ChangeMember"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -2153,7 +3028,7 @@ pub mod control_plane_server {
         dead_code,
         missing_docs,
         clippy::wildcard_imports,
-        clippy::let_unit_value
+        clippy::let_unit_value,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ControlPlaneServer.
@@ -2164,12 +3039,18 @@ pub mod control_plane_server {
         async fn enroll(
             &self,
             request: tonic::Request<::towline_proto::v1::EnrollRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::EnrollResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::EnrollResponse>,
+            tonic::Status,
+        >;
         /// Renews the caller's own certificate.
         async fn renew_certificate(
             &self,
             request: tonic::Request<::towline_proto::v1::RenewCertificateRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::EnrollResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::EnrollResponse>,
+            tonic::Status,
+        >;
         async fn create_token(
             &self,
             request: tonic::Request<::towline_proto::v1::CreateTokenRequest>,
@@ -2270,17 +3151,26 @@ pub mod control_plane_server {
         async fn get_key_status(
             &self,
             request: tonic::Request<::towline_proto::v1::GetKeyStatusRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::KeyStatus>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::KeyStatus>,
+            tonic::Status,
+        >;
         /// Moves the key rotation to its next phase, if nobody is pending. Repeat it to go on.
         async fn rotate_keys(
             &self,
             request: tonic::Request<::towline_proto::v1::RotateKeysRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::KeyStatus>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::KeyStatus>,
+            tonic::Status,
+        >;
         /// Members only: admits a user whom an identity provider has authenticated.
         async fn sign_on(
             &self,
             request: tonic::Request<::towline_proto::v1::SignOnRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::SignOnResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::SignOnResponse>,
+            tonic::Status,
+        >;
         /// Lists the audit log. A user gets only their own actions, and those on their sandboxes.
         async fn list_audit(
             &self,
@@ -2308,7 +3198,10 @@ pub mod control_plane_server {
         async fn create_sandbox(
             &self,
             request: tonic::Request<::towline_proto::v1::CreateSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
         /// Creates up to 1,000 sandboxes, each succeeding or failing independently. If the call fails,
         /// some may have been created; repeat it with the same keys.
         async fn create_sandboxes(
@@ -2330,7 +3223,10 @@ pub mod control_plane_server {
         async fn get_sandbox(
             &self,
             request: tonic::Request<::towline_proto::v1::GetSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
         async fn list_sandboxes(
             &self,
             request: tonic::Request<::towline_proto::v1::ListSandboxesRequest>,
@@ -2341,17 +3237,25 @@ pub mod control_plane_server {
         /// Server streaming response type for the WatchSandbox method.
         type WatchSandboxStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<::towline_proto::v1::Sandbox, tonic::Status>,
-            > + std::marker::Send
+            >
+            + std::marker::Send
             + 'static;
         /// Streams a sandbox's current state and every change. Ends after its deletion.
         async fn watch_sandbox(
             &self,
             request: tonic::Request<::towline_proto::v1::GetSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<Self::WatchSandboxStream>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<Self::WatchSandboxStream>,
+            tonic::Status,
+        >;
         /// Server streaming response type for the Watch method.
         type WatchStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<::towline_proto::v1::WatchEvent, tonic::Status>,
-            > + std::marker::Send
+                Item = std::result::Result<
+                    ::towline_proto::v1::WatchEvent,
+                    tonic::Status,
+                >,
+            >
+            + std::marker::Send
             + 'static;
         /// Streams all sandboxes visible to the caller, then every change. A disconnected caller can
         /// resume from the last bookmark.
@@ -2362,7 +3266,10 @@ pub mod control_plane_server {
         async fn set_desired(
             &self,
             request: tonic::Request<::towline_proto::v1::SetDesiredRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
         /// Clones the memory and disk of a running sandbox on its node. Creates all clones or none.
         async fn fork_sandbox(
             &self,
@@ -2375,29 +3282,44 @@ pub mod control_plane_server {
         async fn set_expiry(
             &self,
             request: tonic::Request<::towline_proto::v1::SetExpiryRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
         /// Changes the CPUs, memory and GPUs of a sandbox that is not running, effective at its next start.
         async fn resize_sandbox(
             &self,
             request: tonic::Request<::towline_proto::v1::ResizeSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
         /// Checks a change of a sandbox's settings against policies, quotas and free resources, and says
         /// what it would take. It changes nothing.
         async fn plan_sandbox_change(
             &self,
             request: tonic::Request<::towline_proto::v1::ChangeSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::ChangePlan>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ChangePlan>,
+            tonic::Status,
+        >;
         /// Changes a sandbox's settings as a whole, or not at all. It neither stops nor moves the sandbox,
         /// and refuses a change that would need that.
         async fn change_sandbox(
             &self,
             request: tonic::Request<::towline_proto::v1::ChangeSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
         /// Adds an allowance to a sandbox, or removes one.
         async fn set_allowance(
             &self,
             request: tonic::Request<::towline_proto::v1::SetAllowanceRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
         /// Issues a short-lived signed ticket for one sandbox, or the image store, on one node.
         async fn issue_ticket(
             &self,
@@ -2410,28 +3332,43 @@ pub mod control_plane_server {
         async fn sleep_sandbox(
             &self,
             request: tonic::Request<::towline_proto::v1::SleepSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
         /// Starts a sleeping sandbox, for any caller that may open streams to it. It changes nothing if the
         /// sandbox is meant to run already, and refuses one that was stopped or paused.
         async fn wake_sandbox(
             &self,
             request: tonic::Request<::towline_proto::v1::WakeSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
         /// Stops a sandbox, unless it could not start again right now with the given size.
         async fn stop_for_restart(
             &self,
             request: tonic::Request<::towline_proto::v1::RestartStepRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
         /// Starts a stopped or sleeping sandbox from its disk, with the given size and without any saved
         /// memory. A refusal changes nothing.
         async fn boot_sandbox(
             &self,
             request: tonic::Request<::towline_proto::v1::RestartStepRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
         async fn set_idle_timeout(
             &self,
             request: tonic::Request<::towline_proto::v1::SetIdleTimeoutRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
         /// Binds the caller's sandboxes and run sets of a folder to its new path. A guest mounts the folder
         /// there from its next boot on.
         async fn rename_folder(
@@ -2445,7 +3382,10 @@ pub mod control_plane_server {
         async fn get_ingress(
             &self,
             request: tonic::Request<::towline_proto::v1::GetIngressRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Ingress>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Ingress>,
+            tonic::Status,
+        >;
         /// Opens a port of a sandbox to the holders of a token. `Sandbox.shares` lists the shares.
         async fn create_share(
             &self,
@@ -2464,11 +3404,17 @@ pub mod control_plane_server {
         async fn create_checkpoint(
             &self,
             request: tonic::Request<::towline_proto::v1::CreateCheckpointRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Checkpoint>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Checkpoint>,
+            tonic::Status,
+        >;
         async fn get_checkpoint(
             &self,
             request: tonic::Request<::towline_proto::v1::GetCheckpointRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Checkpoint>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Checkpoint>,
+            tonic::Status,
+        >;
         async fn list_checkpoints(
             &self,
             request: tonic::Request<::towline_proto::v1::ListCheckpointsRequest>,
@@ -2487,21 +3433,33 @@ pub mod control_plane_server {
         async fn restore_sandbox(
             &self,
             request: tonic::Request<::towline_proto::v1::RestoreSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
         /// Moves a sandbox with its disks to another node. `WatchSandbox` shows the progress.
         async fn move_sandbox(
             &self,
             request: tonic::Request<::towline_proto::v1::MoveSandboxRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
         /// Records one step of a move between clusters.
         async fn set_transit(
             &self,
             request: tonic::Request<::towline_proto::v1::SetTransitRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Sandbox>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
         async fn create_disk(
             &self,
             request: tonic::Request<::towline_proto::v1::CreateDiskRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Disk>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Disk>,
+            tonic::Status,
+        >;
         async fn list_disks(
             &self,
             request: tonic::Request<::towline_proto::v1::ListDisksRequest>,
@@ -2544,11 +3502,17 @@ pub mod control_plane_server {
         async fn create_run_set(
             &self,
             request: tonic::Request<::towline_proto::v1::CreateRunSetRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::RunSet>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RunSet>,
+            tonic::Status,
+        >;
         async fn get_run_set(
             &self,
             request: tonic::Request<::towline_proto::v1::GetRunSetRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::RunSet>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RunSet>,
+            tonic::Status,
+        >;
         async fn list_run_sets(
             &self,
             request: tonic::Request<::towline_proto::v1::ListRunSetsRequest>,
@@ -2560,16 +3524,25 @@ pub mod control_plane_server {
         async fn cancel_run_set(
             &self,
             request: tonic::Request<::towline_proto::v1::CancelRunSetRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::RunSet>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RunSet>,
+            tonic::Status,
+        >;
         /// Deletes a run set and all of its sandboxes, and returns its last state.
         async fn delete_run_set(
             &self,
             request: tonic::Request<::towline_proto::v1::DeleteRunSetRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::RunSet>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RunSet>,
+            tonic::Status,
+        >;
         async fn put_image(
             &self,
             request: tonic::Request<::towline_proto::v1::PutImageRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Image>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Image>,
+            tonic::Status,
+        >;
         async fn list_images(
             &self,
             request: tonic::Request<::towline_proto::v1::ListImagesRequest>,
@@ -2612,16 +3585,24 @@ pub mod control_plane_server {
         async fn list_signing_keys(
             &self,
             request: tonic::Request<::towline_proto::v1::ListSigningKeysRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::SigningKeys>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::SigningKeys>,
+            tonic::Status,
+        >;
         /// Replaces a project's signing key. Signatures of the previous one are no longer trusted.
         async fn rotate_signing_key(
             &self,
             request: tonic::Request<::towline_proto::v1::RotateSigningKeyRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::SigningKeys>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::SigningKeys>,
+            tonic::Status,
+        >;
         /// Nodes only: signs a statement about an image for a person.
         async fn sign_statement(
             &self,
-            request: tonic::Request<tonic::Streaming<::towline_proto::v1::SignStatementRequest>>,
+            request: tonic::Request<
+                tonic::Streaming<::towline_proto::v1::SignStatementRequest>,
+            >,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::SignStatementResponse>,
             tonic::Status,
@@ -2699,17 +3680,26 @@ pub mod control_plane_server {
         async fn cordon_node(
             &self,
             request: tonic::Request<::towline_proto::v1::CordonNodeRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Node>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Node>,
+            tonic::Status,
+        >;
         /// Sets or removes a node's operator labels.
         async fn label_node(
             &self,
             request: tonic::Request<::towline_proto::v1::LabelNodeRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Node>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Node>,
+            tonic::Status,
+        >;
         /// Declares an unresponsive node permanently lost. Its sandboxes become lost or are rescheduled.
         async fn declare_node_lost(
             &self,
             request: tonic::Request<::towline_proto::v1::DeclareNodeLostRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Node>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Node>,
+            tonic::Status,
+        >;
         /// Removes an unresponsive node that has no sandboxes. If it returns, it registers as a new node.
         async fn remove_node(
             &self,
@@ -2730,7 +3720,10 @@ pub mod control_plane_server {
         async fn drain_self(
             &self,
             request: tonic::Request<::towline_proto::v1::DrainSelfRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Node>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Node>,
+            tonic::Status,
+        >;
         /// Reports for each node whether a sandbox would fit now, and if not, why.
         async fn explain_placement(
             &self,
@@ -2750,7 +3743,10 @@ pub mod control_plane_server {
         async fn get_cluster_status(
             &self,
             request: tonic::Request<::towline_proto::v1::GetClusterStatusRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::ClusterStatus>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ClusterStatus>,
+            tonic::Status,
+        >;
         /// Lists the caller's project, or all projects for an operator.
         async fn list_projects(
             &self,
@@ -2763,12 +3759,18 @@ pub mod control_plane_server {
         async fn get_own_project(
             &self,
             request: tonic::Request<::towline_proto::v1::GetOwnProjectRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Project>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Project>,
+            tonic::Status,
+        >;
         /// Sets a project's quota. Existing sandboxes are not affected.
         async fn set_quota(
             &self,
             request: tonic::Request<::towline_proto::v1::SetQuotaRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Project>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Project>,
+            tonic::Status,
+        >;
         /// Checks that the caller may act in a project, and that every member honours the `project` fields
         /// of requests. An older member would ignore them, so call this before setting one.
         async fn select_project(
@@ -2798,12 +3800,18 @@ pub mod control_plane_server {
         async fn get_cluster_health(
             &self,
             request: tonic::Request<::towline_proto::v1::GetClusterHealthRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::ClusterHealth>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ClusterHealth>,
+            tonic::Status,
+        >;
         /// Returns the health of the member that is asked. Only for operators and members.
         async fn get_member_health(
             &self,
             request: tonic::Request<::towline_proto::v1::GetMemberHealthRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::MemberHealth>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::MemberHealth>,
+            tonic::Status,
+        >;
         /// Lists the real disk space of nodes. Only for operators.
         async fn list_node_health(
             &self,
@@ -2816,7 +3824,10 @@ pub mod control_plane_server {
         async fn get_resource(
             &self,
             request: tonic::Request<::towline_proto::v1::ResourceId>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Resource>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Resource>,
+            tonic::Status,
+        >;
         /// Lists the projects, quotas, users or pools that are visible to the caller.
         async fn list_resources(
             &self,
@@ -2829,7 +3840,10 @@ pub mod control_plane_server {
         async fn put_resource(
             &self,
             request: tonic::Request<::towline_proto::v1::PutResourceRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Resource>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Resource>,
+            tonic::Status,
+        >;
         /// Deletes a resource, unless it is in use.
         async fn delete_resource(
             &self,
@@ -2850,7 +3864,10 @@ pub mod control_plane_server {
         async fn change_member(
             &self,
             request: tonic::Request<::towline_proto::v1::ChangeMemberRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::MemberRecord>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::MemberRecord>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct ControlPlaneServer<T> {
@@ -2873,7 +3890,10 @@ pub mod control_plane_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -2928,19 +3948,23 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/Enroll" => {
                     #[allow(non_camel_case_types)]
                     struct EnrollSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::EnrollRequest>
-                        for EnrollSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::EnrollRequest>
+                    for EnrollSvc<T> {
                         type Response = ::towline_proto::v1::EnrollResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<::towline_proto::v1::EnrollRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as ControlPlane>::enroll(&inner, request).await };
+                            let fut = async move {
+                                <T as ControlPlane>::enroll(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2969,19 +3993,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/RenewCertificate" => {
                     #[allow(non_camel_case_types)]
                     struct RenewCertificateSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::RenewCertificateRequest>
-                        for RenewCertificateSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::RenewCertificateRequest,
+                    > for RenewCertificateSvc<T> {
                         type Response = ::towline_proto::v1::EnrollResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::RenewCertificateRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::RenewCertificateRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::renew_certificate(&inner, request).await
+                                <T as ControlPlane>::renew_certificate(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -3011,15 +4042,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/CreateToken" => {
                     #[allow(non_camel_case_types)]
                     struct CreateTokenSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::CreateTokenRequest>
-                        for CreateTokenSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::CreateTokenRequest,
+                    > for CreateTokenSvc<T> {
                         type Response = ::towline_proto::v1::CreateTokenResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::CreateTokenRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::CreateTokenRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -3053,15 +4090,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/RevokeToken" => {
                     #[allow(non_camel_case_types)]
                     struct RevokeTokenSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::RevokeTokenRequest>
-                        for RevokeTokenSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::RevokeTokenRequest,
+                    > for RevokeTokenSvc<T> {
                         type Response = ::towline_proto::v1::RevokeTokenResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::RevokeTokenRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::RevokeTokenRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -3095,15 +4138,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListTokens" => {
                     #[allow(non_camel_case_types)]
                     struct ListTokensSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListTokensRequest>
-                        for ListTokensSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::ListTokensRequest>
+                    for ListTokensSvc<T> {
                         type Response = ::towline_proto::v1::ListTokensResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListTokensRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListTokensRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -3137,19 +4185,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/CreateScopedToken" => {
                     #[allow(non_camel_case_types)]
                     struct CreateScopedTokenSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::CreateScopedTokenRequest>
-                        for CreateScopedTokenSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::CreateScopedTokenRequest,
+                    > for CreateScopedTokenSvc<T> {
                         type Response = ::towline_proto::v1::CreateScopedTokenResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::CreateScopedTokenRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::CreateScopedTokenRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::create_scoped_token(&inner, request).await
+                                <T as ControlPlane>::create_scoped_token(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -3179,19 +4234,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/RevokeScopedToken" => {
                     #[allow(non_camel_case_types)]
                     struct RevokeScopedTokenSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::RevokeTokenRequest>
-                        for RevokeScopedTokenSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::RevokeTokenRequest,
+                    > for RevokeScopedTokenSvc<T> {
                         type Response = ::towline_proto::v1::RevokeTokenResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::RevokeTokenRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::RevokeTokenRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::revoke_scoped_token(&inner, request).await
+                                <T as ControlPlane>::revoke_scoped_token(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -3221,19 +4283,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListScopedTokens" => {
                     #[allow(non_camel_case_types)]
                     struct ListScopedTokensSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListScopedTokensRequest>
-                        for ListScopedTokensSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ListScopedTokensRequest,
+                    > for ListScopedTokensSvc<T> {
                         type Response = ::towline_proto::v1::ListScopedTokensResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListScopedTokensRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListScopedTokensRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::list_scoped_tokens(&inner, request).await
+                                <T as ControlPlane>::list_scoped_tokens(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -3263,15 +4332,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/GetHttpUrl" => {
                     #[allow(non_camel_case_types)]
                     struct GetHttpUrlSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::GetHttpUrlRequest>
-                        for GetHttpUrlSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::GetHttpUrlRequest>
+                    for GetHttpUrlSvc<T> {
                         type Response = ::towline_proto::v1::GetHttpUrlResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::GetHttpUrlRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetHttpUrlRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -3305,15 +4379,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/CreateSession" => {
                     #[allow(non_camel_case_types)]
                     struct CreateSessionSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::CreateSessionRequest>
-                        for CreateSessionSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::CreateSessionRequest,
+                    > for CreateSessionSvc<T> {
                         type Response = ::towline_proto::v1::CreateSessionResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::CreateSessionRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::CreateSessionRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -3347,15 +4427,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/DeleteSession" => {
                     #[allow(non_camel_case_types)]
                     struct DeleteSessionSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::DeleteSessionRequest>
-                        for DeleteSessionSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::DeleteSessionRequest,
+                    > for DeleteSessionSvc<T> {
                         type Response = ::towline_proto::v1::DeleteSessionResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::DeleteSessionRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::DeleteSessionRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -3389,15 +4475,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListAccess" => {
                     #[allow(non_camel_case_types)]
                     struct ListAccessSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListAccessRequest>
-                        for ListAccessSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::ListAccessRequest>
+                    for ListAccessSvc<T> {
                         type Response = ::towline_proto::v1::ListAccessResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListAccessRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListAccessRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -3431,15 +4522,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/RevokeAccess" => {
                     #[allow(non_camel_case_types)]
                     struct RevokeAccessSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::RevokeAccessRequest>
-                        for RevokeAccessSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::RevokeAccessRequest,
+                    > for RevokeAccessSvc<T> {
                         type Response = ::towline_proto::v1::RevokeAccessResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::RevokeAccessRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::RevokeAccessRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -3473,19 +4570,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/TransferOwnership" => {
                     #[allow(non_camel_case_types)]
                     struct TransferOwnershipSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::TransferOwnershipRequest>
-                        for TransferOwnershipSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::TransferOwnershipRequest,
+                    > for TransferOwnershipSvc<T> {
                         type Response = ::towline_proto::v1::TransferOwnershipResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::TransferOwnershipRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::TransferOwnershipRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::transfer_ownership(&inner, request).await
+                                <T as ControlPlane>::transfer_ownership(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -3515,15 +4619,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/GetKeyStatus" => {
                     #[allow(non_camel_case_types)]
                     struct GetKeyStatusSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::GetKeyStatusRequest>
-                        for GetKeyStatusSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::GetKeyStatusRequest,
+                    > for GetKeyStatusSvc<T> {
                         type Response = ::towline_proto::v1::KeyStatus;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::GetKeyStatusRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetKeyStatusRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -3557,15 +4667,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/RotateKeys" => {
                     #[allow(non_camel_case_types)]
                     struct RotateKeysSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::RotateKeysRequest>
-                        for RotateKeysSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::RotateKeysRequest>
+                    for RotateKeysSvc<T> {
                         type Response = ::towline_proto::v1::KeyStatus;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::RotateKeysRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::RotateKeysRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -3599,19 +4714,23 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/SignOn" => {
                     #[allow(non_camel_case_types)]
                     struct SignOnSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::SignOnRequest>
-                        for SignOnSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::SignOnRequest>
+                    for SignOnSvc<T> {
                         type Response = ::towline_proto::v1::SignOnResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<::towline_proto::v1::SignOnRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as ControlPlane>::sign_on(&inner, request).await };
+                            let fut = async move {
+                                <T as ControlPlane>::sign_on(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -3640,15 +4759,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListAudit" => {
                     #[allow(non_camel_case_types)]
                     struct ListAuditSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListAuditRequest>
-                        for ListAuditSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::ListAuditRequest>
+                    for ListAuditSvc<T> {
                         type Response = ::towline_proto::v1::ListAuditResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListAuditRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListAuditRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -3682,15 +4806,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ConfigureAudit" => {
                     #[allow(non_camel_case_types)]
                     struct ConfigureAuditSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ConfigureAuditRequest>
-                        for ConfigureAuditSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ConfigureAuditRequest,
+                    > for ConfigureAuditSvc<T> {
                         type Response = ::towline_proto::v1::ConfigureAuditResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ConfigureAuditRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ConfigureAuditRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -3724,12 +4854,15 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/RecordAudit" => {
                     #[allow(non_camel_case_types)]
                     struct RecordAuditSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::AuditEvent>
-                        for RecordAuditSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::AuditEvent>
+                    for RecordAuditSvc<T> {
                         type Response = ::towline_proto::v1::RecordAuditResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<::towline_proto::v1::AuditEvent>,
@@ -3766,15 +4899,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/CreateSandbox" => {
                     #[allow(non_camel_case_types)]
                     struct CreateSandboxSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::CreateSandboxRequest>
-                        for CreateSandboxSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::CreateSandboxRequest,
+                    > for CreateSandboxSvc<T> {
                         type Response = ::towline_proto::v1::Sandbox;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::CreateSandboxRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::CreateSandboxRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -3808,15 +4947,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/CreateSandboxes" => {
                     #[allow(non_camel_case_types)]
                     struct CreateSandboxesSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::CreateSandboxesRequest>
-                        for CreateSandboxesSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::CreateSandboxesRequest,
+                    > for CreateSandboxesSvc<T> {
                         type Response = ::towline_proto::v1::CreateSandboxesResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::CreateSandboxesRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::CreateSandboxesRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -3850,15 +4995,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/CreateGang" => {
                     #[allow(non_camel_case_types)]
                     struct CreateGangSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::CreateGangRequest>
-                        for CreateGangSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::CreateGangRequest>
+                    for CreateGangSvc<T> {
                         type Response = ::towline_proto::v1::CreateGangResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::CreateGangRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::CreateGangRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -3892,15 +5042,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/GetSandbox" => {
                     #[allow(non_camel_case_types)]
                     struct GetSandboxSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::GetSandboxRequest>
-                        for GetSandboxSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::GetSandboxRequest>
+                    for GetSandboxSvc<T> {
                         type Response = ::towline_proto::v1::Sandbox;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::GetSandboxRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetSandboxRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -3934,15 +5089,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListSandboxes" => {
                     #[allow(non_camel_case_types)]
                     struct ListSandboxesSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListSandboxesRequest>
-                        for ListSandboxesSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ListSandboxesRequest,
+                    > for ListSandboxesSvc<T> {
                         type Response = ::towline_proto::v1::ListSandboxesResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListSandboxesRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListSandboxesRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -3976,18 +5137,22 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/WatchSandbox" => {
                     #[allow(non_camel_case_types)]
                     struct WatchSandboxSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::ServerStreamingService<
-                            ::towline_proto::v1::GetSandboxRequest,
-                        > for WatchSandboxSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::ServerStreamingService<
+                        ::towline_proto::v1::GetSandboxRequest,
+                    > for WatchSandboxSvc<T> {
                         type Response = ::towline_proto::v1::Sandbox;
                         type ResponseStream = T::WatchSandboxStream;
-                        type Future =
-                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::GetSandboxRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetSandboxRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4021,21 +5186,25 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/Watch" => {
                     #[allow(non_camel_case_types)]
                     struct WatchSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::ServerStreamingService<::towline_proto::v1::WatchRequest>
-                        for WatchSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::ServerStreamingService<
+                        ::towline_proto::v1::WatchRequest,
+                    > for WatchSvc<T> {
                         type Response = ::towline_proto::v1::WatchEvent;
                         type ResponseStream = T::WatchStream;
-                        type Future =
-                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<::towline_proto::v1::WatchRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as ControlPlane>::watch(&inner, request).await };
+                            let fut = async move {
+                                <T as ControlPlane>::watch(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4064,15 +5233,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/SetDesired" => {
                     #[allow(non_camel_case_types)]
                     struct SetDesiredSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::SetDesiredRequest>
-                        for SetDesiredSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::SetDesiredRequest>
+                    for SetDesiredSvc<T> {
                         type Response = ::towline_proto::v1::Sandbox;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::SetDesiredRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::SetDesiredRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4106,15 +5280,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ForkSandbox" => {
                     #[allow(non_camel_case_types)]
                     struct ForkSandboxSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ForkSandboxRequest>
-                        for ForkSandboxSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ForkSandboxRequest,
+                    > for ForkSandboxSvc<T> {
                         type Response = ::towline_proto::v1::ForkSandboxResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ForkSandboxRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ForkSandboxRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4148,15 +5328,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/SetExpiry" => {
                     #[allow(non_camel_case_types)]
                     struct SetExpirySvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::SetExpiryRequest>
-                        for SetExpirySvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::SetExpiryRequest>
+                    for SetExpirySvc<T> {
                         type Response = ::towline_proto::v1::Sandbox;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::SetExpiryRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::SetExpiryRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4190,15 +5375,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ResizeSandbox" => {
                     #[allow(non_camel_case_types)]
                     struct ResizeSandboxSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ResizeSandboxRequest>
-                        for ResizeSandboxSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ResizeSandboxRequest,
+                    > for ResizeSandboxSvc<T> {
                         type Response = ::towline_proto::v1::Sandbox;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ResizeSandboxRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ResizeSandboxRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4232,19 +5423,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/PlanSandboxChange" => {
                     #[allow(non_camel_case_types)]
                     struct PlanSandboxChangeSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ChangeSandboxRequest>
-                        for PlanSandboxChangeSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ChangeSandboxRequest,
+                    > for PlanSandboxChangeSvc<T> {
                         type Response = ::towline_proto::v1::ChangePlan;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ChangeSandboxRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ChangeSandboxRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::plan_sandbox_change(&inner, request).await
+                                <T as ControlPlane>::plan_sandbox_change(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -4274,15 +5472,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ChangeSandbox" => {
                     #[allow(non_camel_case_types)]
                     struct ChangeSandboxSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ChangeSandboxRequest>
-                        for ChangeSandboxSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ChangeSandboxRequest,
+                    > for ChangeSandboxSvc<T> {
                         type Response = ::towline_proto::v1::Sandbox;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ChangeSandboxRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ChangeSandboxRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4316,15 +5520,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/SetAllowance" => {
                     #[allow(non_camel_case_types)]
                     struct SetAllowanceSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::SetAllowanceRequest>
-                        for SetAllowanceSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::SetAllowanceRequest,
+                    > for SetAllowanceSvc<T> {
                         type Response = ::towline_proto::v1::Sandbox;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::SetAllowanceRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::SetAllowanceRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4358,15 +5568,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/IssueTicket" => {
                     #[allow(non_camel_case_types)]
                     struct IssueTicketSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::IssueTicketRequest>
-                        for IssueTicketSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::IssueTicketRequest,
+                    > for IssueTicketSvc<T> {
                         type Response = ::towline_proto::v1::IssueTicketResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::IssueTicketRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::IssueTicketRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4400,15 +5616,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/SleepSandbox" => {
                     #[allow(non_camel_case_types)]
                     struct SleepSandboxSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::SleepSandboxRequest>
-                        for SleepSandboxSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::SleepSandboxRequest,
+                    > for SleepSandboxSvc<T> {
                         type Response = ::towline_proto::v1::Sandbox;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::SleepSandboxRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::SleepSandboxRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4442,15 +5664,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/WakeSandbox" => {
                     #[allow(non_camel_case_types)]
                     struct WakeSandboxSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::WakeSandboxRequest>
-                        for WakeSandboxSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::WakeSandboxRequest,
+                    > for WakeSandboxSvc<T> {
                         type Response = ::towline_proto::v1::Sandbox;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::WakeSandboxRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::WakeSandboxRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4484,15 +5712,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/StopForRestart" => {
                     #[allow(non_camel_case_types)]
                     struct StopForRestartSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::RestartStepRequest>
-                        for StopForRestartSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::RestartStepRequest,
+                    > for StopForRestartSvc<T> {
                         type Response = ::towline_proto::v1::Sandbox;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::RestartStepRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::RestartStepRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4526,15 +5760,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/BootSandbox" => {
                     #[allow(non_camel_case_types)]
                     struct BootSandboxSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::RestartStepRequest>
-                        for BootSandboxSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::RestartStepRequest,
+                    > for BootSandboxSvc<T> {
                         type Response = ::towline_proto::v1::Sandbox;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::RestartStepRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::RestartStepRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4568,15 +5808,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/SetIdleTimeout" => {
                     #[allow(non_camel_case_types)]
                     struct SetIdleTimeoutSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::SetIdleTimeoutRequest>
-                        for SetIdleTimeoutSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::SetIdleTimeoutRequest,
+                    > for SetIdleTimeoutSvc<T> {
                         type Response = ::towline_proto::v1::Sandbox;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::SetIdleTimeoutRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::SetIdleTimeoutRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4610,15 +5856,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/RenameFolder" => {
                     #[allow(non_camel_case_types)]
                     struct RenameFolderSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::RenameFolderRequest>
-                        for RenameFolderSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::RenameFolderRequest,
+                    > for RenameFolderSvc<T> {
                         type Response = ::towline_proto::v1::RenameFolderResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::RenameFolderRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::RenameFolderRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4652,15 +5904,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/GetIngress" => {
                     #[allow(non_camel_case_types)]
                     struct GetIngressSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::GetIngressRequest>
-                        for GetIngressSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::GetIngressRequest>
+                    for GetIngressSvc<T> {
                         type Response = ::towline_proto::v1::Ingress;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::GetIngressRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetIngressRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4694,15 +5951,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/CreateShare" => {
                     #[allow(non_camel_case_types)]
                     struct CreateShareSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::CreateShareRequest>
-                        for CreateShareSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::CreateShareRequest,
+                    > for CreateShareSvc<T> {
                         type Response = ::towline_proto::v1::CreateShareResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::CreateShareRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::CreateShareRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4736,15 +5999,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/DeleteShare" => {
                     #[allow(non_camel_case_types)]
                     struct DeleteShareSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::DeleteShareRequest>
-                        for DeleteShareSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::DeleteShareRequest,
+                    > for DeleteShareSvc<T> {
                         type Response = ::towline_proto::v1::DeleteShareResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::DeleteShareRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::DeleteShareRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4778,19 +6047,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/CreateCheckpoint" => {
                     #[allow(non_camel_case_types)]
                     struct CreateCheckpointSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::CreateCheckpointRequest>
-                        for CreateCheckpointSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::CreateCheckpointRequest,
+                    > for CreateCheckpointSvc<T> {
                         type Response = ::towline_proto::v1::Checkpoint;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::CreateCheckpointRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::CreateCheckpointRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::create_checkpoint(&inner, request).await
+                                <T as ControlPlane>::create_checkpoint(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -4820,15 +6096,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/GetCheckpoint" => {
                     #[allow(non_camel_case_types)]
                     struct GetCheckpointSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::GetCheckpointRequest>
-                        for GetCheckpointSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::GetCheckpointRequest,
+                    > for GetCheckpointSvc<T> {
                         type Response = ::towline_proto::v1::Checkpoint;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::GetCheckpointRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetCheckpointRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4862,15 +6144,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListCheckpoints" => {
                     #[allow(non_camel_case_types)]
                     struct ListCheckpointsSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListCheckpointsRequest>
-                        for ListCheckpointsSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ListCheckpointsRequest,
+                    > for ListCheckpointsSvc<T> {
                         type Response = ::towline_proto::v1::ListCheckpointsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListCheckpointsRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListCheckpointsRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4904,19 +6192,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/DeleteCheckpoint" => {
                     #[allow(non_camel_case_types)]
                     struct DeleteCheckpointSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::DeleteCheckpointRequest>
-                        for DeleteCheckpointSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::DeleteCheckpointRequest,
+                    > for DeleteCheckpointSvc<T> {
                         type Response = ::towline_proto::v1::DeleteCheckpointResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::DeleteCheckpointRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::DeleteCheckpointRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::delete_checkpoint(&inner, request).await
+                                <T as ControlPlane>::delete_checkpoint(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -4946,15 +6241,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/RestoreSandbox" => {
                     #[allow(non_camel_case_types)]
                     struct RestoreSandboxSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::RestoreSandboxRequest>
-                        for RestoreSandboxSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::RestoreSandboxRequest,
+                    > for RestoreSandboxSvc<T> {
                         type Response = ::towline_proto::v1::Sandbox;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::RestoreSandboxRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::RestoreSandboxRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -4988,15 +6289,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/MoveSandbox" => {
                     #[allow(non_camel_case_types)]
                     struct MoveSandboxSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::MoveSandboxRequest>
-                        for MoveSandboxSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::MoveSandboxRequest,
+                    > for MoveSandboxSvc<T> {
                         type Response = ::towline_proto::v1::Sandbox;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::MoveSandboxRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::MoveSandboxRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5030,15 +6337,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/SetTransit" => {
                     #[allow(non_camel_case_types)]
                     struct SetTransitSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::SetTransitRequest>
-                        for SetTransitSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::SetTransitRequest>
+                    for SetTransitSvc<T> {
                         type Response = ::towline_proto::v1::Sandbox;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::SetTransitRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::SetTransitRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5072,15 +6384,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/CreateDisk" => {
                     #[allow(non_camel_case_types)]
                     struct CreateDiskSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::CreateDiskRequest>
-                        for CreateDiskSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::CreateDiskRequest>
+                    for CreateDiskSvc<T> {
                         type Response = ::towline_proto::v1::Disk;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::CreateDiskRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::CreateDiskRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5114,15 +6431,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListDisks" => {
                     #[allow(non_camel_case_types)]
                     struct ListDisksSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListDisksRequest>
-                        for ListDisksSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::ListDisksRequest>
+                    for ListDisksSvc<T> {
                         type Response = ::towline_proto::v1::ListDisksResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListDisksRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListDisksRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5156,15 +6478,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/DeleteDisk" => {
                     #[allow(non_camel_case_types)]
                     struct DeleteDiskSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::DeleteDiskRequest>
-                        for DeleteDiskSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::DeleteDiskRequest>
+                    for DeleteDiskSvc<T> {
                         type Response = ::towline_proto::v1::DeleteDiskResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::DeleteDiskRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::DeleteDiskRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5198,19 +6525,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ReportCheckpoint" => {
                     #[allow(non_camel_case_types)]
                     struct ReportCheckpointSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ReportCheckpointRequest>
-                        for ReportCheckpointSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ReportCheckpointRequest,
+                    > for ReportCheckpointSvc<T> {
                         type Response = ::towline_proto::v1::ReportCheckpointResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ReportCheckpointRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ReportCheckpointRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::report_checkpoint(&inner, request).await
+                                <T as ControlPlane>::report_checkpoint(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -5240,15 +6574,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/OpenCheckpoint" => {
                     #[allow(non_camel_case_types)]
                     struct OpenCheckpointSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::OpenCheckpointRequest>
-                        for OpenCheckpointSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::OpenCheckpointRequest,
+                    > for OpenCheckpointSvc<T> {
                         type Response = ::towline_proto::v1::OpenCheckpointResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::OpenCheckpointRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::OpenCheckpointRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5282,19 +6622,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListBucketRoots" => {
                     #[allow(non_camel_case_types)]
                     struct ListBucketRootsSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListBucketRootsRequest>
-                        for ListBucketRootsSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ListBucketRootsRequest,
+                    > for ListBucketRootsSvc<T> {
                         type Response = ::towline_proto::v1::ListBucketRootsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListBucketRootsRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListBucketRootsRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::list_bucket_roots(&inner, request).await
+                                <T as ControlPlane>::list_bucket_roots(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -5324,15 +6671,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/CreateRunSet" => {
                     #[allow(non_camel_case_types)]
                     struct CreateRunSetSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::CreateRunSetRequest>
-                        for CreateRunSetSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::CreateRunSetRequest,
+                    > for CreateRunSetSvc<T> {
                         type Response = ::towline_proto::v1::RunSet;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::CreateRunSetRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::CreateRunSetRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5366,15 +6719,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/GetRunSet" => {
                     #[allow(non_camel_case_types)]
                     struct GetRunSetSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::GetRunSetRequest>
-                        for GetRunSetSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::GetRunSetRequest>
+                    for GetRunSetSvc<T> {
                         type Response = ::towline_proto::v1::RunSet;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::GetRunSetRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetRunSetRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5408,15 +6766,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListRunSets" => {
                     #[allow(non_camel_case_types)]
                     struct ListRunSetsSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListRunSetsRequest>
-                        for ListRunSetsSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ListRunSetsRequest,
+                    > for ListRunSetsSvc<T> {
                         type Response = ::towline_proto::v1::ListRunSetsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListRunSetsRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListRunSetsRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5450,15 +6814,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/CancelRunSet" => {
                     #[allow(non_camel_case_types)]
                     struct CancelRunSetSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::CancelRunSetRequest>
-                        for CancelRunSetSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::CancelRunSetRequest,
+                    > for CancelRunSetSvc<T> {
                         type Response = ::towline_proto::v1::RunSet;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::CancelRunSetRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::CancelRunSetRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5492,15 +6862,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/DeleteRunSet" => {
                     #[allow(non_camel_case_types)]
                     struct DeleteRunSetSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::DeleteRunSetRequest>
-                        for DeleteRunSetSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::DeleteRunSetRequest,
+                    > for DeleteRunSetSvc<T> {
                         type Response = ::towline_proto::v1::RunSet;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::DeleteRunSetRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::DeleteRunSetRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5534,12 +6910,15 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/PutImage" => {
                     #[allow(non_camel_case_types)]
                     struct PutImageSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::PutImageRequest>
-                        for PutImageSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::PutImageRequest>
+                    for PutImageSvc<T> {
                         type Response = ::towline_proto::v1::Image;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<::towline_proto::v1::PutImageRequest>,
@@ -5576,15 +6955,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListImages" => {
                     #[allow(non_camel_case_types)]
                     struct ListImagesSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListImagesRequest>
-                        for ListImagesSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::ListImagesRequest>
+                    for ListImagesSvc<T> {
                         type Response = ::towline_proto::v1::ListImagesResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListImagesRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListImagesRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5618,15 +7002,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/DeleteImage" => {
                     #[allow(non_camel_case_types)]
                     struct DeleteImageSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::DeleteImageRequest>
-                        for DeleteImageSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::DeleteImageRequest,
+                    > for DeleteImageSvc<T> {
                         type Response = ::towline_proto::v1::DeleteImageResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::DeleteImageRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::DeleteImageRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5660,19 +7050,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/RecordImageUpload" => {
                     #[allow(non_camel_case_types)]
                     struct RecordImageUploadSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::RecordImageUploadRequest>
-                        for RecordImageUploadSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::RecordImageUploadRequest,
+                    > for RecordImageUploadSvc<T> {
                         type Response = ::towline_proto::v1::RecordImageUploadResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::RecordImageUploadRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::RecordImageUploadRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::record_image_upload(&inner, request).await
+                                <T as ControlPlane>::record_image_upload(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -5702,19 +7099,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/AuthorizeImageRead" => {
                     #[allow(non_camel_case_types)]
                     struct AuthorizeImageReadSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::AuthorizeImageReadRequest>
-                        for AuthorizeImageReadSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::AuthorizeImageReadRequest,
+                    > for AuthorizeImageReadSvc<T> {
                         type Response = ::towline_proto::v1::AuthorizeImageReadResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::AuthorizeImageReadRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::AuthorizeImageReadRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::authorize_image_read(&inner, request).await
+                                <T as ControlPlane>::authorize_image_read(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -5744,15 +7148,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ReviewImages" => {
                     #[allow(non_camel_case_types)]
                     struct ReviewImagesSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ReviewImagesRequest>
-                        for ReviewImagesSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ReviewImagesRequest,
+                    > for ReviewImagesSvc<T> {
                         type Response = ::towline_proto::v1::ReviewImagesResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ReviewImagesRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ReviewImagesRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5786,19 +7196,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListSigningKeys" => {
                     #[allow(non_camel_case_types)]
                     struct ListSigningKeysSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListSigningKeysRequest>
-                        for ListSigningKeysSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ListSigningKeysRequest,
+                    > for ListSigningKeysSvc<T> {
                         type Response = ::towline_proto::v1::SigningKeys;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListSigningKeysRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListSigningKeysRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::list_signing_keys(&inner, request).await
+                                <T as ControlPlane>::list_signing_keys(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -5828,19 +7245,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/RotateSigningKey" => {
                     #[allow(non_camel_case_types)]
                     struct RotateSigningKeySvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::RotateSigningKeyRequest>
-                        for RotateSigningKeySvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::RotateSigningKeyRequest,
+                    > for RotateSigningKeySvc<T> {
                         type Response = ::towline_proto::v1::SigningKeys;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::RotateSigningKeyRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::RotateSigningKeyRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::rotate_signing_key(&inner, request).await
+                                <T as ControlPlane>::rotate_signing_key(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -5870,13 +7294,16 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/SignStatement" => {
                     #[allow(non_camel_case_types)]
                     struct SignStatementSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::ClientStreamingService<
-                            ::towline_proto::v1::SignStatementRequest,
-                        > for SignStatementSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::ClientStreamingService<
+                        ::towline_proto::v1::SignStatementRequest,
+                    > for SignStatementSvc<T> {
                         type Response = ::towline_proto::v1::SignStatementResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<
@@ -5915,15 +7342,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/SetAttestations" => {
                     #[allow(non_camel_case_types)]
                     struct SetAttestationsSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::SetAttestationsRequest>
-                        for SetAttestationsSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::SetAttestationsRequest,
+                    > for SetAttestationsSvc<T> {
                         type Response = ::towline_proto::v1::SetAttestationsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::SetAttestationsRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::SetAttestationsRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5957,15 +7390,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/GetImageTrust" => {
                     #[allow(non_camel_case_types)]
                     struct GetImageTrustSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::GetImageTrustRequest>
-                        for GetImageTrustSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::GetImageTrustRequest,
+                    > for GetImageTrustSvc<T> {
                         type Response = ::towline_proto::v1::GetImageTrustResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::GetImageTrustRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetImageTrustRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -5999,15 +7438,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListImageTrust" => {
                     #[allow(non_camel_case_types)]
                     struct ListImageTrustSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListImageTrustRequest>
-                        for ListImageTrustSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ListImageTrustRequest,
+                    > for ListImageTrustSvc<T> {
                         type Response = ::towline_proto::v1::ListImageTrustResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListImageTrustRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListImageTrustRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -6041,19 +7486,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/GetScanDatabase" => {
                     #[allow(non_camel_case_types)]
                     struct GetScanDatabaseSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::GetScanDatabaseRequest>
-                        for GetScanDatabaseSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::GetScanDatabaseRequest,
+                    > for GetScanDatabaseSvc<T> {
                         type Response = ::towline_proto::v1::ScanDatabaseStatus;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::GetScanDatabaseRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetScanDatabaseRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::get_scan_database(&inner, request).await
+                                <T as ControlPlane>::get_scan_database(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -6083,19 +7535,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/SetScanDatabase" => {
                     #[allow(non_camel_case_types)]
                     struct SetScanDatabaseSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::SetScanDatabaseRequest>
-                        for SetScanDatabaseSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::SetScanDatabaseRequest,
+                    > for SetScanDatabaseSvc<T> {
                         type Response = ::towline_proto::v1::ScanDatabaseStatus;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::SetScanDatabaseRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::SetScanDatabaseRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::set_scan_database(&inner, request).await
+                                <T as ControlPlane>::set_scan_database(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -6125,15 +7584,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ReportScan" => {
                     #[allow(non_camel_case_types)]
                     struct ReportScanSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ReportScanRequest>
-                        for ReportScanSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::ReportScanRequest>
+                    for ReportScanSvc<T> {
                         type Response = ::towline_proto::v1::ReportScanResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ReportScanRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ReportScanRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -6167,19 +7631,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/SetDatabaseRefresh" => {
                     #[allow(non_camel_case_types)]
                     struct SetDatabaseRefreshSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::SetDatabaseRefreshRequest>
-                        for SetDatabaseRefreshSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::SetDatabaseRefreshRequest,
+                    > for SetDatabaseRefreshSvc<T> {
                         type Response = ::towline_proto::v1::SetDatabaseRefreshResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::SetDatabaseRefreshRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::SetDatabaseRefreshRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::set_database_refresh(&inner, request).await
+                                <T as ControlPlane>::set_database_refresh(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -6209,13 +7680,16 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ReportDatabaseRefresh" => {
                     #[allow(non_camel_case_types)]
                     struct ReportDatabaseRefreshSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<
-                            ::towline_proto::v1::ReportDatabaseRefreshRequest,
-                        > for ReportDatabaseRefreshSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ReportDatabaseRefreshRequest,
+                    > for ReportDatabaseRefreshSvc<T> {
                         type Response = ::towline_proto::v1::ReportDatabaseRefreshResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<
@@ -6224,7 +7698,11 @@ pub mod control_plane_server {
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::report_database_refresh(&inner, request).await
+                                <T as ControlPlane>::report_database_refresh(
+                                        &inner,
+                                        request,
+                                    )
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -6254,15 +7732,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListNodes" => {
                     #[allow(non_camel_case_types)]
                     struct ListNodesSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListNodesRequest>
-                        for ListNodesSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::ListNodesRequest>
+                    for ListNodesSvc<T> {
                         type Response = ::towline_proto::v1::ListNodesResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListNodesRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListNodesRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -6296,15 +7779,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/CordonNode" => {
                     #[allow(non_camel_case_types)]
                     struct CordonNodeSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::CordonNodeRequest>
-                        for CordonNodeSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::CordonNodeRequest>
+                    for CordonNodeSvc<T> {
                         type Response = ::towline_proto::v1::Node;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::CordonNodeRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::CordonNodeRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -6338,15 +7826,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/LabelNode" => {
                     #[allow(non_camel_case_types)]
                     struct LabelNodeSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::LabelNodeRequest>
-                        for LabelNodeSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::LabelNodeRequest>
+                    for LabelNodeSvc<T> {
                         type Response = ::towline_proto::v1::Node;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::LabelNodeRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::LabelNodeRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -6380,19 +7873,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/DeclareNodeLost" => {
                     #[allow(non_camel_case_types)]
                     struct DeclareNodeLostSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::DeclareNodeLostRequest>
-                        for DeclareNodeLostSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::DeclareNodeLostRequest,
+                    > for DeclareNodeLostSvc<T> {
                         type Response = ::towline_proto::v1::Node;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::DeclareNodeLostRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::DeclareNodeLostRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::declare_node_lost(&inner, request).await
+                                <T as ControlPlane>::declare_node_lost(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -6422,15 +7922,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/RemoveNode" => {
                     #[allow(non_camel_case_types)]
                     struct RemoveNodeSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::RemoveNodeRequest>
-                        for RemoveNodeSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::RemoveNodeRequest>
+                    for RemoveNodeSvc<T> {
                         type Response = ::towline_proto::v1::RemoveNodeResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::RemoveNodeRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::RemoveNodeRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -6464,15 +7969,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/DrainNodes" => {
                     #[allow(non_camel_case_types)]
                     struct DrainNodesSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::DrainNodesRequest>
-                        for DrainNodesSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::DrainNodesRequest>
+                    for DrainNodesSvc<T> {
                         type Response = ::towline_proto::v1::DrainNodesResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::DrainNodesRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::DrainNodesRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -6506,15 +8016,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/DrainSelf" => {
                     #[allow(non_camel_case_types)]
                     struct DrainSelfSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::DrainSelfRequest>
-                        for DrainSelfSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::DrainSelfRequest>
+                    for DrainSelfSvc<T> {
                         type Response = ::towline_proto::v1::Node;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::DrainSelfRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::DrainSelfRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -6548,19 +8063,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ExplainPlacement" => {
                     #[allow(non_camel_case_types)]
                     struct ExplainPlacementSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ExplainPlacementRequest>
-                        for ExplainPlacementSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ExplainPlacementRequest,
+                    > for ExplainPlacementSvc<T> {
                         type Response = ::towline_proto::v1::ExplainPlacementResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ExplainPlacementRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ExplainPlacementRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::explain_placement(&inner, request).await
+                                <T as ControlPlane>::explain_placement(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -6590,15 +8112,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListOffers" => {
                     #[allow(non_camel_case_types)]
                     struct ListOffersSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListOffersRequest>
-                        for ListOffersSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::ListOffersRequest>
+                    for ListOffersSvc<T> {
                         type Response = ::towline_proto::v1::ListOffersResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListOffersRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListOffersRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -6632,19 +8159,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/GetClusterStatus" => {
                     #[allow(non_camel_case_types)]
                     struct GetClusterStatusSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::GetClusterStatusRequest>
-                        for GetClusterStatusSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::GetClusterStatusRequest,
+                    > for GetClusterStatusSvc<T> {
                         type Response = ::towline_proto::v1::ClusterStatus;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::GetClusterStatusRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetClusterStatusRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::get_cluster_status(&inner, request).await
+                                <T as ControlPlane>::get_cluster_status(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -6674,15 +8208,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListProjects" => {
                     #[allow(non_camel_case_types)]
                     struct ListProjectsSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListProjectsRequest>
-                        for ListProjectsSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ListProjectsRequest,
+                    > for ListProjectsSvc<T> {
                         type Response = ::towline_proto::v1::ListProjectsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListProjectsRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListProjectsRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -6716,15 +8256,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/GetOwnProject" => {
                     #[allow(non_camel_case_types)]
                     struct GetOwnProjectSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::GetOwnProjectRequest>
-                        for GetOwnProjectSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::GetOwnProjectRequest,
+                    > for GetOwnProjectSvc<T> {
                         type Response = ::towline_proto::v1::Project;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::GetOwnProjectRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetOwnProjectRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -6758,12 +8304,15 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/SetQuota" => {
                     #[allow(non_camel_case_types)]
                     struct SetQuotaSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::SetQuotaRequest>
-                        for SetQuotaSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::SetQuotaRequest>
+                    for SetQuotaSvc<T> {
                         type Response = ::towline_proto::v1::Project;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<::towline_proto::v1::SetQuotaRequest>,
@@ -6800,15 +8349,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/SelectProject" => {
                     #[allow(non_camel_case_types)]
                     struct SelectProjectSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::SelectProjectRequest>
-                        for SelectProjectSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::SelectProjectRequest,
+                    > for SelectProjectSvc<T> {
                         type Response = ::towline_proto::v1::SelectProjectResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::SelectProjectRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::SelectProjectRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -6842,15 +8397,20 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListUsage" => {
                     #[allow(non_camel_case_types)]
                     struct ListUsageSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListUsageRequest>
-                        for ListUsageSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::ListUsageRequest>
+                    for ListUsageSvc<T> {
                         type Response = ::towline_proto::v1::ListUsageResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListUsageRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListUsageRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -6884,19 +8444,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/GetUsageHistory" => {
                     #[allow(non_camel_case_types)]
                     struct GetUsageHistorySvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::GetUsageHistoryRequest>
-                        for GetUsageHistorySvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::GetUsageHistoryRequest,
+                    > for GetUsageHistorySvc<T> {
                         type Response = ::towline_proto::v1::GetUsageHistoryResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::GetUsageHistoryRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetUsageHistoryRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::get_usage_history(&inner, request).await
+                                <T as ControlPlane>::get_usage_history(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -6926,19 +8493,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/GetClusterHealth" => {
                     #[allow(non_camel_case_types)]
                     struct GetClusterHealthSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::GetClusterHealthRequest>
-                        for GetClusterHealthSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::GetClusterHealthRequest,
+                    > for GetClusterHealthSvc<T> {
                         type Response = ::towline_proto::v1::ClusterHealth;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::GetClusterHealthRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetClusterHealthRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::get_cluster_health(&inner, request).await
+                                <T as ControlPlane>::get_cluster_health(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -6968,19 +8542,26 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/GetMemberHealth" => {
                     #[allow(non_camel_case_types)]
                     struct GetMemberHealthSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::GetMemberHealthRequest>
-                        for GetMemberHealthSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::GetMemberHealthRequest,
+                    > for GetMemberHealthSvc<T> {
                         type Response = ::towline_proto::v1::MemberHealth;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::GetMemberHealthRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetMemberHealthRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as ControlPlane>::get_member_health(&inner, request).await
+                                <T as ControlPlane>::get_member_health(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -7010,15 +8591,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListNodeHealth" => {
                     #[allow(non_camel_case_types)]
                     struct ListNodeHealthSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListNodeHealthRequest>
-                        for ListNodeHealthSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ListNodeHealthRequest,
+                    > for ListNodeHealthSvc<T> {
                         type Response = ::towline_proto::v1::ListNodeHealthResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListNodeHealthRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListNodeHealthRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -7052,12 +8639,15 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/GetResource" => {
                     #[allow(non_camel_case_types)]
                     struct GetResourceSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ResourceId>
-                        for GetResourceSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::ResourceId>
+                    for GetResourceSvc<T> {
                         type Response = ::towline_proto::v1::Resource;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<::towline_proto::v1::ResourceId>,
@@ -7094,15 +8684,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListResources" => {
                     #[allow(non_camel_case_types)]
                     struct ListResourcesSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListResourcesRequest>
-                        for ListResourcesSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ListResourcesRequest,
+                    > for ListResourcesSvc<T> {
                         type Response = ::towline_proto::v1::ListResourcesResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListResourcesRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListResourcesRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -7136,15 +8732,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/PutResource" => {
                     #[allow(non_camel_case_types)]
                     struct PutResourceSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::PutResourceRequest>
-                        for PutResourceSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::PutResourceRequest,
+                    > for PutResourceSvc<T> {
                         type Response = ::towline_proto::v1::Resource;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::PutResourceRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::PutResourceRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -7178,15 +8780,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/DeleteResource" => {
                     #[allow(non_camel_case_types)]
                     struct DeleteResourceSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::DeleteResourceRequest>
-                        for DeleteResourceSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::DeleteResourceRequest,
+                    > for DeleteResourceSvc<T> {
                         type Response = ::towline_proto::v1::DeleteResourceResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::DeleteResourceRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::DeleteResourceRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -7220,15 +8828,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ListMembers" => {
                     #[allow(non_camel_case_types)]
                     struct ListMembersSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ListMembersRequest>
-                        for ListMembersSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ListMembersRequest,
+                    > for ListMembersSvc<T> {
                         type Response = ::towline_proto::v1::ListMembersResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ListMembersRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListMembersRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -7262,15 +8876,21 @@ pub mod control_plane_server {
                 "/towline.v1.ControlPlane/ChangeMember" => {
                     #[allow(non_camel_case_types)]
                     struct ChangeMemberSvc<T: ControlPlane>(pub Arc<T>);
-                    impl<T: ControlPlane>
-                        tonic::server::UnaryService<::towline_proto::v1::ChangeMemberRequest>
-                        for ChangeMemberSvc<T>
-                    {
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ChangeMemberRequest,
+                    > for ChangeMemberSvc<T> {
                         type Response = ::towline_proto::v1::MemberRecord;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<::towline_proto::v1::ChangeMemberRequest>,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ChangeMemberRequest,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -7301,16 +8921,25 @@ pub mod control_plane_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(http::header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -7339,10 +8968,10 @@ pub mod node_uplink_client {
         dead_code,
         missing_docs,
         clippy::wildcard_imports,
-        clippy::let_unit_value
+        clippy::let_unit_value,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     #[derive(Debug, Clone)]
     pub struct NodeUplinkClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -7381,13 +9010,14 @@ pub mod node_uplink_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             NodeUplinkClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -7426,18 +9056,28 @@ pub mod node_uplink_client {
         /// full desired set follows, ended by a `bookmark`, and then every change.
         pub async fn session(
             &mut self,
-            request: impl tonic::IntoStreamingRequest<Message = ::towline_proto::v1::NodeReport>,
+            request: impl tonic::IntoStreamingRequest<
+                Message = ::towline_proto::v1::NodeReport,
+            >,
         ) -> std::result::Result<
             tonic::Response<tonic::codec::Streaming<::towline_proto::v1::NodeDirective>>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.NodeUplink/Session");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.NodeUplink/Session",
+            );
             let mut req = request.into_streaming_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.NodeUplink", "Session"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.NodeUplink", "Session"));
             self.inner.streaming(req, path, codec).await
         }
     }
@@ -7449,7 +9089,7 @@ pub mod node_uplink_server {
         dead_code,
         missing_docs,
         clippy::wildcard_imports,
-        clippy::let_unit_value
+        clippy::let_unit_value,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with NodeUplinkServer.
@@ -7457,8 +9097,12 @@ pub mod node_uplink_server {
     pub trait NodeUplink: std::marker::Send + std::marker::Sync + 'static {
         /// Server streaming response type for the Session method.
         type SessionStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<::towline_proto::v1::NodeDirective, tonic::Status>,
-            > + std::marker::Send
+                Item = std::result::Result<
+                    ::towline_proto::v1::NodeDirective,
+                    tonic::Status,
+                >,
+            >
+            + std::marker::Send
             + 'static;
         /// A node's session. The first report is `register` and the first directive is `registered`. The
         /// full desired set follows, ended by a `bookmark`, and then every change.
@@ -7488,7 +9132,10 @@ pub mod node_uplink_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -7543,14 +9190,16 @@ pub mod node_uplink_server {
                 "/towline.v1.NodeUplink/Session" => {
                     #[allow(non_camel_case_types)]
                     struct SessionSvc<T: NodeUplink>(pub Arc<T>);
-                    impl<T: NodeUplink>
-                        tonic::server::StreamingService<::towline_proto::v1::NodeReport>
-                        for SessionSvc<T>
-                    {
+                    impl<
+                        T: NodeUplink,
+                    > tonic::server::StreamingService<::towline_proto::v1::NodeReport>
+                    for SessionSvc<T> {
                         type Response = ::towline_proto::v1::NodeDirective;
                         type ResponseStream = T::SessionStream;
-                        type Future =
-                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<
@@ -7558,8 +9207,9 @@ pub mod node_uplink_server {
                             >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as NodeUplink>::session(&inner, request).await };
+                            let fut = async move {
+                                <T as NodeUplink>::session(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -7585,16 +9235,25 @@ pub mod node_uplink_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(http::header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -7623,10 +9282,10 @@ pub mod replication_client {
         dead_code,
         missing_docs,
         clippy::wildcard_imports,
-        clippy::let_unit_value
+        clippy::let_unit_value,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     #[derive(Debug, Clone)]
     pub struct ReplicationClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -7665,13 +9324,14 @@ pub mod replication_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             ReplicationClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -7710,62 +9370,105 @@ pub mod replication_client {
         pub async fn join(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::JoinRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::JoinResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::JoinResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.Replication/Join");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.Replication/Join",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.Replication", "Join"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.Replication", "Join"));
             self.inner.unary(req, path, codec).await
         }
         /// Sends Raft messages to this member, in order. The response only marks the end of the stream.
         pub async fn carry(
             &mut self,
-            request: impl tonic::IntoStreamingRequest<Message = ::towline_proto::v1::CarryRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Carried>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            request: impl tonic::IntoStreamingRequest<
+                Message = ::towline_proto::v1::CarryRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Carried>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.Replication/Carry");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.Replication/Carry",
+            );
             let mut req = request.into_streaming_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.Replication", "Carry"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.Replication", "Carry"));
             self.inner.client_streaming(req, path, codec).await
         }
         /// Sends one snapshot and its Raft message. If the stream breaks, the received part is kept for
         /// some minutes.
         pub async fn carry_snapshot(
             &mut self,
-            request: impl tonic::IntoStreamingRequest<Message = ::towline_proto::v1::SnapshotPiece>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Carried>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            request: impl tonic::IntoStreamingRequest<
+                Message = ::towline_proto::v1::SnapshotPiece,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Carried>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/towline.v1.Replication/CarrySnapshot");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.Replication/CarrySnapshot",
+            );
             let mut req = request.into_streaming_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.Replication", "CarrySnapshot"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.Replication", "CarrySnapshot"));
             self.inner.client_streaming(req, path, codec).await
         }
         /// Returns how much of a snapshot has been received, so that the caller can resume from there.
         pub async fn ask_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::SnapshotLabel>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::SnapshotArrived>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::SnapshotArrived>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/towline.v1.Replication/AskSnapshot");
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.Replication/AskSnapshot",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("towline.v1.Replication", "AskSnapshot"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.Replication", "AskSnapshot"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -7777,7 +9480,7 @@ pub mod replication_server {
         dead_code,
         missing_docs,
         clippy::wildcard_imports,
-        clippy::let_unit_value
+        clippy::let_unit_value,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ReplicationServer.
@@ -7787,23 +9490,35 @@ pub mod replication_server {
         async fn join(
             &self,
             request: tonic::Request<::towline_proto::v1::JoinRequest>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::JoinResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::JoinResponse>,
+            tonic::Status,
+        >;
         /// Sends Raft messages to this member, in order. The response only marks the end of the stream.
         async fn carry(
             &self,
             request: tonic::Request<tonic::Streaming<::towline_proto::v1::CarryRequest>>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Carried>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Carried>,
+            tonic::Status,
+        >;
         /// Sends one snapshot and its Raft message. If the stream breaks, the received part is kept for
         /// some minutes.
         async fn carry_snapshot(
             &self,
             request: tonic::Request<tonic::Streaming<::towline_proto::v1::SnapshotPiece>>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::Carried>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Carried>,
+            tonic::Status,
+        >;
         /// Returns how much of a snapshot has been received, so that the caller can resume from there.
         async fn ask_snapshot(
             &self,
             request: tonic::Request<::towline_proto::v1::SnapshotLabel>,
-        ) -> std::result::Result<tonic::Response<::towline_proto::v1::SnapshotArrived>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::SnapshotArrived>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct ReplicationServer<T> {
@@ -7826,7 +9541,10 @@ pub mod replication_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -7881,19 +9599,23 @@ pub mod replication_server {
                 "/towline.v1.Replication/Join" => {
                     #[allow(non_camel_case_types)]
                     struct JoinSvc<T: Replication>(pub Arc<T>);
-                    impl<T: Replication>
-                        tonic::server::UnaryService<::towline_proto::v1::JoinRequest>
-                        for JoinSvc<T>
-                    {
+                    impl<
+                        T: Replication,
+                    > tonic::server::UnaryService<::towline_proto::v1::JoinRequest>
+                    for JoinSvc<T> {
                         type Response = ::towline_proto::v1::JoinResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<::towline_proto::v1::JoinRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as Replication>::join(&inner, request).await };
+                            let fut = async move {
+                                <T as Replication>::join(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -7922,12 +9644,16 @@ pub mod replication_server {
                 "/towline.v1.Replication/Carry" => {
                     #[allow(non_camel_case_types)]
                     struct CarrySvc<T: Replication>(pub Arc<T>);
-                    impl<T: Replication>
-                        tonic::server::ClientStreamingService<::towline_proto::v1::CarryRequest>
-                        for CarrySvc<T>
-                    {
+                    impl<
+                        T: Replication,
+                    > tonic::server::ClientStreamingService<
+                        ::towline_proto::v1::CarryRequest,
+                    > for CarrySvc<T> {
                         type Response = ::towline_proto::v1::Carried;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<
@@ -7935,8 +9661,9 @@ pub mod replication_server {
                             >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as Replication>::carry(&inner, request).await };
+                            let fut = async move {
+                                <T as Replication>::carry(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -7965,12 +9692,16 @@ pub mod replication_server {
                 "/towline.v1.Replication/CarrySnapshot" => {
                     #[allow(non_camel_case_types)]
                     struct CarrySnapshotSvc<T: Replication>(pub Arc<T>);
-                    impl<T: Replication>
-                        tonic::server::ClientStreamingService<::towline_proto::v1::SnapshotPiece>
-                        for CarrySnapshotSvc<T>
-                    {
+                    impl<
+                        T: Replication,
+                    > tonic::server::ClientStreamingService<
+                        ::towline_proto::v1::SnapshotPiece,
+                    > for CarrySnapshotSvc<T> {
                         type Response = ::towline_proto::v1::Carried;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<
@@ -8009,12 +9740,15 @@ pub mod replication_server {
                 "/towline.v1.Replication/AskSnapshot" => {
                     #[allow(non_camel_case_types)]
                     struct AskSnapshotSvc<T: Replication>(pub Arc<T>);
-                    impl<T: Replication>
-                        tonic::server::UnaryService<::towline_proto::v1::SnapshotLabel>
-                        for AskSnapshotSvc<T>
-                    {
+                    impl<
+                        T: Replication,
+                    > tonic::server::UnaryService<::towline_proto::v1::SnapshotLabel>
+                    for AskSnapshotSvc<T> {
                         type Response = ::towline_proto::v1::SnapshotArrived;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<::towline_proto::v1::SnapshotLabel>,
@@ -8048,16 +9782,25 @@ pub mod replication_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(http::header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }

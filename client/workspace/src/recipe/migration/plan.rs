@@ -436,7 +436,7 @@ pub fn inherited_layers(config: &Value, layers: usize) -> Option<usize> {
 }
 
 /// Fuzz entry point: migrates arbitrary text onto an empty base.
-pub(crate) fn fuzz(text: &str) {
+pub fn fuzz(text: &str) {
     let files = Files::default();
     let settings = ImageConfig { user: "1".into(), ..ImageConfig::default() };
     let args = BTreeMap::new();
