@@ -31,7 +31,10 @@ pub struct BuildBaseArgs {
     /// Mirror of Debian's security updates [default: --debian-mirror with `-security` added]
     #[arg(long, value_name = "URL", requires = "debian_mirror", value_parser = parse_mirror)]
     security_mirror: Option<String>,
-    /// Registry from which Node.js, npm and Yarn come [default: the public one]
+    /// Mirror of the releases of Node.js [default: the Node.js project's site]
+    #[arg(long, value_name = "URL", value_parser = parse_mirror)]
+    node_mirror: Option<String>,
+    /// Registry from which Yarn comes [default: the public one]
     #[arg(long, value_name = "URL", value_parser = parse_mirror)]
     npm_registry: Option<String>,
     /// Policy of the sandbox that installs the packages [default: public]
@@ -78,6 +81,7 @@ impl BuildBaseArgs {
         let mirrors = Mirrors {
             debian: self.debian_mirror.clone(),
             debian_security: self.security_mirror.clone(),
+            node: self.node_mirror.clone(),
             npm: self.npm_registry.clone(),
         };
         Options { image: self.image.clone(), mirrors, sandbox }

@@ -34,7 +34,9 @@ pub struct Mirrors {
     pub debian: Option<String>,
     /// A mirror of Debian's security updates.
     pub debian_security: Option<String>,
-    /// An npm registry.
+    /// A mirror of the releases of Node.js.
+    pub node: Option<String>,
+    /// An npm registry, from which Yarn comes.
     pub npm: Option<String>,
 }
 
@@ -45,6 +47,7 @@ impl Mirrors {
         let urls = [
             ("DEBIAN_MIRROR", &self.debian),
             ("DEBIAN_SECURITY_MIRROR", &self.debian_security),
+            ("NODE_MIRROR", &self.node),
             ("NPM_REGISTRY", &self.npm),
         ];
         urls.into_iter().filter_map(|(name, url)| Some(format!("{name}={}", url.as_ref()?).into()))
@@ -85,8 +88,8 @@ impl Builder<'_> {
         if !self.run(install, b"").await? {
             let text = format!("could not install the packages of the recipe {name}");
             return Err(Failure::new(text).hint(
-                "correct the error above; `tow why` lists what the policy has blocked, and \
-                 `--debian-mirror` and `--npm-registry` choose other sources",
+                "correct the error above, and check that the policy allows the sources; \
+                 `--debian-mirror`, `--node-mirror` and `--npm-registry` choose others",
             ));
         }
 
