@@ -1,6 +1,6 @@
 #!/bin/sh
-# Builds a hardened base in the current Towline project, like `tow image base`, but installs its
-# packages on this machine. The cluster then needs no network. The images have no provenance.
+# Builds a hardened base in the current Towline project, like `tow image build-base`, but installs
+# its packages on this machine. The cluster then needs no network. The images have no provenance.
 #
 #   build.sh RECIPE [FLAG]...            download, import as hardened-RECIPE:dev and debian-RECIPE:full,
 #                                        and harden as hardened-RECIPE with these further flags

@@ -3,7 +3,7 @@
 #
 #   install.sh RECIPE
 #
-# `tow image base` runs this in a sandbox, and build.sh in a chroot. DEBIAN_MIRROR,
+# `tow image build-base` runs this in a sandbox, and build.sh in a chroot. DEBIAN_MIRROR,
 # DEBIAN_SECURITY_MIRROR, NODE_MIRROR and NPM_REGISTRY replace the sources of packages. Nothing that
 # stays in the system may depend on them, on the time or on the machine, so that equal packages give
 # equal images.
