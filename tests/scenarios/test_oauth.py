@@ -154,6 +154,18 @@ class Logins(Case):
         self.assertEqual(self.text(gateway, site.name, "write"), site.page)
         self.assertEqual((self.status(site)["scopes"], site.count("registered")), (["write"], 0))
 
+    def test_a_clients_password_does_not_follow_the_server_to_another_issuer(self):
+        site = self.signed_in(f'oauth = {{ client_id = "{CLIENT}", client_secret = "{PASSWORD}", redirect_uri = "{REDIRECT}" }}')
+        log_in(user(), site.name)
+
+        site.set(issuer_host=site.settings["server_host"])
+        self.assertIn(f"`tow mcp logout {site.name}`", log_in(user(), site.name, check=False).err)
+        self.assertEqual(site.count("authorization_code"), 2)
+
+        user().tow("mcp", "logout", site.name)
+        log_in(user(), site.name)
+        self.assertEqual(self.status(site)["issuer"], f"https://mcp.forge.example:{PORT}/{site.name}")
+
     def test_the_next_sign_in_asks_for_a_scope_that_was_missing(self):
         site, gateway = self.signed_in(), self.gateway()
         with self.fails(rf"lacks a permission \(write\).*tow mcp login {site.name}"):

@@ -63,6 +63,12 @@ pub enum OAuthError {
          and set `oauth.client_id` in the server's catalog entry"
     )]
     NoRegistration,
+    #[error(
+        "it now names another authorisation server, `{}`, which would receive your \
+         `oauth.client_secret`. If you trust that one, run `tow mcp logout {server}` and sign in again",
+        human::printable(&human::shortened(endpoint, QUOTE_MAX))
+    )]
+    OtherIssuer { server: String, endpoint: String },
     #[error("could not listen at `{0}` for the browser: {1}")]
     Listen(String, io::Error),
     #[error("this is not the address of the browser's last page in this sign-in")]

@@ -129,6 +129,13 @@ impl Login {
         let (mut manager, metadata) = discover(&parsed, Arc::new(http)).await?;
 
         let earlier = store.read(server).ok().flatten().filter(|earlier| earlier.url == url);
+        if let Some(earlier) = &earlier
+            && would_leak_secret(&settings, &earlier.client, &metadata)
+        {
+            let endpoint = metadata.token_endpoint;
+            return Err(OAuthError::OtherIssuer { server: server.to_owned(), endpoint });
+        }
+
         let suggested = manager.select_initial_scopes(&[]).await;
         let scopes = scopes(&settings, suggested, earlier.as_ref(), &metadata);
         let scope_names: Vec<&str> = scopes.iter().map(String::as_str).collect();
@@ -235,6 +242,13 @@ fn ping(url: &Url) -> reqwest::Request {
     headers.insert(ACCEPT, HeaderValue::from_static("application/json, text/event-stream"));
     *request.body_mut() = Some(r#"{"jsonrpc":"2.0","id":0,"method":"ping"}"#.into());
     request
+}
+
+/// Returns whether the client's password would go to another address than in the earlier sign-in.
+/// The remote server names that address, and could otherwise collect the password for itself.
+fn would_leak_secret(settings: &OAuth, earlier: &Client, metadata: &AuthorizationMetadata) -> bool {
+    let has_same_secret = earlier.secret.is_some() && settings.client_secret == earlier.secret;
+    has_same_secret && metadata.token_endpoint != earlier.token_endpoint
 }
 
 /// Returns the scopes to ask for: the entry's, or else all that the server has asked for so far.
