@@ -12,6 +12,7 @@ from table import GATE, ROOT, RustTests, Shard, Table, matches
 NEXTEST = ["--workspace", "--locked", "--cargo-quiet", "--run-ignored", "all"]
 # Its tests read the checkout, so their result can change while their executable does not.
 ALWAYS_CHANGED = "towline-tidy"
+CPUINFO = Path("/proc/cpuinfo")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -59,6 +60,16 @@ def version(test: Test) -> str:
     return f"{test.executable} {os.stat(test.executable).st_mtime_ns}"
 
 
+def accelerator(cpuinfo: str) -> dict[str, str]:
+    """Returns the variable that spares tests a hopeless trial of KVM.
+
+    A machine without hardware virtualisation can still have a /dev/kvm. Each node would then wait 30
+    seconds for its trial.
+    """
+    has_virtualisation = not {"vmx", "svm"}.isdisjoint(cpuinfo.split())
+    return {} if has_virtualisation else {"TOWLINE_ACCEL": "tcg"}
+
+
 def run(table: Table, shard: Shard, env: dict[str, str], folder: Path) -> bool:
     tests = list_tests()
     passed_file = Path(env["TOWLINE_TARGET"], "passed-executables")
@@ -81,6 +92,7 @@ def run(table: Table, shard: Shard, env: dict[str, str], folder: Path) -> bool:
     report = ROOT / "target/nextest" / profile / "junit.xml"
     report.unlink(missing_ok=True)
     command = ["cargo", "nextest", "run", *NEXTEST, "--profile", profile, "--filterset", " & ".join(terms)]
+    env = accelerator(CPUINFO.read_text() if CPUINFO.exists() else "") | env
     has_passed = subprocess.run(command, env=env, check=False).returncode == 0
     if report.exists():
         report.rename(folder / "rust.xml")

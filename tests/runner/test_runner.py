@@ -87,6 +87,11 @@ def test_an_ignored_test_needs_a_suite_and_a_pattern_needs_a_test():
     assert errors("fast::boot") == ["no suite", "no test"]
 
 
+def test_kvm_is_tried_only_with_hardware_virtualisation():
+    assert rust.accelerator("flags\t: fpu svm_lock hypervisor\n") == {"TOWLINE_ACCEL": "tcg"}
+    assert rust.accelerator("flags\t: fpu svm\n") == rust.accelerator("flags\t: vmx fpu\n") == {}
+
+
 def test_a_suite_that_was_asked_for_fails_if_it_cannot_run():
     env = os.environ | {"TOWLINE_GPUS": ""}
     done = subprocess.run([sys.executable, table.ROOT / "tests/runner", "run", "gpu"], env=env, check=False,

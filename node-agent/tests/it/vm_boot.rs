@@ -102,7 +102,11 @@ async fn source(handle: &MuxHandle, len: u64) -> Duration {
 #[test]
 fn vm_boots_and_transfers_data() {
     run_async(async {
-        let Some(driver) = driver().await else { return };
+        // This test always tries KVM, so that it also covers the fallback to emulation.
+        let Some(mut config) = config() else { return };
+        config.accel = AccelChoice::Auto;
+        let driver = Qemu::new(config).await.unwrap();
+
         let capabilities = driver.capabilities();
         println!("{capabilities:?}");
         if capabilities.accel == Accel::Tcg {

@@ -14,7 +14,7 @@ use towline_node_agent::vm::cloud_hypervisor::{
 };
 use towline_node_agent::vm::guest_link::{GuestLink, GuestLinkError};
 use towline_node_agent::vm::process::Process;
-use towline_node_agent::vm::qemu::{AccelChoice, Qemu, QemuConfig};
+use towline_node_agent::vm::qemu::{Qemu, QemuConfig};
 use towline_node_agent::vm::{
     Capabilities, DiskLimits, Hypervisor, HypervisorError, Starter, Vm, VmSpec, disks, initramfs,
     kernel,
@@ -394,7 +394,7 @@ pub(crate) fn config() -> Option<QemuConfig> {
         Err(error) => panic!("{error:?}"),
     };
     let initramfs = initramfs::ensure(&cache, &kernel, &guest_agent()).unwrap();
-    let accel = AccelChoice::Auto;
+    let accel = crate::vm_support::accel();
     let starter = starter();
     let disk_limits = DiskLimits::default();
     Some(QemuConfig { cache_dir: cache, kernel, initramfs, accel, starter, disk_limits })

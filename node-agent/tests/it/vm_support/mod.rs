@@ -66,6 +66,12 @@ pub(crate) async fn driver() -> Option<Qemu> {
     Some(Qemu::new(config()?).await.unwrap())
 }
 
+/// Returns the accelerator. The test runner asks for emulation on a machine where KVM cannot work.
+pub(crate) fn accel() -> AccelChoice {
+    let must_emulate = std::env::var_os("TOWLINE_ACCEL").is_some_and(|accel| accel == "tcg");
+    if must_emulate { AccelChoice::Tcg } else { AccelChoice::Auto }
+}
+
 /// Returns the configuration of [`driver`].
 pub(crate) fn config() -> Option<QemuConfig> {
     if Command::new("qemu-system-x86_64").arg("--version").output().is_err() {
@@ -84,7 +90,7 @@ pub(crate) fn config() -> Option<QemuConfig> {
         Err(error) => panic!("{error:?}"),
     };
     let initramfs = initramfs::ensure(&cache_dir, &kernel, &echo_guest()).unwrap();
-    let accel = AccelChoice::Auto;
+    let accel = accel();
     let starter = Starter::Own;
     let disk_limits = DiskLimits::default();
     Some(QemuConfig { cache_dir, kernel, initramfs, accel, starter, disk_limits })
