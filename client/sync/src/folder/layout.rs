@@ -22,7 +22,7 @@ use crate::folder::grafts::Grafts;
 use crate::git::command::{git, output};
 use crate::git::hooks::Hooks;
 use crate::git::outer::path_down;
-use crate::git::settings::Settings;
+use crate::git::settings::{Settings, SettingsReader};
 use crate::git::worktree::{FileVersion, Worktree, read_bounded, version};
 use crate::target::SyncTarget;
 
@@ -49,6 +49,8 @@ pub(crate) struct Layout {
     excludes: Vec<u8>,
     /// By working tree, with the version of its `config`.
     settings: BTreeMap<PathBuf, (FileVersion, Settings)>,
+    /// Reads the settings of the folder's own working tree, which each barrier asks for.
+    settings_reader: SettingsReader,
     /// The user's own configuration may have changed.
     is_expired: bool,
     /// By working tree whose index is outside the folder, with the version of that index.
@@ -315,7 +317,10 @@ impl Layout {
             return Ok(settings.clone());
         }
 
-        let settings = Handle::current().block_on(Settings::read(worktree))?;
+        let mut nested_reader = SettingsReader::default();
+        let reader =
+            if directory == self.folder { &mut self.settings_reader } else { &mut nested_reader };
+        let settings = Handle::current().block_on(reader.read(worktree))?;
         self.settings.insert(directory.to_owned(), (config_version, settings.clone()));
         Ok(settings)
     }

@@ -15,7 +15,7 @@ use towline_sdk::env_vars;
 const PATH_FILE_BYTES_MAX: usize = 8 << 10;
 
 /// A git working tree. All paths are canonical.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Worktree {
     pub(crate) top: PathBuf,
     /// Contains `HEAD` and the index.
