@@ -61,6 +61,7 @@ pub mod tcp;
 mod tool_settings;
 pub mod trust;
 pub mod udp;
+mod untouched;
 mod volumes;
 pub mod vsock;
 #[doc(hidden)] // internal

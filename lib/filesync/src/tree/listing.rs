@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use super::compare::differences;
 use super::hints::{HintSource, Hints};
 use super::rule_files::{rules, track};
-use super::scan::{DIRECTORY, Exclusion, RULE_FILES, UNREADABLE, Walk, differ};
+use super::scan::{DIRECTORY, Exclusion, NOTHING, RULE_FILES, UNREADABLE, Walk, differ};
 use super::watch::{DirtyPaths, Extent, Watch};
 use super::{Root, Scan, ScanOptions};
 use crate::classes::{Class, Rules, is_never_synced};
@@ -249,7 +249,14 @@ impl Listing {
     ) -> io::Result<Option<T>> {
         let Some(state) = &mut self.state else { return Ok(None) };
         let rules = &mut state.rules;
-        let mut walk = Walk { root, rules, keep: &|_| false, scan: &mut self.scan, watch: None };
+        let mut walk = Walk {
+            root,
+            rules,
+            keep: &|_| false,
+            scan: &mut self.scan,
+            watch: None,
+            skips: NOTHING,
+        };
         let directories = with_ancestors(path.parent());
 
         // Load the rule files from the root down to the path's directory.
@@ -287,11 +294,15 @@ impl Listing {
         if let Some(watch) = self.adopted.take() {
             let git_files = self.git_files(root);
             let mut rules = self.load_rules(root, options)?;
-            Walk { root, rules: &mut rules, keep, scan: &mut self.scan, watch: None }.enter(
-                None,
-                false,
-                |_| true,
-            )?;
+            Walk {
+                root,
+                rules: &mut rules,
+                keep,
+                scan: &mut self.scan,
+                watch: None,
+                skips: NOTHING,
+            }
+            .enter(None, false, |_| true)?;
             rules.leave();
             self.set_state(root, options, rules, git_files, Some(watch))?;
 
@@ -436,7 +447,8 @@ impl Listing {
         let mut scan = Scan::default();
         let mut rules = self.load_rules(root, options)?;
         let watched = watch.as_mut();
-        Walk { root, rules: &mut rules, keep, scan: &mut scan, watch: watched }.walk_all()?;
+        Walk { root, rules: &mut rules, keep, scan: &mut scan, watch: watched, skips: NOTHING }
+            .walk_all()?;
 
         // Rebuild the map: incremental insertion leaves B-tree nodes half empty.
         scan.entries = scan.entries.into_iter().collect();
@@ -490,7 +502,8 @@ impl Listing {
             if has_index_changed { track(root, &mut state.rules) } else { Vec::new() };
 
         let ScanState { rules, watch, racy, .. } = state;
-        let walk = Walk { root, rules, keep, scan: &mut self.scan, watch: watch.as_mut() };
+        let walk =
+            Walk { root, rules, keep, scan: &mut self.scan, watch: watch.as_mut(), skips: NOTHING };
         let changed = &mut self.changed;
         let mut rescanner = Rescan { walk, at: None, changed };
         let mut rescanned_subtree: Option<&TreePath> = None;

@@ -186,7 +186,8 @@ pub fn scan(
 ) -> io::Result<Scan> {
     let mut scan = Scan::default();
     let mut rules = rules(root, options, None)?;
-    Walk { root, rules: &mut rules, keep, scan: &mut scan, watch: None }.walk_all()?;
+    Walk { root, rules: &mut rules, keep, scan: &mut scan, watch: None, skips: NOTHING }
+        .walk_all()?;
     Ok(scan)
 }
 
@@ -203,7 +204,12 @@ pub(super) struct Walk<'a> {
     pub(super) keep: &'a dyn Fn(&TreePath) -> bool,
     pub(super) scan: &'a mut Scan,
     pub(super) watch: Option<&'a mut Watch>,
+    /// Returns whether the content of a directory is left out.
+    pub(super) skips: &'a dyn Fn(&TreePath, &sys::Stat) -> bool,
 }
+
+/// The value of [`Walk::skips`] that lists every directory.
+pub(super) const NOTHING: &dyn Fn(&TreePath, &sys::Stat) -> bool = &|_, _| false;
 
 impl Walk<'_> {
     pub(super) fn walk_all(&mut self) -> io::Result<()> {
@@ -371,7 +377,8 @@ impl Walk<'_> {
                 self.unfit(path, "it is on another file system");
                 return Ok(());
             }
-            if !self.below(fd, &path, class == Class::Ignored)? {
+            let is_skipped = (self.skips)(&path, &stat_result.stat);
+            if !is_skipped && !self.below(fd, &path, class == Class::Ignored)? {
                 return Ok(());
             }
             entry.only_ignored = self.scan.has_only_excluded(&path);

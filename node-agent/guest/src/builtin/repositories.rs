@@ -9,7 +9,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{DirEntryExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -17,6 +17,8 @@ use prost::Message as _;
 use towline_filesync::results;
 use towline_proto::builtin::FILE_QUERY_VARIABLE;
 use towline_proto::v1::{FileList, FileQuery, WorkingTree, WorkingTrees};
+
+use crate::untouched::{self, Untouched};
 
 /// Maximum number of working trees in the result.
 const TREES_MAX: usize = 1000;
@@ -59,7 +61,9 @@ fn examine(directory: &Path) -> io::Result<WorkingTrees> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(WorkingTrees::default()),
         root => root?,
     };
-    let mut tops = find(&root)?;
+    let untouched = std::env::var(untouched::VARIABLE).ok();
+    let untouched = untouched.and_then(|text| Untouched::decode(&text)).unwrap_or_default();
+    let mut tops = find(&root, &untouched)?;
 
     // The repository may be outside the directory, which may be a subdirectory of its working tree.
     if let Some(common) = git(&root, &["rev-parse", "--git-common-dir"]) {
@@ -84,8 +88,8 @@ fn relative_name(path: &Path, root: &Path) -> Vec<u8> {
 }
 
 /// Maps the top of each working tree to the top of the tree that contains its repository. Follows no
-/// symlink, and crosses no mount point.
-fn find(root: &Path) -> io::Result<BTreeMap<PathBuf, PathBuf>> {
+/// symlink, and crosses no mount point. The `untouched` directories are known to have no repository.
+fn find(root: &Path, untouched: &Untouched) -> io::Result<BTreeMap<PathBuf, PathBuf>> {
     let device = fs::metadata(root)?.dev();
     let mut tops = BTreeMap::new();
     let mut pending = vec![root.to_owned()];
@@ -104,7 +108,11 @@ fn find(root: &Path) -> io::Result<BTreeMap<PathBuf, PathBuf>> {
             continue;
         }
 
-        pending.extend(entries.iter().filter(|entry| is_searched(entry)).map(fs::DirEntry::path));
+        for entry in entries {
+            if is_searched(&entry) && !untouched.contains(device, entry.ino()) {
+                pending.push(entry.path());
+            }
+        }
     }
     Ok(tops)
 }

@@ -5,7 +5,7 @@
 
 use std::ffi::CString;
 
-use towline_proto::builtin::{LOGIN, SFTP_SERVER, program_name};
+use towline_proto::builtin::{LOGIN, REPOSITORIES, SFTP_SERVER, program_name};
 use towline_proto::limits::ARGV_ENV_MAX;
 use towline_proto::v1::{ExecStart, StreamErrorCode, Terminal, User};
 
@@ -13,6 +13,7 @@ use super::login;
 use super::preferences::{self, Environment};
 use crate::refusal::Refusal;
 use crate::settings::{DEFAULT_PATH, Settings};
+use crate::untouched;
 
 /// Maximum path length on Linux.
 const PATH_MAX: usize = 4096;
@@ -53,7 +54,14 @@ pub(crate) fn plan(
     // A read-only or full file system must not prevent the command.
     let _ = crate::etc::restore_git_include(&settings.files);
 
-    let env = environment(start, settings, &user)?;
+    let mut env = environment(start, settings, &user)?;
+    if start.builtin == REPOSITORIES {
+        // The program cannot read the disk itself. The first of two values counts, so that no
+        // variable of the sandbox hides a repository.
+        let inodes = untouched::find_without_repositories().encode();
+        env.insert(0, format!("{}={inodes}", untouched::VARIABLE).into_bytes());
+    }
+
     // Each string also takes a NUL and a pointer.
     let size: usize = argv.iter().chain(&env).map(|bytes| bytes.len() + 9).sum();
     if size > ARGV_ENV_MAX {

@@ -159,7 +159,9 @@ impl Index {
     /// Checks the listing against a fresh scan, and returns the number of changes that it had missed.
     /// The next refresh repairs it.
     pub(super) fn verify(&mut self, root: &Root) -> io::Result<u64> {
-        self.listing.verify(root, &|_| true)
+        let untouched = crate::untouched::find();
+        self.listing
+            .verify_except(root, &|_| true, &|device, inode| untouched.contains(device, inode))
     }
 
     /// Records the result of an op and returns the change's sequence number.

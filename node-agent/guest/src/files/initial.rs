@@ -30,6 +30,7 @@ pub(crate) fn adopt(folder: &Path, id: [u8; 16], owner: &User) -> io::Result<()>
         return entries.keys().try_for_each(|path| lchown(folder.join(path.as_path()), uid, gid));
     }
 
+    crate::untouched::record_upload(folder, &entries)?;
     let listing = Listing::adopt(&Root::open_with(folder, Calls::Linux)?, entries)?;
     super::index::of(folder).blocking_lock().adopt(id, listing);
     Ok(())

@@ -1,7 +1,7 @@
 //! A refreshed listing equals a new scan after any sequence of edits.
 
 use std::fs;
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
@@ -171,6 +171,37 @@ proptest! {
         prop_assert_eq!(refresh(&mut listing), fresh());
     }
 
+    /// The edits' events are dropped, as if sync had lost every mark.
+    #[test]
+    fn verification_finds_every_change_without_opening_untouched_directories(
+        earlier in prop::collection::vec(edit(&NAMES[..4]), 10..60),
+        edits in prop::collection::vec(edit(&NAMES[..4]), 0..6),
+    ) {
+        let scratch = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        earlier.iter().for_each(|edit| apply(scratch.path(), edit));
+        let root = Root::open(scratch.path()).unwrap();
+        let mut listing = Listing::default();
+        listing.refresh(&root, OPTIONS, &|_| false).unwrap();
+        let mut before = BTreeMap::new();
+        describe_directories(scratch.path(), &mut before);
+
+        // A change of the rules alone is no work, and need not be found in an untouched directory.
+        for edit in edits.iter().filter(|edit| !matches!(edit, Edit::Ignore(..))) {
+            apply(scratch.path(), edit);
+        }
+        listing.state.as_mut().unwrap().watch.as_mut().unwrap().take_dirty();
+        let mut after = BTreeMap::new();
+        describe_directories(scratch.path(), &mut after);
+
+        let is_untouched = |_, inode| before.contains_key(&inode) && before.get(&inode) == after.get(&inode);
+        listing.verify_except(&root, &|_| false, &is_untouched).unwrap();
+        listing.refresh(&root, OPTIONS, &|_| false).unwrap();
+
+        let fresh = scan(&root, OPTIONS, &|_| false).unwrap();
+        prop_assert_eq!(settled(&listing.scan().entries), settled(&fresh.entries));
+        prop_assert_eq!(&listing.scan().left, &fresh.left);
+    }
+
     #[test]
     fn changes_before_a_failed_refresh_are_reported_by_the_next(
         edits in prop::collection::vec(edit(NAMES), 0..20),
@@ -304,6 +335,22 @@ fn follow(
     }
     prop_assert_eq!(listing.verify(&root, &|_| false).unwrap(), 0);
     Ok(())
+}
+
+/// Describes all that is in and below each directory, by the directory's inode. Returns the description
+/// of `path`.
+fn describe_directories(path: &Path, descriptions: &mut BTreeMap<u64, String>) -> String {
+    let metadata = fs::symlink_metadata(path).unwrap();
+    let times = (metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec());
+    let mut parts = vec![format!("{} {:o} {times:?}", metadata.ino(), metadata.mode())];
+    if metadata.is_dir() {
+        for entry in fs::read_dir(path).unwrap().flatten() {
+            let content = describe_directories(&entry.path(), descriptions);
+            parts.push(format!("{} ({content})", entry.file_name().display()));
+        }
+        descriptions.insert(metadata.ino(), parts.join(" "));
+    }
+    parts.join(" ")
 }
 
 #[test]
