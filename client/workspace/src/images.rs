@@ -29,14 +29,30 @@ pub fn describe(doing: &str, name: &str, step: &v1::ImageImportProgress) -> Stri
     }
 }
 
+/// No part of a name of this length exceeds its own limit, of which a tag has the lowest.
+const PLAIN_NAME_BYTES_MAX: usize = 128;
+
 /// Fails unless `name` is a valid image reference that is not reserved.
 pub fn check_name(name: &str) -> Result<()> {
     let is_taken = name == crate::spec::LOCAL || name.starts_with("sha256:");
-    if is_taken || name.parse::<Reference>().is_err() {
+    let is_valid = is_plain_name(name) || name.parse::<Reference>().is_ok();
+    if is_taken || !is_valid {
         let text = format!("invalid image name `{name}`");
         return Err(Failure::usage(text).hint("use a name such as debian:12 or team/web:2"));
     }
     Ok(())
+}
+
+/// Returns whether a name has the usual form, such as `team/web-app:1.2`, which is always valid. The
+/// parser of all other forms takes 70 ms to compile its pattern.
+fn is_plain_name(name: &str) -> bool {
+    let (repository, tag) = name.split_once(':').unwrap_or((name, "latest"));
+    let mut words = repository.split(['/', '-']).chain(tag.split(['.', '-']));
+    name.len() <= PLAIN_NAME_BYTES_MAX && words.all(is_plain_word)
+}
+
+fn is_plain_word(word: &str) -> bool {
+    !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
 }
 
 /// Shortens a digest for display.
@@ -59,7 +75,27 @@ pub fn check_savable(sandbox: &v1::Sandbox) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::check_name;
+    use super::{Reference, check_name, is_plain_name};
+
+    #[test]
+    fn every_plain_name_is_a_valid_reference() {
+        let mut names = vec![String::new()];
+        let mut plain_count = 0;
+        for _ in 0..6 {
+            names = names
+                .iter()
+                .flat_map(|name| "a1/-.:_".chars().map(move |next| format!("{name}{next}")))
+                .collect();
+            for name in names.iter().filter(|name| is_plain_name(name)) {
+                assert!(name.parse::<Reference>().is_ok(), "{name}");
+                plain_count += 1;
+            }
+        }
+        assert!(plain_count > 100);
+        assert!(
+            is_plain_name("team/web-app:1.2") && !is_plain_name(&format!("a:{}", "b".repeat(129)))
+        );
+    }
 
     #[test]
     fn image_names_must_be_valid_references() {

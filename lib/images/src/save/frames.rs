@@ -7,6 +7,9 @@ use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::thread::JoinHandle;
 
+use zstd::bulk::Compressor;
+use zstd::zstd_safe::compress_bound;
+
 /// The input of one frame. Another size would give another digest.
 const FRAME_BYTES: usize = 4 << 20;
 /// More threads would wait for the archive's hash and the secret scan. Each needs about two frames of
@@ -20,7 +23,33 @@ pub(super) struct Frames<W> {
     threads: usize,
     /// The input of the next frame.
     input: Vec<u8>,
-    compressing: VecDeque<JoinHandle<io::Result<Vec<u8>>>>,
+    compressing: VecDeque<JoinHandle<io::Result<Workspace>>>,
+}
+
+/// The memory with which one frame is compressed. It is used again for later frames, because the
+/// kernel takes a third as long to provide new memory as zstd takes to fill it.
+struct Workspace {
+    compressor: Compressor<'static>,
+    input: Vec<u8>,
+    frame: Vec<u8>,
+}
+
+impl Workspace {
+    fn new(level: i32) -> io::Result<Self> {
+        Ok(Self {
+            compressor: Compressor::new(level)?,
+            input: Vec::with_capacity(FRAME_BYTES),
+            frame: Vec::with_capacity(compress_bound(FRAME_BYTES)),
+        })
+    }
+
+    /// Moves the input into the frame.
+    fn compress(mut self) -> io::Result<Self> {
+        self.frame.clear();
+        self.compressor.compress_to_buffer(&self.input, &mut self.frame)?;
+        self.input.clear();
+        Ok(self)
+    }
 }
 
 impl<W: Write> Frames<W> {
@@ -38,17 +67,31 @@ impl<W: Write> Frames<W> {
     pub(super) fn finish(mut self) -> io::Result<W> {
         // Compressed as a stream, a layer of one frame has the same digest as without frames.
         let last = zstd::encode_all(&self.input[..], self.level)?;
-        self.write_all_but(0)?;
+        while self.write_oldest()?.is_some() {}
         self.output.write_all(&last)?;
         Ok(self.output)
     }
 
-    /// Writes the oldest frames, until no more than `remaining` are being compressed.
-    fn write_all_but(&mut self, remaining: usize) -> io::Result<()> {
-        for thread in self.compressing.drain(..self.compressing.len().saturating_sub(remaining)) {
-            let frame = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-            self.output.write_all(&frame)?;
-        }
+    /// Waits for the oldest frame that is being compressed, writes it, and returns its memory.
+    fn write_oldest(&mut self) -> io::Result<Option<Workspace>> {
+        let Some(thread) = self.compressing.pop_front() else { return Ok(None) };
+        let workspace = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        self.output.write_all(&workspace.frame)?;
+        Ok(Some(workspace))
+    }
+
+    /// Starts to compress the input, once a thread is free.
+    fn start_frame(&mut self) -> io::Result<()> {
+        let is_busy = self.compressing.len() == self.threads;
+        let finished = if is_busy { self.write_oldest()? } else { None };
+        let mut workspace = match finished {
+            Some(workspace) => workspace,
+            None => Workspace::new(self.level)?,
+        };
+
+        std::mem::swap(&mut workspace.input, &mut self.input);
+        let thread = std::thread::Builder::new().name("compress-frame".into());
+        self.compressing.push_back(thread.spawn(move || workspace.compress())?);
         Ok(())
     }
 }
@@ -56,11 +99,7 @@ impl<W: Write> Frames<W> {
 impl<W: Write> Write for Frames<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.input.len() == FRAME_BYTES && !bytes.is_empty() {
-            self.write_all_but(self.threads - 1)?;
-            let input = std::mem::replace(&mut self.input, Vec::with_capacity(FRAME_BYTES));
-            let level = self.level;
-            let thread = std::thread::Builder::new().name("compress-frame".into());
-            self.compressing.push_back(thread.spawn(move || zstd::bulk::compress(&input, level))?);
+            self.start_frame()?;
         }
 
         let len = bytes.len().min(FRAME_BYTES - self.input.len());
@@ -85,6 +124,23 @@ mod tests {
         let mut frames = Frames::new(Vec::new(), 3, cpus);
         input.chunks(piece_bytes).for_each(|piece| frames.write_all(piece).unwrap());
         frames.finish().unwrap()
+    }
+
+    /// Released versions compressed each frame with a new compressor.
+    #[test]
+    fn a_used_compressor_gives_the_same_frames_as_a_new_one() {
+        let input: Vec<u8> = (0..FRAME_BYTES / 2)
+            .flat_map(|number| (number * number % 9973).to_le_bytes())
+            .collect();
+        let (whole_frames, last) = input.split_at(3 * FRAME_BYTES);
+
+        let mut expected = Vec::new();
+        for frame in whole_frames.chunks(FRAME_BYTES) {
+            expected.extend(zstd::bulk::compress(frame, 3).unwrap());
+        }
+        expected.extend(zstd::encode_all(last, 3).unwrap());
+
+        assert!(compress(&input, 1, 128 << 10) == expected);
     }
 
     #[test]
