@@ -25,7 +25,6 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::StreamErrorCode;
 
 use crate::host::boottime;
-use crate::vm::seeds::Seeds;
 
 /// The reason why a stream is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -50,8 +49,6 @@ pub struct Gates {
     gates: Mutex<BTreeMap<SandboxId, GateEntry>>,
     lease: Arc<Lease>,
     uploads: uploads::Uploads,
-    /// The seeds that admitted uploads have left.
-    pub(crate) seeds: Seeds,
 }
 
 /// The node's lease from the control plane.
@@ -169,7 +166,6 @@ impl Gates {
     /// Removes the gate of a destroyed sandbox.
     pub fn forget(&self, sandbox: SandboxId) {
         self.gates.lock().remove(&sandbox);
-        self.seeds.release(sandbox);
     }
 
     /// Admits a client's stream whose ticket has this epoch.

@@ -593,10 +593,7 @@ impl Tunnel {
         if let Some(Kind::Files(files)) = &open.kind
             && files.initial
             && files.volume.is_none()
-            && let Some(upload) = self
-                .gates
-                .enter_upload(sandbox, ticket.epoch, || self.seed_of(sandbox, ticket))
-                .await
+            && let Some(upload) = self.gates.enter_upload(sandbox, ticket.epoch).await
         {
             let chunks = if files.chunks { self.chunks_of(sandbox, ticket) } else { None };
             let ended = relay(stream.into_io(), upload, chunks).await;

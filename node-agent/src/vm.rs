@@ -22,7 +22,6 @@ pub mod qemu;
 mod qmp;
 pub(crate) mod repair_tools;
 pub mod seal;
-pub(crate) mod seeds;
 mod template;
 pub(crate) mod template_queue;
 pub mod tsc;

@@ -103,6 +103,37 @@ class Removals(unittest.TestCase):
             self.assertFalse([call for call in calls if call.startswith("open")], f"{side}: {calls}")
             self.assertTrue(0 < calls.total() <= 1.5 * files, f"{side}: {calls} for {files} files")
 
+    def test_a_microvm_examines_only_the_directories_that_have_changed(self):
+        files = 2000
+        client = embedded()
+        folder = create_folder(client, files, size=10)
+        (folder / ".towignore").write_text("scratch/\n")
+        name = create_sandbox(client, folder, isolation="vm")
+        self.addCleanup(client.tow, "rm", "--force", name, check=False)
+
+        def shell(script):
+            return client.tow("exec", "--", "sh", "-ec", script, cwd=folder).out
+
+        def opened_inodes():
+            return int(shell("cat /proc/sys/fs/inode-nr").split()[0])
+
+        before = opened_inodes()
+        shell("echo edited >3/source-80")
+        client.tow("sync", cwd=folder)
+        self.assertLess(opened_inodes() - before, files // 10)
+
+        # No watcher sees a write through a link in an ignored directory.
+        shell("mkdir scratch; ln 7/source-180 scratch/link; echo unseen >scratch/link; rm scratch/link")
+        client.tow("sync", cwd=folder)
+        self.assertEqual((folder / "7/source-180").read_bytes(), b"unseen\n")
+        repairs = client.root / "state/towline/sync/metrics.prom"
+        self.assertIn("towline_sync_repairs_total 1\n", repairs.read_text())
+        repairs.unlink()
+
+        # The search for repositories skips directories too, but none with a new repository.
+        shell("mkdir -p 9/scratch/clone/.git")
+        self.assertIn("9/scratch/clone", client.tow("rm", name, cwd=folder, check=False).err)
+
     def trace(self, pid, log):
         """Starts to record the calls in which a process names a file, and waits until that has begun."""
         tracer = subprocess.Popen(["strace", "--follow-forks", "--trace=%file", "-o", log, f"--attach={pid}"],
@@ -113,25 +144,33 @@ class Removals(unittest.TestCase):
 
 
 class Uploads(unittest.TestCase):
-    def bytes_of_new_sandbox(self, folder):
+    def bytes_of_new_sandbox(self, client, folder):
         """Creates a sandbox, and returns its name and the bytes that the node has received meanwhile."""
         def sent():
             devices = run(*network().far, "cat", "/proc/net/dev").out
             return int(re.findall(r"(?m)^ *wire:(.*)", devices)[0].split()[8])
 
         before = sent()
-        name = create_sandbox(fleet().operator, folder)
+        name = create_sandbox(client, folder)
         return name, sent() - before
 
     def test_a_second_upload_sends_little_of_the_content(self):
         content_bytes = 16 * MIB
         folder = create_folder(fleet().operator, files=256, size=content_bytes // 256)
-        first, first_bytes = self.bytes_of_new_sandbox(folder)
+        first, first_bytes = self.bytes_of_new_sandbox(fleet().operator, folder)
         self.assertGreater(first_bytes, content_bytes)
 
-        # Beside the first sandbox, the node has a seed. Without one, it still has its chunk store.
-        second, seeded_bytes = self.bytes_of_new_sandbox(folder)
-        fleet().operator.tow("rm", "--force", first, second)
-        _, stored_bytes = self.bytes_of_new_sandbox(folder)
-        self.assertLess(seeded_bytes, content_bytes // 100)
-        self.assertLess(stored_bytes, content_bytes // 20)
+        # The node's chunk store has the content, even after the first sandbox is gone.
+        fleet().operator.tow("rm", "--force", first)
+        _, second_bytes = self.bytes_of_new_sandbox(fleet().operator, folder)
+        self.assertLess(second_bytes, content_bytes // 20)
+
+    def test_another_user_of_the_same_folder_sends_all_of_it(self):
+        content_bytes = 4 * MIB
+        project = unique()
+        fleet().operator.tow("project", "create", project)
+        folder = create_folder(fleet().operator, files=64, size=content_bytes // 64)
+
+        for user in [fleet().user(project), fleet().user(project)]:
+            _, sent_bytes = self.bytes_of_new_sandbox(user, folder)
+            self.assertGreater(sent_bytes, content_bytes)

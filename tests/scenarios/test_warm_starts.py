@@ -1,4 +1,4 @@
-"""Seeds, hot layers and rehearsed guests make a start faster, and change nothing else."""
+"""Cached chunks, hot layers and rehearsed guests make a start faster, and change nothing else."""
 import os
 import random
 import re
@@ -19,7 +19,7 @@ MIB = 1 << 20
 
 
 def write(path, content):
-    """Writes a file that is old enough for a seed. All of its versions have the same time."""
+    """Writes a file that is old enough for its digest to be cached. All of its versions have the same time."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(content)
     os.utime(path, (LONG_AGO, LONG_AGO))
@@ -46,7 +46,7 @@ def count_in_log(client, text):
     return (client.root / "data/towline/log/node-agent.log").read_text().count(text)
 
 
-class Seeds(unittest.TestCase):
+class FurtherSandboxes(unittest.TestCase):
     def setUp(self):
         self.client = fleet().operator
         self.folder = self.client.root / "work" / unique()
@@ -58,9 +58,6 @@ class Seeds(unittest.TestCase):
         size = self.random.choice([0, 5, 4096, 5000, 65536, 200_000])
         hole = bytes(self.random.choice([0, 0, 3 << 16]))
         write(self.folder / f"{number % 7}/{number}", hole + self.random.randbytes(size))
-
-    def reused_bytes(self):
-        return int(re.findall(r"reused_bytes\D+(\d+)", (fleet().root / "node.log").read_text())[-1])
 
     def test_each_sandbox_gets_the_folder_as_it_is_now(self):
         first = start(self.client, self.folder)
@@ -74,28 +71,8 @@ class Seeds(unittest.TestCase):
             private.chmod(0o600)
             self.add(self.random.randrange(100))
             box = start(self.client, self.folder)
-            self.assertGreater(self.reused_bytes(), MIB)
             self.assertEqual(box.sh(f"cd {self.folder}; {DESCRIBE}"), describe(self.folder))
             box.remove()
-        first.remove()
-        start(self.client, self.folder)
-        self.assertEqual(self.reused_bytes(), 0, "a seed ends with the last sandbox of its folder")
-
-    def test_another_user_of_the_same_folder_reuses_nothing(self):
-        project = unique()
-        self.client.tow("project", "create", project)
-        first = fleet().user(project)
-        second = fleet().user(project)
-        start(first, self.folder)
-        # Even the knowledge of the other user's seed does not help.
-        for known in first.root.rglob("seeds.v1"):
-            shutil.copytree(known, second.root / known.relative_to(first.root))
-        self.assertTrue(list(second.root.rglob("seeds.v1/*")))
-        box = start(second, self.folder)
-        self.assertEqual(self.reused_bytes(), 0)
-        self.assertEqual(box.sh(f"cd {self.folder}; {DESCRIBE}"), describe(self.folder))
-        start(first, self.folder)
-        self.assertGreater(self.reused_bytes(), MIB)
 
     def test_no_block_of_a_hidden_file_returns(self):
         secret = unique() + "-confidential"
@@ -109,7 +86,6 @@ class Seeds(unittest.TestCase):
         self.assertTrue(is_on_disk(start(self.client, self.folder)))
         policy = self.client.policy('[files]\nhide = ["*.csv"]')
         self.assertFalse(is_on_disk(start(self.client, self.folder, "--policy", policy)))
-        self.assertGreater(self.reused_bytes(), MIB)
 
 
 class Flushes(unittest.TestCase):

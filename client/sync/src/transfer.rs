@@ -8,7 +8,6 @@ pub(crate) mod link;
 pub(crate) mod lookup;
 pub(crate) mod progress;
 pub(crate) mod read_ahead;
-pub(crate) mod seed;
 
 /// Paths in one LOOKUP or GET.
 pub(crate) const REQUEST_PATHS_MAX: usize = 512;

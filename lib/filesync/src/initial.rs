@@ -20,16 +20,6 @@ pub const LISTING: &str = "folder-listing";
 /// client assumes this one only once it has the result of every op.
 pub const SEQUENCE: u64 = 1;
 
-/// The size of the smallest upload that is kept as a seed.
-const SEED_BYTES_MIN: u64 = 1 << 20;
-
-/// Returns whether an upload of `bytes`, of which the folder's seed provided `reused_bytes`, becomes its
-/// new seed. If the client and the node disagree, the next upload only sends more.
-#[doc(hidden)] // internal
-pub fn becomes_seed(bytes: u64, reused_bytes: u64) -> bool {
-    bytes >= SEED_BYTES_MIN && reused_bytes < bytes / 8 * 7
-}
-
 /// Appends an entry to a listing.
 pub fn push(listing: &mut Vec<u8>, path: &TreePath, entry: &Entry) {
     listing.put_u8(entry.kind as u8);

@@ -145,13 +145,12 @@ impl Collector {
             self.follow_tenants().await;
             self.measure();
 
-            // Seeds and hot layers are the cheapest data to lose.
+            // Hot layers are the cheapest data to lose.
             let is_short = !demands.is_empty() || self.marks.is_short(self.file_systems[0].space);
             if let Some(hot) = &self.executor.images.hot {
                 hot.set_space_short(is_short);
             }
             if is_short {
-                self.executor.gates.seeds.clear();
                 self.reclaim_removed_disks(&demands).await;
             }
 

@@ -6,7 +6,6 @@
 //! the client sends the rest to the guest.
 
 mod receiver;
-mod seeding;
 #[cfg(test)]
 mod tests;
 
@@ -27,7 +26,6 @@ use crate::streams::read_batch;
 use crate::vm::disks::{self, DiskError};
 use crate::vm::ext4::{self, FileSystem};
 use receiver::Receiver;
-use seeding::Seeding;
 
 /// Time for the client to open its stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -67,17 +65,14 @@ impl InitialUpload {
         let owner = owner(&assignment.spec, image_user);
 
         let handle = task.spawn(async move {
-            let Ok(Ok(((from_client, to_client), slot))) = timeout(OPEN_TIMEOUT, offer).await
-            else {
+            let Ok(Ok((from_client, to_client))) = timeout(OPEN_TIMEOUT, offer).await else {
                 return Ok(None);
             };
 
             let receiver = spawn_blocking(move || {
                 let now_ns = unix_ns().cast_signed();
-                let mut file_system = FileSystem::create(&disk, size_mib, now_ns, random()?)?;
-                let start = file_system.end_of_content()?;
+                let file_system = FileSystem::create(&disk, size_mib, now_ns, random()?)?;
                 let mut receiver = Receiver::new(file_system, owner, now_ns, random()?);
-                receiver.seeding = slot.map(|slot| Seeding::new(slot, disk, start));
                 receiver.compresses = !is_client_local;
                 io::Result::Ok(receiver)
             });

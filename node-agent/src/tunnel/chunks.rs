@@ -45,7 +45,6 @@ const QUEUE: usize = 16;
 /// A node's chunk store.
 #[derive(Debug, Clone)]
 pub struct Chunks {
-    pub(super) bytes_max: u64,
     segments: Arc<Segments>,
     streams: Arc<Mutex<BTreeMap<SandboxId, Weak<Semaphore>>>>,
 }
@@ -64,7 +63,7 @@ impl Chunks {
     pub fn open(data: &Path, mib: u64) -> Option<Self> {
         let bytes_max = mib.saturating_mul(1 << 20);
         let segments = Arc::new(Segments::open(data.join(FOLDER), bytes_max));
-        (mib > 0).then(|| Self { bytes_max, segments, streams: Arc::default() })
+        (mib > 0).then(|| Self { segments, streams: Arc::default() })
     }
 
     /// Returns a handle for one stream, or `None` if the sandbox has too many. Chunks are scoped to

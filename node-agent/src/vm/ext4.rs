@@ -19,12 +19,10 @@ use std::io::{self, Read as _};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::sync::Arc;
 
 use rustix::fs::{FileType, FlockOperation, flock};
 
 use blocks::Blocks;
-pub(crate) use blocks::copy_range;
 use groups::Geometry;
 use inode::Inode;
 pub(crate) use inode::{Attributes, Content, storable_time};
@@ -174,21 +172,6 @@ impl FileSystem {
         let first = u32::try_from(offset / BLOCK_BYTES).map_err(io::Error::other)?;
         file.add(first, self.blocks.append(bytes)?);
         Ok(())
-    }
-
-    /// Copies a file's blocks from another disk of this writer.
-    pub(crate) fn copy(&mut self, disk: &Arc<File>, file: &Content) -> io::Result<Content> {
-        let mut copy = Content::default();
-        for (first, blocks) in file.ranges() {
-            copy.add(first, self.blocks.append_from(disk, blocks)?);
-        }
-        Ok(copy)
-    }
-
-    /// Writes all content so far to the disk, and returns the offset at which it ends.
-    pub(crate) fn end_of_content(&mut self) -> io::Result<u64> {
-        self.blocks.flush()?;
-        Ok(u64::from(self.blocks.next) * BLOCK_BYTES)
     }
 
     /// Frees the blocks of the file that was written last.

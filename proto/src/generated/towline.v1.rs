@@ -7386,10 +7386,10 @@ pub struct FilesReady {
     /// The sender reads `FilesLookup.deleted_since_restore`.
     #[prost(bool, tag = "13")]
     pub knows_deletions: bool,
-    /// Initial upload only: the node may keep this upload as the folder's seed.
+    /// Set by nodes of 0.4.0, which can copy files from an earlier upload. Later clients ignore it.
     #[prost(bool, tag = "14")]
     pub keeps_seed: bool,
-    /// Initial upload only: the index id of the earlier upload that is the folder's seed, if there is one.
+    /// The index id of that earlier upload, if there is one.
     #[prost(bytes = "vec", tag = "15")]
     pub seed: ::prost::alloc::vec::Vec<u8>,
     /// The sender follows `FilesHello.hold_commands`.
@@ -7617,7 +7617,7 @@ pub struct FilesOp {
     /// For streamed files: the offset at which data starts. The guest has the bytes before it.
     #[prost(uint64, tag = "7")]
     pub from: u64,
-    /// Initial upload only: the content is that of the same path in the seed (`FilesReady.seed`).
+    /// Sent only to a node that names a `FilesReady.seed`: the content is that of the same path there.
     #[prost(bool, tag = "8")]
     pub from_seed: bool,
     #[prost(oneof = "files_op::What", tags = "2, 3, 4")]

@@ -53,7 +53,7 @@ impl Engine {
         let is_submitted_tree = self.is_submitted_tree(&ready);
         let descent = if is_submitted_tree { Descent::Same } else { self.identify_tree(&ready) };
         if self.initial.is_running {
-            self.begin_initial_upload(&ready);
+            self.ledger.set_index(ready.index.clone());
             // The receiver is gone if the session is ending.
             let _ = next_stream.map(|next_stream| next_stream.send(hello));
         }

@@ -1,8 +1,6 @@
 //! The initial upload, which a new sandbox's node writes into the disk while the sandbox starts
 //! (decision 0053). It is an ordinary round against an empty tree.
 
-use std::sync::Arc;
-
 use tokio::sync::oneshot;
 use towline_filesync::initial;
 use towline_proto::v1;
@@ -14,7 +12,6 @@ use crate::request::Direction;
 use crate::request::no_progress;
 use crate::target::{SyncTarget, UPLOAD_MARKER};
 use crate::transfer::link::{Receiver, Sender};
-use crate::transfer::seed::Seed;
 
 /// The engine's state from the start of an initial upload to its first barrier with the guest.
 #[derive(Default)]
@@ -31,8 +28,6 @@ pub(crate) struct InitialUpload {
     pub(crate) delays_commands: bool,
     /// `RELEASE_COMMANDS` is to be sent after the next batch of a repository's edits.
     pub(crate) releases_after_edits: bool,
-    /// The files that the node already has. `None` if it keeps no seeds.
-    pub(crate) seed: Option<Arc<Seed>>,
 }
 
 impl InitialUpload {
@@ -43,31 +38,6 @@ impl InitialUpload {
 }
 
 impl Engine {
-    /// Takes the node's answer to the handshake.
-    pub(crate) fn begin_initial_upload(&mut self, ready: &v1::FilesReady) {
-        self.ledger.set_index(ready.index.clone());
-        // File systems without modes, such as FAT, also lack the change times that identify a version.
-        let uses_seed = ready.keeps_seed && self.folder.root.features().has_modes;
-        self.initial.seed = if uses_seed {
-            Some(Arc::new(Seed::load(self.ledger.shared_directory(), &ready.seed)))
-        } else {
-            None
-        };
-    }
-
-    /// Records the uploaded versions if they are the node's new seed.
-    fn record_seed(&mut self) {
-        let Some(seed) = self.initial.seed.take() else { return };
-        let Some(index) = self.ledger.index() else { return };
-
-        let uploaded = self.ledger.bases().iter().map(|(path, base)| (path, base.laptop()));
-        if initial::becomes_seed(self.report.bytes, seed.reused_bytes())
-            && let Err(error) = seed.save_next(&index.id, uploaded)
-        {
-            tracing::debug!(%error, "could not record the folder's seed");
-        }
-    }
-
     /// Uploads as much as the node takes. Pending requests wait for the next stream, to the guest,
     /// which gets the rest.
     pub(crate) fn upload_initially(
@@ -80,7 +50,6 @@ impl Engine {
         }
         let result = self.round(RoundMode::Barrier(Direction::Up), out, incoming);
         self.progress = no_progress();
-        self.record_seed();
 
         if let Err(error) = &result {
             // Some results may be missing, so the ledger's tree may be incomplete. The index keeps the

@@ -13,7 +13,6 @@ use towline_proto::v1::ChunksHave;
 use crate::error::SyncError;
 use crate::transfer::digests::DigestCache;
 use crate::transfer::link::Sender;
-use crate::transfer::seed::Seed;
 
 /// Bytes sent without an offer. At 100 Mbit/s they take as long as a 20 ms round trip.
 const DIRECT_BYTES: usize = 256 << 10;
@@ -23,7 +22,6 @@ const DIRECT_BYTES: usize = 256 << 10;
 pub(crate) struct Files<'a> {
     pub(crate) root: &'a Root,
     pub(crate) digests: Option<&'a DigestCache>,
-    pub(crate) seed: Option<&'a Seed>,
 }
 
 impl Files<'_> {

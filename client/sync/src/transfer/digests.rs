@@ -33,7 +33,7 @@ const HEADER_LEN: usize = KEY_LEN + 4 + OUT_LEN;
 const BLOCK_LEN: usize = 8 + OUT_LEN;
 
 /// The digest of a path with its stamp.
-pub(crate) type Key = [u8; KEY_LEN];
+type Key = [u8; KEY_LEN];
 
 /// The offset and digest of each non-zero block of a file.
 pub(crate) type Blocks = Vec<(u64, Hash)>;
@@ -125,32 +125,32 @@ impl DigestCache {
                 bytes.put_slice(record);
             }
         }
-        write_checked(&self.directory, FILE, &bytes)
+        write_checked(&self.directory, &bytes)
     }
 }
 
 /// Returns the time before which a file must have been modified for its stamp to identify its content.
-pub(crate) fn cutoff_ns() -> i64 {
+fn cutoff_ns() -> i64 {
     unix_time().saturating_sub(AGE_MIN).as_nanos().try_into().unwrap_or(0)
 }
 
-/// Replaces a file with these bytes and their checksum.
-pub(crate) fn write_checked(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+/// Replaces the file with these bytes and their checksum.
+fn write_checked(directory: &Path, bytes: &[u8]) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     let mut file = tempfile::NamedTempFile::new_in(directory)?;
     file.write_all(bytes)?;
     file.write_all(blake3::hash(bytes).as_bytes())?;
-    file.persist(directory.join(name))?;
+    file.persist(directory.join(FILE))?;
     Ok(())
 }
 
-/// Returns the bytes of such a file without the checksum, unless it is damaged.
-pub(crate) fn verified(mut bytes: Bytes) -> Option<Bytes> {
+/// Returns the bytes of the file without the checksum, unless it is damaged.
+fn verified(mut bytes: Bytes) -> Option<Bytes> {
     let checksum = bytes.split_off(bytes.len().checked_sub(OUT_LEN)?);
     if blake3::hash(&bytes) == checksum[..] { Some(bytes) } else { None }
 }
 
-pub(crate) fn key(path: &TreePath, stamp: Stamp) -> Key {
+fn key(path: &TreePath, stamp: Stamp) -> Key {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&stamp.inode.to_le_bytes()).update(&stamp.size.to_le_bytes());
     hasher.update(&stamp.mtime_ns.to_le_bytes()).update(&stamp.ctime_ns.to_le_bytes());

@@ -304,7 +304,7 @@ impl Scheduler<'_> {
         }
     }
 
-    /// Returns the nodes that would copy a new sandbox's folder from a seed or from cached chunks.
+    /// Returns the nodes that would copy a new sandbox's folder from cached chunks.
     fn nodes_with_folder(&self, project: &str, owner: &str, spec: &v1::SandboxSpec) -> Vec<NodeId> {
         // A checkpoint or a named disk is usually the larger transfer.
         if !self.state.holders_of_sources(spec).is_empty() {

@@ -70,9 +70,6 @@ pub(super) fn purge(
             delete(executor, &removals)?;
         }
     }
-    if !removals.is_empty() {
-        executor.gates.seeds.clear();
-    }
     let orphans = executor.images.store().remove_origins(&removals.projects)?;
 
     // The list is stored last, so that a purge that failed or was interrupted is repeated.

@@ -12,7 +12,6 @@ use towline_proto::frame::Frame;
 use towline_proto::v1;
 
 use super::IndexId;
-use super::seeding::Seeding;
 use crate::vm::ext4::{self, Attributes, Content, FileSystem};
 
 /// Limits that bound the memory of an upload to about 200 MB.
@@ -66,8 +65,6 @@ pub(super) struct Receiver {
     streaming: Option<Incoming>,
     /// Whether frames are compressed, which on one machine takes longer than sending them.
     pub(super) compresses: bool,
-    /// `None` if the node keeps no seeds.
-    pub(super) seeding: Option<Seeding>,
     decompressor: Option<Decompressor>,
     compressor: Option<Compressor>,
     has_ended: bool,
@@ -92,7 +89,6 @@ impl Receiver {
             entries: 0,
             streaming: None,
             compresses: true,
-            seeding: None,
             decompressor: None,
             compressor: None,
             has_ended: false,
@@ -133,24 +129,12 @@ impl Receiver {
             self.file_system.discard(file.content)?;
         }
 
-        let end = self.file_system.end_of_content()?;
         let mut content = Content::default();
         self.file_system.write(&mut content, 0, &self.listing)?;
         let with = Attributes { mode: 0o600, uid: 0, gid: 0, mtime_ns: self.now_ns };
         let content = (content, self.listing.len() as u64);
         self.file_system.add_file(ext4::ROOT, initial::LISTING.as_bytes(), with, content)?;
-
-        std::thread::scope(|scope| {
-            // The seed is copied while the disk is flushed.
-            if let Some(seeding) = self.seeding {
-                scope.spawn(move || {
-                    if let Err(error) = seeding.finish(self.index, end) {
-                        tracing::warn!(%error, "could not keep the folder's seed");
-                    }
-                });
-            }
-            self.file_system.finish()
-        })?;
+        self.file_system.finish()?;
 
         drop(self.listing);
         crate::memory::trim();
@@ -195,9 +179,8 @@ impl Receiver {
         } else if wire::is(&frame, FilesKind::Ops) {
             let ops: v1::FilesOps = wire::expect(&frame, FilesKind::Ops, "OPS")?;
             let last = ops.last;
-            let from_seed: Vec<bool> = ops.ops.iter().map(|op| op.from_seed).collect();
-            for (op, from_seed) in wire::ops(ops)?.into_iter().zip(from_seed) {
-                results.results.extend(self.op(op, from_seed)?);
+            for op in wire::ops(ops)? {
+                results.results.extend(self.op(op)?);
             }
             (results.last, self.has_ended) = (last, last);
         } else {
@@ -213,7 +196,6 @@ impl Receiver {
     fn hello(&mut self, hello: v1::FilesHello) -> Result<Frame, Stop> {
         self.compressor =
             (hello.packed && self.compresses).then(|| Compressor::new(0)).transpose()?;
-        let seed = self.seeding.as_ref().and_then(|seeding| seeding.current.as_ref());
         let ready = v1::FilesReady {
             protocol: wire::GROUPS_VERSION,
             // As `Root::birth` will find it.
@@ -225,15 +207,13 @@ impl Receiver {
             window_log: WINDOW_LOG,
             dependencies: true,
             initial: true,
-            keeps_seed: self.seeding.is_some(),
-            seed: seed.map(|seed| seed.id.to_vec()).unwrap_or_default(),
             ..v1::FilesReady::default()
         };
         Ok(wire::frame(FilesKind::Ready, &ready))
     }
 
     /// Handles an op. Returns no result if its content follows.
-    fn op(&mut self, op: Op, from_seed: bool) -> Result<Option<v1::FilesResult>, Stop> {
+    fn op(&mut self, op: Op) -> Result<Option<v1::FilesResult>, Stop> {
         let (Op { path, expected: None, change: Change::Put(entry, payload) }, None) =
             (op, &self.streaming)
         else {
@@ -264,11 +244,6 @@ impl Receiver {
             (Kind::Symlink, Payload::Inline(_)) => {
                 self.file_system.add_symlink(parent, name, with, entry.target())?
             }
-            (Kind::File, _) if from_seed => {
-                let content = self.copy_from_seed(&path, entry.stamp.size)?;
-                self.streaming = Some(Incoming { path, parent, entry, content, next: 0 });
-                return self.end_file(true).map(Some);
-            }
             (Kind::File, payload @ (Payload::Inline(_) | Payload::Streamed(0))) => {
                 let content = Content::default();
                 self.streaming = Some(Incoming { path, parent, entry, content, next: 0 });
@@ -283,20 +258,6 @@ impl Receiver {
 
         let stamp = Stamp { inode: inode.into(), ..Stamp::default() };
         Ok(Some(self.record(&path, entry, stamp)))
-    }
-
-    fn copy_from_seed(&mut self, path: &TreePath, size: u64) -> Result<Content, Stop> {
-        const MISSING: Stop = Stop::HandOver("a file that the seed lacks");
-        let seeding = self.seeding.as_mut().ok_or(MISSING)?;
-        let seed = seeding.current.as_ref().ok_or(MISSING)?;
-        let (_, content) =
-            seed.files.get(path).filter(|(seed_size, _)| *seed_size == size).ok_or(MISSING)?;
-
-        if !self.file_system.has_room(content.bytes() + self.listing.len() as u64) {
-            return Err(Stop::HandOver("a disk that is nearly full"));
-        }
-        seeding.reused_bytes = seeding.reused_bytes.saturating_add(size);
-        Ok(self.file_system.copy(&seed.disk, content)?)
     }
 
     /// Leaves room for the next block and for the listing.
@@ -335,9 +296,6 @@ impl Receiver {
         }
         let with = self.attributes(&entry);
         let size = entry.stamp.size;
-        if let Some(seeding) = &mut self.seeding {
-            seeding.add(&path, size, &content);
-        }
         let inode = self.file_system.add_file(parent, path.name(), with, (content, size))?.into();
         let stamp = Stamp { inode, size, mtime_ns: with.mtime_ns, ctime_ns: self.now_ns };
         Ok(self.record(&path, entry, stamp))

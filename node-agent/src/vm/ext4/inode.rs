@@ -68,18 +68,6 @@ impl Content {
         self.0.len()
     }
 
-    /// Returns the space that the blocks take.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.0.iter().map(|extent| u64::from(extent.len) * BLOCK_BYTES).sum()
-    }
-
-    /// Returns each extent's first block within the file, and its blocks on the disk.
-    pub(super) fn ranges(&self) -> impl Iterator<Item = (u32, Range<u32>)> {
-        self.0.iter().map(|extent| {
-            (extent.logical, extent.physical..extent.physical + u32::from(extent.len))
-        })
-    }
-
     pub(super) fn first_block(&self) -> Option<u32> {
         self.0.first().map(|extent| extent.physical)
     }

@@ -109,8 +109,7 @@ impl Engine {
             && self.folder.root.features().has_modes;
         let digests =
             if uses_cache { Some(DigestCache::load(self.ledger.shared_directory())) } else { None };
-        let seed = if self.initial.is_running { self.initial.seed.clone() } else { None };
-        let files = Files { root: &root, digests: digests.as_ref(), seed: seed.as_deref() };
+        let files = Files { root: &root, digests: digests.as_ref() };
 
         let uploader = Uploader::new(
             FrameSink::new(files, out.clone(), answers),

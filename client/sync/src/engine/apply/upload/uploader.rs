@@ -28,13 +28,6 @@ const FLUSH_BEFORE_BYTES: u64 = 1 << 20;
 /// Before a file of this size, draining all offers is worth a round trip.
 const DRAIN_BEFORE_BYTES: u64 = 64 << 20;
 
-/// A file that needs no more reading.
-pub(super) enum Preloaded {
-    /// The node's seed has this version.
-    InSeed(Entry),
-    Small(SmallFile),
-}
-
 /// A file of at most one block.
 pub(super) struct SmallFile {
     entry: Entry,
@@ -86,20 +79,8 @@ impl Job {
         }
     }
 
-    /// Prepares a file that is small or in the seed. Any other, and any that fails, is read when it is
-    /// sent.
-    pub(super) fn preload(&self, files: Files<'_>) -> Option<Preloaded> {
-        if let (JobKind::Put(listed, _), Some(seed)) = (&self.kind, files.seed)
-            && listed.kind == Kind::File
-            && self.group_size == 0
-            && let Some(entry) = seed.reuse(&self.path, listed)
-        {
-            return Some(Preloaded::InSeed(entry));
-        }
-        self.read_small(files).map(Preloaded::Small)
-    }
-
-    fn read_small(&self, files: Files<'_>) -> Option<SmallFile> {
+    /// Prepares a small file. Any other, and any that fails, is read when it is sent.
+    pub(super) fn preload(&self, files: Files<'_>) -> Option<SmallFile> {
         if !matches!(&self.kind, JobKind::Put(listed, _) if is_small(listed)) {
             return None;
         }
@@ -178,7 +159,7 @@ impl<'a> Uploader<'a> {
     pub(super) fn send_all(
         mut self,
         jobs: &[Job],
-        preloaded: impl Iterator<Item = Option<Preloaded>>,
+        preloaded: impl Iterator<Item = Option<SmallFile>>,
         is_atomic: bool,
     ) -> Result<(), SyncError> {
         let mut unreported = Vec::new();
@@ -250,7 +231,7 @@ impl<'a> Uploader<'a> {
         self.out.drain(|bytes| self.progress_meter.waiting(bytes))
     }
 
-    fn send(&mut self, job: Job, preloaded: Option<Preloaded>) -> Result<Sent, SyncError> {
+    fn send(&mut self, job: Job, preloaded: Option<SmallFile>) -> Result<Sent, SyncError> {
         match job.kind.clone() {
             JobKind::Remove => {
                 self.add(&job, What::Remove(wire::path(&job.path)), Vec::new())?;
@@ -271,13 +252,7 @@ impl<'a> Uploader<'a> {
                 Ok(Sent::Job(Box::new((job, Some(local)))))
             }
             JobKind::Put(_, mode) => match preloaded {
-                Some(Preloaded::InSeed(entry)) => {
-                    self.note_version(&job, &entry);
-                    let new_entry = Entry { mode, holds: None, ..entry }.to_wire(&job.path);
-                    self.push(v1::FilesOp { from_seed: true, ..job.op(What::Put(new_entry)) })?;
-                    Ok(Sent::Job(Box::new((job, Some(entry)))))
-                }
-                Some(Preloaded::Small(file)) => self.send_inline(job, mode, file),
+                Some(file) => self.send_inline(job, mode, file),
                 None => self.send_file(job, mode),
             },
         }
@@ -433,10 +408,7 @@ impl<'a> Uploader<'a> {
     }
 
     fn add(&mut self, job: &Job, what: What, inline: Vec<u8>) -> Result<(), SyncError> {
-        self.push(v1::FilesOp { inline, ..job.op(what) })
-    }
-
-    fn push(&mut self, op: v1::FilesOp) -> Result<(), SyncError> {
+        let op = v1::FilesOp { inline, ..job.op(what) };
         self.bytes += op.encoded_len();
         self.page.ops.push(op);
         if self.bytes < PAGE_BYTES && self.page.ops.len() < OPS_PER_FRAME {
