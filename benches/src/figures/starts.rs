@@ -11,6 +11,8 @@ use crate::{bare_boot, cold, folders, warm};
 
 const NAME: &str = "start";
 const LOCAL_IMAGE: &str = "--image=local";
+/// Both images have this static program. The local image's own `true` would also load the C library.
+const PROGRAM: &str = "/bin/busybox";
 /// The time after a start in which a node begins to restore its next ready guest.
 const REFILL_DELAY: Duration = Duration::from_millis(2500);
 const ATTEMPTS_MAX: usize = 5;
@@ -65,7 +67,7 @@ fn time_start(site: &Site, image: &str, kind: &str) -> anyhow::Result<Duration> 
     // A node has a ready guest only after its first start, and a busy one may fall back to a boot.
     for _ in 0..ATTEMPTS_MAX {
         site::settle();
-        let took = site.time_in(&folder, &["run", "--name", NAME, image, "--", "true"])?;
+        let took = site.time_in(&folder, &["run", "--name", NAME, image, "--", PROGRAM, "true"])?;
         let actual_kind = site.kind_of_start(NAME);
         site.discard(NAME)?;
         if actual_kind == kind {
