@@ -91,7 +91,7 @@ pub enum Verb {
     /// Show the output of a sandbox's main command, or of another
     #[command(after_help = examples::LOGS)]
     Logs(commands::logs::LogsArgs),
-    /// Copy files to and from a running sandbox
+    /// Copy files to and from a sandbox
     #[command(after_help = examples::CP)]
     Cp(commands::cp::CpArgs),
     /// Show a sandbox's changes to its image or to the workspace folder
@@ -99,7 +99,7 @@ pub enum Verb {
     /// Merge a fork's or private sandbox's changes into the folder
     #[command(after_help = examples::APPLY)]
     Apply(commands::apply::ApplyArgs),
-    /// Save a running sandbox as an image
+    /// Save a sandbox as an image
     #[command(after_help = examples::SAVE)]
     Save(Box<commands::save::SaveArgs>),
     /// Build an image from a Dockerfile, in a sandbox

@@ -54,7 +54,7 @@ pub(super) async fn run(args: CheckArgs, env: &Env) -> Outcome {
         env.printer.answer("no findings")?;
     } else {
         env.printer.answer_lines(&human::table(&rows(&findings)))?;
-        env.printer.hint("`tow image harden` removes the files that a test does not use");
+        env.printer.hint("`tow image harden` removes the packages that a test does not use");
     }
     Ok(if findings.is_empty() { Exit::OK } else { Exit::NO })
 }
