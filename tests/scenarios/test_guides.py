@@ -1,5 +1,6 @@
 """The commands of First steps and of the guides work as written. guides.py has the rules."""
 import functools
+import importlib
 import json
 import os
 import stat
@@ -69,6 +70,8 @@ class Guide(unittest.TestCase):
 
 class Pages(unittest.TestCase):
     def test_each_guide_is_short_and_has_a_test(self):
+        for module in HERE.glob("test_guides_*.py"):
+            importlib.import_module(module.stem)
         tests = {name for case in Guide.__subclasses__() for name in vars(case)}
         for page in (DOCS / "guides").glob("*.md"):
             self.assertLess(len(page.read_text().split()), 600, page.name)
