@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs the Debian packages that building, testing and running Towline need, if they are missing.
-# Without root it uses sudo if possible, and otherwise prints the packages to install.
+# Without root it uses sudo, which may ask for a password on a terminal. Otherwise it prints the packages.
 #
 #   tests/setup/packages.sh [PURPOSE]     also installs the packages for a purpose in the list below
 set -eu
@@ -67,14 +67,13 @@ if [ -z "$missing" ] && [ "$lists" = yes ]; then exit 0; fi
 
 if [ "$(id -u)" = 0 ]; then
   as_root=""
-elif sudo -n true 2>/dev/null; then
+elif sudo -n true 2>/dev/null || { command -v sudo >/dev/null && [ -t 2 ]; }; then
   as_root="sudo"
 else
   echo "error: these Debian packages are missing:$missing (apt lists present: $lists)" >&2
-  echo "hint: ask an administrator to run: apt-get update && apt-get install --no-install-recommends$missing" >&2
+  echo "hint: repeat this on a terminal, where sudo can ask for a password, or run as root: apt-get update && apt-get install --no-install-recommends$missing" >&2
   exit 1
 fi
-echo "installing:$missing" >&2
-export DEBIAN_FRONTEND=noninteractive
+echo "installing${as_root:+ with sudo}:${missing:- the package lists of apt}" >&2
 $as_root apt-get update -qq
-[ -z "$missing" ] || $as_root apt-get install -y -qq --no-install-recommends $missing >/dev/null
+[ -z "$missing" ] || $as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $missing >/dev/null
