@@ -33,7 +33,7 @@ use crate::{machine, page};
 #[derive(Debug, clap::Args)]
 pub(crate) struct FigureArgs {
     /// Alternate with the binaries in this directory, and print the results of both builds
-    #[arg(long, value_name = "DIR", conflicts_with = "write")]
+    #[arg(long, value_name = "DIR")]
     old: Option<PathBuf>,
     /// Number of rounds, instead of each benchmark's own
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
