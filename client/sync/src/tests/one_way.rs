@@ -41,6 +41,29 @@ async fn upload_only_paths_are_never_downloaded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_new_mode_reaches_a_file_that_was_only_touched_at_its_destination() {
+    for rule in ["up", "down"] {
+        let pair = Pair::new();
+        write(&pair.laptop().join(".towignore"), &format!("{rule}: /tool\n"));
+        pair.push().await;
+        let mut sides = [pair.laptop(), pair.guest()].map(|side| side.join("tool"));
+        if rule == "down" {
+            sides.reverse();
+        }
+        let [source, destination] = sides;
+        write(&source, "text");
+        pair.pull().await;
+
+        write(&destination, "text");
+        fs::set_permissions(&source, fs::Permissions::from_mode(0o755)).unwrap();
+        pair.pull().await;
+
+        let mode = fs::metadata(&destination).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o755, "{rule}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn download_only_paths_are_never_uploaded_and_overwrite_nothing() {
     let pair = Pair::new();
     let laptop = pair.laptop().join("dist");

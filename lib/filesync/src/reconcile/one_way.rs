@@ -6,7 +6,7 @@
 //! owner is exempt, because its files are valid only together.
 
 use super::Trees;
-use crate::decide::{Decision, Side};
+use crate::decide::{Decision, Side, may_be_unchanged};
 use crate::direction::SyncDirection;
 use crate::guard::Held;
 use crate::path::TreePath;
@@ -47,6 +47,15 @@ pub(super) fn one_way(
     match decision {
         Decision::Settled | Decision::Compare => Ok(decision),
         Decision::Take(side, _) if side == source => Ok(decision),
+        // The destination's file may only have been touched, or have been too new to trust its stamp.
+        // It is never fetched, so only a comparison shows that the source's new mode can follow.
+        Decision::Take(..)
+            if has_new_mode
+                && trees.node(source, path).is_some()
+                && may_be_unchanged(trees.bases.get(path), trees.node(destination, path)) =>
+        {
+            Ok(Decision::Compare)
+        }
         Decision::RemoveFrom(side) if side == destination => Ok(decision),
         Decision::RemoveFrom(_) if trees.context.brings_back == Some(direction) => {
             Ok(Decision::Take(source, mode))
