@@ -4,8 +4,12 @@
 use std::ffi::OsStr;
 use std::net::IpAddr;
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::cluster::in_path;
+
+/// The number of wires that this process has made. A comparison of two builds needs one for each.
+static COUNT: AtomicU32 = AtomicU32::new(0);
 
 /// An end of the wire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,7 +44,7 @@ impl Wire {
             }
         }
 
-        let id = std::process::id();
+        let id = format!("{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
         let wire =
             Self { node: format!("tow-n{id}"), far: format!("tow-f{id}"), servers: Vec::new() };
         ip(&["netns", "add", &wire.node])?;
