@@ -2,7 +2,6 @@
 import os
 import random
 import re
-import shutil
 import subprocess
 import time
 import unittest
