@@ -115,6 +115,8 @@ class Generated(unittest.TestCase):
         for thing in world.live("sandbox", "template"):
             world.remove(thing)
         world.wait_for_removals(owner.project)
+        # As after each generated step. Meanwhile the nodes get the rights, which nothing acknowledges.
+        world.check()
 
         for backup in world.backups[-2:]:
             world.restore(backup)

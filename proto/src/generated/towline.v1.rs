@@ -11406,7 +11406,7 @@ pub struct LostObjects {
     /// The fingerprints of the objects that an adopted record had and the state lacks, ascending.
     #[prost(fixed64, repeated, tag = "1")]
     pub objects: ::prost::alloc::vec::Vec<u64>,
-    /// The times of which no adopted record knew. Their `generation` is 0.
+    /// The times of which no adopted record knew, each with the generation of its recovery.
     #[prost(message, repeated, tag = "2")]
     pub unknown: ::prost::alloc::vec::Vec<Forgotten>,
 }

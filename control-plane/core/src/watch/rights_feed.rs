@@ -119,9 +119,15 @@ pub(crate) fn affects_rights(command: &v1::Command) -> bool {
                 || !change.add_secrets.is_empty()
                 || !change.remove_secrets.is_empty()
         }),
+        // The rights are adopted before the inventories. A record from in between lacks the owners
+        // of the adopted checkpoints, so the recovery of a newer backup would undo their handovers.
         What::Storage(storage) => matches!(
             storage.what,
-            Some(storage_command::What::DeleteCheckpoint(_) | storage_command::What::DeleteDisk(_))
+            Some(
+                storage_command::What::DeleteCheckpoint(_)
+                    | storage_command::What::DeleteDisk(_)
+                    | storage_command::What::Adopt(_)
+            )
         ),
         What::SupplyChain(command) => {
             matches!(command.what, Some(supply_chain_command::What::AddKey(_)))

@@ -119,17 +119,9 @@ impl State {
         // The adopted record may itself come from a recovered state.
         let mut lost = adopted.lost.clone().unwrap_or_else(|| v1::LostObjects {
             objects: Vec::new(),
-            unknown: adopted
-                .forgotten
-                .iter()
-                .map(|it| v1::Forgotten { generation: 0, ..*it })
-                .collect(),
+            unknown: adopted.forgotten.clone(),
         });
-        lost.unknown.push(v1::Forgotten {
-            from_ms: adopted.now_ms,
-            until_ms: latest_window.until_ms,
-            generation: 0,
-        });
+        lost.unknown.push(v1::Forgotten { from_ms: adopted.now_ms, ..*latest_window });
 
         lost.objects.extend(&adopted.objects);
         lost.objects.retain(|object| present.binary_search(object).is_err());

@@ -41,16 +41,26 @@ impl State {
         self.adopted_rights.iter().any(|rights| self.was_removed(rights, object, created_ms))
     }
 
-    fn was_removed(&self, record: &RightsRecord, object: u64, created_ms: u64) -> bool {
-        // The record may come from another recovery, which had lost the object's creation. That does
-        // not apply to what was created after a recovery that this state descends from as well.
-        let was_forgotten = record.forgotten.iter().any(|window| {
-            let recovered_ms = window.generation / CHANGES_PER_MS_MAX;
-            let is_from_afterwards = window.generation != 0
-                && created_ms > recovered_ms
-                && self.forgotten.contains(window);
-            (window.from_ms..=window.until_ms).contains(&created_ms) && !is_from_afterwards
+    /// Returns whether one of these recoveries may have lost what was created at a time.
+    ///
+    /// This state may descend from one of them as well. What was created after that recovery cannot
+    /// have been lost by it, nor by an earlier one.
+    fn may_be_lost_in(&self, windows: &[v1::Forgotten], created_ms: u64) -> bool {
+        let shared = windows.iter().map(|window| window.generation).filter(|generation| {
+            created_ms > generation / CHANGES_PER_MS_MAX
+                && self.forgotten.iter().any(|own| own.generation == *generation)
         });
+        let latest_shared = shared.max().unwrap_or(0);
+
+        windows.iter().any(|window| {
+            let is_from_afterwards = (1..=latest_shared).contains(&window.generation);
+            (window.from_ms..=window.until_ms).contains(&created_ms) && !is_from_afterwards
+        })
+    }
+
+    fn was_removed(&self, record: &RightsRecord, object: u64, created_ms: u64) -> bool {
+        // The record may come from another recovery, which had lost the object's creation.
+        let was_forgotten = self.may_be_lost_in(&record.forgotten, created_ms);
 
         // An earlier recovery may have lost the object and then adopted it again. A record that has seen
         // no recovery but this state's own continues the history of the backup, so it has known every
@@ -60,8 +70,7 @@ impl State {
 
         // A record of any other history may say exactly what its recovery has lost.
         let is_not_among_lost = record.lost.as_ref().is_some_and(|lost| {
-            let is_unknown =
-                lost.unknown.iter().any(|it| (it.from_ms..=it.until_ms).contains(&created_ms));
+            let is_unknown = self.may_be_lost_in(&lost.unknown, created_ms);
             !is_unknown && lost.objects.binary_search(&object).is_err()
         });
         let was_known = !was_forgotten || (is_in_backup && continues_backup) || is_not_among_lost;
