@@ -29,7 +29,7 @@ pub fn describe(doing: &str, name: &str, step: &v1::ImageImportProgress) -> Stri
     }
 }
 
-/// No part of a name of this length exceeds its own limit, of which a tag has the lowest.
+/// The limit of a tag. That of a repository is higher, so a whole name of this length fits both.
 const PLAIN_NAME_BYTES_MAX: usize = 128;
 
 /// Fails unless `name` is a valid image reference that is not reserved.
@@ -44,7 +44,7 @@ pub fn check_name(name: &str) -> Result<()> {
 }
 
 /// Returns whether a name has the usual form, such as `team/web-app:1.2`, which is always valid. The
-/// parser of all other forms takes 70 ms to compile its pattern.
+/// parser of all other forms is slow to compile its pattern.
 fn is_plain_name(name: &str) -> bool {
     let (repository, tag) = name.split_once(':').unwrap_or((name, "latest"));
     let mut words = repository.split(['/', '-']).chain(tag.split(['.', '-']));

@@ -128,7 +128,7 @@ impl Upload {
         let mut is_untouched: Vec<bool> =
             self.parents.iter().map(|parent| *parent != NO_INODE).collect();
         for &inode in touched {
-            // The ancestors of an inode that is already marked are marked too.
+            // Clear the flags up to the first that is already clear, whose ancestors are clear too.
             let mut inode = inode as usize;
             while std::mem::take(&mut is_untouched[inode]) {
                 inode = self.parents[inode] as usize;

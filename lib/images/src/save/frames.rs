@@ -26,8 +26,8 @@ pub(super) struct Frames<W> {
     compressing: VecDeque<JoinHandle<io::Result<Workspace>>>,
 }
 
-/// The memory with which one frame is compressed. It is used again for later frames, because the
-/// kernel takes a third as long to provide new memory as zstd takes to fill it.
+/// The memory with which one frame is compressed. It is used again for later frames, because new
+/// memory costs a page fault for each of its pages.
 struct Workspace {
     compressor: Compressor<'static>,
     input: Vec<u8>,

@@ -1,5 +1,5 @@
 //! The files from which git takes its configuration. While they keep their content, git would give the
-//! same settings, and reading them takes a hundredth of the time that starting git does.
+//! same settings, and reading them is much faster than starting git.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;

@@ -26,7 +26,7 @@ impl Listing {
     }
 
     /// Like [`Self::verify`], but does not open the directories for whose device and inode
-    /// `is_untouched` holds. The caller must know, from something else than this listing, that nothing
+    /// `is_untouched` holds. The caller must know, from a source other than this listing, that nothing
     /// in or below them has changed since they were first listed.
     #[doc(hidden)] // internal
     pub fn verify_except(
@@ -164,7 +164,7 @@ pub fn differ_visibly(first: Option<&Entry>, second: Option<&Entry>) -> bool {
 #[doc(hidden)] // internal
 pub fn digest(entries: &BTreeMap<TreePath, Entry>) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
-    // BLAKE3 is several times faster on long inputs than on single records.
+    // BLAKE3 can use vector instructions only on long inputs, so records are collected first.
     let mut records = Vec::new();
     for (path, entry) in entries {
         let (kind, stamp) = match entry.kind {
