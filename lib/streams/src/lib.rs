@@ -27,6 +27,8 @@ pub use pipe::{Attachment, DetachReason, MemoryBudget, Pipe, Socket};
 pub use port::Port;
 pub use readiness::ReadinessNotifier;
 pub use requests::serve_requests;
+#[doc(hidden)] // internal
+pub use splice::copy_to_end;
 pub use splice::splice;
 pub use towline_proto::mux::preamble::{Marker, Nonce};
 pub use towline_proto::mux::{MuxError, Priority};

@@ -8,7 +8,11 @@ use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-const BUFFER: usize = 64 << 10;
+/// The size of a direction's buffer at first. Most connections never need more, and a node may hold
+/// thousands of them.
+const BUFFER_MIN: usize = 4 << 10;
+/// The size to which the buffer grows during a bulk transfer.
+const BUFFER_MAX: usize = 64 << 10;
 
 /// Copies `a` to `b` and `b` to `a`. Once both directions have ended, returns their byte counts or
 /// the first error.
@@ -24,15 +28,16 @@ where
     BR: AsyncRead + Unpin,
     BW: AsyncWrite + Unpin,
 {
-    let (a_to_b, b_to_a) = tokio::join!(copy(a_read, b_write), copy(b_read, a_write));
+    let (a_to_b, b_to_a) = tokio::join!(copy_to_end(a_read, b_write), copy_to_end(b_read, a_write));
     Ok((a_to_b?, b_to_a?))
 }
 
-async fn copy(
+/// Copies one direction until EOF, and forwards that as a half close. Returns the byte count.
+pub async fn copy_to_end(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
 ) -> io::Result<u64> {
-    let mut buffer = vec![0; BUFFER];
+    let mut buffer = vec![0; BUFFER_MIN];
     let mut total = 0;
     loop {
         let len = from.read(&mut buffer).await?;
@@ -44,6 +49,11 @@ async fn copy(
         to.write_all(&buffer[..len]).await?;
         to.flush().await?;
         total += len as u64;
+
+        // A full buffer suggests a bulk transfer, for which a larger one is faster.
+        if len == buffer.len() && len < BUFFER_MAX {
+            buffer.resize(len * 2, 0);
+        }
     }
 }
 

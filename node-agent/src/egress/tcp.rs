@@ -4,8 +4,8 @@
 //! first bytes decide whether the connection is spliced, proxied as HTTP or denied.
 //!
 //! A clean end is forwarded as a half-close. An error in either direction resets both sides, so a
-//! truncated upload is never mistaken for a complete one. This, and the growing buffer, set it
-//! apart from [`towline_streams::splice`].
+//! truncated upload is never mistaken for a complete one. This sets it apart from
+//! [`towline_streams::splice`].
 
 use std::io;
 use std::sync::Arc;
@@ -18,17 +18,15 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use towline_intercept::{Denial, Opening, Prefixed, classify};
 use towline_policy::Inspect;
-use towline_streams::{FrameReader, FrameWriter};
+use towline_streams::{FrameReader, FrameWriter, copy_to_end};
 
 use super::connection::{Connection, Dialled, Failure};
 use super::forward::Forwarding;
 use super::screen::{Grant, Handling};
 use crate::streams;
 
-/// Initial and maximum size of the copy buffer. It starts small so that idle connections use little
-/// memory.
-const BUFFER_MIN: usize = 4 << 10;
-const BUFFER_MAX: usize = 64 << 10;
+/// The room for one read of the client's first bytes.
+const READ_BYTES: usize = 4 << 10;
 /// Time for which the client's first bytes are kept back while they may be the start of TLS or HTTP.
 /// They pass afterwards, because no server acts on an incomplete ClientHello or request line.
 const FRAGMENT_TIMEOUT: Duration = Duration::from_millis(200);
@@ -242,11 +240,12 @@ impl Connection {
             }
             self.record_placeholders(first);
             to.write_all(&std::mem::take(first)[*sent_bytes..]).await?;
-            Ok::<_, Interruption>(copy(from_guest, to).await?)
+            Ok::<_, Interruption>(copy_to_end(from_guest, to).await?)
         };
 
-        let down =
-            async { Ok::<_, Interruption>(copy(access.egress.count(from), to_guest).await?) };
+        let down = async {
+            Ok::<_, Interruption>(copy_to_end(access.egress.count(from), to_guest).await?)
+        };
         tokio::try_join!(up, down).map(drop)
     }
 
@@ -310,23 +309,6 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Client<R, W> {
 }
 
 async fn read_more(from: &mut (impl AsyncRead + Unpin), into: &mut BytesMut) -> io::Result<usize> {
-    into.reserve(BUFFER_MIN);
+    into.reserve(READ_BYTES);
     from.read_buf(into).await
-}
-
-async fn copy(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
-    let mut buffer = vec![0; BUFFER_MIN];
-    loop {
-        let len = from.read(&mut buffer).await?;
-        if len == 0 {
-            return to.shutdown().await;
-        }
-        to.write_all(&buffer[..len]).await?;
-        to.flush().await?;
-
-        // A full buffer suggests a bulk transfer, for which a larger one is faster.
-        if len == buffer.len() && len < BUFFER_MAX {
-            buffer.resize(len * 2, 0);
-        }
-    }
 }

@@ -2,8 +2,8 @@
 //! node agent; forwarding of the git identity and ssh agent; and `tow cp`.
 #![allow(clippy::unwrap_used, reason = "helpers of tests: a panic is the failure")]
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{Shutdown, TcpStream};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -105,8 +105,9 @@ import asyncio, resource
 most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 async def answer(reader, writer):
-    writer.write(b'echo: ' + await reader.readline())
-    await writer.drain()
+    while line := await reader.readline():
+        writer.write(b'echo: ' + line)
+        await writer.drain()
     writer.close()
 class Datagrams(asyncio.DatagramProtocol):
     def connection_made(self, transport):
@@ -124,8 +125,15 @@ asyncio.run(main())
 ";
 /// The number of concurrent connections through one published port.
 const CONNECTIONS: usize = 2000;
-/// Peak memory limit for the daemon and for the node agent, in KiB.
-const MEMORY_MAX: u64 = 256 << 10;
+/// The memory that an open connection may cost the daemon or the node agent, in KiB.
+const CONNECTION_KIB_MAX: u64 = 64;
+
+/// Returns the memory that a process has allocated and touched, in KiB. This leaves out its code.
+fn anonymous_kib(pid: impl std::fmt::Display) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let size = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+    size.trim().trim_end_matches(" kB").parse().unwrap()
+}
 
 #[test]
 fn loopback_servers_are_reachable_with_thousands_of_connections() {
@@ -144,10 +152,10 @@ fn loopback_servers_are_reachable_with_thousands_of_connections() {
         writeln!(stream, "{text}").unwrap();
         stream
     };
-    let read_response = |mut stream: TcpStream| {
-        let mut output = String::new();
-        stream.read_to_string(&mut output).unwrap();
-        output
+    let read_response = |stream: &TcpStream| {
+        let mut line = String::new();
+        BufReader::new(stream).read_line(&mut line).unwrap();
+        line
     };
     let publish = |port: &u16| {
         let published = cluster.json(["ports", "--json", "--publish", &port.to_string(), &name]);
@@ -156,7 +164,7 @@ fn loopback_servers_are_reachable_with_thousands_of_connections() {
     };
     let here: Vec<u16> = ports.iter().map(publish).collect();
     for port in &here {
-        assert_eq!(read_response(ask(*port, "hello")), "echo: hello\n");
+        assert_eq!(read_response(&ask(*port, "hello")), "echo: hello\n");
     }
     let published = cluster.json(["ports", "--json", "--publish", "8082/udp", &name]);
     let ours = published.iter().find(|one| one["protocol"] == "udp").unwrap();
@@ -174,17 +182,26 @@ fn loopback_servers_are_reachable_with_thousands_of_connections() {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     let most = rustix::process::Rlimit { current: limit.maximum, ..limit };
     rustix::process::setrlimit(rustix::process::Resource::Nofile, most).unwrap();
-    // Open all connections before reading from any.
+    let programs = [&["tow", "daemon"][..], &["towline-node-agent", "--config"]];
+    let pids = programs.map(|words| cluster.process(words).pid);
+    let before_kib = pids.map(anonymous_kib);
+
+    // The server keeps a connection open after its answer. Once all have answered, all are therefore
+    // open from end to end, however the programs were scheduled.
     let all: Vec<TcpStream> = (0..CONNECTIONS).map(|n| ask(here[0], &n.to_string())).collect();
-    for (number, stream) in all.into_iter().enumerate() {
+    for (number, stream) in all.iter().enumerate() {
         assert_eq!(read_response(stream), format!("echo: {number}\n"));
     }
-    for words in [&["tow", "daemon"][..], &["towline-node-agent", "--config"]] {
-        let pid = cluster.process(words).pid;
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-        let most = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-        let most: u64 = most.trim().trim_end_matches(" kB").parse().unwrap();
-        assert!(most < MEMORY_MAX, "{words:?} needed {most} KiB");
+    for ((words, pid), before_kib) in programs.into_iter().zip(pids).zip(before_kib) {
+        let each_kib = anonymous_kib(pid).saturating_sub(before_kib) / CONNECTIONS as u64;
+        assert!(each_kib <= CONNECTION_KIB_MAX, "{words:?} needs {each_kib} KiB for each");
+    }
+
+    for stream in &all {
+        stream.shutdown(Shutdown::Write).unwrap();
+    }
+    for stream in &all {
+        assert_eq!(read_response(stream), "");
     }
 }
 
