@@ -64,7 +64,8 @@ pub(crate) struct Queue {
     kept: Vec<Room>,
     /// The obstacle of each set that waits for a node or for its quota, as of the last plans.
     obstacles: BTreeMap<RunSetId, QueueObstacle>,
-    /// For each project, the resources of the first job that the project's quota blocks.
+    /// For each project, the resources of its job or creation that has a reservation, or else of the
+    /// first one that its quota blocks.
     awaited_quota: BTreeMap<String, Usage>,
     /// The place of each lane in the last plan of its pool.
     lane_order: BTreeMap<LaneKey, usize>,
@@ -184,13 +185,14 @@ impl Scheduler<'_> {
         queue.lane_order.extend(order.map(|(place, lane)| (windows[*lane].key.clone(), place)));
         queue.obstacles.extend(plan.over_quota.iter().map(|id| (*id, QueueObstacle::Quota)));
         queue.obstacles.extend(plan.without_node.iter().map(|id| (*id, QueueObstacle::Node)));
-        for id in &plan.over_quota {
+        for id in plan.reservation.iter().map(|(id, _)| id).chain(&plan.over_quota) {
             let prepared = queue.prepared.get(id).and_then(|it| it.waiting.as_ref().ok());
             if let (Some(set), Some(waiting)) = (state.run_sets.get(*id), prepared)
-                && set.kind() == v1::RunSetKind::Job
+                && matches!(set.kind(), v1::RunSetKind::Job | v1::RunSetKind::Creation)
                 && !queue.awaited_quota.contains_key(&set.project)
             {
-                queue.awaited_quota.insert(set.project.clone(), least_usage(&waiting.want, 1));
+                let needed = least_usage(&waiting.want, waiting.count);
+                queue.awaited_quota.insert(set.project.clone(), needed);
             }
         }
 

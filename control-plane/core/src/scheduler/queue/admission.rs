@@ -13,6 +13,7 @@ use crate::scheduler::create::Checked;
 use crate::scheduler::placement::takes_on;
 use crate::scheduler::{Queries, Scheduler, pool_size};
 use crate::state::State;
+use crate::state::tenants::quotas::Usage;
 use crate::state::workloads::run_sets::lanes::rank_of;
 
 /// Refuses a priority above the project's limit. If the limit is below the default, a spec without a
@@ -134,12 +135,7 @@ fn spec_of_job(
 impl Queries<'_> {
     /// Refuses a job that no wait would help.
     fn check_can_ever_start(&self, project: &str, want: &Requirements) -> Result<(), Refusal> {
-        let quota = self.state.projects.by_name.get(project).and_then(|record| record.quota);
-        let needed = v1::Amounts::from(least_usage(want, 1));
-        if quota.is_some_and(|quota| exceeds(needed, quota)) {
-            let refusal = self.state.within_quota(project, least_usage(want, 1));
-            return refusal.map_err(never);
-        }
+        self.check_within_whole_quota(project, least_usage(want, 1)).map_err(never)?;
 
         match self.is_too_large_for_pool(want) {
             Some(false) => Ok(()),
@@ -147,6 +143,19 @@ impl Queries<'_> {
             None if self.can_grow(&want.pool) => Ok(()),
             Some(true) | None => Err(never(self.unschedulable(want))),
         }
+    }
+
+    /// Refuses work that would exceed its project's quota even if the project ran nothing else.
+    pub(super) fn check_within_whole_quota(
+        &self,
+        project: &str,
+        needed: Usage,
+    ) -> Result<(), Refusal> {
+        let quota = self.state.projects.by_name.get(project).and_then(|record| record.quota);
+        if quota.is_some_and(|quota| exceeds(needed.into(), quota)) {
+            return self.state.within_quota(project, needed);
+        }
+        Ok(())
     }
 
     /// Returns whether no node of its pool could run a sandbox even if it were empty and ready, or `None`

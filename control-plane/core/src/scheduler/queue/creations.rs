@@ -87,7 +87,19 @@ impl Scheduler<'_> {
         }
 
         let status = self.queries().queue_status(place);
-        match self.in_turn(id, |scheduler| create(scheduler, creation)) {
+        let mut result = self.in_turn(id, |scheduler| create(scheduler, creation));
+
+        // A node may get room before the project's quota has any. The queue keeps that quota for the
+        // creation, so it waits on. Its client repeats a request only for a lack of capacity.
+        if let Err(refusal) = &result
+            && refusal.reason == Reason::OverQuota
+            && self.soft.queue.awaited_quota.contains_key(&place.project)
+        {
+            let message = format!("it waits for room in the quota of project `{}`", place.project);
+            result = Err(Refusal::no_capacity(message));
+        }
+
+        match result {
             Err(mut refusal) if refusal.reason == Reason::NoCapacity => {
                 self.soft.queue.callers.last_ms.insert(name, now_ms);
                 if let Some(v1::QueueStatus { position: position @ 2.., .. }) = status {

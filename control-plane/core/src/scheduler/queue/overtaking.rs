@@ -68,7 +68,7 @@ impl Queries<'_> {
         self.check_leaves_awaited_quota(&source.project, all)
     }
 
-    /// Refuses a request for the part of a quota that a waiting job of its project needs. Such requests
+    /// Refuses a request for the part of a quota that waiting work of its project needs. Such requests
     /// could otherwise keep the quota in use for ever.
     pub(in crate::scheduler) fn check_leaves_awaited_quota(
         &self,
@@ -86,8 +86,8 @@ impl Queries<'_> {
         }
 
         let message = format!(
-            "the rest of the quota of project `{project}` is reserved for a job that was queued \
-             earlier: try again once that has started, or submit a job too"
+            "the rest of the quota of project `{project}` is reserved for work that was queued \
+             earlier: try again once that has started, or submit a job"
         );
         Err(Refusal::new(RefusalKind::Exhausted, message).with_reason(Reason::OverQuota))
     }

@@ -9,7 +9,7 @@
 //! [`OVERDUE_MS`] comes first, whatever its share.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use towline_proto::ids::{NodeId, RunSetId};
 use towline_proto::v1::Priority;
@@ -184,16 +184,23 @@ pub fn plan(
 
     // Each start raises its project's share, so the order of the lanes changes as the plan grows.
     let mut turns: BinaryHeap<_> = turns.into_iter().map(|turn| Reverse((turn, 0))).collect();
+    let mut projects_over_quota = BTreeSet::new();
     while let Some(Reverse((Turn { lane: at, .. }, position))) = turns.pop() {
         let lane = &mut lanes[at];
         let waiting = lane.waiting[position];
 
-        match planner.consider(lane.project, waiting) {
+        let outcome = if projects_over_quota.contains(lane.project) {
+            Outcome::OverQuota
+        } else {
+            planner.consider(lane.project, waiting)
+        };
+        match outcome {
             Outcome::Starts(usage) => lane.share = lane.share.with(usage),
             Outcome::Waits => {}
-            // The rest of the lane waits too. Otherwise smaller work of the same project would keep
-            // the quota in use for ever.
+            // The rest of the lane waits too, and so do the project's lanes of a lower priority.
+            // Otherwise its smaller work would keep the quota in use for ever.
             Outcome::OverQuota => {
+                projects_over_quota.insert(lane.project);
                 planner.plan.over_quota.extend(lane.waiting[position..].iter().map(|it| it.id));
                 continue;
             }
@@ -215,7 +222,7 @@ struct Planner<'a, F> {
     now_ms: u64,
     /// The view's proposed reservations, together with the room that this plan has given out.
     in_flight: BTreeMap<NodeId, Resources>,
-    /// The resources that this plan has granted to each project.
+    /// The resources that this plan has granted to each project or reserved for it.
     started: BTreeMap<String, Usage>,
     /// The work for which no reservation was possible.
     fruitless: Vec<Waiting>,
@@ -256,6 +263,12 @@ impl<F: Facts> Planner<'_, F> {
 
         let Some(rooms) = rooms else {
             self.reserve_for(waiting);
+
+            // A reservation includes the quota. If later work of the project used that up, the holder
+            // would lose its room again.
+            if self.plan.memory.holder() == Some(waiting.id) {
+                self.started.insert(project.to_owned(), total);
+            }
             return Outcome::Waits;
         };
 

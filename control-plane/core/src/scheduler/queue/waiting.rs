@@ -148,6 +148,10 @@ impl Scheduler<'_> {
             RunSetKind::Creation => {
                 waiting.want = self.check_new(&set.owner, &mut spec.clone(), None)?.want;
                 waiting.count = set.attempts.len();
+
+                // A creation that no wait would help must not keep the quota from other work.
+                let needed = least_usage(&waiting.want, waiting.count);
+                self.queries().check_within_whole_quota(&set.project, needed)?;
             }
             RunSetKind::Unspecified if image_of(set).is_empty() => {
                 let base = self.state.sandbox(&set.base_id);

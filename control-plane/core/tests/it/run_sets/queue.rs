@@ -306,6 +306,31 @@ fn a_job_over_its_quota_holds_no_room_and_is_not_overtaken_by_its_project() {
 }
 
 #[test]
+fn a_job_over_its_quota_is_not_overtaken_by_its_projects_work_of_a_lower_priority() {
+    let mut cluster = empty(&[4]);
+    set_quota(&mut cluster, v1::Amounts { memory_mib: Some(2048), ..Default::default() });
+    cluster.submit("ada", job("first", 1));
+    cluster.submit("ada", job("large", 2));
+    cluster.submit("ada", with_priority("low", Priority::Low));
+
+    assert_eq!(cluster.running(), ["first"]);
+    assert_eq!(cluster.run_all(), ["first", "large", "low"]);
+}
+
+#[test]
+fn a_reservation_includes_the_quota_that_its_holder_needs() {
+    let mut cluster = empty(&[4, 1]);
+    set_quota(&mut cluster, v1::Amounts { memory_mib: Some(4096), ..Default::default() });
+    cluster.submit("bob", job("other", 3));
+    cluster.submit("ada", job("large", 4));
+
+    // Both would fit on the small node.
+    cluster.submit("ada", job("small", 1));
+    assert_eq!(cluster.create(sized("plain", 1)).unwrap_err().reason, Reason::OverQuota);
+    assert_eq!(cluster.run_all(), ["other", "large", "small"]);
+}
+
+#[test]
 fn a_job_that_cannot_start_or_has_no_place_is_refused_at_once() {
     let mut cluster = empty(&[4]);
     set_quota(&mut cluster, v1::Amounts { cpus: Some(2), ..Default::default() });
@@ -397,6 +422,44 @@ fn a_waiting_creation_has_a_place_while_its_client_repeats_it() {
     let created = cluster.repeat(&large).unwrap();
     assert!(created.run_set.is_empty());
     assert_eq!(cluster.listed().len(), 1, "only the job is left");
+}
+
+#[test]
+fn a_waiting_creation_is_not_overtaken_in_its_projects_quota() {
+    let mut cluster = empty(&[3, 3]);
+    set_quota(&mut cluster, v1::Amounts { memory_mib: Some(4096), ..Default::default() });
+    let smalls = ["first", "second"].map(|name| cluster.create(sized(name, 2)).unwrap());
+    let large = sized("large", 3);
+    for _ in 0..3 {
+        assert_eq!(cluster.repeat(&large).unwrap_err().reason, Reason::NoCapacity);
+    }
+
+    // A node is empty now, but the quota is still too small.
+    cluster.world.set(&smalls[0].id, Desired::Deleted).unwrap();
+    cluster.pass(1000);
+    assert_eq!(cluster.create(sized("later", 2)).unwrap_err().reason, Reason::OverQuota);
+    assert_eq!(cluster.repeat(&large).unwrap_err().reason, Reason::NoCapacity);
+
+    cluster.world.set(&smalls[1].id, Desired::Deleted).unwrap();
+    cluster.pass(1000);
+    cluster.repeat(&large).unwrap();
+}
+
+#[test]
+fn a_waiting_creation_beyond_the_whole_quota_holds_up_nothing() {
+    let mut cluster = empty(&[4]);
+    set_quota(&mut cluster, v1::Amounts { memory_mib: Some(2048), ..Default::default() });
+    let small = cluster.create(sized("small", 1)).unwrap();
+    let large = sized("large", 4);
+    for _ in 0..3 {
+        cluster.repeat(&large).unwrap_err();
+    }
+    let later = cluster.create(sized("later", 1)).unwrap();
+
+    cluster.world.set(&small.id, Desired::Deleted).unwrap();
+    cluster.world.set(&later.id, Desired::Deleted).unwrap();
+    cluster.pass(1000);
+    assert_eq!(cluster.repeat(&large).unwrap_err().reason, Reason::OverQuota);
 }
 
 #[test]
