@@ -1,8 +1,9 @@
 //! Flags that several commands share, and their conversion to the workspace library's options.
 
-mod branch;
+mod added;
 mod creation;
 mod ports;
+mod question;
 mod run;
 mod scope;
 mod spec;
@@ -12,9 +13,10 @@ mod variables;
 use clap::ValueEnum;
 use towline_proto::v1::TokenRole;
 
-pub(crate) use branch::BranchFlags;
+pub(crate) use added::{AddedFlags, parse_exec_id};
 pub use creation::{DevcontainerArgs, WaitArgs};
 pub use ports::{AutoPublishArgs, ForwardArgs, ForwardKind, PortArgs, refuse_detached};
+pub(crate) use question::for_question;
 pub use run::RunArgs;
 pub(crate) use scope::RightsArgs;
 pub use spec::SpecArgs;

@@ -1,7 +1,8 @@
 //! The command tree and the global options.
 //!
 //! Each command's own arguments are in its file in `commands/`. `conventions.rs` adds what all
-//! commands have in common, and `habits.rs` explains the commands that `tow` does not have.
+//! commands have in common, `headings.rs` groups long help, and `habits.rs` explains the commands that
+//! `tow` does not have.
 
 mod complete;
 mod conventions;
@@ -9,18 +10,20 @@ mod examples;
 mod frequent;
 mod groups;
 mod habits;
+mod headings;
 mod projects;
 #[cfg(test)]
 mod reference;
 #[cfg(test)]
 mod rules;
+mod spellings;
 
 use std::ffi::OsString;
 
 use clap::{ArgMatches, Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::CompleteEnv;
 
-use crate::args::{BranchFlags, COMPLETE_VARIABLE};
+use crate::args::{AddedFlags, COMPLETE_VARIABLE, for_question};
 use crate::commands;
 use conventions::CommandLine;
 
@@ -29,13 +32,13 @@ use conventions::CommandLine;
 #[command(name = "tow", version, propagate_version = true, disable_help_subcommand = true)]
 pub struct Cli {
     /// Show more detailed output
-    #[arg(short, long, global = true)]
+    #[arg(short, long, global = true, help_heading = headings::GLOBAL)]
     pub verbose: bool,
     /// Print only results and errors
-    #[arg(short, long, global = true)]
+    #[arg(short, long, global = true, help_heading = headings::GLOBAL)]
     pub quiet: bool,
     /// Use this context instead of the current one
-    #[arg(long, global = true, value_name = "NAME")]
+    #[arg(long, global = true, value_name = "NAME", help_heading = headings::GLOBAL)]
     pub context: Option<String>,
     /// The value of the `--project` that `projects.rs` adds to commands.
     #[arg(skip)]
@@ -49,7 +52,7 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Verb {
     /// Start a cluster on this machine, or on others with --host
-    #[command(after_help = examples::UP, arg = BranchFlags::host_isolation())]
+    #[command(after_help = examples::UP, arg = AddedFlags::host_isolation())]
     Up(commands::up::UpArgs),
     /// Stop the embedded cluster or a --host, keeping sandboxes' disks
     Down(commands::down::DownArgs),
@@ -58,7 +61,7 @@ pub enum Verb {
     /// Show the disk usage of nodes
     Df(commands::df::DfArgs),
     /// Run a command in this folder's sandbox
-    #[command(after_help = examples::RUN, arg = BranchFlags::job())]
+    #[command(after_help = examples::RUN, arg = AddedFlags::job())]
     Run(Box<commands::run::RunArgs>),
     /// Write a towline.toml that suits this folder
     Init(commands::init::InitArgs),
@@ -94,7 +97,8 @@ pub enum Verb {
     /// Copy files to and from a sandbox
     #[command(after_help = examples::CP)]
     Cp(commands::cp::CpArgs),
-    /// Show a sandbox's changes to its image or to the workspace folder
+    /// List the files that a sandbox has changed in its image
+    #[command(after_help = examples::DIFF)]
     Diff(commands::diff::DiffArgs),
     /// Merge a fork's or private sandbox's changes into the folder
     #[command(after_help = examples::APPLY)]
@@ -121,8 +125,10 @@ pub enum Verb {
     #[command(hide = true)]
     SshProxy(commands::ssh_proxy::SshProxyArgs),
     /// Explain a sandbox's state and show blocked connections
+    #[command(mut_args = for_question)]
     Why(commands::why::WhyArgs),
     /// Show how many sandboxes the cluster has capacity for
+    #[command(mut_args = for_question)]
     Offer(Box<commands::offer::OfferArgs>),
     /// Show a sandbox's events
     #[command(after_help = examples::EVENTS)]
@@ -130,7 +136,7 @@ pub enum Verb {
     /// Show a sandbox's commands, processes, files and hosts
     #[command(after_help = examples::TRACE)]
     Trace(commands::events::TraceArgs),
-    /// Inspect and control file sync between a folder and its sandbox
+    /// Sync this folder now, or inspect and control its file sync
     #[command(after_help = examples::SYNC)]
     Sync(commands::sync::SyncArgs),
     /// Pause sandboxes, keeping their memory
@@ -174,6 +180,7 @@ pub enum Verb {
     /// Remove stopped sandboxes and unused images
     Prune(commands::prune::PruneArgs),
     /// Show or change when a sandbox stops automatically
+    #[command(name = "timeout", alias = "ttl")]
     Ttl(commands::ttl::TtlArgs),
     /// Check this machine for problems and help to fix them
     Doctor(commands::doctor::DoctorArgs),
@@ -363,7 +370,7 @@ impl Verb {
 
 /// Returns the command tree. Its help lists the daily commands.
 pub(crate) fn command() -> Command {
-    let root = conventions::apply(Cli::command());
+    let root = headings::apply(conventions::apply(Cli::command()));
     let template = groups::short_help(&root);
     root.help_template(template)
 }
@@ -385,9 +392,9 @@ pub(crate) fn complete(args: &[OsString]) -> Result<bool, clap::Error> {
 /// Parses the command line. Fails if it has a flag for which [`Cli`] has no field.
 pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
     let (cli, flags) = parse_all(args)?;
-    if flags != BranchFlags::default() {
+    if flags != AddedFlags::default() {
         let text = "only `towline_client::main` takes this `--branch`, `--squash`, `--job`, \
-                    `--cluster` or `--isolation`\n";
+                    `--cluster`, `--isolation` or shortened `--exec`\n";
         return Err(clap::Error::raw(clap::error::ErrorKind::UnknownArgument, text));
     }
     Ok(cli)
@@ -396,7 +403,7 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Erro
 /// Parses the command line, including the flags for which [`Cli`] has no field.
 pub(crate) fn parse_all(
     args: impl IntoIterator<Item = OsString>,
-) -> Result<(Cli, BranchFlags), clap::Error> {
+) -> Result<(Cli, AddedFlags), clap::Error> {
     let args: Vec<OsString> = args.into_iter().collect();
     let line = CommandLine::new(&args);
 
@@ -408,7 +415,7 @@ pub(crate) fn parse_all(
     };
 
     let project = projects::selected(&matches);
-    let flags = BranchFlags::of(&matches);
+    let flags = AddedFlags::of(&matches);
     let mut cli =
         Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command()))?;
     cli.project = project;

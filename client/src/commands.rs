@@ -60,6 +60,7 @@ pub mod secret;
 pub mod service;
 pub mod share;
 pub mod shell;
+mod short_exec_id;
 pub mod sleep;
 pub mod ssh_config;
 pub mod ssh_proxy;
@@ -79,7 +80,7 @@ pub mod version;
 pub mod wait;
 pub mod why;
 
-use crate::args::BranchFlags;
+use crate::args::AddedFlags;
 use crate::cli::{self, Cli, Verb};
 #[doc(hidden)]
 pub use crate::env::Env;
@@ -87,12 +88,22 @@ use crate::error::Outcome;
 
 /// Runs the parsed command line.
 pub async fn run(cli: Cli, env: Env) -> Outcome {
-    run_with(cli, BranchFlags::default(), env).await
+    run_with(cli, AddedFlags::default(), env).await
 }
 
 /// Like [`run()`], with the flags for which [`Cli`] has no field.
-pub(crate) async fn run_with(cli: Cli, flags: BranchFlags, env: Env) -> Outcome {
+pub(crate) async fn run_with(mut cli: Cli, flags: AddedFlags, env: Env) -> Outcome {
     crate::env::select_project(cli.project.as_deref())?;
+    if let Some(start) = &flags.exec_start {
+        let (exec, sandbox_name) = match &mut cli.verb {
+            Verb::Attach(args) => (&mut args.exec, args.name.as_ref()),
+            Verb::Kill(args) => (&mut args.exec, args.names.first()),
+            Verb::Logs(args) => (&mut args.exec, Some(&args.name)),
+            _ => unreachable!("no other command has `--exec`"),
+        };
+        short_exec_id::complete(exec, start, sandbox_name, &env).await?;
+    }
+
     match cli.verb {
         Verb::Up(args) => up::run(args, flags.process_hosts, &env).await,
         Verb::Down(args) => down::run(args, &env).await,

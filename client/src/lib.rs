@@ -89,7 +89,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-fn run(cli: Cli, flags: args::BranchFlags, printer: Printer) -> Outcome {
+fn run(cli: Cli, flags: args::AddedFlags, printer: Printer) -> Outcome {
     // The daemon carries all of the user's streams. Other commands carry one, and unused worker
     // threads would only slow their startup.
     let mut builder = match cli.verb {

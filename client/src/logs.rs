@@ -18,6 +18,7 @@ use towline_sdk::{ErrorKind, feed, human, logs};
 use towline_workspace::guest::Guest;
 use towline_workspace::{parse, sandbox};
 
+use crate::args::parse_exec_id;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome, is_broken_pipe};
 use crate::output::events;
@@ -45,14 +46,14 @@ pub struct LogsArgs {
     /// Start each line with its time
     #[arg(short, long)]
     pub timestamps: bool,
-    /// Show the output of the command with this ID; `tow top --commands` lists them
-    #[arg(long, value_name = "ID", conflicts_with = "json")]
+    /// Show the output of the command whose ID starts with this; `tow top --commands` lists them
+    #[arg(long, value_name = "ID", conflicts_with = "json", value_parser = parse_exec_id)]
     pub exec: Option<ExecId>,
     /// List blocked connections even if stderr is not a terminal
-    #[arg(long)]
+    #[arg(long, hide = true)]
     pub blocked: bool,
     /// Print blocked connections as JSON instead of the output
-    #[arg(long, conflicts_with_all = ["follow", "tail", "timestamps"])]
+    #[arg(long, hide = true, conflicts_with_all = ["follow", "tail", "timestamps"])]
     pub json: bool,
     /// Name or ID of the sandbox
     #[arg(value_name = "NAME")]
@@ -92,6 +93,8 @@ async fn follow_to_end(mut subject: Subject, args: &LogsArgs, env: &Env) -> Outc
 
 async fn print_of(guest: &Guest<'_>, args: &LogsArgs, env: &Env) -> Outcome {
     if args.json {
+        env.printer
+            .hint("this prints blocked connections, as `tow policy log --denied --json` does");
         for object in read_feed(guest, args).await?.iter().filter_map(blocked) {
             env.printer.object(&object)?;
         }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use towline_proto::lifecycle::Lifecycle;
+use towline_proto::lifecycle::{Lifecycle, Memory};
 use towline_proto::v1;
 use towline_sdk::jobs::{self, State};
 use towline_sdk::metadata::{Filter, matches_job};
@@ -241,7 +241,11 @@ pub(crate) fn status(sandbox: &v1::Sandbox) -> String {
         if sandbox::has_lost_disk(sandbox) {
             return "asleep (its disk is lost)".to_owned();
         }
-        let memory = if sleep::has_memory(sandbox) { "memory kept" } else { "disk only" };
+        let memory = match sandbox.sleeping_memory() {
+            Some(Memory::Saved) => "memory kept",
+            Some(Memory::Frozen) => "frozen",
+            _ => "disk only",
+        };
         let detail = storage::problem(sandbox).unwrap_or_else(|| memory.to_owned());
         return format!("asleep ({})", human::shortened(&detail, MAX_REASON_CHARS));
     }

@@ -357,7 +357,7 @@ impl Images {
             return Err(permanent(reason.into()));
         }
 
-        progress("waiting for the laptop whose system is the image".into());
+        progress("waiting for the machine whose system is the image".into());
         let manifest =
             remote.fetch_manifest().await.map_err(|error| permanent(error.to_string()))?;
         dir.create().map_err(|error| permanent(chain(&error)))?;

@@ -10,7 +10,7 @@ use towline_proto::v1::{self, CheckpointKind, CheckpointState};
 
 use crate::rpc::call_storage;
 use crate::session::new_key;
-use crate::{Admin, Client, Error, ErrorKind, Progress, Result, human};
+use crate::{Admin, Client, Error, ErrorKind, Progress, Result, human, ids};
 
 /// Interval between the checkpoints of a sandbox that is restored after the loss of its node.
 pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(30);
@@ -205,6 +205,11 @@ impl Client {
 
     /// Returns the checkpoint with this id, name or `PROJECT/NAME`, if it exists.
     pub async fn find_checkpoint(&self, id_or_name: &str) -> Result<Option<v1::Checkpoint>> {
+        if ids::is_shortened(id_or_name, CheckpointId::PREFIX) {
+            let all = self.list_checkpoints(None).await?;
+            return ids::complete(id_or_name, all, |it| ids::id_text::<CheckpointId>(&it.id));
+        }
+
         let id_or_name = self.selection.qualify::<CheckpointId>(id_or_name);
         match id_or_name.parse::<CheckpointId>() {
             Ok(id) => self.get_checkpoint(Which::Id(id.to_vec())).await,

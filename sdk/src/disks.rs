@@ -5,7 +5,7 @@ use towline_proto::v1;
 
 use crate::rpc::call_storage;
 use crate::session::new_key;
-use crate::{Admin, Client, Error, ErrorKind, Result, human};
+use crate::{Admin, Client, Error, ErrorKind, Result, human, ids};
 
 /// Parses `NAME:PATH`, `NAME:PATH:ro` or `NAME:PATH:clone`. A name that starts with `@` is that of a
 /// node directory. The control plane checks the name and the path.
@@ -95,6 +95,11 @@ impl Client {
     /// Returns the disk with this id, name or `PROJECT/NAME`, if it exists. Fails if an operator
     /// gives a name that several projects have.
     pub async fn find_disk(&self, id_or_name: &str) -> Result<Option<v1::Disk>> {
+        if ids::is_shortened(id_or_name, DiskId::PREFIX) {
+            let all = self.list_disks().await?;
+            return ids::complete(id_or_name, all, |disk| ids::id_text::<DiskId>(&disk.id));
+        }
+
         let id = id_or_name.parse::<DiskId>().map(DiskId::to_vec);
         let mut matching = self.list_disks().await?.into_iter().filter(|disk| {
             match (&id, id_or_name.split_once('/')) {

@@ -6,7 +6,7 @@ use towline_proto::v1;
 
 use crate::rpc::call;
 use crate::session::new_key;
-use crate::{Admin, Client, ErrorKind, Progress, Result, human};
+use crate::{Admin, Client, ErrorKind, Progress, Result, human, ids};
 
 /// Returns the run set's printable name.
 pub fn name(set: &v1::RunSet) -> String {
@@ -32,7 +32,18 @@ impl Client {
 
     /// Returns the run set with this id or name, if it exists. Only this call returns its commands.
     pub async fn find_run_set(&self, id_or_name: &str) -> Result<Option<v1::RunSet>> {
-        let request = v1::GetRunSetRequest { name: self.selection.qualify::<RunSetId>(id_or_name) };
+        let name = if ids::is_shortened(id_or_name, RunSetId::PREFIX) {
+            let all = self.list_run_sets().await?;
+            let all_ids = all.iter().map(|set| ids::id_text::<RunSetId>(&set.id));
+            let Some(id) = ids::complete(id_or_name, all_ids, String::clone)? else {
+                return Ok(None);
+            };
+            id
+        } else {
+            self.selection.qualify::<RunSetId>(id_or_name)
+        };
+
+        let request = v1::GetRunSetRequest { name };
         match call!(self.control_plane(), get_run_set, request).await {
             Err(error) if error.kind() == ErrorKind::Refused(Reason::NotFound) => Ok(None),
             answer => Ok(Some(answer?).filter(|set| self.selection.includes(&set.project))),

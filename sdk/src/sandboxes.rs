@@ -136,14 +136,20 @@ impl Client {
         Ok(call!(self.control_plane(), fork_sandbox, request).await?.sandboxes)
     }
 
-    /// Returns the sandbox with this id or name, if it exists.
+    /// Returns the sandbox with this id or name, if it exists. An id may be shortened to a unique start.
     pub async fn find_sandbox(&self, id_or_name: &str) -> Result<Option<v1::Sandbox>> {
+        if ids::is_shortened(id_or_name, SandboxId::PREFIX) {
+            return self.sandbox_by_start(id_or_name).await;
+        }
         self.get_sandbox(self.selector(id_or_name)).await
     }
 
     /// Like [`Self::find_sandbox`], but fails if the name only fits a sandbox of the caller in a project
     /// that they have left. The error has that sandbox's full name.
     pub async fn find_own_sandbox(&self, id_or_name: &str) -> Result<Option<v1::Sandbox>> {
+        if ids::is_shortened(id_or_name, SandboxId::PREFIX) {
+            return self.sandbox_by_start(id_or_name).await;
+        }
         match call!(self.control_plane(), get_sandbox, self.selector(id_or_name)).await {
             Err(error) if error.is_left_project() => Err(error),
             Err(error) if error.kind() == ErrorKind::Refused(Reason::NotFound) => Ok(None),
@@ -154,6 +160,14 @@ impl Client {
     /// Returns the sandbox with this id, if it exists.
     pub async fn sandbox_by_id(&self, id: &[u8]) -> Result<Option<v1::Sandbox>> {
         self.get_sandbox(id_selector(id)).await
+    }
+
+    async fn sandbox_by_start(&self, start: &str) -> Result<Option<v1::Sandbox>> {
+        let all = self.list_sandboxes(None).await?;
+        match ids::complete(start, all, |sandbox| ids::id_text::<SandboxId>(&sandbox.id))? {
+            Some(listed) => self.sandbox_by_id(&listed.id).await,
+            None => Ok(None),
+        }
     }
 
     fn selector(&self, id_or_name: &str) -> v1::GetSandboxRequest {

@@ -1,4 +1,5 @@
 """Commands find the folder's sandbox, complete its name, and say why a command or a wait has ended."""
+import json
 import subprocess
 import unittest
 
@@ -24,7 +25,7 @@ class CommandLine(unittest.TestCase):
     def test_commands_default_to_the_folders_sandbox(self):
         for command in [["pause"], ["resume"], ["stop"], ["resize", "-m", "300m"], ["start"], ["restart"]]:
             self.assertEqual(self.tow(*command).out.strip(), self.name, command)
-        self.assertIn("2h after each start", self.tow("ttl", "2h").out)
+        self.assertIn("2h after each start", self.tow("timeout", "2h").out)
         self.assertIn(self.name, self.tow("policy", "allow", "api.example").out)
         self.assertEqual(self.tow("exec", "--", "cat", "dist/app").out.strip(), "built")
         # Released versions took the first word after `--` for the sandbox.
@@ -39,6 +40,26 @@ class CommandLine(unittest.TestCase):
         self.tow("rmi", f"{self.name}:1")
         self.assertEqual(self.tow("rm", check=False).returncode, 2)
         self.assertIn(self.name, self.tow("ls", "-aq").out.split())
+
+    def test_an_id_can_be_shortened_to_a_unique_start(self):
+        def shortened_id(*words):
+            return json.loads(self.tow(*words, "--json").out)["id"][:-8]
+
+        sandbox = shortened_id("timeout")
+        self.assertEqual(self.tow("exec", sandbox, "cat", "dist/app").out, "built")
+
+        # The first digits of an id are its time, so two commands share them.
+        first, second = (self.tow("exec", "-d", "--", "sh", "-c", f"echo {word}; sleep 900").out.strip() for word in ["one", "two"])
+        wait_for("its output", lambda: self.tow("logs", "--exec", first[:-8]).out == "one")
+        self.assertIn("give more characters", self.tow("kill", "--exec", first[:7], check=False).err)
+        self.assertIn("has no command", self.tow("kill", "--exec", "exec_7", check=False).err)
+        self.assertEqual(self.tow("kill", "--exec", second[:-8]).out.strip(), second)
+
+        self.tow("checkpoint", "rm", shortened_id("checkpoint"))
+        self.tow("disk", "rm", shortened_id("disk", "create", self.name, "--size=64m"))
+        self.tow("token", "revoke", shortened_id("token", "create", "--scoped"))
+        self.tow("rm", "--force", sandbox)
+        self.assertIn("there is no sandbox", self.tow("inspect", sandbox, check=False).err)
 
     def test_a_review_defaults_to_the_only_private_copy(self):
         private = ["run", "--private", *embedded().flags()]

@@ -176,7 +176,7 @@ class Commands(Case):
     def test_without_a_way_to_save_memory_a_requested_sleep_is_a_pause(self):
         self.start("sleep 900", "--detach")
         self.assertIn("keeps its reservation", self.tow("sleep").err)
-        self.assertRegex(self.tow("ps").out, r"asleep \(memory kept\)")
+        self.assertRegex(self.tow("ps").out, r"asleep \(frozen\)")
         done = self.box.exec("pidof", "sleep")
         self.assertEqual(done.err, "")
 

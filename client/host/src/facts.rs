@@ -149,7 +149,7 @@ impl System {
             let remedy = format!("free {}, or mount a larger disk there", human::bytes(DISK_MIN));
             return Err(Failure::new(text).hint(remedy));
         }
-        Ok(Some(format!("{text}, so sandboxes may need a smaller --disk")))
+        Ok(Some(format!("{text}, so sandboxes may need a smaller --disk-size")))
     }
 }
 

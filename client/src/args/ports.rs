@@ -33,8 +33,8 @@ pub enum ForwardKind {
 /// Flags that expose local services to the sandbox.
 #[derive(Debug, Clone, Default, Args)]
 pub struct ForwardArgs {
-    /// Forward a local service to the command while it runs
-    #[arg(long, value_name = "SERVICE", value_enum)]
+    /// Forward a local service to the command while it runs: `ssh-agent`
+    #[arg(long, value_name = "SERVICE", value_enum, hide_possible_values = true)]
     pub forward: Vec<ForwardKind>,
     /// Forward PORT on the sandbox's localhost to port LOCAL on this machine; append /udp for UDP
     #[arg(long, value_name = "[LOCAL:]PORT", value_parser = parse_reverse)]

@@ -12,7 +12,7 @@ use towline_workspace::session::Command;
 use towline_workspace::workspace::{Options, Workspace};
 use towline_workspace::{command, preferences, spec};
 
-use super::branch::BranchFlags;
+use super::added::AddedFlags;
 use super::creation::{DevcontainerArgs, WaitArgs};
 use super::ports::{AutoPublishArgs, ForwardArgs, PortArgs, refuse_detached};
 use super::spec::SpecArgs;
@@ -28,7 +28,7 @@ const BRANCH_HELP: &str =
 
 /// Arguments of `tow run`.
 #[derive(Debug, Default, Args)]
-#[command(arg = BranchFlags::branch(BRANCH_HELP))]
+#[command(arg = AddedFlags::branch(BRANCH_HELP))]
 pub struct RunArgs {
     /// Sandbox spec flags.
     #[command(flatten)]

@@ -35,7 +35,7 @@ pub struct SpecArgs {
     /// Stop the sandbox once it has not used its GPUs for this long, for example 15m
     #[arg(long, value_name = "DURATION", value_parser = parse::timeout_s)]
     pub gpu_idle: Option<u64>,
-    /// Stop (but do not remove) the sandbox this long after each start, for example 30m or 2h
+    /// Stop the sandbox this long after each start, for example 30m or 2h; that of `tow run --rm` is removed
     #[arg(long, value_name = "DURATION", value_parser = parse::timeout_s)]
     pub timeout: Option<u64>,
     /// Put the sandbox to sleep after this long without use, for example 10m, or never with `off`
@@ -46,7 +46,7 @@ pub struct SpecArgs {
     pub metadata: Vec<(String, String)>,
     /// Policy: `public` (internet access, the default), `dev` (package registries and git hosts),
     /// `none`, or one from `tow policy ls`
-    #[arg(long, visible_alias = "network", alias = "net", value_name = "NAME")]
+    #[arg(long, alias = "network", alias = "net", value_name = "NAME")]
     #[arg(value_parser = policy)]
     pub policy: Option<String>,
     /// Allow a destination in addition to the policy's, such as db.example.com:5432 (repeatable)
@@ -69,13 +69,14 @@ pub struct SpecArgs {
     /// sandbox from a checkpoint on another node, or `replace` it with a new one from its image
     #[arg(long, value_name = "ACTION", value_parser = on_node_loss)]
     pub on_node_loss: Option<v1::OnNodeLoss>,
-    /// Run on a node in this pool (default: a node in no pool)
+    /// Run on a node in this pool [default: the default pool, or else a node in no pool]
     #[arg(long, value_name = "NAME")]
     pub pool: Option<String>,
     /// Require a node label, for example zone=a (repeatable; all must match)
     #[arg(long, value_name = "KEY=VALUE", value_parser = node_label)]
     pub node_label: Vec<String>,
-    /// Priority: `normal`, or `low` to allow preemption (the sandbox is stopped and its disk kept)
+    /// Priority: `normal`; `high` to go first in the queue; or `low` to allow preemption, which stops the
+    /// sandbox and keeps its disk
     #[arg(long, value_name = "LEVEL", value_parser = priority)]
     pub priority: Option<v1::Priority>,
     /// Start the image's Docker daemon or Podman, with half of the disk for its data

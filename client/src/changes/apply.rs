@@ -14,14 +14,14 @@ use towline_workspace::cluster::Cluster;
 use towline_workspace::{review, sandbox};
 
 use super::{CommitView, SkippedView, skipped, warn_skipped};
-use crate::args::BranchFlags;
+use crate::args::AddedFlags;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::json::SandboxRef;
 
 /// Flags that select changes and their destination.
 #[derive(Debug, Args)]
-#[command(arg = BranchFlags::squash())]
+#[command(arg = AddedFlags::squash())]
 pub struct ApplyOptions {
     /// Bring the commits and other changes to this new branch, and leave the working tree as it is
     #[arg(long, value_name = "BRANCH")]

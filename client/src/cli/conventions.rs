@@ -58,9 +58,9 @@ pub(super) const SANDBOX_COMMANDS: &[(&str, Omitted)] = &[
     ("start", Omitted::Current),
     ("stats", Omitted::Own),
     ("stop", Omitted::Current),
+    ("timeout", Omitted::Current),
     ("top", Omitted::Own),
     ("trace", Omitted::Own),
-    ("ttl", Omitted::Current),
     ("wait", Omitted::Current),
     ("why", Omitted::Own),
 ];
@@ -76,6 +76,7 @@ const WITH_SUBCOMMANDS: &[&str] = &["checkpoint", "fan"];
 const ALIASES: &[(&str, &str)] = &[
     ("commit", "save"),
     ("port", "ports"),
+    ("ttl", "timeout"),
     ("unpause", "resume"),
     ("remove", "rm"),
     ("delete", "rm"),
@@ -108,6 +109,7 @@ pub(super) fn apply(root: Command) -> Command {
             command = command.arg(as_flag("project", "PROJECT"));
         }
         command = super::projects::add_flag(path, command);
+        command = super::spellings::rename_flags(path, command);
 
         if path == "ls" {
             // Docker needs this flag to list stopped containers.
@@ -117,7 +119,11 @@ pub(super) fn apply(root: Command) -> Command {
 
         let name = command.get_name().to_owned();
         let aliases = ALIASES.iter().filter(|(_, of)| *of == path || *of == "rm" && name == "rm");
-        let command = command.aliases(aliases.map(|(alias, _)| *alias));
+        for (alias, _) in aliases {
+            if !command.get_all_aliases().any(|derived| derived == *alias) {
+                command = command.alias(alias);
+            }
+        }
         if name == "ls" { command.alias("list") } else { command }
     })
 }

@@ -118,10 +118,17 @@ Examples:
   tow ports web --publish 3000:8080
   tow ports web --unpublish 3000:8080";
 
+pub(super) const DIFF: &str = "\
+Examples:
+  # List the files and packages that `tow save` would add to the image
+  tow diff
+  # Review what a private sandbox would change in your folder, before `tow apply`
+  tow diff --folder";
+
 pub(super) const SYNC: &str = "\
 Examples:
   # Sync now and list the paths that were not synced
-  tow sync status
+  tow sync
   # Show why a path is or is not synced
   tow sync why target
   # Resolve a conflict in favour of the local version
@@ -219,7 +226,7 @@ Examples:
 pub(super) const POOL: &str = "\
 Examples:
   # Create a pool that scales between 0 and 8 nodes
-  tow pool create gpu --max 8 --idle-timeout 10m
+  tow pool create gpu --max 8 --release-after 10m
 
   # Keep two nodes ready, and label all nodes of the pool
   tow pool set gpu --min 2 --label disk=nvme";
@@ -231,7 +238,7 @@ Examples:
   tow policy check corp GET https://api.example.com/repos/acme/app
   tow run --policy corp -- make test
   # Let the sandbox named web reach one more host for an hour
-  tow policy allow web db.example.com:5432 --for 1h
+  tow policy allow web db.example.com:5432 --ttl 1h
   # Draft a policy from the destinations that it reached
   tow policy suggest web
   # As an operator, bound all policies of a project
@@ -258,7 +265,7 @@ Examples:
   # Approve the connection that the sandbox named web waits for
   tow approve web
   # Approve one destination for ten minutes
-  tow approve web storage.example.com:443 --for 10m";
+  tow approve web storage.example.com:443 --ttl 10m";
 
 pub(super) const SERVICE: &str = "\
 Examples:

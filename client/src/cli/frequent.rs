@@ -7,7 +7,7 @@
 use clap::{Args, Command};
 
 use super::conventions;
-use crate::args::{BranchFlags, RunArgs};
+use crate::args::{AddedFlags, RunArgs};
 use crate::commands::exec::ExecArgs;
 
 /// The global options of `Cli`, whose own definition includes all commands.
@@ -25,7 +25,7 @@ struct GlobalOptions {
 pub(super) fn tree(name: &str) -> Option<Command> {
     let command = match name {
         "exec" => ExecArgs::augment_args(Command::new("exec")),
-        "run" => RunArgs::augment_args(Command::new("run")).arg(BranchFlags::job()),
+        "run" => RunArgs::augment_args(Command::new("run")).arg(AddedFlags::job()),
         _ => return None,
     };
 

@@ -24,8 +24,8 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Sandbox commands",
         &[
             "attach", "wait", "start", "stop", "restart", "kill", "pause", "resume", "sleep",
-            "fork", "fan", "resize", "ttl", "inspect", "stats", "usage", "top", "events", "trace",
-            "why", "prune",
+            "fork", "fan", "resize", "timeout", "inspect", "stats", "usage", "top", "events",
+            "trace", "why", "prune",
         ],
     ),
     (
@@ -65,6 +65,7 @@ pub(super) fn full_help(root: &Command) -> String {
     list(root, of(root))
         + &format!("\n{header}Options:{header:#}\n{{options}}\n\n")
         + "Commands that destroy nothing use this folder's sandbox if you name none.\n\
+           An ID can be shortened to any start of it that is unique.\n\
            Run `tow COMMAND --help` for more information on a command."
 }
 

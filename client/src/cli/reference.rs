@@ -7,6 +7,7 @@ use std::path::Path;
 use clap::{Arg, Command};
 
 use super::groups;
+use super::headings::GLOBAL;
 
 const INTRODUCTION: &str = "\
 # CLI reference
@@ -56,8 +57,8 @@ fn section(command: &Command, parent: &Command, level: usize, blocks: &mut Vec<S
     }
 }
 
-/// Returns the list of a command's arguments, without those that it inherits from `parent`.
-fn arguments(command: &Command, parent: Option<&Command>) -> Option<String> {
+/// Returns the lists of a command's arguments, without those that it inherits from `parent`.
+fn arguments<'a>(command: &'a Command, parent: Option<&Command>) -> Vec<String> {
     let is_inherited = |arg: &Arg| {
         let is_builtin = matches!(arg.get_id().as_str(), "help" | "version");
         parent.is_some_and(|parent| {
@@ -69,8 +70,26 @@ fn arguments(command: &Command, parent: Option<&Command>) -> Option<String> {
     let mut listed: Vec<&Arg> =
         command.get_arguments().filter(|arg| !arg.is_hide_set() && !is_inherited(arg)).collect();
     listed.sort_by_key(|arg| !arg.is_positional());
-    let items: Vec<String> = listed.into_iter().map(item).collect();
-    (!items.is_empty()).then(|| items.join("\n"))
+
+    // The groups of `--help` are kept, except that `--project` does not need one of its own here.
+    let heading_of = |arg: &'a Arg| arg.get_help_heading().filter(|heading| *heading != GLOBAL);
+    let mut headings = vec![None];
+    for heading in listed.iter().map(|arg| heading_of(arg)) {
+        if !headings.contains(&heading) {
+            headings.push(heading);
+        }
+    }
+
+    let mut blocks = Vec::new();
+    for heading in headings {
+        let group = listed.iter().filter(|arg| heading_of(arg) == heading);
+        let items: Vec<String> = group.map(|arg| item(arg)).collect();
+        blocks.extend(heading.map(|heading| format!("{heading}:")));
+        if !items.is_empty() {
+            blocks.push(items.join("\n"));
+        }
+    }
+    blocks
 }
 
 /// Returns the list item of one argument: its syntax, help, possible values and default.

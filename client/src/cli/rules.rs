@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _};
 
 use super::conventions::{Omitted, SANDBOX_COMMANDS};
-use super::{Cli, Verb, command, parse, projects};
+use super::{Cli, Verb, command, headings, parse, projects};
 
 /// The commands without `--project`, by reason. A group stands for all of its commands.
 const UNSCOPED_COMMANDS: &[(&str, &[&str])] = &[
@@ -161,9 +161,11 @@ fn every_command_takes_a_project_or_has_a_reason_not_to() {
         let has_own = flag.is_some_and(|flag| flag.get_id() != projects::FLAG);
         assert_eq!(has_own, COMMANDS_WITH_OWN_PROJECT.iter().any(covers), "`tow {path}`");
     }
+    let root = command();
     let unscoped = UNSCOPED_COMMANDS.iter().flat_map(|(_, listed)| *listed);
     for listed in unscoped.chain(projects::SCOPED_COMMANDS).chain(COMMANDS_WITH_OWN_PROJECT) {
-        assert!(all.iter().any(|(path, _)| path == listed), "there is no `tow {listed}`");
+        let command = listed.split(' ').try_fold(&root, Command::find_subcommand);
+        assert!(command.is_some(), "there is no `tow {listed}`");
     }
 }
 
@@ -243,9 +245,32 @@ fn each_idea_has_one_spelling() {
             if argument.get_value_names().is_some_and(|names| names[0] == "PROJECT") {
                 assert!(has_long("project"), "{context}: a project is named with `--project`");
             }
+            assert!(argument.get_visible_aliases().is_none_or(|all| all.is_empty()), "{context}");
             assert!(flag.1 != Some("memory") || flag.0 == Some('m'), "{context}");
             assert!(flag.0 != Some('q') && flag.1 != Some("quiet"), "{context}: `-q` is global");
         }
+    }
+}
+
+#[test]
+fn no_help_has_a_long_list_of_flags_under_one_heading() {
+    for (path, command) in all_commands() {
+        let mut counts = std::collections::BTreeMap::new();
+        for flag in headings::visible_flags(&command) {
+            *counts.entry(flag.get_help_heading()).or_insert(0) += 1;
+        }
+        for (heading, count) in counts {
+            assert!(count <= headings::GROUP_MAX, "`tow {path}` has {count} flags in {heading:?}");
+        }
+    }
+}
+
+#[test]
+fn commands_that_only_ask_accept_the_flags_of_a_creation_but_do_not_describe_one() {
+    for name in ["offer", "why"] {
+        let help = command().find_subcommand_mut(name).unwrap().render_long_help().to_string();
+        assert!(help.contains("--cpus") && !help.contains("Create"), "{help}");
+        parsed(&format!("{name} --private --name web --timeout 1h")).unwrap();
     }
 }
 
@@ -266,6 +291,14 @@ fn other_spellings_mean_the_same() {
         ("-q ls", "ls"),
         ("image ls -q", "images --quiet"),
         ("secret list", "secret ls"),
+        ("ttl web 2h", "timeout web 2h"),
+        ("run --disk 1g --network dev make", "run --disk-size 1g --policy dev make"),
+        ("resize --disk=1g", "resize --disk-size=1g"),
+        ("quota set a --disk 1g", "quota set a --disk-size 1g"),
+        ("approve web --for 2h", "approve web --ttl 2h"),
+        ("policy allow a.example --for 2h", "policy allow a.example --ttl 2h"),
+        ("mcp gateway --idle 1m", "mcp gateway --remove-after 1m"),
+        ("pool set a --idle-timeout 1m", "pool set a --release-after 1m"),
     ] {
         assert_eq!(parsed(other).unwrap(), parsed(line).unwrap(), "{other}");
     }

@@ -20,7 +20,7 @@ use towline_workspace::select::named_or_current;
 use towline_workspace::sync::{self, hooks};
 use towline_workspace::{blocked, ports};
 
-use crate::args::AutoPublishArgs;
+use crate::args::{AutoPublishArgs, parse_exec_id};
 use crate::env::Env;
 use crate::error::{Failure, Outcome, to_failure};
 use crate::foreground::{Sequel, finish, interrupted, sequel};
@@ -40,10 +40,10 @@ pub struct AttachArgs {
     #[arg(long)]
     pub no_stdin: bool,
     /// Key sequence for detaching without terminating the command
-    #[arg(long, value_name = "K", default_value = "ctrl-p,ctrl-q", value_parser = keys)]
+    #[arg(long, value_name = "KEYS", default_value = "ctrl-p,ctrl-q", value_parser = keys)]
     pub detach_keys: DetachKeys,
-    /// Attach to the command with this ID; `tow top --commands` lists them
-    #[arg(long, value_name = "ID")]
+    /// Attach to the command whose ID starts with this; `tow top --commands` lists them
+    #[arg(long, value_name = "ID", value_parser = parse_exec_id)]
     pub exec: Option<ExecId>,
     /// Automatic port forwarding flags.
     #[command(flatten)]

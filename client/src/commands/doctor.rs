@@ -11,7 +11,7 @@ use clap::Args;
 use serde::Serialize;
 use towline_diagnosis::doctor::{Check, Fix, Grade, check_all, install_advice};
 
-use crate::args::BranchFlags;
+use crate::args::AddedFlags;
 use crate::embedded::Layout;
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
@@ -19,7 +19,7 @@ use embedded_cluster::LocalCluster;
 
 /// Arguments of `tow doctor`.
 #[derive(Debug, Args)]
-#[command(arg = BranchFlags::cluster())]
+#[command(arg = AddedFlags::cluster())]
 pub struct DoctorArgs {
     /// Fix the problems that need no extra privileges, and report each change
     #[arg(long)]

@@ -17,7 +17,7 @@ use towline_workspace::guest::Guest;
 use towline_workspace::run_set::changes;
 use towline_workspace::{removal, review};
 
-use crate::args::BranchFlags;
+use crate::args::AddedFlags;
 use crate::changes::apply::ApplyOptions;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
@@ -111,7 +111,7 @@ pub struct AttemptArgs {
     pub number: u32,
 }
 
-pub(super) async fn run(args: FanArgs, flags: BranchFlags, env: &Env) -> Outcome {
+pub(super) async fn run(args: FanArgs, flags: AddedFlags, env: &Env) -> Outcome {
     let Some(verb) = args.verb else { return create::run(args.create, flags.branch, env).await };
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
 

@@ -14,6 +14,7 @@ use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::guest::Guest;
 use towline_workspace::{parse, sandbox};
 
+use crate::args::parse_exec_id;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::jobs::{self, Named};
@@ -31,9 +32,9 @@ pub struct KillArgs {
     /// Signal name or number; any but KILL goes to the main command and leaves the sandbox running
     #[arg(short, long, default_value = "KILL", value_parser = parse::signal)]
     pub signal: i32,
-    /// End only the command with this ID: the signal goes to all of its processes, and the sandbox
-    /// keeps running
-    #[arg(long, value_name = "ID")]
+    /// End only the command whose ID starts with this: the signal goes to all of its processes, and
+    /// the sandbox keeps running
+    #[arg(long, value_name = "ID", value_parser = parse_exec_id)]
     pub exec: Option<ExecId>,
     /// Print one JSON object per sandbox, or with --exec the command
     #[arg(long)]

@@ -182,7 +182,7 @@ async fn create(args: &PoolSetArgs, env: &Env) -> anyhow::Result<()> {
     let pool =
         put(&admin, &args.name, args.applied_to(PoolSpec::default()), Expect::Absent).await?;
     if pool.spec.max_size.is_some() && args.idle_timeout.is_none() {
-        env.printer.caveat("the pool only grows: `--idle-timeout 10m` lets it shrink again");
+        env.printer.caveat("the pool only grows: `--release-after 10m` lets it shrink again");
     }
     Ok(())
 }
@@ -197,7 +197,7 @@ async fn set(args: &PoolSetArgs, env: &Env) -> anyhow::Result<()> {
         && args.labels.is_empty()
         && args.prices == PriceArgs::default()
     {
-        let text = "specify at least one of --min, --max, --idle-timeout, --label, --default, --isolation and the prices";
+        let text = "specify at least one of --min, --max, --release-after, --label, --default, --isolation and the prices";
         return Err(Failure::usage(text).into());
     }
 

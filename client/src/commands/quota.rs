@@ -44,7 +44,7 @@ pub struct QuotaSetArgs {
     /// Maximum total memory of running sandboxes, for example 64g
     #[arg(short, long, value_name = "SIZE", value_parser = parse::size_or_none)]
     pub memory: Option<u64>,
-    /// Maximum total disk space of sandboxes and images
+    /// Maximum total disk space of sandboxes, images, checkpoints and named disks
     #[arg(long, value_name = "SIZE", value_parser = parse::size_or_none)]
     pub disk: Option<u64>,
     /// Maximum total GPUs of running sandboxes, for example 8 or 0.5
@@ -86,7 +86,8 @@ async fn set(args: QuotaSetArgs, env: &Env) -> Outcome {
         gpus_milli: args.gpus,
     };
     if quota == Amounts::default() {
-        let text = "specify at least one limit: --sandboxes, --cpus, --memory, --disk or --gpus";
+        let text =
+            "specify at least one limit: --sandboxes, --cpus, --memory, --disk-size or --gpus";
         return Err(Failure::usage(text).into());
     }
 

@@ -15,8 +15,8 @@ use crate::output::json;
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("size").required(true).multiple(true).args(["cpus", "memory", "disk", "gpus"]))]
 #[command(
-    override_usage = "tow resize [OPTIONS] <--cpus <N>|--memory <SIZE>|--disk <SIZE>|--gpus <GPUS>> <NAME>
-       tow resize [OPTIONS] <--cpus <N>|--memory <SIZE>|--disk <SIZE>|--gpus <GPUS>>"
+    override_usage = "tow resize [OPTIONS] <--cpus <N>|--memory <SIZE>|--disk-size <SIZE>|--gpus <GPUS>> <NAME>
+       tow resize [OPTIONS] <--cpus <N>|--memory <SIZE>|--disk-size <SIZE>|--gpus <GPUS>>"
 )]
 pub struct ResizeArgs {
     /// Name or ID of the sandbox

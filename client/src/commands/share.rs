@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use towline_proto::ids::ShareId;
 use towline_proto::v1;
 use towline_sdk::views::ShareView;
-use towline_sdk::{human, shares};
+use towline_sdk::{human, ids, shares};
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::{parse, sandbox, select};
 
@@ -58,25 +58,21 @@ enum ShareVerb {
     },
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 enum Selector {
-    Id(ShareId),
+    /// An id, or its start.
+    Id(String),
     Port(u16),
 }
 
-impl Selector {
-    fn matches(self, share: &v1::Share) -> bool {
-        match self {
-            Self::Id(id) => share.id == id.to_vec(),
-            Self::Port(port) => share.port == u32::from(port),
-        }
-    }
-}
-
 fn parse_selector(text: &str) -> Result<Selector, String> {
-    let port = text.parse().ok().filter(|port| *port != 0).map(Selector::Port);
-    let selector = port.or_else(|| text.parse().ok().map(Selector::Id));
-    selector.ok_or_else(|| "expected a port, or an ID from `tow share ls`".into())
+    if text.parse::<ShareId>().is_ok() || ids::is_shortened(text, ShareId::PREFIX) {
+        return Ok(Selector::Id(text.to_owned()));
+    }
+    match text.parse() {
+        Ok(port) if port != 0 => Ok(Selector::Port(port)),
+        _ => Err("expected a port, or an ID from `tow share ls`".into()),
+    }
 }
 
 pub(super) async fn run(args: ShareArgs, env: &Env) -> Outcome {
@@ -162,22 +158,32 @@ async fn remove(
     let mut chosen: Vec<(v1::Sandbox, v1::Share)> = Vec::new();
     for selector in selectors {
         let (name, description) = match selector {
-            Selector::Id(id) => (name, format!("`{id}`")),
+            Selector::Id(id) => (name, format!("`{}`", human::printable(id))),
             Selector::Port(port) => (name.or(Some(select::CURRENT)), format!("of port {port}")),
         };
-        let mut is_found = false;
+
+        let mut previews = Vec::new();
         for sandbox in sandboxes(cluster, name).await? {
-            for share in shares::unexpired(&sandbox).filter(|share| selector.matches(share)) {
-                is_found = true;
-                if !chosen.iter().any(|(_, other)| other.id == share.id) {
-                    chosen.push((sandbox.clone(), share.clone()));
-                }
-            }
+            previews.extend(shares::unexpired(&sandbox).map(|it| (sandbox.clone(), it.clone())));
         }
-        if !is_found {
+        match selector {
+            Selector::Id(start) => {
+                let only =
+                    ids::complete(start, previews, |(_, it)| ids::id_text::<ShareId>(&it.id))?;
+                previews = Vec::from_iter(only);
+            }
+            Selector::Port(port) => previews.retain(|(_, share)| share.port == u32::from(*port)),
+        }
+
+        if previews.is_empty() {
             return Err(Failure::new(format!("there is no preview {description}"))
                 .hint(HINT)
                 .into());
+        }
+        for (sandbox, share) in previews {
+            if !chosen.iter().any(|(_, other)| other.id == share.id) {
+                chosen.push((sandbox, share));
+            }
         }
     }
 

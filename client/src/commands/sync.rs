@@ -42,6 +42,7 @@ pub struct SyncArgs {
 #[derive(Debug, Subcommand)]
 pub enum SyncVerb {
     /// Sync now, unless the sandbox sleeps, and list the paths that were not synced
+    #[command(hide = true)]
     Status,
     /// Sync now; exit with 1 if a path is held or could not be synced
     Flush,

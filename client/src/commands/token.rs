@@ -47,11 +47,11 @@ pub struct TokenCreateArgs {
     #[arg(long, value_enum, default_value = "user")]
     pub role: Role,
     /// Restrict the token to this user or node name; a scoped token acts for this user
-    #[arg(long, value_name = "NAME", default_value = "")]
+    #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     pub name: String,
     /// Project of enrolled users; defaults to the current project of the user in --name, else
     /// `default`
-    #[arg(long, value_name = "PROJECT", default_value = "")]
+    #[arg(long, value_name = "PROJECT", default_value = "", hide_default_value = true)]
     pub project: String,
     /// Maximum number of uses
     #[arg(long, value_name = "N", default_value_t = 1)]
@@ -197,8 +197,11 @@ async fn list(args: &TokenLsArgs, env: &Env) -> Outcome {
 async fn revoke(args: TokenRevokeArgs, env: &Env) -> Outcome {
     let id = args.id.strip_prefix("tow1.").unwrap_or(&args.id);
     let id = id.split('.').next().unwrap_or_default();
-    let id: TokenId =
-        id.parse().map_err(|_| Failure::usage("expected a token or its ID (`token_…`)"))?;
+    let id: TokenId = if towline_sdk::ids::is_shortened(id, TokenId::PREFIX) {
+        scoped::complete_id(id, &args.operator, env).await?
+    } else {
+        id.parse().map_err(|_| Failure::usage("expected a token or its ID (`token_…`)"))?
+    };
     scoped::revoke(id, &args.operator, env).await?;
     Ok(Exit::OK)
 }

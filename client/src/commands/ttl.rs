@@ -1,4 +1,4 @@
-//! `tow ttl`: shows or sets a sandbox's timeout, which stops the sandbox and never removes it.
+//! `tow timeout`: shows or sets a sandbox's timeout.
 
 use clap::Args;
 use towline_proto::v1;
@@ -10,7 +10,7 @@ use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::json;
 
-/// Arguments of `tow ttl`.
+/// Arguments of `tow timeout`.
 #[derive(Debug, Args)]
 pub struct TtlArgs {
     /// Name or ID of the sandbox

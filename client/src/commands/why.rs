@@ -38,7 +38,7 @@ pub struct WhyArgs {
     /// Name or ID of the sandbox [default: this folder's]
     #[arg(value_name = "NAME")]
     pub sandbox: Option<String>,
-    /// Show for each node whether a new sandbox would fit. Implied by the flags that follow
+    /// Show for each node whether a new sandbox would fit; the options below imply it
     #[arg(long, conflicts_with = "sandbox")]
     pub placement: bool,
     /// Sandbox spec flags.
@@ -266,7 +266,7 @@ fn lifetime(why: &Why, spec: &v1::SandboxSpec) -> Vec<String> {
         let name = sandbox::name(&why.sandbox);
         let remaining = human::until(why.sandbox.expires_ms);
         all.push(format!(
-            "it will be stopped {remaining}; `tow ttl {name} never` disables the timeout"
+            "it will be stopped {remaining}; `tow timeout {name} never` disables the timeout"
         ));
     }
     if spec.gpus.is_some() && spec.gpu_idle_s != 0 {

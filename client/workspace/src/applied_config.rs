@@ -234,7 +234,7 @@ fn refusal(name: &str, mismatches: &[&Mismatch]) -> Failure {
 fn command_for(mismatch: &Mismatch, name: &str) -> Option<String> {
     match mismatch.key.as_str() {
         _ if mismatch.is_changeable() => Some(format!("`tow run --name {name} -- true`")),
-        "timeout" => Some(format!("`tow ttl {name}`")),
+        "timeout" => Some(format!("`tow timeout {name}`")),
         _ => None,
     }
 }

@@ -64,7 +64,7 @@ pub async fn select(
 
     // Checkpoint names are shared by all folders, and a restore ends the processes of its sandbox. A
     // bare name must therefore not reach the sandbox of another folder by accident.
-    let is_named = sandbox_name.is_some() || word.parse::<CheckpointId>().is_ok();
+    let is_named = sandbox_name.is_some() || word.starts_with(CheckpointId::PREFIX);
     if !is_named && sandbox.as_ref().is_some_and(is_of_other_folder) {
         let text = format!("checkpoint {name} belongs to {own}, the sandbox of another folder");
         return Err(Failure::new(text)

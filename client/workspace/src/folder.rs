@@ -186,7 +186,7 @@ pub struct ShapeConfig {
     pub cpus: Option<u32>,
     /// Memory size, as for `--memory`.
     pub memory: Option<String>,
-    /// Disk size, as for `--disk`.
+    /// Disk size, as for `--disk-size`.
     pub disk: Option<String>,
 }
 

@@ -76,8 +76,10 @@ impl<'a> Guest<'a> {
     /// Creates a handle from a name or id. Starts the embedded cluster if it should be running.
     pub async fn named(frontend: &'a dyn Frontend, text: &str) -> Result<Self> {
         use v1::get_sandbox_request::Which;
-        // The daemon resolves a name only in the user's own project.
-        if text == select::CURRENT || frontend.project().is_some() {
+        // The daemon resolves a name only in the user's own project, and completes no id.
+        let is_shortened =
+            towline_sdk::ids::is_shortened(text, towline_proto::ids::SandboxId::PREFIX);
+        if text == select::CURRENT || is_shortened || frontend.project().is_some() {
             let cluster = Cluster::open(frontend, Start::UnlessDown).await?;
             let record = sandbox::find(&cluster, text).await?;
             return Self::of(frontend, cluster, &record);

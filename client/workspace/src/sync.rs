@@ -555,7 +555,7 @@ async fn send_tree(
             }
             Err(OpenError::Refused(failure)) if failure.code == v1::StreamErrorCode::NoSpace => {
                 let hint = "delete files in the sandbox, as with `tow run -- rm -r DIR`, or enlarge \
-                            its disk: `tow resize --disk SIZE`";
+                            its disk: `tow resize --disk-size SIZE`";
                 return Err(Failure::from(OpenError::Refused(failure)).hint(hint));
             }
             done => return done.map(|(synced, _)| synced).map_err(Failure::from),

@@ -307,7 +307,7 @@ impl<'a> Workspace<'a> {
             let name = sandbox::name(&sandbox);
             let text = format!("this folder's sandbox {name} has {difference}");
             let hint = format!(
-                "`--new` creates another one; `tow ttl` changes the timeout, and `tow rm {name}` \
+                "`--new` creates another one; `tow timeout` changes the timeout, and `tow rm {name}` \
                  removes this one"
             );
             return Err(Failure::new(text).hint(hint).code(TOWLINE_FAILED));

@@ -95,18 +95,18 @@ pub(crate) enum BlockError {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ManifestError {
     #[error(
-        "the laptop whose system is the image has not sent its manifest: run `tow run` on it, with a `tow` no older than this node"
+        "the machine whose system is the image has not sent its manifest: run `tow run` on it, with a `tow` no older than this node"
     )]
     NotAnnounced,
-    #[error("the laptop's manifest {0}")]
+    #[error("the local image's manifest {0}")]
     Block(BlockError),
-    #[error("the laptop has more files than a local image allows: use an OCI image instead")]
+    #[error("your machine has more files than a local image allows: use an OCI image instead")]
     TooLarge,
     #[error("{0}")]
     Invalid(String),
-    #[error("the laptop's manifest does not match the digest that it announced")]
+    #[error("the local image's manifest does not match the digest that it announced")]
     WrongDigest,
-    #[error("could not store the laptop's manifest: {0}")]
+    #[error("could not store the local image's manifest: {0}")]
     Store(std::io::Error),
     #[error(transparent)]
     Task(#[from] JoinError),

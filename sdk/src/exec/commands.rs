@@ -15,7 +15,7 @@ use towline_proto::v1::{
 };
 
 use crate::transport::Transport;
-use crate::{Error, ErrorKind, Result, logs, processes, sandboxes, sleep};
+use crate::{Error, ErrorKind, Result, ids, logs, processes, sandboxes, sleep};
 
 /// A command of a sandbox.
 #[derive(Debug, Clone, PartialEq)]
@@ -92,6 +92,19 @@ pub async fn find(
     let all = list(transport, sandbox).await?;
     all.into_iter().find(|command| command.id == id).ok_or_else(|| {
         let message = format!("sandbox {} has no command {id}", sandboxes::name(sandbox));
+        Error::new(ErrorKind::Stream(UnknownExec), message)
+    })
+}
+
+/// Like [`find`], for the only command whose id begins with `start`.
+pub async fn find_by_start(
+    transport: &impl Transport,
+    sandbox: &v1::Sandbox,
+    start: &str,
+) -> Result<Command> {
+    let all = list(transport, sandbox).await?;
+    ids::complete(start, all, |command| command.id.to_string())?.ok_or_else(|| {
+        let message = format!("sandbox {} has no command {start}", sandboxes::name(sandbox));
         Error::new(ErrorKind::Stream(UnknownExec), message)
     })
 }

@@ -210,7 +210,7 @@ fn problems(synced: v1::FolderSynced) -> Vec<String> {
         return Vec::new();
     }
     // A barrier does not repeat the messages of an earlier one.
-    let summary = "some changes exist only in the sandbox; `tow sync status` lists them".to_owned();
+    let summary = "some changes exist only in the sandbox; `tow sync` lists them".to_owned();
     [vec![summary], synced.lines].concat()
 }
 

@@ -13,10 +13,15 @@ const NAMES: [&str; 2] = ["exec", "run"];
 fn describe(mut tree: Command, name: &str) -> Vec<String> {
     tree.build();
     let command = tree.find_subcommand(name).unwrap();
-    let without_help = |argument: &Arg| argument.clone().help(None).long_help(None);
+    let without_help =
+        |it: &Arg| it.clone().help(None).long_help(None).help_heading(None).display_order(0);
 
+    // The headings reorder the flags, which means nothing for parsing.
     let arguments = command.get_arguments().map(|it| format!("{:?}", without_help(it)));
-    arguments.chain(command.get_groups().map(|group| format!("{group:?}"))).collect()
+    let mut lines: Vec<String> = arguments.collect();
+    lines.sort();
+    lines.extend(command.get_groups().map(|group| format!("{group:?}")));
+    lines
 }
 
 fn parse(tree: &mut Command, line: &[OsString]) -> Option<String> {

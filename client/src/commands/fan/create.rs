@@ -14,7 +14,7 @@ use towline_workspace::images::second_copy;
 use towline_workspace::{parse, run_set, sandbox};
 
 use super::show;
-use crate::args::{BranchFlags, EnvArgs};
+use crate::args::{AddedFlags, EnvArgs};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 
@@ -25,7 +25,7 @@ const LABEL_MAX: usize = 60;
 
 /// The arguments that describe a new run set.
 #[derive(Debug, Args)]
-#[command(arg = BranchFlags::branch("End each attempt as the local git branch BRANCH-NUMBER"))]
+#[command(arg = AddedFlags::branch("End each attempt as the local git branch BRANCH-NUMBER"))]
 pub struct NewRunSetArgs {
     /// Name or ID of the prepared sandbox that each attempt is a copy of
     #[arg(value_name = "NAME", required = true)]

@@ -52,7 +52,7 @@ impl TestArgs {
         let mut flags = Vec::new();
         flags.extend(self.cpus.map(|cpus| format!("--cpus={cpus}")));
         flags.extend(self.memory.map(|mib| format!("--memory={mib}m")));
-        flags.extend(self.disk.map(|mib| format!("--disk={mib}m")));
+        flags.extend(self.disk.map(|mib| format!("--disk-size={mib}m")));
         flags.extend(self.pool.as_ref().map(|pool| format!("--pool={pool}")));
         if self.isolation == Some(v1::Isolation::Process) {
             flags.push("--isolation=process".to_owned());

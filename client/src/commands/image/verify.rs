@@ -29,7 +29,7 @@ const KEYS_MAX: usize = 16;
 pub struct VerifyArgs {
     /// Name or digest of the image, or its reference with --remote
     pub name: String,
-    /// Trust only the public keys in this PEM file [default: the project's current key]
+    /// Trust only the public keys in this PEM file [default: the current keys of the project and of shared images]
     #[arg(long, value_name = "FILE")]
     pub key: Vec<PathBuf>,
     /// Fail unless this attestation is among the valid ones

@@ -11,7 +11,7 @@ use towline_proto::v1;
 use towline_sdk::jobs::sandbox_id;
 
 use super::reaper::Reaper;
-use crate::args::{BranchFlags, SpecArgs};
+use crate::args::{AddedFlags, SpecArgs};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::mcp::{self, ListenArgs};
@@ -22,7 +22,7 @@ const BRANCH_HELP: &str =
 /// Arguments of `tow mcp serve`.
 #[derive(Debug, Args)]
 #[command(mut_arg("name", |it| it.hide(true)), mut_arg("private", |it| it.hide(true)))]
-#[command(arg = BranchFlags::branch(BRANCH_HELP))]
+#[command(arg = AddedFlags::branch(BRANCH_HELP))]
 pub struct ServeArgs {
     /// Transport flags.
     #[command(flatten)]

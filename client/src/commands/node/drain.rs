@@ -36,7 +36,7 @@ pub struct NodeDrainArgs {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub at_once: u32,
     /// Stop sandboxes that cannot move after this time, for example 1h [default: wait for them]
-    #[arg(long, value_name = "D", value_parser = parse::timeout_s)]
+    #[arg(long, value_name = "DURATION", value_parser = parse::timeout_s)]
     pub stop_after: Option<u64>,
     /// Show which sandboxes would move, and why others would stay, without draining
     #[arg(long, conflicts_with_all = ["detach", "stop_after"])]

@@ -5,7 +5,7 @@ use towline_proto::ids::TokenId;
 use towline_proto::v1;
 use towline_sdk::scoped::ScopedTokenOptions;
 use towline_sdk::views::{NewTokenView, ScopedTokenView};
-use towline_sdk::{Admin, ErrorKind, Reason, human};
+use towline_sdk::{Admin, ErrorKind, Reason, human, ids};
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::sandbox;
 
@@ -20,7 +20,7 @@ const FLAGS: [&str; 8] =
 
 /// The rights of a scoped token.
 #[derive(Debug, Default, PartialEq, Args)]
-#[command(next_help_heading = "Scoped tokens")]
+#[command(next_help_heading = "Scoped token options")]
 #[command(group(
     ArgGroup::new("scope").multiple(true).args(FLAGS).conflicts_with_all(["role", "project", "uses"])
 ))]
@@ -109,6 +109,27 @@ pub(super) async fn list(operator: &OperatorArgs, env: &Env) -> Outcome {
     }));
     env.printer.answer_lines(&human::table(&rows))?;
     Ok(Exit::OK)
+}
+
+/// Returns the only id of a token of either kind that begins with `start`.
+pub(super) async fn complete_id(
+    start: &str,
+    operator: &OperatorArgs,
+    env: &Env,
+) -> anyhow::Result<TokenId> {
+    let join_tokens = match operator.connect(env).await?.list_tokens().await {
+        // Only operators may list join tokens.
+        Err(error) if is_refused(&error, Reason::Forbidden) => Vec::new(),
+        listed => listed?,
+    };
+    let scoped_tokens = connect(operator, env).await?.0.list_scoped_tokens().await?;
+
+    let all = join_tokens.iter().map(|it| &it.id).chain(scoped_tokens.iter().map(|it| &it.id));
+    let all = all.filter_map(|id| TokenId::try_from(&id[..]).ok());
+    ids::complete(start, all, ToString::to_string)?.ok_or_else(|| {
+        let text = format!("there is no token `{}`", human::printable(start));
+        Failure::new(text).hint("`tow token ls` and `tow token ls --scoped` list them").into()
+    })
 }
 
 /// Revokes a token of either kind.

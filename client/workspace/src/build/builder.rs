@@ -321,7 +321,7 @@ impl Builder<'_> {
         }
         let failure = Failure::other(super::Failed);
         let hint = format!(
-            "the builder's disk is full: `tow rm {}` removes its cache, and `--disk` sets the size",
+            "the builder's disk is full: `tow rm {}` removes its cache, and `--disk-size` sets the size",
             self.guest.name()
         );
         Err(if log.fail() { failure.hint(hint) } else { failure })

@@ -33,7 +33,7 @@ pub struct ServiceConfig {
     pub command: Vec<String>,
     /// Memory size, as for `--memory`.
     pub memory: Option<String>,
-    /// Disk size, as for `--disk`.
+    /// Disk size, as for `--disk-size`.
     pub disk: Option<String>,
 }
 

@@ -1,7 +1,7 @@
 //! Finds the edits of `towline.toml` that an existing sandbox does not satisfy.
 //!
 //! Performs no IO. Only keys that differ from the last applied file count, because a flag, `tow
-//! resize` or `tow ttl` may have given the sandbox values that differ from an unedited file.
+//! resize` or `tow timeout` may have given the sandbox values that differ from an unedited file.
 
 use towline_proto::{limits, v1};
 use towline_sdk::{disks, gpus, human, storage, views};

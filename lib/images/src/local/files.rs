@@ -39,11 +39,11 @@ struct DescriptorCache {
 pub(crate) enum ReadError {
     /// The file has changed since the image was built. Nodes recognise this text from a client.
     #[error(
-        "changed on the laptop since the sandbox started: run again with --new to use the new one"
+        "changed on your machine since the sandbox started: run again with --new to use the new one"
     )]
     Changed,
     /// A system call failed.
-    #[error("could not be read on the laptop: {0}")]
+    #[error("could not be read on your machine: {0}")]
     Os(Errno),
 }
 

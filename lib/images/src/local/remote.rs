@@ -128,7 +128,7 @@ pub fn unpack(content: &LocalContent, len: Option<usize>) -> Result<Vec<u8>, Str
     {
         return Ok(bytes);
     }
-    Err("was corrupted in transit from the laptop".to_owned())
+    Err("was corrupted in transit from your machine".to_owned())
 }
 
 fn start(block: u64) -> u64 {

@@ -26,7 +26,7 @@ pub const READ_MAX: usize = 1 << 20;
 const MESSAGES_MAX: usize = 64;
 
 /// The message for a file that has changed. It follows the file's name.
-pub(super) const CHANGED_NOTICE: &str = "changed on the laptop since the sandbox started: after `tow restart`, the sandbox has the new one";
+pub(super) const CHANGED_NOTICE: &str = "changed on your machine since the sandbox started: after `tow restart`, the sandbox has the new one";
 
 /// Serves one local image to one guest. Requests may be handled by several threads at once.
 #[derive(Debug)]

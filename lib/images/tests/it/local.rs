@@ -461,7 +461,7 @@ fn a_replaced_library_gives_the_old_content_while_it_is_open() {
     assert_eq!(again.read_at(node, 0, 4096), Err(ESTALE));
     let messages = again.0.take_messages();
     assert_eq!(messages.len(), 1);
-    assert!(messages[0].starts_with("/usr/lib/libz.so changed on the laptop"), "{messages:?}");
+    assert!(messages[0].starts_with("/usr/lib/libz.so changed on your machine"), "{messages:?}");
     assert!(messages[0].contains("tow restart"));
     assert_eq!(again.read_at(node, 8192, 4096), Err(ESTALE));
     assert!(again.0.take_messages().is_empty(), "reported only once");

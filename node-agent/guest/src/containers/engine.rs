@@ -112,7 +112,7 @@ impl Engine {
             let client = if self.program == Program::Podman { "podman" } else { "docker" };
             return Some(format!(
                 "the sandbox's Docker disk is full: free space with `{client} system prune`, or \
-                 create a sandbox with a larger `--disk`"
+                 create a sandbox with a larger `--disk-size`"
             ));
         }
 

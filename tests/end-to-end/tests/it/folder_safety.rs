@@ -171,7 +171,7 @@ fn an_edit_of_towline_toml_is_applied_or_refused() {
     }
 
     edit("env.A = '2'\ntimeout = '2h'");
-    assert_stderr_contains(&project.sh("run", "true").expect(125), "tow ttl box");
+    assert_stderr_contains(&project.sh("run", "true").expect(125), "tow timeout box");
     project.tow("ttl box 2h").ok();
     project.sh("run", "true").ok();
 

@@ -1,20 +1,23 @@
-//! The flags that put a sandbox's commits on a local branch, `tow run --job`, `tow doctor --cluster`
-//! and `tow up --isolation`.
+//! The flags that were added to commands after their release: those that put a sandbox's commits on a
+//! local branch, `tow run --job`, `tow doctor --cluster`, `tow up --isolation`, and a shortened `--exec`.
 //!
 //! The fields of the commands' argument types are released, and a new one would break code that builds
 //! them. These flags are therefore read separately, and passed to a command beside its arguments.
 
 use clap::{Arg, ArgAction, ArgMatches};
+use towline_proto::ids::ExecId;
+use towline_sdk::ids;
 
 const BRANCH: &str = "sandbox-branch";
 const CLUSTER: &str = "test-cluster";
+const EXEC: &str = "exec";
 const HOST_ISOLATION: &str = "host-isolation";
 const JOB: &str = "as-job";
 const SQUASH: &str = "squash-commits";
 
 /// The values of the flags.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct BranchFlags {
+pub(crate) struct AddedFlags {
     /// The branch of new sandboxes.
     pub(crate) branch: Option<String>,
     /// Whether `tow apply --branch` makes a single commit.
@@ -25,9 +28,11 @@ pub(crate) struct BranchFlags {
     pub(crate) cluster: bool,
     /// Whether `tow up --host` sets up nodes with process isolation.
     pub(crate) process_hosts: bool,
+    /// The value of `--exec`, if it is only the start of an id.
+    pub(crate) exec_start: Option<String>,
 }
 
-impl BranchFlags {
+impl AddedFlags {
     /// Reads the flags of the innermost command.
     pub(crate) fn of(matches: &ArgMatches) -> Self {
         if let Some((_, nested)) = matches.subcommand() {
@@ -39,6 +44,7 @@ impl BranchFlags {
             job: matches!(matches.try_get_one::<bool>(JOB), Ok(Some(true))),
             cluster: matches!(matches.try_get_one::<bool>(CLUSTER), Ok(Some(true))),
             process_hosts: matches!(matches.try_get_one::<String>(HOST_ISOLATION), Ok(Some(_))),
+            exec_start: exec_start(matches),
         }
     }
 
@@ -84,4 +90,22 @@ impl BranchFlags {
             .requires("branch")
             .help("With --branch, make a single commit instead of keeping the sandbox's")
     }
+}
+
+/// Parses the value of `--exec`. The start of an id is padded with zeros, which only fills the command's
+/// field until the whole id has been looked up.
+pub(crate) fn parse_exec_id(text: &str) -> Result<ExecId, String> {
+    if !ids::is_shortened(text, ExecId::PREFIX) {
+        return text.parse::<ExecId>().map_err(|error| error.to_string());
+    }
+
+    let width = ExecId::from_bytes([0; 16]).to_string().len();
+    format!("{text:0<width$}").parse().map_err(|_| {
+        "this is not the start of an ID; `tow top --commands` lists the IDs".to_owned()
+    })
+}
+
+fn exec_start(matches: &ArgMatches) -> Option<String> {
+    let text = matches.try_get_raw(EXEC).ok()??.next()?.to_str()?;
+    if ids::is_shortened(text, ExecId::PREFIX) { Some(text.to_owned()) } else { None }
 }
