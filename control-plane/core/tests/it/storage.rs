@@ -371,6 +371,17 @@ fn both_ends_of_a_transit_get_tickets() {
 }
 
 #[test]
+fn a_sandbox_with_a_named_disk_cannot_leave_its_cluster() {
+    let mut world = World::with_storage();
+    world.create_disk("ada", "data", "").unwrap();
+    let writer = world.launch("ada", spec(mounting("data", false))).unwrap();
+
+    let request = leave(&mut world, &writer, TransitAction::Leave);
+    assert_eq!(world.storage("ada", request).unwrap_err().kind, RefusalKind::Precondition);
+    assert_eq!(world.get(&writer.id).unwrap().desired(), Desired::Running);
+}
+
+#[test]
 fn a_prepared_source_stays_only_for_a_mover_that_knows_of_it() {
     let mut world = World::with_storage();
     let source = world.launch("ada", spec(Default::default())).unwrap();

@@ -102,6 +102,20 @@ impl Ledger {
                 *bounds = self.disks.get(&mount.disk_id).copied().unwrap_or(Bounds::exactly(0));
             }
         }
+
+        // A writer that becomes a clone before its disk was built has no data of its own yet. Like any
+        // new clone, it may get what a later writer has written.
+        let Ok(id) = SandboxId::try_from(old.id.as_slice()) else { return expected };
+        if old.awaits_disk() {
+            let earlier = self.expected(id, old.epoch);
+            for mount in mounts_of(new).iter().filter(|mount| mount.clone) {
+                let was_writer =
+                    mounts_of(old).iter().any(|it| is_same_life(it, mount) && !it.clone);
+                if was_writer && let Some(bounds) = earlier.get(&mount.disk_id) {
+                    expected.insert(mount.disk_id.clone(), Bounds { most: None, ..*bounds });
+                }
+            }
+        }
         expected
     }
 

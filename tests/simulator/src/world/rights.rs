@@ -311,6 +311,11 @@ impl World {
     fn may_be_granted(&self, grant: &Grant, granted: &Grants, state: &State) -> bool {
         let Some(id) = grant.sandbox() else { return granted.all.contains(grant) };
         let Some(rollback) = &self.rights.rollback else { return true };
+
+        // Only operators can use a sandbox without an owner, and they can use every sandbox.
+        if matches!(grant, Grant::Owner(_, owner) if owner.is_empty()) {
+            return true;
+        }
         if grant.network_of().is_none() {
             // A sandbox that is new, or was removed, has no owner to compare with.
             return !granted.has_sandbox(id) || granted.all.contains(grant);

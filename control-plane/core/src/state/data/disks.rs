@@ -379,6 +379,10 @@ impl State {
             if before
                 .is_some_and(|before| before.parts.iter().all(|old| old.manifest == part.manifest))
             {
+                if has_revised_rules {
+                    let content_id = disk.checkpoint_id.clone();
+                    self.add_holders_to_content(&checkpoint, &content_id, changes);
+                }
                 continue;
             }
             if upload.is_none() {

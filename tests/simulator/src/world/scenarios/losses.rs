@@ -1,11 +1,12 @@
 //! Scenarios in which a node with copies of checkpoints fails or is lost.
 
 use towline_control_core::{Request, StorageRequest};
+use towline_proto::v1::Desired;
 use towline_proto::v1::report_checkpoint_request::Outcome as Report;
 
 use super::{Outcome, Scenario, disk_content, passes, record};
 use crate::event::Event;
-use crate::plan::{NewSandbox, NodeFault, WhichNode};
+use crate::plan::{Action, NewSandbox, NodeFault, Use, WhichNode};
 
 const DESTROY: NodeFault = NodeFault::Destroy { is_removed: false };
 
@@ -115,7 +116,7 @@ fn disk_falls_back(destroy: NodeFault) -> Outcome {
     scenario.wait(1000)?;
     scenario.checkpoint(0)?;
     scenario.remove(0)?;
-    scenario.act(super::Action::Node(WhichNode::LastHolder, destroy, 1000))?;
+    scenario.act(Action::Node(WhichNode::LastHolder, destroy, 1000))?;
     scenario.wait_until("the machine is replaced", |world| !world.losses.is_in_progress())?;
     scenario.wait(5000)?;
 
@@ -126,4 +127,45 @@ fn disk_falls_back(destroy: NodeFault) -> Outcome {
     })?;
     scenario.create_writer(1)?;
     scenario.finish()
+}
+
+#[test]
+fn a_named_disk_survives_in_the_checkpoint_of_its_moved_writer() {
+    passes(disk_follows_its_writer());
+}
+
+fn disk_follows_its_writer() -> Outcome {
+    let mut scenario = Scenario::with_storage(|_| {})?;
+    scenario.create_writer(0)?;
+    let first_node = scenario.node_of(0);
+    scenario.fail_all_copies(true);
+    scenario.act(Action::Sandbox(0, Use::SetDesired(Desired::Stopped)))?;
+    scenario.wait(3000)?;
+    let content = disk_content(&scenario.world);
+
+    // The writer moves, but no node ever reports a copy of the disk's own record.
+    scenario.fail_all_copies(false);
+    scenario.act(Action::Sandbox(0, Use::Move(None)))?;
+    let end_ms = scenario.world.now + 10_000;
+    while scenario.world.now < end_ms {
+        while scenario.world.queue.take(|event| is_report_about(event, &content)).is_some() {}
+        scenario.world.advance().map_err(|what| scenario.world.failure(&what))?;
+    }
+    assert_eq!(scenario.sandbox(0).1.epoch, 2);
+    assert_eq!(record(&scenario.world, &content).holders.len(), 2);
+
+    // The next writer must still get everything that this one has written.
+    scenario.fail_all_copies(true);
+    scenario.fail_node(first_node, DESTROY, 1000)?;
+    scenario.remove(0)?;
+    scenario.wait_until("the machine is replaced", |world| !world.losses.is_in_progress())?;
+    scenario.fail_all_copies(false);
+    scenario.create_writer(1)?;
+    scenario.finish()
+}
+
+fn is_report_about(event: &Event, checkpoint_id: &[u8]) -> bool {
+    let Event::Call { asked, .. } = event else { return false };
+    let Request::Storage(StorageRequest::Report(report)) = &asked.1 else { return false };
+    report.checkpoint_id == checkpoint_id
 }

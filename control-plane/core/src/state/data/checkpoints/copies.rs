@@ -99,6 +99,35 @@ impl State {
         }
     }
 
+    /// Lets the holders of a writer's checkpoint also count for the content of a named disk, which that
+    /// checkpoint includes unchanged.
+    ///
+    /// The content may have only one copy, on a node that has failed. The other copies of the same data
+    /// would then be deleted with the writer's checkpoint, once the writer gives the disk up.
+    pub(in crate::state) fn add_holders_to_content(
+        &mut self,
+        checkpoint: &Checkpoint,
+        content_id: &[u8],
+        changes: &mut Changes,
+    ) {
+        let Some(content) = self.checkpoints.find(content_id) else { return };
+        let staying = content.holders.iter().filter(|node| self.stays(node)).count();
+        if staying >= COPIES || content.in_bucket {
+            return;
+        }
+
+        // A holder that is also a fetcher has not verified its copy since a reboot.
+        let mut added = checkpoint.holders.clone();
+        added.retain(|node| !checkpoint.fetchers.contains(node) && !content.holders.contains(node));
+        if added.is_empty() {
+            return;
+        }
+        self.edit_checkpoint(content_id, changes, |content| {
+            content.fetchers.retain(|node| !added.contains(node));
+            content.holders.extend(added);
+        });
+    }
+
     /// Returns whether a checkpoint should get another copy now.
     pub(crate) fn lacks_copy(&self, checkpoint: &Checkpoint) -> bool {
         let mut holders = checkpoint.holders.iter().filter_map(|node| self.node_record(node));
