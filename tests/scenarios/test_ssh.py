@@ -168,8 +168,8 @@ STARTUP_FILES = ["/etc/profile.d/z.sh", "/etc/bash.bashrc", "/home/.profile", "/
 
 
 @functools.cache
-def login_image():
-    """Returns an image with sshd, accounts without passwords, and start-up files that name themselves."""
+def login_image(*more_programs):
+    """Returns an image with accounts without passwords, and start-up files that name themselves."""
     accounts = [f"{name}::{1000 + at if at else 0}:0::{'/gone' if name == 'homeless' else '/home'}:{shell}\n"
                 for at, (name, shell) in enumerate(SHELLS.items())]
     files = {path: f'export READ="$READ {path}"\n' for path in STARTUP_FILES} | {
@@ -178,21 +178,22 @@ def login_image():
         "/etc/profile": 'PATH=/bin:/profile; for file in /etc/profile.d/*.sh; do . "$file"; done\n',
         "/etc/ssh/sshd_config": "HostKey /tmp/key\nPermitEmptyPasswords yes\nPermitRootLogin yes\nPrintLastLog no\n",
         "/run/sshd/.keep": ""}
-    programs = ["/usr/bin/bash", "/usr/bin/dash", "/usr/sbin/nologin", "/usr/sbin/sshd", "/usr/bin/ssh-keygen"]
+    programs = ["/usr/bin/bash", "/usr/bin/dash", "/usr/sbin/nologin", *more_programs]
     config = {"Env": ["PATH=/bin:/usr/bin:/image", "SHELL=/image", "HOME=/tmp", "USER=image"]}
-    laptop().tow("image", "import", images.build("login", programs, files=files, config=config), "login:1")
-    return "login:1"
+    name = unique()
+    laptop().tow("image", "import", images.build(name, programs, files=files, config=config), f"{name}:1")
+    return f"{name}:1"
 
 
 class Logins(unittest.TestCase):
-    def create(self, *flags):
-        box = laptop().create(*flags, image=login_image())
+    def create(self, *flags, programs=()):
+        box = laptop().create(*flags, image=login_image(*programs))
         self.addCleanup(box.remove)
         return box
 
     @long_only
     def test_a_login_is_the_same_as_under_sshd(self):
-        box = self.create()
+        box = self.create(programs=["/usr/sbin/sshd", "/usr/bin/ssh-keygen"])
         box.sh("ssh-keygen -q -N '' -t ed25519 -f /tmp/key")
         proxy = " ".join(map(str, laptop().command("exec", "--no-sync", box.name, "--", "/usr/sbin/sshd", "-i")))
         sshd = ["-o", f"ProxyCommand={proxy}", "-o", "StrictHostKeyChecking=no", "-o", "UserKnownHostsFile=/dev/null",

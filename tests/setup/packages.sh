@@ -13,7 +13,7 @@ fi
 # Each entry is COMMAND:PACKAGE.
 needed="qemu-system-x86_64:qemu-system-x86 mksquashfs:squashfs-tools mke2fs:e2fsprogs depmod:kmod dpkg-deb:dpkg cc:gcc curl:curl"
 case "${1:-}" in
-  test) needed="$needed strace:strace tmux:tmux vim.tiny:vim-tiny unsquashfs:squashfs-tools git:git busybox:busybox-static cpio:cpio ip:iproute2 ssh-agent:openssh-client sshd:openssh-server rsync:rsync skopeo:skopeo umoci:umoci docker-registry:docker-registry mmdebstrap:mmdebstrap perl:perl zstd:zstd xz:xz-utils lz4:lz4 sqlite3:sqlite3 git-lfs:git-lfs tinyproxy:tinyproxy-bin openssl:openssl pgrep:procps shellcheck:shellcheck buildah:buildah socat:socat mkntfs:ntfs-3g mkfs.exfat:exfatprogs mount.exfat-fuse:exfat-fuse losetup:mount faketime:faketime mkfs.xfs:xfsprogs" ;;
+  test) needed="$needed strace:strace tmux:tmux vim.tiny:vim-tiny unsquashfs:squashfs-tools git:git busybox:busybox-static cpio:cpio ip:iproute2 ssh-agent:openssh-client rsync:rsync skopeo:skopeo umoci:umoci docker-registry:docker-registry mmdebstrap:mmdebstrap perl:perl zstd:zstd xz:xz-utils lz4:lz4 sqlite3:sqlite3 git-lfs:git-lfs tinyproxy:tinyproxy-bin openssl:openssl pgrep:procps shellcheck:shellcheck buildah:buildah socat:socat mkntfs:ntfs-3g mkfs.exfat:exfatprogs mount.exfat-fuse:exfat-fuse losetup:mount faketime:faketime mkfs.xfs:xfsprogs" ;;
   # Debian chooses the compression of the source that the demo builds.
   demo) needed="$needed bzip2:bzip2 xz:xz-utils" ;;
   policies) needed="$needed /usr/bin/npm:npm /usr/bin/javac:default-jdk-headless /usr/bin/go:golang-go" ;;
@@ -24,6 +24,7 @@ case "${1:-}" in
   machines) needed="$needed mmdebstrap:mmdebstrap systemd-nspawn:systemd-container ip:iproute2 iptables:iptables strip:binutils pgrep:procps umoci:umoci git:git ssh-agent:openssh-client" ;;
   vfio) needed="$needed busybox:busybox-static cpio:cpio jq:jq setpriv:util-linux strip:binutils" ;;
   services) needed="$needed /usr/lib/postgresql/15/bin/postgres:postgresql-15 redis-server:redis-server" ;;
+  sshd) needed="$needed sshd:openssh-server" ;;
   node) needed="$needed npm:npm" ;;
   differential) needed="$needed npm:npm ccache:ccache make:make xz:xz-utils" ;;
   aws) needed="$needed /usr/bin/aws:awscli" ;;
@@ -76,4 +77,20 @@ else
 fi
 echo "installing${as_root:+ with sudo}:${missing:- the package lists of apt}" >&2
 $as_root apt-get update -qq
-[ -z "$missing" ] || $as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $missing >/dev/null
+
+# The package docker-registry would start a service that listens on all addresses. The tests start
+# their own, so only its program is installed.
+packages=""
+for package in $missing; do
+  if [ "$package" != docker-registry ]; then
+    packages="$packages $package"
+    continue
+  fi
+  download=$(mktemp -d)
+  (cd "$download" && apt-get download -qq -o APT::Sandbox::User="$(id -un)" docker-registry)
+  dpkg-deb --extract "$download"/*.deb "$download/files"
+  $as_root install -m 755 "$download/files/usr/bin/docker-registry" /usr/local/bin/
+  rm -rf "$download"
+done
+# shellcheck disable=SC2086
+[ -z "$packages" ] || $as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $packages >/dev/null
