@@ -291,6 +291,7 @@ impl ControlPlane {
                 let answer = self.answer(&caller, &request);
                 effects.push(Effect::Answer(id, answer));
             }
+            Read::Refusal(id, refusal) => effects.push(Effect::Answer(id, Err(*refusal))),
             Read::Watch(id, caller, which) => {
                 let caller = self.state.with_assigned_role(caller);
                 let sandbox = self

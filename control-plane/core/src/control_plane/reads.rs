@@ -36,6 +36,8 @@ pub(super) struct ReadRound {
 #[derive(Debug)]
 pub(crate) enum Read {
     Request(RequestId, Caller, Box<Request>),
+    /// The refusal of a write, which is right only if this member's state was current.
+    Refusal(RequestId, Box<Refusal>),
     Watch(WatchId, Caller, v1::GetSandboxRequest),
     WatchAll(WatchId, Caller, u64),
     /// Heartbeats. A lease is granted only by a member that was the leader when it was requested.
@@ -75,7 +77,7 @@ pub(super) fn first_context(config: &Config) -> u64 {
 
 pub(super) fn refuse_read(read: Read, why: &Refusal) -> Option<Effect> {
     match read {
-        Read::Request(id, ..) => Some(Effect::Answer(id, Err(why.clone()))),
+        Read::Request(id, ..) | Read::Refusal(id, _) => Some(Effect::Answer(id, Err(why.clone()))),
         Read::Watch(id, ..) | Read::WatchAll(id, ..) => {
             Some(Effect::WatchEnd(id, Some(why.clone())))
         }

@@ -186,6 +186,26 @@ fn read_on_a_partitioned_follower_is_redirected() {
     assert!(matches!(refusal.kind, RefusalKind::NotLeader { .. }), "{refusal:?}");
 }
 
+#[test]
+fn only_a_confirmed_leader_says_that_the_object_of_a_write_does_not_exist() {
+    let change = Request::ChangeSandbox(v1::ChangeSandboxRequest {
+        idempotency_key: vec![1; 16],
+        id: vec![1; 16],
+        change: Some(v1::SandboxChange { cpus: Some(2), ..Default::default() }),
+        ..Default::default()
+    });
+    let mut group = Group::new();
+    let leader = group.leader();
+    let refusal = group.ask(leader, change.clone()).expect("the leader is confirmed at once");
+    assert_eq!(refusal.expect_err("there is no sandbox").kind, RefusalKind::NotFound);
+
+    group.members[leader].partitioned = true;
+    assert_eq!(group.ask(leader, change), None);
+    group.pass(6000);
+    let refusal = group.answer.take().expect("the leader steps down").expect_err("it is refused");
+    assert_eq!(refusal.kind, RefusalKind::Unavailable);
+}
+
 /// Returns the revision of a response.
 fn revision(answer: Option<Result<Answer, Refusal>>) -> u64 {
     match answer {
