@@ -107,6 +107,10 @@ def trials_per_minute(base: str, env: dict[str, str], backend: str) -> float:
 
 def podman() -> dict[str, str]:
     """Returns the environment of a Podman with its own storage, which has the image `localhost/base`."""
+    # crun refuses a host that mixes both versions of cgroups. This mount is private to the benchmark.
+    if Path("/sys/fs/cgroup/unified").is_dir():
+        run("umount", "/sys/fs/cgroup/unified")
+
     folder = harness.root / "podman"
     evaluations.write_files(folder, {
         "storage.conf": f'[storage]\ndriver = "overlay"\ngraphroot = "{folder}/graph"\nrunroot = "{folder}/run"\n',

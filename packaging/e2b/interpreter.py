@@ -234,6 +234,7 @@ class Contexts:
     def __init__(self) -> None:
         self.by_id: dict[str, Context] = {}
         self.defaults: dict[str, Context] = {}
+        self.has_started = False
 
     def add(self, language: str, cwd: str | None = None) -> Context:
         if len(self.by_id) >= CONTEXTS_MAX:
@@ -301,6 +302,10 @@ class Handler(tornado.web.RequestHandler):
 
 class Health(Handler):
     def get(self) -> None:
+        # The node takes the template's snapshot once this succeeds. If the kernel were not in it, every
+        # sandbox would have to start its own.
+        if not self.contexts.has_started:
+            raise Refusal(503, "the Python kernel is starting")
         self.reply("OK")
 
 
@@ -391,6 +396,7 @@ async def main() -> None:
     application = tornado.web.Application([(path, it, {"contexts": contexts}) for path, it in routes.items()])
     application.listen(PORT, "127.0.0.1", max_body_size=BODY_MAX)
     await contexts.default("python").start()
+    contexts.has_started = True
     await asyncio.Event().wait()
 
 

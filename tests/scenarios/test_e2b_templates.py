@@ -143,6 +143,22 @@ class Interpreter(unittest.TestCase):
             await sandbox.kill()
         """, api.variables())
 
+    def test_microvms_get_a_running_kernel_with_their_own_variables_and_random_numbers(self):
+        api = e2b_api.Cluster("e2b-interpreter", 'isolation = "vm"\nmemory_mib = 1024\n')
+        api.tow("image", "import", archive("code-interpreter-v1"), "code-interpreter-v1")
+        api.python("""
+            import e2b_code_interpreter
+            seen = []
+            for word in "one", "two":
+                with e2b_code_interpreter.Sandbox.create(envs={"WORD": word}, request_timeout=600) as sandbox:
+                    code = "import os, random; [get_ipython().kernel.ident, random.random(), os.environ['WORD']]"
+                    seen.append(sandbox.run_code(code).results[0].json)
+
+            # A kernel draws its identity when it starts, so both are the one in the snapshot.
+            identities, numbers, words = zip(*seen)
+            assert identities[0] == identities[1] and numbers[0] != numbers[1] and words == ("one", "two"), seen
+        """, sdk=CURRENT)
+
     def test_the_older_sdk_needs_only_a_domain_with_tls(self):
         api = fleet()
         api.operator.tow("image", "import", archive("code-interpreter-v1"), "code-interpreter-v1")
