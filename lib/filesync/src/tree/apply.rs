@@ -426,7 +426,9 @@ impl Stage {
         expected: &Entry,
     ) -> io::Result<bool> {
         let name = path.name();
-        if !self.is_replaceable(parent.as_fd(), name, expected)? {
+        if !self.is_replaceable(parent.as_fd(), name, expected)?
+            || self.has_hidden_edit(parent, path, expected)?
+        {
             return Ok(false);
         }
 
@@ -500,6 +502,30 @@ impl Stage {
         Ok(!is_open && now.is_some_and(|now| now.survived_as(expected)))
     }
 
+    /// Returns whether a file may have been rewritten although it has its expected size and modification
+    /// time, as after `cp -p`. Only its change time shows that, and moving it into the stage resets that.
+    ///
+    /// A new or removed hard link sets the change time too, so a known hash decides if that differs.
+    fn has_hidden_edit(
+        &self,
+        parent: &OwnedFd,
+        path: &TreePath,
+        expected: &Entry,
+    ) -> io::Result<bool> {
+        if expected.kind != Kind::File {
+            return Ok(false);
+        }
+        let now = stat_at(parent.as_fd(), path.name())?.entry;
+        if now.is_some_and(|now| now.stamp.ctime_ns == expected.stamp.ctime_ns) {
+            return Ok(false);
+        }
+
+        match expected.content() {
+            Some(content) => Ok(content_of(&self.root, path).ok().flatten() != Some(content)),
+            None => Ok(true),
+        }
+    }
+
     /// Replaces a file on file systems without `RENAME_EXCHANGE`, where a short race remains.
     fn replace_without_exchange(
         &mut self,
@@ -570,7 +596,10 @@ impl Stage {
 
         let parent = self.root.parent(path)?;
         let pinned = self.root.calls.pin(parent.as_fd(), path.name())?;
-        if expected.kind == Kind::Symlink || !is_expected_version(&pinned.stat()?, expected) {
+        if expected.kind == Kind::Symlink
+            || !is_expected_version(&pinned.stat()?, expected)
+            || self.has_hidden_edit(&parent, path, expected)?
+        {
             return Ok(Outcome::Changed(self.root.stat(path)?));
         }
 
@@ -622,7 +651,9 @@ impl Stage {
         }
 
         let _git_lock = GitLock::take(&parent, path)?;
-        if !self.is_replaceable(parent.as_fd(), path.name(), expected)? {
+        if !self.is_replaceable(parent.as_fd(), path.name(), expected)?
+            || self.has_hidden_edit(&parent, path, expected)?
+        {
             return Ok(Outcome::Changed(self.root.stat(path)?));
         }
 

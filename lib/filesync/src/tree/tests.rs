@@ -103,6 +103,37 @@ fn an_edit_that_raced_is_put_back() {
 }
 
 #[test]
+fn an_edit_that_keeps_the_size_and_the_modification_time_is_not_overwritten() {
+    for knows_hash in [false, true] {
+        let mut tree = Scratch::new();
+        tree.put("file", "old", None).unwrap();
+        let hash = if knows_hash { content_of(&tree.root, &path("file")).unwrap() } else { None };
+        let expected = tree.stat("file").unwrap().with_content(hash);
+
+        // The clock of change times is coarse, so the edit is repeated until that has moved on.
+        let modified = fs::metadata(tree.at("file")).unwrap().modified().unwrap();
+        while tree.stat("file").unwrap().stamp == expected.stamp {
+            let mut file = fs::File::options().write(true).open(tree.at("file")).unwrap();
+            file.write_all(b"new").unwrap();
+            file.set_modified(modified).unwrap();
+        }
+
+        assert!(is_changed(&tree.put("file", "theirs", Some(&expected))));
+        assert!(is_changed(&tree.stage.remove(&path("file"), Some(&expected))));
+        assert!(is_changed(&tree.stage.set(&path("file"), 0o600, 1, &expected)));
+        assert_eq!(text(&tree.at("file")), "new");
+
+        // With its hash, a file whose content is as expected can go whatever its change time is.
+        fs::write(tree.at("file"), "old").unwrap();
+        let file = fs::File::options().write(true).open(tree.at("file")).unwrap();
+        file.set_modified(modified).unwrap();
+        drop(file);
+        assert_eq!(is_changed(&tree.stage.remove(&path("file"), Some(&expected))), !knows_hash);
+        tree.close();
+    }
+}
+
+#[test]
 fn a_file_that_is_open_for_writing_is_left_alone() {
     let mut scratch = Scratch::new();
     fs::write(scratch.at("f"), "old").unwrap();
