@@ -85,8 +85,7 @@ pub fn timeout(seconds: u64) -> String {
 pub fn until(unix_ms: u64) -> String {
     let now = Duration::from_millis(now_ms());
     match Duration::from_millis(unix_ms).checked_sub(now) {
-        // What was granted for two hours has a little less left by now, and must not show as `1 h`.
-        Some(remaining) => format!("in {}", duration(remaining + remaining / 100)),
+        Some(remaining) => format!("in {}", duration(remaining)),
         None => "now".into(),
     }
 }

@@ -110,7 +110,7 @@ class Etc(unittest.TestCase):
         self.assertEqual(files, {"gitconfig": SYSTEM, "hostname": "mine\n", "hosts": "# towline: saved\n192.0.2.1 db\n",
                                  "resolv.conf": "# towline: saved\nsearch corp.example\n"})
         second = self.create(image=name)
-        self.assertEqual(second.sh("cat /etc/hostname; grep -c 'db$' /etc/hosts; grep -c '^[ns]' /etc/resolv.conf").split(),
+        self.assertEqual(second.sh("cat /etc/hostname; grep -c '^192.0.2.1 db$' /etc/hosts; grep -c '^[ns]' /etc/resolv.conf").split(),
                          [second.name, "1", "2"])
         self.assertEqual(self.changes(second), [])
 

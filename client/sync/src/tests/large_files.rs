@@ -138,8 +138,15 @@ async fn a_file_that_is_rewritten_faster_than_it_downloads_arrives_whole() {
         });
 
         let local = pair.laptop().join("last.pt");
-        eventually("a version arrives", || local.exists()).await;
-        let bytes = fs::read(&local).unwrap();
+
+        // A job that writes in place leaves an empty file for a moment, which syncs like any small one.
+        let arrived = std::sync::OnceLock::new();
+        eventually("a version arrives", || {
+            let bytes = fs::read(&local).unwrap_or_default();
+            !bytes.is_empty() && arrived.set(bytes).is_ok()
+        })
+        .await;
+        let bytes = arrived.get().unwrap();
         let (version, content) = bytes.split_first_chunk().unwrap();
         assert!(content == noise(u64::from_le_bytes(*version), SIZE), "it is torn");
 

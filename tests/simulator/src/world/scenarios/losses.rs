@@ -141,18 +141,18 @@ fn disk_follows_its_writer() -> Outcome {
     scenario.fail_all_copies(true);
     scenario.act(Action::Sandbox(0, Use::SetDesired(Desired::Stopped)))?;
     scenario.wait(3000)?;
-    let content = disk_content(&scenario.world);
 
     // The writer moves, but no node ever reports a copy of the disk's own record.
     scenario.fail_all_copies(false);
     scenario.act(Action::Sandbox(0, Use::Move(None)))?;
     let end_ms = scenario.world.now + 10_000;
     while scenario.world.now < end_ms {
+        let content = disk_content(&scenario.world);
         while scenario.world.queue.take(|event| is_report_about(event, &content)).is_some() {}
         scenario.world.advance().map_err(|what| scenario.world.failure(&what))?;
     }
     assert_eq!(scenario.sandbox(0).1.epoch, 2);
-    assert_eq!(record(&scenario.world, &content).holders.len(), 2);
+    assert_eq!(record(&scenario.world, &disk_content(&scenario.world)).holders.len(), 2);
 
     // The next writer must still get everything that this one has written.
     scenario.fail_all_copies(true);
