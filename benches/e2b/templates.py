@@ -22,8 +22,8 @@ START_GOAL = 1.5
 REBUILD_GOAL_S = 1
 DISK_GOAL = 1.2
 MIB = 1 << 20
-# The tasks that need no network policy, which Podman could not enforce.
-TASKS = ["workdir", "variables", "user", "steps", "fixture", "output"]
+# The tasks that pass with both backends. Podman enforces no network policy, and fails the task `user`.
+TASKS = ["workdir", "variables", "steps", "fixture", "output"]
 ATTEMPTS = 5
 
 TIMING = """
@@ -120,7 +120,11 @@ def podman() -> dict[str, str]:
     env = {"PATH": f"{evaluations.BIN}{os.pathsep}{harness.PATH}", "HOME": str(folder),
            "CONTAINERS_STORAGE_CONF": f"{folder}/storage.conf", "CONTAINERS_CONF": f"{folder}/containers.conf"}
     harness.cleanup.callback(run, "podman", "system", "reset", "--force", env=env, check=False)
-    run("skopeo", "copy", f"oci:{e2b_api.tiny_image()}", "containers-storage:localhost/base:latest", env=env)
+    run("skopeo", "copy", f"oci:{e2b_api.tiny_image()}", "containers-storage:localhost/tiny:latest", env=env)
+
+    # E2B's SDK runs a Dockerfile's steps as root, whatever the user of its base is.
+    context = evaluations.write_files(folder / "base", {"Dockerfile": "FROM localhost/tiny\nUSER root\n"})
+    run("podman", "build", "--tag=localhost/base", context, env=env)
     return env
 
 
