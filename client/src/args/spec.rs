@@ -35,7 +35,8 @@ pub struct SpecArgs {
     /// Stop the sandbox once it has not used its GPUs for this long, for example 15m
     #[arg(long, value_name = "DURATION", value_parser = parse::timeout_s)]
     pub gpu_idle: Option<u64>,
-    /// Stop the sandbox this long after each start, for example 30m or 2h; that of `tow run --rm` is removed
+    /// Stop the sandbox this long after each start, for example 30m or 2h. A sandbox of `tow run --rm` is
+    /// then removed
     #[arg(long, value_name = "DURATION", value_parser = parse::timeout_s)]
     pub timeout: Option<u64>,
     /// Put the sandbox to sleep after this long without use, for example 10m, or never with `off`
