@@ -63,7 +63,7 @@ clean: ## Remove build output
 include benches/benches.mk
 
 # Parts of the targets above, and of the suites in tests/suites.toml.
-.PHONY: setup test-setup dist-tools peers guest guest-dev optimized kernel test-build test-guests
+.PHONY: setup test-setup dist-tools peers gate-setup guest guest-dev optimized kernel test-build test-guests
 .PHONY: check-client suite-names lint lint-terraform manual docs sim fuzz
 
 setup:
@@ -83,6 +83,13 @@ peers:
 	@tests/setup/optional.sh tests/setup/supply-chain.sh >/dev/null
 	@[ "$$(id -u)" != 0 ] || tests/setup/container-images.sh busybox docker >/dev/null
 	@[ "$$(id -u)" != 0 ] || tests/setup/console.sh >/dev/null
+
+# Installing the gate's tools and linting the console mostly use one core, so both run during the build.
+# A lint that has passed is not repeated, and `make lint` reports one that has failed.
+gate-setup:
+	@(make --no-print-directory peers && tests/setup/package-managers.sh uv husky >/dev/null && \
+	  { tests/setup/console-build.sh lint >/dev/null 2>&1 || true; }) & \
+	make --no-print-directory test-guests; built=$$?; wait $$! && exit $$built
 
 # Builds the static guest agent with profile $(1) and puts it beside the binaries of each profile in $(2).
 # $(3) selects further targets.

@@ -9,7 +9,6 @@ concurrency:
   cancel-in-progress: true
 
 env:
-  CARGO_PROFILE_DEV_DEBUG: "false"
 
 jobs:
   test:

@@ -8,7 +8,6 @@ permissions:
   contents: read
 
 env:
-  CARGO_PROFILE_DEV_DEBUG: "false"
 
 jobs:
   list:

@@ -20,7 +20,6 @@ jobs:
       matrix:
         suite: [gate, upgrade]
     env:
-      CARGO_PROFILE_DEV_DEBUG: "false"
       SUITE: ${{ matrix.suite }}
     steps:
       # The upgrade suite builds earlier releases.

@@ -22,9 +22,14 @@ REPORTS = ROOT / "target/test-reports"
 COMMAND_MINUTES = 180
 
 
-def run_command(command: str, env: dict[str, str], minutes: float, skips: list[str]) -> bool:
-    """Runs a shell command for at most `minutes`, and adds the lines with which it reports skips to `skips`."""
-    words = ["timeout", "--verbose", "--kill-after=1m", f"{minutes}m", "sh", "-ec", command]
+def run_command(command: str, env: dict[str, str], minutes: float, skips: list[str], may_prompt: bool = False) -> bool:
+    """Runs a shell command for at most `minutes`, and adds the lines with which it reports skips to `skips`.
+
+    A command normally gets its own process group, so that the deadline also ends its children. The
+    terminal would then stop a sudo that asks for a password, so one that `may_prompt` stays in ours.
+    """
+    options = ["--foreground"] if may_prompt else []
+    words = ["timeout", *options, "--verbose", "--kill-after=1m", f"{minutes}m", "sh", "-ec", command]
     with subprocess.Popen(words, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True,
                           errors="replace") as process:
         try:
@@ -101,7 +106,9 @@ class Executor:
         def install(name: str) -> bool:
             command = self.table.prerequisites[name].install
             if command and not self.installed.get(name):
-                self.installed[name] = step(name, functools.partial(run_command, command, self.env, self.command_minutes))
+                may_prompt = os.geteuid() != 0
+                action = functools.partial(run_command, command, self.env, self.command_minutes, may_prompt=may_prompt)
+                self.installed[name] = step(name, action)
             return self.installed.get(name, True)
 
         if all(install(name) for name in shard.needs):

@@ -1,5 +1,6 @@
 """Tests of the runner itself."""
 import os
+import pty
 import subprocess
 import sys
 
@@ -55,6 +56,18 @@ def test_a_failed_installation_stops_the_shard(run):
 def test_a_hung_command_is_ended_with_its_children():
     # The child holds the output open, so this returns only if it is ended too.
     assert not run_command("sleep infinity & wait", dict(os.environ), 0.002, [])
+
+
+def test_an_installation_can_read_a_password_from_the_terminal():
+    child, terminal = pty.fork()
+    if child == 0:
+        command = 'read -r password </dev/tty; [ "$password" = secret ]'
+        os._exit(0 if run_command(command, dict(os.environ), 1, [], may_prompt=True) else 1)
+
+    os.write(terminal, b"secret\n")
+    _, status = os.waitpid(child, 0)
+    os.close(terminal)
+    assert status == 0
 
 
 def test_only_a_listed_skip_passes(run):

@@ -11,7 +11,7 @@ shift 2
 cd "$(dirname "$0")/../.."
 zig=0.15.2 zigbuild=0.24.1
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/towline-cross
-export CARGO_TARGET_DIR="$cache/target" CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false
+export CARGO_TARGET_DIR="$cache/target" CARGO_INCREMENTAL=0
 if [ "$action" = directory ]; then exec echo "$CARGO_TARGET_DIR/$target"; fi
 
 tools=$cache/zig-$zig-$zigbuild

@@ -13,7 +13,7 @@ fi
 # Each entry is COMMAND:PACKAGE.
 needed="qemu-system-x86_64:qemu-system-x86 mksquashfs:squashfs-tools mke2fs:e2fsprogs depmod:kmod dpkg-deb:dpkg cc:gcc curl:curl"
 case "${1:-}" in
-  test) needed="$needed strace:strace tmux:tmux vim.tiny:vim-tiny unsquashfs:squashfs-tools git:git busybox:busybox-static cpio:cpio ip:iproute2 ssh-agent:openssh-client rsync:rsync skopeo:skopeo umoci:umoci docker-registry:docker-registry mmdebstrap:mmdebstrap perl:perl zstd:zstd xz:xz-utils lz4:lz4 sqlite3:sqlite3 git-lfs:git-lfs tinyproxy:tinyproxy-bin openssl:openssl pgrep:procps shellcheck:shellcheck buildah:buildah socat:socat mkntfs:ntfs-3g mkfs.exfat:exfatprogs mount.exfat-fuse:exfat-fuse losetup:mount faketime:faketime mkfs.xfs:xfsprogs" ;;
+  test) needed="$needed strace:strace tmux:tmux vim.tiny:vim-tiny unsquashfs:squashfs-tools git:git busybox:busybox-static cpio:cpio ip:iproute2 ssh-agent:openssh-client rsync:rsync skopeo:skopeo umoci:umoci docker-registry:docker-registry mmdebstrap:mmdebstrap perl:perl zstd:zstd xz:xz-utils lz4:lz4 sqlite3:sqlite3 git-lfs:git-lfs tinyproxy:tinyproxy-bin openssl:openssl pgrep:procps shellcheck:shellcheck buildah:buildah socat:socat mkntfs:ntfs-3g mkfs.exfat:exfatprogs mount.exfat-fuse:exfat-fuse losetup:mount faketime:faketime mkfs.xfs:xfsprogs npm:npm" ;;
   # Debian chooses the compression of the source that the demo builds.
   demo) needed="$needed bzip2:bzip2 xz:xz-utils" ;;
   policies) needed="$needed /usr/bin/npm:npm /usr/bin/javac:default-jdk-headless /usr/bin/go:golang-go" ;;

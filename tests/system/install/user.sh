@@ -23,7 +23,7 @@ case $1 in
     git clone --quiet --bare --no-hardlinks "$checkout" "$home/towline.git"
     network=
     # The tarball covers optimised binaries, and --debug builds in a third of the time.
-    install='CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 CARGO_TARGET_DIR=~/.build \
+    install='CARGO_INCREMENTAL=0 CARGO_TARGET_DIR=~/.build \
       cargo install --quiet --debug --locked --git "file://$HOME/towline.git" towline
       PATH=~/.cargo/bin:$PATH'
     ;;
