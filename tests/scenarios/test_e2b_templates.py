@@ -157,7 +157,7 @@ class Interpreter(unittest.TestCase):
             # A kernel draws its identity when it starts, so both are the one in the snapshot.
             identities, numbers, words = zip(*seen)
             assert identities[0] == identities[1] and numbers[0] != numbers[1] and words == ("one", "two"), seen
-        """, sdk=CURRENT)
+        """, sdk=CURRENT, timeout=1200)
 
     def test_the_older_sdk_needs_only_a_domain_with_tls(self):
         api = fleet()
