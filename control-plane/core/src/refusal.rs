@@ -39,6 +39,22 @@ pub enum RefusalKind {
 }
 
 impl RefusalKind {
+    /// Returns whether this is a final answer that a newer state could have made different.
+    pub(crate) fn depends_on_state(self) -> bool {
+        match self {
+            Self::NotFound
+            | Self::AlreadyExists
+            | Self::Precondition
+            | Self::Exhausted
+            | Self::Denied => true,
+            Self::Invalid
+            | Self::NotLeader { .. }
+            | Self::Unavailable
+            | Self::Unknown
+            | Self::Raced => false,
+        }
+    }
+
     /// Returns the most common reason for this kind.
     fn default_reason(self) -> Reason {
         match self {

@@ -42,7 +42,7 @@ use crate::caller::{Caller, idempotency_for, required_owner};
 use crate::control_plane::{ControlPlane, Read};
 use crate::input::{Answer, Effect, Request, RequestId};
 use crate::proposals::IN_FLIGHT_MAX;
-use crate::refusal::{Refusal, RefusalKind};
+use crate::refusal::Refusal;
 use crate::state::fleet::labels;
 use authorize::authorize;
 
@@ -57,9 +57,9 @@ impl ControlPlane {
         self.recorder().open_audit(id, &caller, &request);
         let Err(refusal) = self.admit(id, caller, request, effects) else { return };
 
-        // A leader that was deposed without noticing lacks what its successor has created. A client that
-        // is told that something does not exist takes it for removed, so this waits like a read.
-        if refusal.kind == RefusalKind::NotFound && self.ready {
+        // A leader that was deposed without noticing lacks the objects, rights and limits that its
+        // successor has added. A client takes a refusal as final, so it waits like a read.
+        if refusal.kind.depends_on_state() && self.ready {
             self.reads.fresh.push(Read::Refusal(id, Box::new(refusal)));
         } else {
             effects.push(Effect::Answer(id, Err(refusal)));

@@ -16,6 +16,7 @@ use towline_proto::v1::{
 };
 
 use super::checkpoints::{created_ms, is_final, is_pending, restored_ms};
+use super::sources::grown_for;
 use super::storage::name_of;
 use crate::capacity::gpus::Gpus;
 use crate::capacity::resources::Resources;
@@ -508,13 +509,19 @@ impl State {
 
         let runs = should_run(record);
         let to = node_id(&command.node_id)?;
-        let gpus = self.reserve_for(to, &sandbox, runs)?;
+        let grown = sandbox.spec.as_ref().and_then(|spec| grown_for(spec, &checkpoint));
+        let placed =
+            v1::Sandbox { spec: grown.clone().or(sandbox.spec.clone()), ..sandbox.clone() };
+        let gpus = self.reserve_for(to, &placed, runs)?;
 
         self.end_move(id);
         let lost_node = self.nodes.fence(from);
         changes.fenced.insert(from);
         let reason = format!("node `{lost_node}` was lost: restored from a checkpoint");
         self.reassign(id, to, gpus, runs.then_some((Cause::NodeLost, reason)));
+        if let Some(spec) = grown {
+            self.take_grown_disk(id, &spec);
+        }
         self.rewind(id, &checkpoint, v1::Restoration { lost_node, ..Default::default() }, changes);
         self.set_problem(&sandbox.id, String::new(), changes);
         Ok(self.sandbox_result(id))

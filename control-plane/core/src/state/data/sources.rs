@@ -32,8 +32,27 @@ impl State {
         base: Option<&Checkpoint>,
         changes: &mut Changes,
     ) {
+        // A restored backup may not know of a change that the checkpoint has. The sandbox must then
+        // count as changed too, or a named disk that the checkpoint lacks would start empty.
+        let is_base_changed = base.and_then(|base| base.spec.as_ref()).is_some_and(is_changed);
+        if is_base_changed && let Some(record) = self.sandboxes.by_id.get_mut(&id) {
+            let spec = record.sandbox.get_or_insert_default().spec.get_or_insert_default();
+            spec.changed_revision = spec.changed_revision.max(1);
+        }
+
         let base_id = base.map(|base| self.adopt_content(id, base, changes));
         self.set_own_source(id, base_id, changes);
+    }
+
+    /// Gives a sandbox the disk of a spec from [`grown_for`], which its node has already reserved.
+    pub(super) fn take_grown_disk(&mut self, id: SandboxId, grown: &SandboxSpec) {
+        let Some(mut record) = self.sandboxes.remove(id) else { return };
+        let spec = record.sandbox.get_or_insert_default().spec.get_or_insert_default();
+        spec.shape = grown.shape;
+        spec.docker = grown.docker;
+
+        // Cannot fail: the same id was removed above.
+        let _ = self.sandboxes.insert(record);
     }
 
     /// Like [`Self::set_sources`], for a checkpoint that describes the sandbox's present disks.
@@ -75,6 +94,23 @@ impl State {
         }
         self.edit_storage(id, changes, |status| status.source_ids = ids);
     }
+}
+
+/// Returns a sandbox's spec with the disk of one of its checkpoints, if that is larger.
+///
+/// A disk only grows, so this happens when a restored backup does not know of the growth and the
+/// sandbox's node cannot report it.
+pub(super) fn grown_for(spec: &SandboxSpec, checkpoint: &Checkpoint) -> Option<SandboxSpec> {
+    let later = checkpoint.spec.as_ref()?;
+    if !is_changed(later) || later.unnamed_disk_mib() <= spec.unnamed_disk_mib() {
+        return None;
+    }
+
+    let mut grown = spec.clone();
+    let disk_mib = later.unnamed_disk_mib().saturating_add(spec.named_disks_mib());
+    grown.shape.get_or_insert_default().disk_mib = disk_mib;
+    grown.docker = later.docker;
+    Some(grown)
 }
 
 /// Makes a sandbox's record describe the parts that it has taken over from a checkpoint with the spec

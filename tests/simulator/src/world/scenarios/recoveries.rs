@@ -1,11 +1,13 @@
 //! Scenarios in which the control plane is restored from a backup.
 
 use towline_control_core::state::recovery::RecoveryProblem;
-use towline_proto::v1::{self, Desired};
+use towline_proto::v1::{self, Desired, OnNodeLoss};
 
 use super::{Outcome, Scenario, disk_content, passes, record};
 use crate::ledger::sandboxes;
-use crate::plan::{Action, Content, NewSandbox, NodeFault, Operate, Use, WhichNode};
+use crate::plan::{
+    Action, Content, Edit, MountEdit, NewSandbox, NodeFault, Operate, RightsChange, Use, WhichNode,
+};
 
 const BACKUP: Action = Action::Operator(Operate::Backup);
 
@@ -235,4 +237,89 @@ fn missing_writer() -> Outcome {
     let problems = scenario.state().recovery_problems(scenario.state().now_ms);
     assert_eq!(problems, [RecoveryProblem::UnverifiedRights]);
     Ok(())
+}
+
+/// Returns a sandbox that is restored on another node when its own does not respond.
+fn restorable(content: Content) -> NewSandbox {
+    NewSandbox {
+        checkpoint_every_s: 4,
+        on_node_loss: OnNodeLoss::Restore,
+        content,
+        ..NewSandbox::default()
+    }
+}
+
+/// Restores the backup while the node of the sandbox 0 is away, until the sandbox runs on another.
+fn roll_back_without_node(scenario: &mut Scenario) -> Outcome {
+    let node = scenario.node_of(0);
+    scenario.fail_node(node, NodeFault::Partition, 100_000)?;
+    scenario.roll_back()?;
+    scenario.wait(80_000)?;
+    scenario.wait_until_running(0, 1)?;
+    assert_ne!(scenario.node_of(0), node);
+    Ok(())
+}
+
+#[test]
+fn a_named_disk_keeps_its_content_when_a_recovery_undoes_its_unmounting() {
+    passes(roll_back_past_unmounting());
+}
+
+fn roll_back_past_unmounting() -> Outcome {
+    let mut scenario = Scenario::with_storage(|_| {})?;
+    scenario.create(0, restorable(Content::Disk(0)))?;
+    scenario.wait(6000)?;
+    scenario.act(BACKUP)?;
+
+    // The sandbox's later checkpoints lack the disk that it mounts according to the backup.
+    let unmount = Edit { mount: Some((0, MountEdit::Toggle)), ..Edit::default() };
+    scenario.act(Action::Sandbox(0, Use::Change(unmount)))?;
+    scenario.wait_until_running(0, 2)?;
+    scenario.wait(10_000)?;
+
+    roll_back_without_node(&mut scenario)?;
+    scenario.finish()
+}
+
+#[test]
+fn a_restriction_survives_a_recovery_although_the_policy_allows_nothing() {
+    passes(roll_back_past_restriction());
+}
+
+fn roll_back_past_restriction() -> Outcome {
+    let mut scenario = Scenario::with_storage(|setup| setup.has_rights = true)?;
+    scenario.create(0, restorable(Content::Empty))?;
+    let close = Edit { policy: Some("none"), ..Edit::default() };
+    scenario.act(Action::Sandbox(0, Use::Change(close)))?;
+    scenario.wait(6000)?;
+    scenario.act(BACKUP)?;
+
+    scenario.act(Action::Rights(RightsChange::ToggleRestriction(0)))?;
+    scenario.wait(2000)?;
+    roll_back_without_node(&mut scenario)?;
+
+    let spec = scenario.sandbox(0).1.spec.clone().unwrap_or_default();
+    assert!(spec.restriction.is_some());
+    scenario.finish()
+}
+
+#[test]
+fn a_sandbox_starts_from_a_checkpoint_that_is_larger_than_the_backup_knows() {
+    passes(roll_back_past_growth());
+}
+
+fn roll_back_past_growth() -> Outcome {
+    let mut scenario = Scenario::with_storage(|_| {})?;
+    scenario.create(0, restorable(Content::Empty))?;
+    scenario.wait(6000)?;
+    scenario.act(BACKUP)?;
+
+    scenario
+        .act(Action::Sandbox(0, Use::Change(Edit { toggles_docker: true, ..Edit::default() })))?;
+    scenario.wait_until_running(0, 2)?;
+    scenario.wait(10_000)?;
+
+    roll_back_without_node(&mut scenario)?;
+    assert!(scenario.sandbox(0).1.spec.as_ref().is_some_and(|spec| spec.docker.is_some()));
+    scenario.finish()
 }

@@ -76,10 +76,10 @@ impl State {
         }
 
         // Programs restrict a running sandbox through the E2B API. If the node cannot say whether
-        // that has happened, the network stays closed until the owner opens it.
+        // that has happened, the network stays closed until the owner opens it. That includes a sandbox
+        // with the policy `none`, whose restriction would matter after a change of policy.
         let may_be_restricted = offer.access.is_none()
             && spec.metadata.contains_key(E2B_TOKEN_KEY)
-            && spec.policy != "none"
             && self.node_has(offer.node.as_bytes(), NodeFeature::Restrictions);
         if may_be_restricted {
             spec.restriction = Some(v1::NetworkRestriction::default());
@@ -98,7 +98,7 @@ impl State {
         }
 
         let spec = sandbox.spec.get_or_insert_default();
-        let may_be_restricted = spec.metadata.contains_key(E2B_TOKEN_KEY) && spec.policy != "none";
+        let may_be_restricted = spec.metadata.contains_key(E2B_TOKEN_KEY);
         if !may_be_restricted && spec.allow.is_empty() && sandbox.allowances.is_empty() {
             return;
         }
