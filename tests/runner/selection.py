@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from table import Shard
 
 # The time that the shards get after the gate. No longer shard is chosen.
-MINUTES = 20
+MINUTES = 22
 
 
 def covers(pattern: str, path: str) -> bool:
