@@ -21,8 +21,10 @@ from test_shared_disks import PUTTING
 ROWS = [{"text": f"the {thing} was {quality}", "label": label}
         for thing in ["film", "meal", "room", "service"]
         for label, qualities in enumerate([["awful", "very poor"], ["wonderful", "really good"]]) for quality in qualities]
-# The last bits of a matrix product can depend on the number of threads, which follows the machine's CPUs.
-ONE_THREAD = 'OPENBLAS_NUM_THREADS = "1"\n'
+# The last bits of a matrix product depend on OpenBLAS's kernel and its number of threads. The sandbox
+# therefore gets this machine's settings, and both sides use one thread.
+BLAS = {name: value for name, value in os.environ.items() if name.startswith("OPENBLAS_")} | {"OPENBLAS_NUM_THREADS": "1"}
+BLAS_SETTINGS = "".join(f"{name} = {json.dumps(value)}\n" for name, value in BLAS.items())
 SETTINGS = """
 [disks]
 reviews = "data"
@@ -62,7 +64,7 @@ class Training(unittest.TestCase):
     def set_up(self, team, isolation):
         project = self.checkout(team, ROWS)
         project.tow("init")
-        project.write({"towline.toml": 'pool = "work"\n' + project.read("towline.toml") + ENV + ONE_THREAD + SETTINGS})
+        project.write({"towline.toml": 'pool = "work"\n' + project.read("towline.toml") + ENV + BLAS_SETTINGS + SETTINGS})
         project.tow("disk", "put", project.models, "models")
         self.flags = [f"--isolation={isolation}", "--cpus=1", "--memory=1g", "--disk=1g"]
         return project
@@ -72,7 +74,7 @@ class Training(unittest.TestCase):
         shutil.copytree(project.path / "data", place / "data")
         run(PYTHON, "-m", "pip", "install", "--quiet", "--no-index", "--target", place / "site", *installed("numerics").glob("*.whl"))
 
-        variables = [f"PYTHONPATH={place}/site", "OPENBLAS_NUM_THREADS=1"]
+        variables = [f"PYTHONPATH={place}/site", *(f"{name}={value}" for name, value in BLAS.items())]
         expected = losses(run("env", *variables, PYTHON, HERE / "train.py", project.models, cwd=place).out)
         self.assertLess(expected[-1], expected[0] / 2, "the model has learned nothing")
         return expected, (place / "checkpoints/model.safetensors").read_bytes()
