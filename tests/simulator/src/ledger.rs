@@ -252,6 +252,16 @@ impl Ledger {
             }
         }
 
+        // The backup may not know that a sandbox writes a disk. If its node stays away, the disk goes
+        // on from whatever that writer has saved.
+        for disk in self.state.disks.iter().filter(|disk| !disk.writer_id.is_empty()) {
+            let is_known =
+                state.disks.iter().any(|it| it.id == disk.id && it.writer_id == disk.writer_id);
+            if !is_known {
+                self.disks.entry(disk.id.clone()).or_insert(Bounds::ANY).most = None;
+            }
+        }
+
         let now_ms = self.state.now_ms;
         self.state = state;
         // Records are dated by this time, which must not go back.
@@ -415,9 +425,6 @@ impl Ledger {
                 old.sandbox.iter().try_for_each(|old| check_change(id, old, sandbox))?;
             }
             if let Some(origin) = origin {
-                if is_recovering && matches!(origin, Origin::Recovered(_)) {
-                    self.follow_forgotten_mounts(sandbox, &before);
-                }
                 let placement =
                     self.new_placement(origin, sandbox_in(&before, id), sandbox, &before);
                 self.placements.insert((id, sandbox.epoch), placement);
@@ -498,24 +505,6 @@ impl Ledger {
 
         for mount in writer.spec.iter().flat_map(v1::SandboxSpec::disk_mounts) {
             self.disks.insert(mount.disk_id.clone(), Bounds::ANY);
-        }
-    }
-
-    /// Follows a sandbox that continues without its node, and without a named disk that it has mounted
-    /// since the backup. That disk keeps whatever the sandbox has saved to it.
-    fn follow_forgotten_mounts(&mut self, sandbox: &v1::Sandbox, before: &State) {
-        let restored = sandbox.storage.as_ref().and_then(|status| status.restored.as_ref());
-        let source =
-            restored.and_then(|it| before.checkpoints.named(&sandbox.project, &it.checkpoint));
-        let (Some(later), Some(spec)) = (source.and_then(|it| it.spec.as_ref()), &sandbox.spec)
-        else {
-            return;
-        };
-
-        for mount in later.disk_mounts().iter().filter(|mount| !mount.clone) {
-            if spec.disk_mounts().iter().all(|own| own.disk_id != mount.disk_id) {
-                self.disks.entry(mount.disk_id.clone()).or_insert(Bounds::ANY).most = None;
-            }
         }
     }
 
