@@ -4,6 +4,7 @@ import hashlib
 import io
 import json
 import os
+import shutil
 import tarfile
 from pathlib import Path
 
@@ -11,10 +12,22 @@ import harness
 from harness import run
 
 POSTGRES = "/usr/lib/postgresql/15"
+# Debian's Node.js keeps some built-in modules, and the dependencies of npm, in this directory.
+DEBIAN_NODE_MODULES = Path("/usr/share/nodejs")
+EXTERNAL_BUILTINS = ["acorn", "acorn-walk", "cjs-module-lexer", "undici"]
 
 
 def libraries(program):
     return [word for word in run("ldd", program, check=False).out.split() if word.startswith("/") and word[-1] != ":"]
+
+
+def node_modules(programs, trees):
+    """Returns the directories that Debian's Node.js and npm need, if they are among `programs` and `trees`."""
+    if DEBIAN_NODE_MODULES / "npm" in map(Path, trees):
+        return [path for path in DEBIAN_NODE_MODULES.iterdir() if path.name != "npm"]
+    if any("libnode.so" in library for program in programs for library in libraries(program)):
+        return [DEBIAN_NODE_MODULES / module for module in EXTERNAL_BUILTINS]
+    return []
 
 
 def build(name, programs=(), trees=(), files=None, config=None, architecture="amd64"):
@@ -32,7 +45,7 @@ def build(name, programs=(), trees=(), files=None, config=None, architecture="am
 
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w") as archive:
-        for tree in trees:
+        for tree in [*trees, *node_modules(programs, trees)]:
             archive.add(tree)
         for path, content in contents.items():
             content = content.encode() if isinstance(content, str) else content
@@ -63,6 +76,20 @@ def build(name, programs=(), trees=(), files=None, config=None, architecture="am
     (folder / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": [manifest]}))
     (folder / "oci-layout").write_text('{"imageLayoutVersion":"1.0.0"}')
     return folder
+
+
+def node(name, authority, with_npx=False):
+    """Returns this machine's Node.js, which trusts the CA certificate in the file `authority`."""
+    program = shutil.which("node")
+    files = {"/ca.pem": authority.read_text()}
+    config = {"Env": [f"PATH=/bin:{Path(program).parent}", "NODE_EXTRA_CA_CERTS=/ca.pem"]}
+
+    trees = []
+    if with_npx:
+        npx = Path(shutil.which("npx")).resolve()
+        files["/bin/npx"] = f'#!{program}\nrequire("{npx}")\n'
+        trees = [npx.parents[1]]
+    return build(name, [program], trees, files, config)
 
 
 @functools.cache

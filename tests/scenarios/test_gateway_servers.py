@@ -229,11 +229,7 @@ def publish(name, script):
 class WithoutAnImage(test_gateway.Case):
     @classmethod
     def setUpClass(cls):
-        node, npx = shutil.which("node"), Path(shutil.which("npx")).resolve()
-        files = {"/bin/npx": f'#!{node}\nrequire("{npx}")\n', "/ca.pem": network().ca.read_text()}
-        config = {"Env": [f"PATH=/bin:{Path(node).parent}", "NODE_EXTRA_CA_CERTS=/ca.pem"]}
-        layout = images.build("node-lts", [node], [npx.parents[1]], files, config)
-        user().tow("image", "import", layout, NODE_IMAGE)
+        user().tow("image", "import", images.node("node-lts", network().ca, with_npx=True), NODE_IMAGE)
 
     def load(self, name, server):
         (path := user().root / f"{name}.json").write_text(json.dumps({"mcpServers": {name: server}}))

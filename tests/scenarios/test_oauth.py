@@ -41,8 +41,7 @@ def browser():
 
 @functools.cache
 def relay_image():
-    config = {"Env": ["PATH=/bin:/usr/bin", "NODE_EXTRA_CA_CERTS=/ca.pem"]}
-    return images.build("relay", [shutil.which("node")], files={"/ca.pem": network().ca.read_text()}, config=config)
+    return images.node("relay", network().ca)
 
 
 def log_in(client, name, variables=(), **options):

@@ -1,8 +1,6 @@
 """A real agent in a microVM calls a server from npm, and a remote server whose token expires."""
 import json
-import shutil
 import subprocess
-from pathlib import Path
 
 import harness
 import images
@@ -20,10 +18,7 @@ from test_oauth import Site, log_in
 @long_only
 class Agent(test_agents.Case):
     def import_servers(self, servers):
-        node, npx = shutil.which("node"), Path(shutil.which("npx")).resolve()
-        files = {"/bin/npx": f'#!{node}\nrequire("{npx}")\n', "/ca.pem": network().ca.read_text()}
-        config = {"Env": [f"PATH=/bin:{Path(node).parent}", "NODE_EXTRA_CA_CERTS=/ca.pem"]}
-        self.tow("image", "import", images.build("servers", [node], [npx.parents[1]], files, config), NODE_IMAGE)
+        self.tow("image", "import", images.node("servers", network().ca, with_npx=True), NODE_IMAGE)
 
         (path := self.client.root / "mcp.json").write_text(json.dumps({"mcpServers": servers}))
         self.tow("mcp", "catalog", "import", path)
