@@ -84,11 +84,11 @@ peers:
 	@[ "$$(id -u)" != 0 ] || tests/setup/container-images.sh busybox docker >/dev/null
 	@[ "$$(id -u)" != 0 ] || tests/setup/console.sh >/dev/null
 
-# Installing the gate's tools and linting the console mostly use one core, so both run during the build.
-# A lint that has passed is not repeated, and `make lint` reports one that has failed.
-gate-setup:
-	@(make --no-print-directory peers && tests/setup/package-managers.sh uv husky >/dev/null && \
-	  { tests/setup/console-build.sh lint >/dev/null 2>&1 || true; }) & \
+# Installing the gate's tools and linting scripts often wait or use one core, so they run during the build.
+# `make lint` then finds their results cached, and reports a lint that has failed.
+gate-setup: test-setup
+	@(make --no-print-directory tools && tests/setup/package-managers.sh uv husky >/dev/null && \
+	  { tests/setup/console-build.sh lint || true; tests/setup/lint-scripts.sh || true; } >/dev/null 2>&1) & \
 	make --no-print-directory test-guests; built=$$?; wait $$! && exit $$built
 
 # Builds the static guest agent with profile $(1) and puts it beside the binaries of each profile in $(2).
@@ -116,7 +116,7 @@ kernel: build
 # Building the tests also builds the binaries. Running `make build` first would compile a fifth of
 # all crates twice, because tests enable more of their features.
 test-build:
-	cargo nextest run --workspace --locked --no-run
+	cargo test --workspace --locked --no-run
 
 # The guests and the kernel that tests boot. Tests have no network, so the kernel is downloaded here.
 test-guests: guest-dev test-build
