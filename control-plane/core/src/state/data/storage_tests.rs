@@ -239,6 +239,21 @@ fn a_node_cannot_claim_another_lineage_or_another_nodes_order() {
 }
 
 #[test]
+fn a_node_cannot_build_a_disk_from_a_failed_checkpoint() {
+    let mut cluster = periodic();
+    cluster.order(CheckpointKind::Manual);
+    let id = cluster.0.checkpoints.after(None).next().unwrap().id.clone();
+    let node = NodeId::from_bytes(NODES[0]);
+    assert!(cluster.0.open_checkpoint(node, &id).is_ok());
+
+    cluster.report("n1", &id, Outcome::Failed("the store is full".to_owned())).unwrap();
+
+    assert!(cluster.0.checkpoints.find(&id).is_some());
+    let refusal = cluster.0.open_checkpoint(node, &id).err().unwrap();
+    assert_eq!(refusal.kind, crate::refusal::RefusalKind::NotFound);
+}
+
+#[test]
 fn a_writer_is_removed_only_after_its_disk_is_saved() {
     let mut cluster = with_disk();
     cluster.create(SANDBOX, mounting("/data", false)).unwrap();

@@ -123,6 +123,13 @@ impl State {
             return Err(no_checkpoint(&id.to_string()));
         }
 
+        // A recovery fails the checkpoints that were pending in its backup, but a sandbox may have been
+        // moved with one of them since. Until an inventory completes that record, it has no parts, and
+        // the node would build an empty disk from it.
+        if checkpoint.state() == v1::CheckpointState::Failed {
+            return Err(no_checkpoint(&id.to_string()));
+        }
+
         // A node that only stores a copy gets no keys, and so cannot read it.
         let keyed_lineages = if is_pending(checkpoint) {
             lineages_of_order(checkpoint)
