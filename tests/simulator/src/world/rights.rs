@@ -321,7 +321,8 @@ impl World {
             return !granted.has_sandbox(id) || granted.all.contains(grant);
         }
 
-        if sandbox_in(state, id).is_none() || is_withheld(state, id) {
+        // A sandbox that is being removed never runs again, so its network has no effect.
+        if sandbox_in(state, id).is_none_or(v1::Sandbox::is_deleted) || is_withheld(state, id) {
             return true;
         }
 
