@@ -23,7 +23,8 @@ use crate::input::{Answer, Effect, Request, RequestId};
 use crate::refusal::Refusal;
 use crate::state::data::checkpoints::checkpoint_id;
 use crate::state::data::checkpoints::copies::PEERS_EXAMINED_MAX;
-use crate::state::data::storage::{interval_s, name_of};
+use crate::state::data::storage::interval_s;
+use crate::state::data::transit::check_disks_can_leave;
 
 /// Length of a lineage.
 const ID_BYTES: usize = 16;
@@ -297,23 +298,6 @@ fn checked_move(mut request: v1::MoveSandboxRequest) -> Result<v1::MoveSandboxRe
     check_pool(request.pool.as_deref().unwrap_or_default())?;
     check_new_gpus(request.gpus.as_mut())?;
     Ok(request)
-}
-
-/// Refuses to begin the move of a sandbox whose disks another cluster cannot get. The client has checked
-/// this too, but a change may have finished since.
-fn check_disks_can_leave(sandbox: &v1::Sandbox) -> Result<(), Refusal> {
-    let Some(spec) = &sandbox.spec else { return Ok(()) };
-    let obstacle = if sandbox.transit().is_some() {
-        return Ok(());
-    } else if spec.all_mounts().next().is_some() {
-        "it mounts named disks: copy their files instead"
-    } else if spec.changed_revision != 0 && sandbox.awaits_disk() {
-        "its changed disk has not been built yet: start it once"
-    } else {
-        return Ok(());
-    };
-    let name = name_of(sandbox);
-    Err(Refusal::precondition(format!("`{name}` cannot move to another cluster: {obstacle}")))
 }
 
 /// Bounds what a node's report adds to the log.

@@ -7,4 +7,4 @@ pub(crate) mod relocation;
 mod sources;
 pub(crate) mod storage;
 pub(crate) mod storage_specs;
-mod transit;
+pub(crate) mod transit;

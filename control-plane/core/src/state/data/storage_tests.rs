@@ -272,6 +272,46 @@ fn a_writer_is_removed_only_after_its_disk_is_saved() {
 }
 
 #[test]
+fn a_sandbox_cannot_leave_with_a_disk_that_it_mounted_after_the_leaders_check() {
+    let mut cluster = with_disk();
+    cluster.create(SANDBOX, mounting("/data", false)).unwrap();
+    cluster.observe(Phase::Running);
+    let record = cluster.0.sandboxes.by_id.get_mut(&SandboxId::from_bytes(SANDBOX)).unwrap();
+    record.sandbox.as_mut().unwrap().spec.as_mut().unwrap().changed_revision = 1;
+
+    let leave = v1::SetTransitRequest {
+        id: SANDBOX.to_vec(),
+        action: v1::TransitAction::Leave.into(),
+        transit: Some(v1::Transit { move_id: vec![1], ..Default::default() }),
+        ..Default::default()
+    };
+    cluster.storage(What::Transit(leave)).unwrap_err();
+
+    assert!(cluster.sandbox().transit().is_none());
+}
+
+#[test]
+fn a_last_holder_that_failed_its_check_does_not_count_as_a_second_copy() {
+    let mut cluster = periodic();
+    cluster.storage(What::ReviseRules(true)).unwrap();
+    let id = cluster.checkpoint(CheckpointKind::Manual, 1);
+    let copy = v1::CopyCheckpointCommand { checkpoint_id: id.clone(), ..Default::default() };
+    let remove = v1::CopyCheckpointCommand { remove: NODES[1].to_vec(), ..copy.clone() };
+    cluster.storage(What::Copy(remove)).unwrap();
+
+    let missing = || Outcome::Failed("no copy can be reached".to_owned());
+    cluster.0.recheck_copies(NodeId::from_bytes(NODES[0]), &mut Changes::default());
+    cluster.report("n1", &id, missing()).unwrap();
+    assert_eq!(cluster.0.checkpoints.find(&id).unwrap().holders, [NODES[0]]);
+
+    let add = v1::CopyCheckpointCommand { add: NODES[1].to_vec(), ..copy };
+    cluster.storage(What::Copy(add)).unwrap();
+    cluster.report("n2", &id, Outcome::Held(true)).unwrap();
+    cluster.report("n1", &id, missing()).unwrap();
+    assert_eq!(cluster.0.checkpoints.find(&id).unwrap().holders, [NODES[1]]);
+}
+
+#[test]
 fn a_mount_needs_a_plain_path_of_its_own() {
     let mut cluster = with_disk();
     for path in ["", "/", "data", "/data/", "/a//b", "/a/../b", "/dev/x", "/run", "/a\nb"] {

@@ -73,6 +73,13 @@ impl State {
         match (request.action(), side) {
             (TransitAction::Leave, None) => {
                 check_logged(record, Action::Leave)?;
+
+                // The leader has checked the disks, but a change may have been applied since. Logs of
+                // earlier releases have no such changes, so they replay as before.
+                if sandbox.spec.as_ref().is_some_and(|spec| spec.changed_revision != 0) {
+                    check_disks_can_leave(&sandbox)?;
+                }
+
                 let transit =
                     Transit { state: TransitState::Leaving.into(), prepared: false, ..wanted };
                 self.edit_storage(id, changes, |status| status.transit = Some(transit));
@@ -115,4 +122,21 @@ impl State {
         }
         Ok(self.sandbox_result(id))
     }
+}
+
+/// Refuses to begin the move of a sandbox whose disks another cluster cannot get. The client has checked
+/// this too, but a change may have finished since.
+pub(crate) fn check_disks_can_leave(sandbox: &v1::Sandbox) -> Result<(), Refusal> {
+    let Some(spec) = &sandbox.spec else { return Ok(()) };
+    let obstacle = if sandbox.transit().is_some() {
+        return Ok(());
+    } else if spec.all_mounts().next().is_some() {
+        "it mounts named disks: copy their files instead"
+    } else if spec.changed_revision != 0 && sandbox.awaits_disk() {
+        "its changed disk has not been built yet: start it once"
+    } else {
+        return Ok(());
+    };
+    let name = name_of(sandbox);
+    Err(Refusal::precondition(format!("`{name}` cannot move to another cluster: {obstacle}")))
 }

@@ -65,6 +65,25 @@ impl State {
         }
     }
 
+    /// Tells the only holder of a checkpoint to check its copy, if an attempt to get it has failed.
+    ///
+    /// The last holder stays on record even if it fails its own check. When another node then gets the
+    /// data, that holder would count as the second copy, and no real one would be made.
+    pub(super) fn recheck_doubtful_holder(
+        &mut self,
+        checkpoint: &Checkpoint,
+        changes: &mut Changes,
+    ) {
+        let [holder] = checkpoint.holders.as_slice() else { return };
+        let is_doubtful = self.has_revised_rules() && !checkpoint.problem.is_empty();
+        let can_check = self.node_record(holder).is_some_and(is_ready);
+        if is_doubtful && can_check && !checkpoint.fetchers.contains(holder) {
+            self.edit_checkpoint(&checkpoint.id, changes, |checkpoint| {
+                checkpoint.fetchers.push(holder.clone());
+            });
+        }
+    }
+
     /// Tells a node to check all of its copies, and to fetch what is missing. Its name may have
     /// passed to a machine with an empty disk. It remains a holder meanwhile, because its copy may
     /// be the last.

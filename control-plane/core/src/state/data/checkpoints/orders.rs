@@ -275,6 +275,9 @@ impl State {
                 self.set_problem(&checkpoint.sandbox_id, problem, changes);
             }
             Some(Outcome::Held(_)) if fetches => {
+                if !checkpoint.holders.contains(&node) {
+                    self.recheck_doubtful_holder(&checkpoint, changes);
+                }
                 self.edit_checkpoint(&checkpoint.id, changes, |checkpoint| {
                     checkpoint.fetchers.retain(|fetcher| *fetcher != node);
                     if !checkpoint.holders.contains(&node) {
